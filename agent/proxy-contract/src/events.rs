@@ -1,4 +1,5 @@
-//! What the agent learns about requests: events for flows, and counts for metrics.
+//! The proxy's reports to the agent about L7 requests: events for the flow log, and request
+//! counts for metrics.
 
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime};
@@ -32,7 +33,7 @@ pub struct StreamEvents {
 pub struct RequestEvent {
     pub time: SystemTime,
     pub connection: Intercepted,
-    /// The verdict on the request, also in the event of its response.
+    /// The policy verdict on the request. A response event repeats the verdict of its request.
     pub verdict: Verdict,
     /// The policy that allows the request, or else the policies with rules for the connection.
     pub policies: Vec<NamespacedName>,
@@ -69,7 +70,7 @@ pub enum Details {
     Unknown {
         is_tls: bool,
     },
-    /// A handshake of mTLS, with the SPIFFE IDs of both pods.
+    /// An mTLS handshake has succeeded. The fields hold the SPIFFE IDs of both pods.
     Authenticated {
         client: String,
         server: String,
@@ -131,11 +132,12 @@ pub enum Outcome {
 /// Counts the requests between a client and a server that had the same verdict and outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestCount {
-    /// The ends of the connection, with the client port set to 0.
+    /// The client and server addresses of the connection, with the client port set to 0.
     pub connection: Intercepted,
     pub is_denied: bool,
     pub outcome: Outcome,
-    /// Durations in microseconds, rounded by at most 3 %, each with the number of requests.
+    /// A latency histogram: pairs of a request duration in microseconds, rounded by at most 3 %,
+    /// and the number of requests that took that long.
     pub durations: Vec<(u32, u64)>,
 }
 

@@ -23,11 +23,12 @@ pub const LISTENER_PORT: u16 = 1;
 /// Receive buffer size. It holds the datagrams that several pods may send during a proxy restart.
 const QUEUE_BYTES: usize = 8 << 20;
 const BACKLOG: i32 = 4096;
-/// A connection is probed after this much silence, and then at [`KEEPALIVE_INTERVAL`].
+/// How long a connection may be idle before TCP keep-alive probes start. Further probes are
+/// sent every [`KEEPALIVE_INTERVAL`].
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_mins(1);
-/// A connection between pods survives two hours without an answer, as it does without the proxy
-/// when the application uses the keep-alive defaults of Linux.
+/// The number of unanswered keep-alive probes after which a connection is closed. It amounts to
+/// two hours, which is how long an unproxied connection survives with the Linux defaults.
 const KEEPALIVE_PROBES: u32 = 120;
 
 sockopt_impl!(
@@ -80,7 +81,8 @@ pub fn listen_for_datagrams(port: u16) -> io::Result<Vec<OwnedFd>> {
             created => created?,
         };
 
-        // Unanswered queries may still hold an earlier socket. The newest socket gets the datagrams.
+        // Pending DNS queries may keep an earlier socket on this port open, so allow a second
+        // bind. The kernel delivers datagrams to the newest socket.
         udp.set_reuse_address(true)?;
         udp.bind(&address.into())?;
 
@@ -91,7 +93,8 @@ pub fn listen_for_datagrams(port: u16) -> io::Result<Vec<OwnedFd>> {
             setsockopt(&udp, Ipv6RecvPacketInfo, &true)?;
         }
 
-        // Only the agent is privileged enough to exceed the system's receive buffer limit.
+        // Only the agent may exceed the system's receive buffer limit, so fall back to a size
+        // that the kernel caps.
         if setsockopt(&udp, RcvBufForce, &QUEUE_BYTES).is_err() {
             udp.set_recv_buffer_size(QUEUE_BYTES)?;
         }
@@ -113,7 +116,8 @@ pub fn listen_for_held_packets() -> io::Result<OwnedFd> {
         Some(ether_type.into()),
     )?;
 
-    // Only the agent is privileged enough to exceed the system's receive buffer limit.
+    // Only the agent may exceed the system's receive buffer limit, so fall back to a size
+    // that the kernel caps.
     if setsockopt(&socket, RcvBufForce, &QUEUE_BYTES).is_err() {
         socket.set_recv_buffer_size(QUEUE_BYTES)?;
     }
@@ -162,7 +166,8 @@ pub fn transparent(address: SocketAddr, kind: Type) -> io::Result<Socket> {
         socket.set_ip_transparent_v6(true)?;
     }
 
-    // Connections to different servers can share a port.
+    // Defer the choice of the source port until `connect`, so that TCP connections to
+    // different servers can share a port.
     setsockopt(&socket, IpBindAddressNoPort, &(kind == Type::STREAM))?;
     Ok(socket)
 }
@@ -176,7 +181,7 @@ pub fn transparent(address: SocketAddr, kind: Type) -> io::Result<Socket> {
 /// If the socket is not a TCP socket.
 pub fn tune(socket: &Socket) -> io::Result<()> {
     socket.set_tcp_nodelay(true)?;
-    // Otherwise the kernel queues megabytes for a side that does not read.
+    // Limit unsent data, or the kernel would queue megabytes for a peer that does not read.
     socket.set_tcp_notsent_lowat(128 << 10)?;
 
     let keepalive = TcpKeepalive::new()

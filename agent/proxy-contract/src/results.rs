@@ -40,7 +40,8 @@ pub struct Allowance {
 }
 
 impl ResultCounts {
-    /// Returns the counts in the form in which the datapath reports its own.
+    /// Converts these request outcomes to the key and value types that outlier detection also uses
+    /// for the datapath's connection statistics.
     pub fn parts(&self) -> (BackendKey, BackendResults) {
         let client = self.client.into();
         let key = match self.backend {
@@ -61,7 +62,7 @@ impl ResultCounts {
 }
 
 impl Allowance {
-    /// `key` names the client, the service and the ejected backend.
+    /// Creates a limit of `requests` requests for the client, service and ejected backend in `key`.
     pub fn new(key: &BackendKey, requests: u32) -> Self {
         Self {
             client: key.client.into(),

@@ -1,4 +1,4 @@
-//! The one place that decides whether traffic may pass the proxy. Pure.
+//! Decides whether the policies allow traffic through the proxy. This module does no I/O.
 //!
 //! [`authorize`] runs when a connection, request or tunnel begins, and again whenever the policies
 //! or the identity of the peer change while it is open.
@@ -16,7 +16,7 @@ pub(crate) use self::http::{
 };
 use crate::rules::Access;
 
-/// What a client wants to send.
+/// The kind of traffic that a client wants to send and that the policies have to allow.
 #[derive(Clone, Debug)]
 pub(crate) enum Traffic {
     /// A connection whose requests are authorized one by one.
@@ -69,7 +69,8 @@ enum Rule<'a> {
     ServerName(&'a DnsPattern),
 }
 
-/// Decides whether the rules in `access` allow some traffic.
+/// Decides whether the L7 rules in `access` allow a connection, request or tunnel. Unencrypted
+/// traffic is always denied if a policy requires mTLS.
 pub(crate) fn authorize<'a>(
     access: &'a Access,
     security: Security,
@@ -89,6 +90,8 @@ pub(crate) fn authorize<'a>(
         } => rules_for_server_name(access, name),
         Traffic::Request(head) => head.matching_rules(access),
         Traffic::Upgraded(head) => {
+            // A tunnel stays allowed only while the rules allow both the request that opened it and
+            // the new protocol.
             let rules = head.matching_rules(access);
             if head.may_upgrade(UpgradePolicy::of_rules(&rules)) {
                 rules
@@ -143,7 +146,7 @@ impl<'a> Decision<'a> {
 }
 
 impl<'a> MatchedRule<'a> {
-    /// Returns the rule in the form that flows show.
+    /// Returns the matched rule as text for the flow log.
     pub(crate) fn text(&self) -> &'a dyn Display {
         match self.rule {
             Rule::Http(rule) => rule,

@@ -47,7 +47,8 @@ use crate::sync::lock;
 
 /// How often idle connections are closed.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
-/// The service ID in results for which the proxy knows only the backend. The agent finds the service.
+/// The placeholder service ID for connection failures of which the proxy knows only the
+/// backend. The agent looks up the actual service.
 const UNKNOWN_SERVICE: u32 = 0;
 
 /// Reloads services and routes when the agent replaces their files. The main thread owns this
@@ -83,7 +84,8 @@ enum Source {
     /// A pod. Its endpoint tag distinguishes it from an earlier pod with the same address, so that
     /// it never reuses that pod's connections.
     Pod { address: IpAddr, tag: u32 },
-    /// `tls_id` keeps connections with different TLS settings apart. It is 0 without TLS.
+    /// A Gateway. `tls_id` identifies its backend TLS settings, so that connections with different
+    /// settings are pooled separately. It is 0 without TLS.
     Gateway { address: IpAddr, tls_id: u64 },
 }
 
@@ -122,7 +124,8 @@ impl Directory {
         self.backend_relabelled.subscribe()
     }
 
-    /// Returns the service at an address, for the pod with this address and tag.
+    /// Returns the load balancing state with which a pod, identified by its IP and endpoint tag,
+    /// calls the service at `frontend`.
     pub(crate) fn service_at(&self, frontend: SocketAddr, address: IpAddr, tag: u32) -> Service {
         Service {
             caller: self.caller(Source::Pod { address, tag }, Target::Frontend(frontend)),
@@ -131,7 +134,8 @@ impl Directory {
         }
     }
 
-    /// Returns the backend of a route, for the pod with this address and tag.
+    /// Returns the load balancing state with which a pod, identified by its IP and endpoint tag,
+    /// calls the backend service of a route.
     pub(crate) fn service_for_pod(&self, port: &BackendPort, address: IpAddr, tag: u32) -> Service {
         Service {
             caller: self.caller(Source::Pod { address, tag }, route_target(port, address)),
@@ -341,7 +345,7 @@ impl Balancer {
             .update(routing.and_then(Result::ok), services.and_then(Result::ok));
     }
 
-    /// Reads new backends, and closes idle connections.
+    /// Reloads changed services and routes, and periodically closes idle backend connections.
     pub(crate) fn maintain(&mut self) {
         self.follow_files();
 

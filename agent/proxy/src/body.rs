@@ -27,14 +27,15 @@ pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// The body of a client's request.
 pub(crate) struct RequestBody {
     source: Incoming,
-    /// hyper tells the client to continue when the body is first polled, so that has to wait until
-    /// the server has agreed.
+    /// Completes when the server sends `100 Continue`, or after a timeout. The body is not read
+    /// before then, because hyper sends `100 Continue` to the client on the first read.
     server_consent: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     /// A flag that is set once the whole request body has been read.
     has_ended: Option<Arc<AtomicBool>>,
 }
 
-/// A request extension that lets a body with `Expect: 100-continue` go on.
+/// A request extension that signals when the body of an `Expect: 100-continue` request may be
+/// sent.
 #[derive(Clone, Default)]
 pub(crate) struct ContinueSignal(Arc<Notify>);
 
@@ -42,7 +43,8 @@ pub(crate) struct ContinueSignal(Arc<Notify>);
 #[derive(Debug, Default)]
 pub(crate) struct Revocation {
     is_revoked: AtomicBool,
-    /// The two directions of a request are polled by different tasks.
+    /// Wakes the task that sends the request body. The response is polled by another task, which
+    /// needs a separate waker.
     request_waker: AtomicWaker,
     response_waker: AtomicWaker,
 }
@@ -53,7 +55,8 @@ pub(crate) struct Revocable<B> {
     revocation: Option<SharedRevocation>,
 }
 
-/// The owner of a [`Revocation`]. An upload keeps it alive, because it may outlast its response.
+/// A shared handle to the signal that aborts a request after a policy change. The request body
+/// holds a handle too, because an upload may outlast the response.
 pub(crate) type SharedRevocation = Arc<dyn AsRef<Revocation> + Send + Sync>;
 
 impl RequestBody {

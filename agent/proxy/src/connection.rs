@@ -27,7 +27,7 @@ use crate::sockets::Origin;
 use crate::sync::lock;
 use crate::transport::{ProbeTrigger, Tap, Transport, tapped};
 
-/// What all connections of the proxy share.
+/// The state that all connections of the proxy share, such as the policy rules and the routes.
 pub(crate) struct Context {
     pub(crate) rules: watch::Sender<Arc<Rules>>,
     pub(crate) directory: Arc<Directory>,
@@ -40,8 +40,9 @@ pub(crate) struct Context {
 pub(crate) struct Connection {
     pub(crate) context: Arc<Context>,
     pub(crate) share: Share,
-    /// The client, and the address that it has called.
+    /// The IP address and port of the client.
     pub(crate) client: SocketAddr,
+    /// The address that the client originally connected to.
     pub(crate) destination: SocketAddr,
     /// Cancelled when the proxy starts to drain. It is a child of the proxy-wide token, so that
     /// connections do not contend for a lock.
@@ -57,7 +58,8 @@ struct State {
     /// The security identity of the backend, if the proxy has selected one backend for the whole
     /// connection.
     backend_identity: Option<BackendIdentity>,
-    /// The open requests and tunnels. Dead entries are removed when the list has to grow.
+    /// The open requests and tunnels of the connection. Finished ones are removed when the list
+    /// reaches its capacity.
     grants: Vec<Weak<Grant>>,
 }
 
@@ -128,7 +130,8 @@ impl Context {
         }
     }
 
-    /// Replaces the rules. Connections wake up only if this is a new version.
+    /// Replaces the policy rules. If they are a new version, open connections are woken up to be
+    /// authorized again.
     pub(crate) fn set_rules(&self, rules: &Arc<Rules>) {
         self.rules.send_if_modified(|current| {
             let previous = std::mem::replace(current, Arc::clone(rules));
@@ -143,8 +146,9 @@ impl Context {
     /// Waits until the proxy may answer a SYN for a server on this node.
     ///
     /// # Errors
-    /// A refusal if the connection needs mTLS and the handshake is bound to fail. The client's node then retries at another
-    /// backend, which is no longer possible once the connection is open.
+    /// `ConnectionRefused` if the connection needs mTLS and the handshake is bound to fail. The
+    /// client's node then retries with another backend, which is no longer possible once the
+    /// connection is open.
     pub(crate) async fn ready_to_accept(&self, ends: &Intercepted) -> io::Result<()> {
         if !ends.is_ingress || !self.rules().for_new(ends, &[]).is_authenticated {
             return Ok(());
@@ -156,7 +160,8 @@ impl Context {
 }
 
 impl Connection {
-    /// `selectors` are the `toFQDNs` selectors that match a name of the server.
+    /// Creates the state of a newly accepted connection. `selectors` are the `toFQDNs` selectors
+    /// that match a DNS name of the server.
     pub(crate) fn new(
         context: Arc<Context>,
         ends: Intercepted,
@@ -183,7 +188,7 @@ impl Connection {
         }
     }
 
-    /// Returns the ends of the connection, with the current identity of the peer.
+    /// Returns the client and server addresses, with the current security identity of the peer.
     pub(crate) fn ends(&self) -> Intercepted {
         lock(&self.state).standing.ends()
     }
@@ -203,8 +208,8 @@ impl Connection {
         }
     }
 
-    /// Makes the client of a direct connection send a packet. The datapath marks it with the current identity of the peer,
-    /// even if the peer is the server.
+    /// Prompts the client to send a packet, so that the proxy learns the peer's current security
+    /// identity. The datapath attaches that identity to the packet, even if the peer is the server.
     pub(crate) fn probe_client(&self) {
         self.client_probe.fire();
     }
@@ -254,7 +259,8 @@ impl Connection {
                 return cutoff;
             }
 
-            // The context owns both senders, so neither channel closes.
+            // Ignore the results: the watch channels cannot close, because `Context` owns their
+            // senders.
             tokio::select! {
                 _ = rule_changes.changed() => {}
                 _ = backend_changes.changed() => {}
@@ -275,8 +281,9 @@ impl Connection {
             return Ok(client);
         }
 
-        // A client that was just relabelled waits for its new certificate. The identity to expect
-        // is the identity in its first data packet, which may differ from the SYN's.
+        // Wait for the client's first data packet, which carries the identity to expect in its
+        // certificate. A client whose labels just changed may have had another identity in its
+        // SYN.
         let first_data = std::future::poll_fn(|context| client.poll_readable(context));
         let _ = tokio::time::timeout(HANDSHAKE_TIMEOUT, first_data).await;
 
@@ -299,8 +306,9 @@ impl Connection {
         Hop { ends, method }
     }
 
-    /// Connects to the connection's own server. `opened` is a TCP connection to it that was opened
-    /// while the client's SYN was held.
+    /// Connects to the server that the client has called, with mTLS if a policy requires it.
+    /// `opened` is an existing TCP connection to that server, if the proxy opened one before it
+    /// answered the client's SYN.
     pub(crate) async fn connect_server(
         &self,
         opened: Option<Transport>,
@@ -312,6 +320,9 @@ impl Connection {
             Some(transport) => dialer.secure(&hop, transport).await,
             None => dialer.dial(&hop).await,
         };
+
+        // For ingress, the server is a local pod, so neither mTLS nor outlier detection applies
+        // to this side of the connection.
         if hop.ends.is_ingress {
             return Ok(dialed?.transport);
         }
@@ -329,6 +340,9 @@ impl Connection {
         if hop.method.security() == Security::Plain {
             return Ok(dialed.transport);
         }
+
+        // The server's rejection of the client certificate only shows on the first read, so
+        // watch that read for outlier detection.
         let observer = RejectionObserver {
             directory: Arc::clone(&self.context.directory),
             ends: hop.ends,
@@ -341,7 +355,8 @@ impl Connection {
     pub(crate) fn selection(&self, service: &Service, attempt: &Attempt) -> Selection {
         let ends = attempt.ends(SocketAddr::new(service.source, self.client.port()));
 
-        // The datapath sends the connections of a Gateway through the proxy again if they need mTLS.
+        // Only pods use mTLS here. If a Gateway's connection needs mTLS, the datapath redirects
+        // it to the proxy a second time.
         let needs_mtls = service.method.origin() == Origin::Client
             && self.context.dialer.authenticator.is_required(&ends);
         let method = if needs_mtls {
@@ -375,7 +390,8 @@ impl Connection {
                 Err(_) => continue,
             };
 
-            // From here on, a pod's connection is checked like a direct one to this backend.
+            // From now on, authorize a pod's connection as if the pod had connected directly to the
+            // selected backend.
             if service.method.origin() == Origin::Client {
                 let mut state = lock(&self.state);
                 let standing = Standing::for_backend(&state.rules.borrow(), selection.hop.ends);

@@ -55,7 +55,8 @@ pub(crate) struct Dialed {
     pub(crate) peer: Option<Peer>,
 }
 
-/// Why there is no connection. In each case, the server has received no application data.
+/// The reason why connecting to a server failed. In each case, the server has received no
+/// application data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DialError {
     Refused,
@@ -103,7 +104,8 @@ impl Dialer {
         }
     }
 
-    /// Waits briefly for the certificate of a new pod or Gateway. Call it before any timeout starts that would blame the server.
+    /// Waits briefly for the certificate of a new pod or Gateway. Call this before starting a
+    /// timeout whose expiry would be blamed on the server.
     pub(crate) async fn prepare(&self, hop: &Hop) {
         if !matches!(hop.method, DialMethod::AsClient) {
             self.authenticator.wait_for_certificate(&hop.ends).await;
@@ -118,8 +120,9 @@ impl Dialer {
 
     /// Opens the TCP connection to the server in `hop`, without starting TLS.
     pub(crate) async fn open(&self, hop: &Hop) -> Result<Transport, DialError> {
-        // A Gateway's connection gets its mTLS in a second pass through the proxy. A failure there would look like a reset
-        // by the backend.
+        // Check up front that mTLS can succeed for a Gateway. Its handshake only happens when
+        // the datapath redirects this connection to the proxy again, where a failure would look
+        // like a reset by the backend.
         if hop.method.origin() == Origin::Gateway && self.authenticator.is_required(&hop.ends) {
             Box::pin(self.authenticator.ready(&hop.ends)).await?;
         }
@@ -164,7 +167,8 @@ impl Dialer {
 }
 
 impl DialError {
-    /// Returns the failed handshake behind an error on an open connection, if the server has rejected the client's certificate.
+    /// Searches the causes of a connection error for the server's rejection of the client
+    /// certificate, and returns that rejection as a handshake error.
     pub(crate) fn behind(error: &(dyn Error + 'static)) -> Option<Self> {
         std::iter::successors(Some(error), |&error| error.source())
             .filter_map(|cause| cause.downcast_ref::<io::Error>())

@@ -44,7 +44,8 @@ pub(crate) struct Head {
 #[derive(Clone, Debug)]
 struct NormalTarget {
     target: PathAndQuery,
-    /// See [`RequestTarget::decoded`].
+    /// The request target as read by servers that decode escaped slashes. See
+    /// [`RequestTarget::decoded`].
     decoded: Option<String>,
 }
 
@@ -117,7 +118,8 @@ fn carries_http(protocol: &str) -> bool {
 }
 
 impl Head {
-    /// Reads a request without its headers, which is enough for routes and flows.
+    /// Extracts the method, version, host and target of a request, which is enough for routing and
+    /// the flow log. The headers are not copied.
     ///
     /// `has_two_lengths` says that the client sent both `Content-Length` and `Transfer-Encoding`,
     /// which hyper hides.
@@ -185,11 +187,13 @@ impl Head {
 
     /// Returns the rules that allow the request.
     pub(super) fn matching_rules<'a>(&self, access: &'a Access) -> Vec<MatchedRule<'a>> {
-        // No rule could check what a CONNECT tunnel carries.
+        // Deny requests with an ambiguous host or body length. Also deny CONNECT, because no
+        // rule could check what its tunnel carries.
         if self.framing_defect.is_some() || self.method == Method::CONNECT {
             return Vec::new();
         }
 
+        // A request with an ambiguous path can only match rules that ignore the path.
         let Some(normal) = &self.normal_target else {
             if has_actions_for_paths(access) {
                 return Vec::new();
@@ -236,8 +240,8 @@ impl Head {
         matched
     }
 
-    /// Repeated headers are joined with commas (RFC 9110, section 5.3), because a server may read
-    /// any one of them.
+    /// Whether the request meets a rule's header condition. Repeated headers are joined with commas
+    /// (RFC 9110, section 5.3), because a server may read any of their values.
     fn has_header(&self, condition: &HeaderMatch) -> bool {
         let values: Vec<&[u8]> = if condition.name == "host" {
             vec![self.host.as_bytes()]
@@ -396,6 +400,7 @@ fn remove_connection_tokens(headers: &mut HeaderMap) {
         is_known && (has_upgrade || !token.eq_ignore_ascii_case("upgrade"))
     };
 
+    // In the common case, the `Connection` header needs no change.
     let values = headers.get_all(CONNECTION);
     if values.iter().all(|value| value.to_str().is_ok_and(is_kept)) {
         return;
@@ -440,7 +445,8 @@ fn remove_aliases(headers: &mut HeaderMap, matched_names: &[&str]) {
         headers.remove(alias);
     }
 
-    // With HTTP/1, hyper sends only the trailers that this header announces.
+    // Removing the `Trailer` header drops the trailers, because hyper sends only announced
+    // trailers over HTTP/1.
     let announces_matched = |value: &HeaderValue| match value.to_str() {
         Ok(names) => names.split(',').any(|name| reads_as_matched(name.trim())),
         Err(_) => true,
@@ -458,7 +464,7 @@ fn apply_mismatch_action(headers: &mut HeaderMap, header: &HeaderMatch) {
         return;
     };
 
-    // Adding a header fails only beyond 32,768 headers.
+    // The errors are ignored, because adding a header fails only beyond 32,768 headers.
     match header.mismatch {
         Some(Mismatch::Add) => drop(headers.try_append(name, value)),
         Some(Mismatch::Replace) => drop(headers.try_insert(name, value)),

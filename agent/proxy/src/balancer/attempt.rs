@@ -1,4 +1,4 @@
-//! One attempt to reach one backend, and the result that outlier detection gets for it.
+//! An attempt to reach one backend, and how its outcome is reported to outlier detection.
 //!
 //! | traffic | success | stall |
 //! |---|---|---|
@@ -27,7 +27,7 @@ use crate::http_client::{Http2Status, StreamSlot};
 use crate::mtls::is_rejection;
 use crate::transport::{Tap, tapped};
 
-/// Connect timeout of an attempt that another attempt can follow.
+/// The connect timeout for every backend attempt except the last.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Connect timeout of the last attempt. It covers three SYNs.
 const LAST_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,7 +45,8 @@ pub(crate) struct Attempt {
     stream_slot: Option<StreamSlot>,
     /// When the request was sent. It is set only while the request waits for its response.
     sent_at: Option<Instant>,
-    /// Whether the request has a connection. Only then can the backend stall.
+    /// Whether a connection to the backend is established for the request. A missing response
+    /// counts as a backend stall only in that case.
     is_connected: AtomicBool,
     has_counted_stall: bool,
     is_waiting_for_certificate: bool,
@@ -57,7 +58,7 @@ pub(crate) enum DatagramResult {
     Replied,
     /// The backend has answered with an ICMP error.
     Refused,
-    /// There has been no reply in time.
+    /// The backend has not replied to the datagrams in time.
     Silent,
 }
 
@@ -105,7 +106,7 @@ impl Attempt {
         self.is_last
     }
 
-    /// Returns the ends of a connection from `source` to the backend.
+    /// Describes an egress TCP connection from `source` to the selected backend.
     pub(crate) const fn ends(&self, source: SocketAddr) -> Intercepted {
         Intercepted {
             client: source,
@@ -116,8 +117,8 @@ impl Attempt {
         }
     }
 
-    /// Opens a connection for a protocol other than HTTP. The connection reports its own result,
-    /// and is cut if the backend's node is lost.
+    /// Opens a backend connection for a protocol other than HTTP. The connection reports its
+    /// success or failure to outlier detection, and is aborted if the backend's node is lost.
     pub(crate) async fn connect(mut self, dialer: &Dialer, hop: &Hop) -> Result<Dialed, DialError> {
         dialer.prepare(hop).await;
 
@@ -152,16 +153,19 @@ impl Attempt {
 
     /// Sends a request and waits for the head of the response.
     ///
-    /// If the backend's node becomes unreachable, it gives up provided that `can_move` says that
-    /// another backend could get the request. `on_http2` learns which connection is used.
+    /// If the backend's node becomes unreachable and `can_retry` returns true, the wait ends early
+    /// so that another backend can take the request. `on_http2` is called with the status of the
+    /// HTTP/2 connection that carries the request.
     pub(crate) async fn send(
         &mut self,
         dialer: &Arc<Dialer>,
         hop: &Hop,
         request: Request<PooledBody>,
-        can_move: impl Fn() -> bool,
+        can_retry: impl Fn() -> bool,
         on_http2: &(dyn Fn(&Arc<Http2Status>) + Sync),
     ) -> Result<Response<Incoming>, Fault> {
+        // If the request times out during this wait, the flag keeps the backend from being
+        // blamed.
         self.is_waiting_for_certificate = true;
         dialer.prepare(hop).await;
         self.is_waiting_for_certificate = false;
@@ -179,22 +183,23 @@ impl Attempt {
             is_connected: &self.is_connected,
             on_http2,
         };
-        let must_move = async {
+        let should_fail_over = async {
             self.pool.unreachable.cancelled().await;
-            can_move()
+            can_retry()
         };
 
-        // A client without a timeout never gives up, so its request has to report the hang itself.
+        // A client without a timeout never gives up, so report a hanging backend while the
+        // request is still waiting. This future never completes.
         let report_hang = async {
             while !self.has_counted_stall {
                 sleep(HANG_CHECK_INTERVAL).await;
 
                 let address = self.backend.address;
                 let mut state = self.caller.state();
-                if self.is_connected.load(Relaxed)
+                let is_stalled = self.is_connected.load(Relaxed)
                     && state.is_hanging(address, Instant::now())
-                    && state.is_silent_since(address, sent_at)
-                {
+                    && state.is_silent_since(address, sent_at);
+                if is_stalled {
                     count_stall(&mut state, self.client, address);
                     self.has_counted_stall = true;
                 }
@@ -202,18 +207,20 @@ impl Attempt {
             std::future::pending().await
         };
 
-        let sent = tokio::select! {
+        let response = tokio::select! {
             biased;
-            sent = self.pool.send(&sending, request, &mut self.stream_slot) => sent,
-            true = must_move => Err(Fault::Unreachable),
+            response = self.pool.send(&sending, request, &mut self.stream_slot) => response,
+            true = should_fail_over => Err(Fault::Unreachable),
             never = report_hang => never,
         };
 
-        match sent {
+        // The proxy itself aborts connections to a lost node, so report the unreachable node
+        // instead of the resulting connection error.
+        match response {
             Err(Fault::Died | Fault::Reset(_)) if self.pool.lost.is_cancelled() => {
                 Err(Fault::Unreachable)
             }
-            sent => sent,
+            response => response,
         }
     }
 
@@ -256,9 +263,11 @@ impl Attempt {
         }
     }
 
-    /// Reports that no attempt follows, so that the client sees this fault.
+    /// Reports to outlier detection that a failed attempt is not retried, so the client sees the
+    /// error.
     pub(crate) fn count_failure(&self, fault: &Fault) {
-        // A stall already counts as a failure, and a reset stream was cancelled on purpose.
+        // Skip backend timeouts, which already count as failures, and reset streams, which were
+        // cancelled on purpose.
         if self.is_waiting_for_certificate || !matches!(fault, Fault::Timeout | Fault::Reset(_)) {
             self.count_error_for_client();
         }
@@ -287,7 +296,8 @@ impl Attempt {
             DatagramResult::Refused => {
                 state.results.count(self.client, Some(address), Refused);
             }
-            // The agent knows whether the service replies at all, and whether a policy has dropped the datagram.
+            // Report the missing reply and let the agent judge it. The agent knows whether the
+            // service ever replies, and whether a policy has dropped the datagram.
             DatagramResult::Silent => state.results.count(self.client, Some(address), Unanswered),
         }
     }
@@ -325,7 +335,8 @@ impl Drop for Attempt {
         let address = self.backend.address;
         let mut state = self.caller.state();
 
-        // The client has left before the response.
+        // If the request is still waiting, its client has given up. Blame the backend only if
+        // it has sent no response at all during a long wait.
         if let Some(sent_at) = self.sent_at {
             state.abandon_wait(address, sent_at);
 
@@ -343,7 +354,8 @@ impl Drop for Attempt {
 }
 
 impl ConnectionObserver {
-    /// The client has stopped sending, either regularly or because the connection is cut.
+    /// Reports a stalled backend if the client closes or loses its connection after waiting at
+    /// least [`SLOW_RESPONSE`] for a backend that has sent nothing.
     fn client_finished(&mut self) {
         let Some(first_write) = self.first_write else {
             return;

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tower::retry::budget::{Budget as _, TpsBudget};
 
 use super::attempt::Attempt;
-use super::choice::{Draw, Frontend, Load};
+use super::choice::{Frontend, Load, SelectionInput};
 use super::pool::Pool;
 use super::results::{ALL_EXTERNAL_CLIENTS, Results};
 use crate::sockets::client_network;
@@ -32,8 +32,9 @@ const SERVICE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The latency above which a response counts as slow. The datapath uses the same limit for stalled
 /// connections.
 pub(super) const SLOW_RESPONSE: Duration = Duration::from_millis(500);
-/// A backend hangs if this many requests in a row are waiting for it, while other backends have
-/// answered as many quickly. Long polls alone do not meet the second condition.
+/// The threshold for detecting a hanging backend: this many consecutive requests must be
+/// waiting for it, while other backends have answered this many requests quickly. The second
+/// condition keeps long polling from looking like a hang.
 const HANG_EVIDENCE: u32 = 5;
 /// A client avoids a hanging backend once this many of its requests are open, even before the
 /// agent has ejected the backend.
@@ -75,7 +76,7 @@ pub(super) struct State {
     pub(super) results: Results,
     /// The number of in-flight requests per client, keyed by [`client_network`].
     open_requests: HashMap<IpAddr, u32>,
-    /// The number of quick responses from all backends so far.
+    /// The total number of responses, from any backend, that arrived within [`SLOW_RESPONSE`].
     quick_responses: u64,
     /// How many requests an ejected backend may still get, keyed by client and backend.
     allowances: HashMap<(IpAddr, SocketAddr), u32>,
@@ -123,8 +124,8 @@ impl Caller {
                 latest: frontend.cloned().unwrap_or_default(),
                 is_listed: frontend.is_some(),
             }),
-            // The default of Gateway API and Linkerd: a fifth of the requests of the last ten
-            // seconds, plus ten retries a second.
+            // The retry budget is the default of Gateway API and Linkerd: 20 % of the requests of
+            // the last ten seconds, plus ten retries per second.
             retry_budget: TpsBudget::new(Duration::from_secs(10), 10, 0.2),
             state: Mutex::new(state),
         }
@@ -190,7 +191,8 @@ impl Caller {
         self.retry_budget.withdraw()
     }
 
-    /// Selects the backend for the next attempt. `None` if the service has no backend.
+    /// Selects the backend for a client's next attempt, avoiding the backends in `tried`, and
+    /// counts the attempt as load on that backend. Returns `None` if the service has no backend.
     pub(crate) fn select(
         self: &Arc<Self>,
         client: IpAddr,
@@ -201,21 +203,24 @@ impl Caller {
         let now = Instant::now();
         let mut state = self.state();
 
-        let draw = Draw {
+        let input = SelectionInput {
             turn: state.turn,
             random: [fastrand::u64(..), fastrand::u64(..)],
             tried,
             is_last,
         };
-        let selected = frontend.select(&draw, |backend| state.load(client, backend.address, now));
+        let selected = frontend.select(&input, |backend| state.load(client, backend.address, now));
         let Some(&selected) = selected else {
             state.results.count(client, None, ConnectResult::Failed);
             return None;
         };
 
+        // Retries do not advance the round-robin counter.
         if tried.is_empty() {
             state.turn = state.turn.wrapping_add(1);
         }
+
+        // If the backend is ejected, this attempt uses up one of its trial requests.
         state.use_allowances(client, selected.address);
 
         let backend = state.backend_entry(selected, now);
@@ -281,7 +286,8 @@ impl Caller {
         }
     }
 
-    /// Updates the identities of the backends that are in use. Returns whether one has changed.
+    /// Updates the security identities of the backends in use. Returns whether any identity has
+    /// changed.
     pub(super) fn follow_identities(&self, former_backends: &BTreeMap<IpAddr, u32>) -> bool {
         let frontend = self.frontend();
         let mut has_changed = false;
@@ -380,7 +386,7 @@ impl State {
         }
     }
 
-    /// Notes that a request no longer waits, although it has had no response.
+    /// Records that a request has stopped waiting for a backend without receiving a response.
     pub(super) fn abandon_wait(&mut self, address: SocketAddr, sent_at: Instant) {
         let Some(backend) = self.backends.get_mut(&address) else {
             return;
@@ -491,9 +497,11 @@ impl State {
                 silence: None,
             });
 
-        // The backend's node is reachable again, or its address may now belong to another pod.
+        // Replace the connection pool if the backend's node was unreachable, or if the backend
+        // address may now belong to another pod.
         if backend.pool.unreachable.is_cancelled() || backend.source.identity != selected.identity {
-            // Streams of the old pool are still open, and have to end if the node is lost later.
+            // Keep the old pool's cancellation token, so that its open streams also end if the node
+            // is lost later.
             let lost = if backend.pool.lost.is_cancelled() {
                 CancellationToken::new()
             } else {

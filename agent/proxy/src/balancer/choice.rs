@@ -1,4 +1,4 @@
-//! Selects the backend of a request. Pure.
+//! The load balancing algorithms that select the backend of a request. This module does no I/O.
 
 use landbridge_agent_mesh::{BalancedBackend, BalancedFrontend};
 use landbridge_kvstore_schema::RequestAlgorithm;
@@ -8,9 +8,9 @@ use landbridge_kvstore_schema::RequestAlgorithm;
 pub(crate) struct Frontend {
     pub(crate) source: BalancedFrontend,
     /// The cumulative weights: for each backend, its weight plus the weights of earlier backends.
-    ends: Vec<u64>,
-    /// The stride with which round robin walks through the total weight. It visits each position
-    /// once per round, and spreads a backend's turns across the round.
+    cumulative_weights: Vec<u64>,
+    /// The stride of weighted round robin through the range from 0 to the total weight. It hits
+    /// each value once per round, and spreads a backend's requests evenly across the round.
     step: u64,
 }
 
@@ -22,34 +22,40 @@ pub(super) struct Load {
 }
 
 /// The inputs for selecting the backend of one attempt.
-pub(super) struct Draw<'a> {
+pub(super) struct SelectionInput<'a> {
     /// The round-robin counter: the number of attempts of the calling pod or Gateway, excluding
     /// retries.
     pub(super) turn: u32,
     pub(super) random: [u64; 2],
-    /// The backends of the earlier attempts.
+    /// The backends that earlier attempts of the same request have already tried.
     pub(super) tried: &'a [BalancedBackend],
     pub(super) is_last: bool,
 }
 
 impl Frontend {
     pub(super) fn new(source: BalancedFrontend) -> Self {
-        let mut sum = 0;
-        let ends = source.backends.iter().map(|backend| {
-            sum += u64::from(backend.weight);
-            sum
-        });
-        let ends = ends.collect();
+        let mut total_weight = 0;
+        let mut cumulative_weights = Vec::with_capacity(source.backends.len());
+        for backend in &source.backends {
+            total_weight += u64::from(backend.weight);
+            cumulative_weights.push(total_weight);
+        }
 
-        // A step near the golden ratio spreads turns evenly. It must be coprime with the total
-        // weight to visit every position.
-        let step = (sum * 618 / 1000..sum)
-            .find(|step| common_divisor(*step, sum) == 1)
+        // A round-robin stride near the golden ratio of the total weight interleaves the
+        // backends evenly. It must be coprime with the total weight, or some weight would be
+        // skipped.
+        let step = (total_weight * 618 / 1000..total_weight)
+            .find(|step| common_divisor(*step, total_weight) == 1)
             .unwrap_or(1);
-        Self { source, ends, step }
+        Self {
+            source,
+            cumulative_weights,
+            step,
+        }
     }
 
-    /// Returns the current record of a backend, whose weight or identity may have changed.
+    /// Looks up a backend in the service's current backend list, where its weight or identity may
+    /// have changed.
     pub(super) fn find(&self, backend: &BalancedBackend) -> Option<&BalancedBackend> {
         let backends = &self.source.backends;
         let position = backends
@@ -60,7 +66,7 @@ impl Frontend {
         backends.get(position)
     }
 
-    /// Whether a backend gets a share of the requests.
+    /// Whether a backend still belongs to the service and has a weight above zero.
     pub(super) fn uses(&self, backend: &BalancedBackend) -> bool {
         self.find(backend).is_some_and(|current| current.weight > 0)
     }
@@ -68,70 +74,81 @@ impl Frontend {
     /// Selects the backend for an attempt. Returns `None` if the service has no backend.
     pub(super) fn select(
         &self,
-        draw: &Draw<'_>,
+        input: &SelectionInput<'_>,
         load: impl Fn(&BalancedBackend) -> Load,
     ) -> Option<&BalancedBackend> {
-        let total_weight = *self.ends.last().filter(|sum| **sum > 0)?;
+        let total_weight = *self.cumulative_weights.last().filter(|sum| **sum > 0)?;
         let algorithm = self.source.settings.algorithm;
         let position = if algorithm == RequestAlgorithm::RoundRobin {
-            u64::from(draw.turn) * self.step
+            u64::from(input.turn) * self.step
         } else {
-            draw.random[0]
+            input.random[0]
         };
         let first = self.backend_at(position % total_weight);
 
-        if !draw.tried.is_empty() || load(first).is_ejected {
-            return self.substitute(draw, load);
+        if !input.tried.is_empty() || load(first).is_ejected {
+            return self.substitute(input, load);
         }
         if algorithm != RequestAlgorithm::LeastRequest {
             return Some(first);
         }
 
-        // Draw the second candidate from the same cluster, so that each cluster keeps its share.
-        let start_of = |cluster: u32| {
-            let first_index = self
-                .source
-                .backends
-                .partition_point(|backend| u32::from(backend.cluster) < cluster);
-            first_index.checked_sub(1).map_or(0, |last| self.ends[last])
-        };
-        let start = start_of(first.cluster.into());
-        let end = start_of(u32::from(first.cluster) + 1);
-        let offset = draw.random[1]
+        // Least request compares two random backends by their open requests per unit of weight.
+        // Both are in the same cluster, which preserves the traffic split between clusters.
+        let second = self.random_backend_in_cluster(first.cluster.into(), input.random[1]);
+        let is_second_less_loaded = load(second).open * u64::from(first.weight)
+            < load(first).open * u64::from(second.weight);
+        if is_second_less_loaded && !load(second).is_ejected {
+            Some(second)
+        } else {
+            Some(first)
+        }
+    }
+
+    /// Maps a random number to a backend of `cluster`, in proportion to the backend weights.
+    fn random_backend_in_cluster(&self, cluster: u32, random: u64) -> &BalancedBackend {
+        let start = self.weight_before_cluster(cluster);
+        let end = self.weight_before_cluster(cluster + 1);
+        let offset = random
             .checked_rem(end.saturating_sub(start))
             .unwrap_or_default();
-        let second = self.backend_at(start + offset);
+        self.backend_at(start + offset)
+    }
 
-        let is_better = load(second).open * u64::from(first.weight)
-            < load(first).open * u64::from(second.weight);
-        Some(if is_better && !load(second).is_ejected {
-            second
-        } else {
-            first
-        })
+    /// Returns the total weight of the backends whose cluster ID is below `cluster`.
+    fn weight_before_cluster(&self, cluster: u32) -> u64 {
+        let first_index = self
+            .source
+            .backends
+            .partition_point(|backend| u32::from(backend.cluster) < cluster);
+        first_index
+            .checked_sub(1)
+            .map_or(0, |last| self.cumulative_weights[last])
     }
 
     /// Returns the backend whose range of the cumulative weights contains `position`.
     fn backend_at(&self, position: u64) -> &BalancedBackend {
-        let index = self.ends.partition_point(|end| *end <= position);
-        &self.source.backends[index.min(self.ends.len() - 1)]
+        let index = self
+            .cumulative_weights
+            .partition_point(|end| *end <= position);
+        &self.source.backends[index.min(self.cumulative_weights.len() - 1)]
     }
 
     /// Selects a backend for a retry or in place of an ejected backend, by weight among the
     /// best-ranked backends. As in the datapath, the last attempt prefers an untried cluster.
     fn substitute(
         &self,
-        draw: &Draw<'_>,
+        input: &SelectionInput<'_>,
         load: impl Fn(&BalancedBackend) -> Load,
     ) -> Option<&BalancedBackend> {
-        // The lowest rank is the best, and earlier criteria take precedence.
+        // Rank each backend by its drawbacks, most serious first. The lowest rank is the best.
         let rank = |backend: &BalancedBackend| {
-            let was_tried = draw
+            let was_tried = input
                 .tried
                 .iter()
                 .any(|tried| tried.address == backend.address);
-            let repeats_cluster = draw.is_last
-                && draw
+            let repeats_cluster = input.is_last
+                && input
                     .tried
                     .iter()
                     .any(|tried| tried.cluster == backend.cluster);
@@ -142,6 +159,7 @@ impl Frontend {
                 backend.weight == 0,
             )
         };
+
         let best_rank = self.source.backends.iter().map(rank).min()?;
         let candidates = self
             .source
@@ -150,8 +168,9 @@ impl Frontend {
             .filter(|backend| rank(backend) == best_rank);
         let mut candidates = candidates.map(|backend| (backend, u64::from(backend.weight.max(1))));
 
+        // Pick one of the best-ranked backends at random, in proportion to its weight.
         let total_weight: u64 = candidates.clone().map(|(_, weight)| weight).sum();
-        let position = draw.random[1] % total_weight;
+        let position = input.random[1] % total_weight;
         let mut end = 0;
         candidates.find_map(|(backend, weight)| {
             end += weight;
@@ -204,14 +223,14 @@ mod tests {
         (tried, is_last): (&[usize], bool),
         load: impl Fn(u16) -> Load,
     ) -> Vec<u32> {
-        let mut counts = vec![0; frontend.ends.len()];
+        let mut counts = vec![0; frontend.cumulative_weights.len()];
         let mut random = fastrand::Rng::with_seed(1);
         let tried: Vec<_> = tried
             .iter()
             .map(|at| frontend.source.backends[*at])
             .collect();
         for turn in 0..turns {
-            let draw = Draw {
+            let draw = SelectionInput {
                 turn,
                 random: [random.u64(..), random.u64(..)],
                 tried: &tried,
@@ -271,7 +290,7 @@ mod tests {
             [0, 10, 0],
             "an ejected one is better than one that has failed"
         );
-        let draw = Draw {
+        let draw = SelectionInput {
             turn: 0,
             random: [0; 2],
             tried: &[],

@@ -33,7 +33,7 @@ const UNREPEATABLE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) type PooledBody = Revocable<Replay>;
 
-/// Why an attempt has no response.
+/// The reason why an attempt to send a request to a backend produced no response.
 #[derive(Debug)]
 pub(crate) enum Fault {
     Dial(DialError),
@@ -58,7 +58,8 @@ pub(super) struct Pool {
     with_mtls: Connections,
     /// Cancelled when the backend's node stops answering probes. It ends the wait for a connection.
     pub(super) unreachable: CancellationToken,
-    /// Cancelled when the node has been unreachable for long, or the pod is deleted. It cuts all connections.
+    /// Cancelled when the backend's node has been unreachable for a long time, or the backend pod
+    /// is deleted. This aborts all connections of the pool.
     pub(super) lost: CancellationToken,
 }
 
@@ -73,12 +74,12 @@ struct Http1Connection {
     last_response: Instant,
 }
 
-/// How a request reaches its backend.
+/// The parameters for connecting to a backend and sending one request to it.
 pub(super) struct Sending<'a> {
     pub(super) dialer: &'a Arc<Dialer>,
     pub(super) hop: &'a Hop,
     pub(super) connect_timeout: Duration,
-    /// Set as soon as the request has a connection.
+    /// A flag that the pool sets once it has a backend connection for the request.
     pub(super) is_connected: &'a AtomicBool,
     pub(super) on_http2: &'a (dyn Fn(&Arc<Http2Status>) + Sync),
 }
@@ -147,8 +148,8 @@ impl Pool {
         }
     }
 
-    /// Sends a request in its own version of HTTP. `stream_slot` receives what has to stay alive
-    /// as long as the response.
+    /// Sends a request over a pooled connection of the same HTTP version. For HTTP/2, the stream
+    /// reservation is stored in `stream_slot`, which the caller must keep until the response ends.
     pub(super) async fn send(
         &self,
         sending: &Sending<'_>,
@@ -168,7 +169,8 @@ impl Pool {
                 Err(error) => error,
             };
             request = match error.take_message() {
-                // The pooled connection had just been closed.
+                // The reused connection closed before the request was written, so try another
+                // connection.
                 Some(unsent) if !sent.was_on_new_connection => unsent,
                 Some(_) => {
                     let rejection = DialError::behind(&error.into_error());
@@ -206,6 +208,8 @@ impl Pool {
         }
     }
 
+    /// Sends a request over an idle HTTP/1 connection, or over a new connection if none is idle.
+    /// The connection returns to the pool once the response headers have arrived.
     async fn send_http1(
         &self,
         sending: &Sending<'_>,
@@ -306,7 +310,8 @@ impl Pool {
         }
     }
 
-    /// Gives up on `opening` after `limit`, or as soon as the backend's node is unreachable.
+    /// Waits for a backend connection to open. Fails after `limit`, or as soon as the backend's
+    /// node is unreachable.
     async fn within<T>(
         &self,
         limit: Duration,

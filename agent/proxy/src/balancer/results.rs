@@ -7,7 +7,7 @@ use landbridge_agent_mesh::BackendResults;
 use landbridge_bpf_maps::ConnectResult;
 use landbridge_proxy_contract::results::ResultCounts;
 
-/// Stands for all external clients, like `BackendKey::OUTSIDE`.
+/// The placeholder client IP that represents all external clients, like `BackendKey::OUTSIDE`.
 pub(super) const ALL_EXTERNAL_CLIENTS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 /// Maximum number of client and backend pairs between two polls by the agent. Further clients are
 /// counted together.
@@ -37,7 +37,8 @@ impl Results {
         self.entry(client, Some(backend)).server_errors += 1;
     }
 
-    /// Forgets the counts of backends that are gone. Without an agent, nothing else removes them.
+    /// Drops the attempt statistics of backends that no longer exist. They would otherwise
+    /// accumulate while no agent polls the proxy.
     pub(super) fn retain_backends(&mut self, exists: impl Fn(&SocketAddr) -> bool) {
         self.0
             .retain(|key, _| key.backend.as_ref().is_none_or(&exists));

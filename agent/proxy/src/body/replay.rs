@@ -13,7 +13,8 @@ use crate::sync::lock;
 
 /// A request cannot be retried once more than this many bytes of its body have been sent.
 const MAX_BYTES: usize = 32 << 10;
-/// The reader number of a copy, which reads only recorded data and is not stopped by other readers.
+/// The reader number that marks an independent copy of a request body. Such a copy reads only
+/// buffered data, and stays valid when a retry starts a new reader.
 const COPY: u32 = u32::MAX;
 
 /// Streams a body, and keeps its first bytes for a retry.
@@ -23,20 +24,38 @@ pub(crate) struct Replay<B = RequestBody> {
     /// The sequence number of this reader of the body. Only the reader with the highest number gets
     /// data.
     number: u32,
-    /// The number of bytes that this reader has returned.
+    /// The number of request body bytes that this reader has returned so far.
     position: usize,
-    has_trailers: bool,
+    has_sent_trailers: bool,
 }
 
 struct Recording<B> {
     source: B,
     len: Option<u64>,
-    /// The data read so far. It is copied, because a chunk may keep a much larger buffer alive.
-    /// `None` if the body exceeded [`MAX_BYTES`] or failed.
+    /// The part of the request body read so far, or `None` if the body exceeded [`MAX_BYTES`] or
+    /// failed. The data is copied, because a chunk may keep a much larger buffer alive.
     bytes: Option<Vec<u8>>,
     trailers: Option<HeaderMap>,
     has_ended: bool,
     reader: u32,
+}
+
+impl<B> Recording<B> {
+    /// Whether a reader may still read the request body: it belongs to the latest attempt, or is an
+    /// independent copy.
+    const fn is_readable_by(&self, reader_number: u32) -> bool {
+        reader_number == self.reader || reader_number == COPY
+    }
+
+    /// Buffers a chunk of the request body for retries. Discards the buffer instead if
+    /// `total_bytes`, the body size so far, exceeds [`MAX_BYTES`].
+    fn append(&mut self, chunk: &[u8], total_bytes: usize) {
+        if total_bytes > MAX_BYTES {
+            self.bytes = None;
+        } else if let Some(bytes) = &mut self.bytes {
+            bytes.extend_from_slice(chunk);
+        }
+    }
 }
 
 impl<B: Body> Replay<B> {
@@ -56,7 +75,7 @@ impl<B: Body> Replay<B> {
             shared,
             number: 0,
             position: 0,
-            has_trailers: false,
+            has_sent_trailers: false,
         }
     }
 
@@ -67,8 +86,8 @@ impl<B: Body> Replay<B> {
             .is_none_or(|shared| lock(shared).bytes.is_some())
     }
 
-    /// Like [`Replay::can_repeat`], and also stops the current reader, which may be on another thread.
-    /// The next reader then gets the whole body.
+    /// Prepares the request body for a retry by stopping the current reader, which may be on
+    /// another thread. Returns false, and stops nothing, if the body is no longer fully buffered.
     pub(crate) fn rewind(&self) -> bool {
         self.shared.as_ref().is_none_or(|shared| {
             let recording = &mut *lock(shared);
@@ -86,7 +105,7 @@ impl<B: Body> Replay<B> {
             shared: self.shared.clone(),
             number: COPY,
             position: 0,
-            has_trailers: false,
+            has_sent_trailers: false,
         };
         self.shared
             .as_ref()
@@ -106,7 +125,7 @@ impl<B: Body> Replay<B> {
             shared: self.shared.clone(),
             number,
             position: 0,
-            has_trailers: false,
+            has_sent_trailers: false,
         }
     }
 }
@@ -115,6 +134,8 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for Replay<B> {
     type Data = Bytes;
     type Error = BoxError;
 
+    /// Returns the next frame of the request body: first the data that earlier attempts have
+    /// buffered, then new data from the client, and finally the trailers.
     fn poll_frame(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -123,13 +144,13 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for Replay<B> {
             shared: Some(shared),
             number,
             position,
-            has_trailers,
+            has_sent_trailers,
         } = self.get_mut()
         else {
             return Poll::Ready(None);
         };
         let recording = &mut *lock(shared);
-        if ![recording.reader, COPY].contains(number) {
+        if !recording.is_readable_by(*number) {
             return Poll::Ready(Some(Err("a later attempt sends the request".into())));
         }
 
@@ -143,20 +164,19 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for Replay<B> {
         }
 
         while !recording.has_ended {
-            match ready!(Pin::new(&mut recording.source).poll_frame(context))
-                .map(|frame| frame.map(Frame::into_data))
-            {
-                Some(Ok(Ok(data))) => {
-                    *position += data.len();
-                    if *position > MAX_BYTES {
-                        recording.bytes = None;
-                    } else if let Some(bytes) = &mut recording.bytes {
-                        bytes.extend_from_slice(&data);
+            match ready!(Pin::new(&mut recording.source).poll_frame(context)) {
+                Some(Ok(frame)) => match frame.into_data() {
+                    Ok(data) => {
+                        *position += data.len();
+                        recording.append(&data, *position);
+                        return Poll::Ready(Some(Ok(Frame::data(data))));
                     }
-                    return Poll::Ready(Some(Ok(Frame::data(data))));
-                }
-                Some(Ok(Err(frame))) => recording.trailers = frame.into_trailers().ok(),
+                    // A frame without data holds the trailers. Store them so that every attempt can send
+                    // them.
+                    Err(frame) => recording.trailers = frame.into_trailers().ok(),
+                },
                 Some(Err(error)) => {
+                    // Discard the buffer, so that an incomplete body is never retried.
                     recording.bytes = None;
                     return Poll::Ready(Some(Err(error.into())));
                 }
@@ -164,30 +184,27 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for Replay<B> {
             }
         }
 
-        if *has_trailers {
+        if *has_sent_trailers {
             return Poll::Ready(None);
         }
         let trailers = recording.trailers.clone();
-        *has_trailers = trailers.is_some();
+        *has_sent_trailers = trailers.is_some();
         Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {
         self.shared.as_ref().is_none_or(|shared| {
-            let Recording {
-                source,
-                bytes,
-                trailers,
-                has_ended,
-                reader,
-                ..
-            } = &*lock(shared);
-            [*reader, COPY].contains(&self.number)
-                && bytes
-                    .as_ref()
-                    .is_none_or(|bytes| self.position >= bytes.len())
-                && (trailers.is_none() || self.has_trailers)
-                && (*has_ended || source.is_end_stream())
+            let recording = lock(shared);
+            let has_unsent_data = recording
+                .bytes
+                .as_ref()
+                .is_some_and(|bytes| self.position < bytes.len());
+            let has_unsent_trailers = recording.trailers.is_some() && !self.has_sent_trailers;
+
+            recording.is_readable_by(self.number)
+                && !has_unsent_data
+                && !has_unsent_trailers
+                && (recording.has_ended || recording.source.is_end_stream())
         })
     }
 

@@ -1,4 +1,5 @@
-//! What an open connection may carry, as the rules and the identity of its peer change. Pure.
+//! Tracks what an open connection may carry as the policy rules and the peer's identity change.
+//! This module does no I/O.
 
 use std::io;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ pub(super) struct Standing {
     cutoff: Option<Cutoff>,
 }
 
-/// The part of a connection that leads to the other pod.
+/// Whether the connection between the proxy and the other pod is plaintext or uses mTLS.
 pub(super) enum Link {
     Plain,
     Authenticated {
@@ -118,7 +119,8 @@ impl Standing {
     }
 
     pub(super) fn set_link(&mut self, mut link: Link, rules: &Rules) {
-        // The peer may have been relabelled during the handshake.
+        // If the peer's identity changed during the handshake, remember what the identity in
+        // its certificate allows. The new identity must not exceed those permissions.
         if let Link::Authenticated {
             peer,
             proven_access,
@@ -158,7 +160,7 @@ impl Standing {
         true
     }
 
-    /// Applies the current rules.
+    /// Recomputes what the connection may carry under `rules`, and whether it must be closed.
     pub(super) fn review(&mut self, rules: &Rules) {
         if let Some(access) = rules.for_open(&self.ends, &self.selectors) {
             self.access = Arc::new(access);
@@ -172,39 +174,66 @@ impl Standing {
         }
     }
 
+    /// Whether the local pod of the connection was deleted, or replaced by a pod with the same IP.
+    /// Remembers the pod's interface index when it is first known.
+    fn detect_pod_deletion(&mut self, rules: &Rules) -> bool {
+        let Some(pods) = &rules.settings.pod_interfaces else {
+            return false;
+        };
+
+        let current_interface = pods.get(&self.ends.pod()).copied();
+        self.pod_interface = self.pod_interface.or(current_interface);
+        self.pod_interface != current_interface
+    }
+
+    /// Returns the reason why the connection must be closed under `rules`, or `None` if it may stay
+    /// open.
     fn find_cutoff(&mut self, rules: &Rules) -> Option<Cutoff> {
-        // The datapath no longer delivers packets for this pod, not even the reset of its peer.
-        if let Some(pods) = &rules.settings.pod_interfaces {
-            let current_interface = pods.get(&self.ends.pod()).copied();
-            self.pod_interface = self.pod_interface.or(current_interface);
-            if self.pod_interface != current_interface {
-                return Some(Cutoff::PodDeleted);
-            }
+        // The proxy has to close a deleted pod's connections itself, because the datapath no
+        // longer delivers any packets for that pod, not even the peer's reset.
+        if self.detect_pod_deletion(rules) {
+            return Some(Cutoff::PodDeleted);
         }
         if self.has_unchecked_client && rules.has_client_rules(&self.ends) {
             return Some(Cutoff::ClientRules);
         }
 
-        let Link::Authenticated {
-            peer,
-            proven_access,
-        } = self.link.as_mut()?
-        else {
-            let decision = authorize(&self.access, Security::Plain, &Traffic::Connection);
-            return decision.is_denied().then_some(Cutoff::MtlsRequired);
-        };
-        if !peer.is_trusted(rules) {
-            return Some(Cutoff::Distrusted);
+        match self.link.as_mut()? {
+            Link::Plain => {
+                let decision = authorize(&self.access, Security::Plain, &Traffic::Connection);
+                decision.is_denied().then_some(Cutoff::MtlsRequired)
+            }
+            Link::Authenticated { peer, .. } => {
+                if peer.is_trusted(rules) {
+                    self.check_changed_identity(rules)
+                } else {
+                    Some(Cutoff::Distrusted)
+                }
+            }
         }
+    }
 
-        // A new label should not break the connection. But the datapath only relays what the peer's
-        // node claims, so the new identity must not allow more than the certificate has proven.
-        let proven_access = proven_access.as_mut()?;
+    /// Checks an mTLS connection whose peer now has a different identity than its certificate.
+    /// Returns `None` if the connection may stay open.
+    ///
+    /// A label change should not break the connection. But the new identity is only a claim of the
+    /// peer's node, so it must be in the same cluster as the certificate's identity and must not
+    /// allow more.
+    fn check_changed_identity(&mut self, rules: &Rules) -> Option<Cutoff> {
+        let Some(Link::Authenticated {
+            peer,
+            proven_access: Some(proven_access),
+        }) = &mut self.link
+        else {
+            return None;
+        };
+
         let identity_bits = rules.settings.rules.identity_bits;
         let is_same_cluster =
             cluster_of(peer.identity(), identity_bits) == cluster_of(self.ends.peer, identity_bits);
 
-        // The rules of the proven identity exist only as long as some pod has that identity.
+        // The rules for the certificate's identity disappear once no pod has that identity. So
+        // replace the remembered permissions only if that keeps the connection open.
         let proven_ends = Intercepted {
             peer: peer.identity(),
             ..self.ends
