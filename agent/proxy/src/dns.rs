@@ -42,11 +42,12 @@ const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum interval between saves of the learned names, which a new proxy restores after a crash.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between saves is at least this many times the duration of the last save.
+/// The interval between saves of the learned DNS names is at least this many times the duration
+/// of the last save.
 const PAUSE_RATIO: u32 = 200;
 /// Maximum number of events buffered between two polls. The agent polls ten times a second.
 const MAX_EVENTS: usize = 1000;
-/// Maximum number of addresses in an event.
+/// The maximum number of resolved IP addresses that a DNS event reports.
 const MAX_EVENT_RECORDS: usize = 64;
 /// The proxy stops recording events if the agent has not polled for this long.
 const EVENTS_LEASE: Duration = Duration::from_secs(5);
@@ -59,7 +60,7 @@ enum Action<T> {
     Ignore,
 }
 
-/// The state that all listeners share.
+/// The state of the DNS proxy, shared by its UDP and TCP listeners.
 pub(crate) struct DnsProxy {
     folder: Folder,
     state: RefCell<State>,
@@ -126,20 +127,7 @@ impl DnsProxy {
 
         if Instant::now() >= state.next_cleanup {
             state.next_cleanup = Instant::now() + CLEANUP_INTERVAL;
-            let entries = state.maps.addresses()?;
-            let pods = state
-                .rules
-                .settings
-                .rules
-                .pods
-                .values()
-                .filter(|pod| state.selectors.contains_key(&pod.egress));
-            state.names.clean_up(
-                &mut state.maps,
-                entries,
-                &pods.map(|pod| pod.tag).collect(),
-                ProxyMaps::now(),
-            );
+            state.remove_expired_addresses()?;
         }
 
         state.maps.keep_alive()
@@ -189,7 +177,7 @@ impl DnsProxy {
         if let Err(error) =
             fs::write(&temporary_path, text).and_then(|()| fs::rename(temporary_path, &path))
         {
-            warn!(%error, path = %path.display(), "names not saved for the next proxy");
+            warn!(%error, path = %path.display(), "cannot save the learned DNS names for the next proxy");
         }
     }
 
@@ -252,7 +240,11 @@ impl DnsProxy {
             .map_or(Action::Ignore, Action::Reply)
     }
 
-    /// Learns the addresses in the answer to a query that was forwarded.
+    /// Processes a DNS server's answer: allows the pod to connect to the resolved addresses, and
+    /// records an event.
+    ///
+    /// If the addresses do not fit into the BPF map, the pod receives SERVFAIL instead of addresses
+    /// that it could not reach.
     fn check_answer(
         &self,
         packet: &Intercepted,
@@ -268,12 +260,14 @@ impl DnsProxy {
             .rules
             .egress_of(packet.client.ip())
             .and_then(|(pod, _)| Some((pod, state.selectors.get(&pod.egress)?)));
-        let is_learned = pod.is_none_or(|(pod, rules)| {
+
+        // A pod without egress rules needs no addresses in the BPF map.
+        let is_learned = pod.is_none_or(|(pod, selectors)| {
             let expires_at = ProxyMaps::now() + ProxyMaps::time(answer.ttl) + NameEntry::GRACE;
             state.names.learn(
                 &mut state.maps,
                 pod.tag,
-                rules,
+                selectors,
                 &question.name,
                 &answer.addresses,
                 expires_at,
@@ -299,13 +293,31 @@ impl DnsProxy {
 }
 
 impl State {
+    /// Removes learned addresses that have expired, or whose pod no longer has egress rules.
+    fn remove_expired_addresses(&mut self) -> Result<(), MapError> {
+        let map_entries = self.maps.addresses()?;
+        let pods = self.rules.settings.rules.pods.values();
+        let tags_with_rules = pods
+            .filter(|pod| self.selectors.contains_key(&pod.egress))
+            .map(|pod| pod.tag)
+            .collect();
+
+        self.names.clean_up(
+            &mut self.maps,
+            map_entries,
+            &tags_with_rules,
+            ProxyMaps::now(),
+        );
+        Ok(())
+    }
+
     /// Reloads the rules if their file has changed, and applies them to the learned addresses.
     fn follow_rules(&mut self, folder: &Folder) {
         let Some(settings) = self.rules_file.changed(|| folder.rules()) else {
             return;
         };
         let settings = settings.inspect_err(|error| {
-            warn!(%error, "rules cannot be read and allow nothing: use the same version for agent and proxy");
+            warn!(%error, "cannot read the policy rules, so they allow no traffic: use the same version for agent and proxy");
         });
         let rules = settings
             .map(|settings| self.rules.followed_by(settings))
@@ -332,6 +344,8 @@ impl State {
         self.rules = Arc::new(rules);
     }
 
+    /// Buffers an event about a DNS query or answer for the agent. The event is dropped if the
+    /// agent has stopped polling or the buffer is full.
     fn record(
         &mut self,
         packet: &Intercepted,

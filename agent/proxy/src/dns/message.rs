@@ -1,4 +1,5 @@
-//! Reads queries and answers, and writes denials (RFC 1035). Pure.
+//! Parses DNS queries and answers, and builds error replies (RFC 1035). This module does no
+//! I/O.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -12,7 +13,8 @@ use landbridge_proxy_contract::dns::{Answer, Question};
 
 /// No addresses are learned from a CNAME chain longer than this. BIND follows 11 aliases.
 const MAX_ALIASES: usize = 16;
-/// Upper limit for TTLs, in seconds. Resolvers cache records no longer (Unbound, `cache-max-ttl`).
+/// The upper limit for DNS TTLs, in seconds. It matches the longest time that resolvers cache a
+/// record (Unbound's `cache-max-ttl`).
 const MAX_TTL: u32 = 86_400;
 /// Maximum number of distinct record types that are reported for an answer.
 const MAX_TYPES: usize = 8;
@@ -57,7 +59,8 @@ pub(super) fn read_answer(message: &[u8], question: &Question) -> Option<Answer>
         ..Answer::default()
     };
 
-    // Some servers do not repeat a question that they refuse.
+    // Accept an error without a question section, because some DNS servers omit the
+    // question when they refuse a query.
     if message.is_error() && message.header_counts().qdcount() == 0 {
         return Some(empty);
     }
@@ -72,7 +75,9 @@ pub(super) fn read_answer(message: &[u8], question: &Question) -> Option<Answer>
     }
 }
 
-/// Follows the CNAME chain from the queried name and collects the addresses at its end.
+/// Follows the CNAME chain from the queried name and collects the addresses at its end. The TTL
+/// of the result is the lowest TTL along the chain. Returns `None` if a record is malformed or
+/// the chain is too long.
 fn read_records(message: &Message<[u8]>) -> Option<Answer> {
     let mut answer = Answer {
         ttl: MAX_TTL,
@@ -108,7 +113,8 @@ fn read_records(message: &Message<[u8]>) -> Option<Answer> {
         }
     }
 
-    // The DNS records may appear in any order, not necessarily in the order of the CNAME chain.
+    // Search all CNAME records for each link of the chain, because they may appear in any
+    // order.
     let mut name = message.first_question()?.into_qname();
     while let Some((_, ttl, target)) = aliases.iter().find(|(owner, ..)| *owner == name) {
         if answer.aliases.len() == MAX_ALIASES {

@@ -1,4 +1,4 @@
-//! The addresses that pods have learned, with their names. Pure.
+//! Tracks the IP addresses that pods have resolved through DNS, and the names they belong to.
 //!
 //! - An address is in the BPF map if one of the pod's selectors matches one of its names. Other
 //!   addresses are remembered in case new rules allow them.
@@ -14,11 +14,12 @@ use landbridge_proxy_contract::dns::LearnedAddress;
 
 use super::rules::RuleSet;
 
-/// Memory for the names of a pod, in bytes: about 4,000 addresses.
+/// The memory quota for the DNS results of one pod, in bytes. It holds about 4,000 addresses.
 const QUOTA: usize = 1 << 20;
 /// The estimated memory per learned address in bytes, excluding the text of its DNS names.
 const ADDRESS_BYTES: usize = 224;
-/// Maximum number of names remembered per address. The selectors of older names stay in the map.
+/// The maximum number of DNS names remembered per IP address. The `toFQDNs` selectors that
+/// matched older names stay in the BPF map.
 const MAX_NAMES: usize = 4;
 
 /// The `NAMED_ADDRESSES` BPF map. `set` and `remove` return whether they changed the map.
@@ -31,7 +32,8 @@ pub(super) trait AddressMap {
 #[derive(Debug, Default)]
 pub(super) struct Names {
     pods: BTreeMap<u16, PodNames>,
-    /// The pods that had rules at the last cleanup.
+    /// The endpoint tags of the pods that had egress rules when expired addresses were last
+    /// removed.
     known_tags: BTreeSet<u16>,
 }
 
@@ -43,9 +45,18 @@ struct PodNames {
     bytes: usize,
 }
 
-/// Estimates the memory of an address, in bytes.
+/// Estimates how many bytes a resolved IP address and its DNS names occupy.
 fn memory_of(learned: &LearnedAddress) -> usize {
     ADDRESS_BYTES + learned.names.iter().map(String::len).sum::<usize>()
+}
+
+/// Makes `name` the most recent DNS name of an address, keeping at most [`MAX_NAMES`] names.
+fn remember_name(learned: &mut LearnedAddress, name: &str) {
+    if learned.names.first().is_none_or(|latest| latest != name) {
+        learned.names.retain(|other| other != name);
+        learned.names.truncate(MAX_NAMES - 1);
+        learned.names.insert(0, name.to_owned());
+    }
 }
 
 impl PodNames {
@@ -105,6 +116,7 @@ impl Names {
     ) -> bool {
         let selectors: Vec<_> = rules.selectors(name).collect();
         addresses.iter().map(IpAddr::to_canonical).all(|address| {
+            // Remove a known address and insert it again below, so that it is evicted last.
             let pod = self.pods.entry(tag).or_default();
             let mut learned = pod.take(address).unwrap_or(LearnedAddress {
                 tag,
@@ -113,15 +125,13 @@ impl Names {
                 expires_at,
             });
 
-            if learned.names.first().is_none_or(|latest| latest != name) {
-                learned.names.retain(|other| other != name);
-                learned.names.truncate(MAX_NAMES - 1);
-                learned.names.insert(0, name.to_owned());
-            }
+            remember_name(&mut learned, name);
             learned.expires_at = learned.expires_at.max(expires_at);
 
+            // Evict the pod's oldest addresses until the new address fits into its memory quota.
             while pod.bytes + memory_of(&learned) > QUOTA && pod.evict(map).is_some() {}
 
+            // If the BPF map is full, evict an address and retry the write once.
             let key = learned.key();
             let is_written = allow(map, &key, rules, &selectors, expires_at)
                 || self.make_room(map) && allow(map, &key, rules, &selectors, expires_at);
@@ -170,7 +180,7 @@ impl Names {
                     .iter()
                     .flat_map(|name| rules.selectors(name))
                     .collect();
-                // If the BPF map is full, the next DNS answer evicts an address to make room.
+                // Ignore a full BPF map here. The next DNS answer evicts an address to make room.
                 allow(map, &learned.key(), rules, &selectors, expires_at);
             }
         }
@@ -207,7 +217,8 @@ impl Names {
     }
 }
 
-/// Adds selectors to the map entry of an address. Returns false if the entry cannot be written.
+/// Allows a pod to connect to a resolved address by adding `toFQDNs` selectors to the address's
+/// BPF map entry. Returns false if the entry cannot be written.
 fn allow(
     map: &mut impl AddressMap,
     key: &NameKey,
@@ -226,19 +237,25 @@ fn allow(
     };
 
     for selector in selectors {
-        if !entry
+        // The entry holds few selectors, so skip a selector if another allows the same ports.
+        let is_covered = entry
             .selectors
             .iter()
-            .any(|number| rules.ports_of(*number) == Some(selector.ports))
-        {
-            // Selectors of earlier rules stay while there is room, because the maps may still have those rules.
-            let unused_slot = entry
-                .selectors
-                .iter()
-                .rposition(|number| rules.ports_of(*number).is_none());
-            entry.selectors[..=unused_slot.unwrap_or(NameEntry::SELECTORS - 1)].rotate_right(1);
-            entry.selectors[0] = selector.number;
+            .any(|number| rules.ports_of(*number) == Some(selector.ports));
+        if is_covered {
+            continue;
         }
+
+        // Insert the selector at the front, and drop the last array element that the current
+        // rules do not use. Other outdated selectors stay, because the BPF policy maps may
+        // still hold their rules.
+        let unused_index = entry
+            .selectors
+            .iter()
+            .rposition(|number| rules.ports_of(*number).is_none());
+        let dropped_index = unused_index.unwrap_or(NameEntry::SELECTORS - 1);
+        entry.selectors[..=dropped_index].rotate_right(1);
+        entry.selectors[0] = selector.number;
     }
 
     entry == old_entry || map.set(key, &entry)

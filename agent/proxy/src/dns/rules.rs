@@ -1,4 +1,4 @@
-//! Finds the `toFQDNs` selectors of a name. Pure.
+//! Finds the `toFQDNs` selectors that match a DNS name. This module does no I/O.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -31,7 +31,8 @@ impl RuleSet {
         self.selectors.matching(name).map(|(_, selector)| selector)
     }
 
-    /// [`NameSelector::ports`] of a selector, if these rules have it.
+    /// Returns [`NameSelector::ports`] for the `toFQDNs` selector with this number, or `None` if
+    /// the pod's policies do not contain that selector.
     pub(super) fn ports_of(&self, number: u32) -> Option<u32> {
         self.ports.get(&number).copied()
     }

@@ -15,11 +15,13 @@ use super::message::Failure;
 use super::{Action, DnsProxy, Question, SERVER_TIMEOUT};
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Idle timeout during shutdown. Resolvers send their A and AAAA queries back to back.
+/// The idle timeout of DNS connections during shutdown. It leaves time for the AAAA query that
+/// resolvers send right after an A query.
 const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Answers the queries of a connection until it is idle. `ends` returns the ends of the connection, and
-/// `connect` opens a connection to the server.
+/// Answers the DNS queries on a TCP connection until it is idle. `ends` returns the
+/// connection's addresses and current peer identity, and `connect` opens a connection to the
+/// DNS server.
 pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     proxy: Rc<DnsProxy>,
     stream: TcpStream,
@@ -34,6 +36,8 @@ pub(crate) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     proxy.count_open(-1);
 }
 
+/// Reads DNS queries from a TCP connection one at a time, checks each against the policies, and
+/// writes back the server's answer or a denial. Returns when the connection should be closed.
 async fn answer_queries<S: AsyncRead + AsyncWrite + Unpin>(
     proxy: &DnsProxy,
     mut stream: TcpStream,
@@ -52,7 +56,7 @@ async fn answer_queries<S: AsyncRead + AsyncWrite + Unpin>(
             () = shutdown => return Ok(()),
         };
 
-        // The identity of the server may have changed since the last query.
+        // Fetch the server's identity again, because it may have changed since the last query.
         let packet = ends();
 
         // The DNS rules for this connection were removed. Closing it makes the client reconnect.
@@ -73,6 +77,7 @@ async fn answer_queries<S: AsyncRead + AsyncWrite + Unpin>(
                     forward_query(proxy, &mut server, connect, &packet, &question, &query),
                 )
                 .await;
+                // Reply with SERVFAIL if the DNS server fails or times out.
                 result
                     .ok()
                     .and_then(Result::ok)
@@ -100,7 +105,7 @@ async fn forward_query<S: AsyncRead + AsyncWrite + Unpin>(
         io::Result::Ok((read(&mut stream).await?, stream))
     };
 
-    // The server may have closed an idle connection.
+    // Try the existing connection first, and reconnect if the DNS server has closed it.
     let (answer, stream) = if let Some(stream) = server.take()
         && let Ok(exchanged) = exchange(stream).await
     {
@@ -109,7 +114,7 @@ async fn forward_query<S: AsyncRead + AsyncWrite + Unpin>(
         exchange(connect().await?).await?
     };
 
-    // The first two bytes are the message ID.
+    // Reject an answer whose message ID, the first two bytes, differs from the query's ID.
     if answer.first_chunk::<2>() != query.first_chunk() {
         return Err(io::ErrorKind::InvalidData.into());
     }

@@ -1,4 +1,4 @@
-//! Queries over UDP.
+//! Proxies DNS queries over UDP.
 //!
 //! Each pod has its own upstream socket, bound to the pod IP and to a random port that is rotated,
 //! so answers for one pod cannot fill the receive queue of another pod. Each query gets a random
@@ -51,15 +51,33 @@ struct Pending {
     sent_at: Instant,
 }
 
-/// What the tasks of a listener share.
+/// The state shared by the tasks that serve one UDP listener of the DNS proxy.
 struct Shared {
     proxy: Rc<DnsProxy>,
     listener: DatagramListener,
-    /// The receive buffer for answers. It is never borrowed across an `await`.
+    /// The receive buffer for DNS answers. It is never borrowed across an `await`.
     buffer: RefCell<Vec<u8>>,
 }
 
-/// Forwards queries until `stop`, and then waits for their answers.
+/// Forwards the allowed DNS queries of one listener, through a separate socket for each pod.
+#[derive(Default)]
+struct Forwarder {
+    upstreams: HashMap<IpAddr, Rc<Upstream>>,
+    /// The tasks that receive DNS answers, one for each upstream socket.
+    answer_tasks: JoinSet<()>,
+    message_ids: MessageIds,
+}
+
+/// Generates unpredictable DNS message IDs by hashing a counter with `SipHash` and a secret
+/// key.
+#[derive(Default)]
+struct MessageIds {
+    secret: RandomState,
+    counter: u64,
+}
+
+/// Checks each DNS query on `listener` against the policies, and forwards or denies it. Once
+/// `stop` is cancelled, only the answers to pending queries are still delivered.
 pub(crate) async fn serve(
     proxy: Rc<DnsProxy>,
     listener: DatagramListener,
@@ -70,11 +88,7 @@ pub(crate) async fn serve(
         listener,
         buffer: RefCell::new(vec![0; MAX_DATAGRAM]),
     });
-    let mut upstreams = HashMap::<IpAddr, Rc<Upstream>>::new();
-    let mut tasks = JoinSet::new();
-    // Unpredictable message IDs come from hashing a counter with SipHash and a secret key.
-    let secret = RandomState::new();
-    let mut counter = 0_u64;
+    let mut forwarder = Forwarder::default();
     let mut buffer = vec![0; MAX_DATAGRAM];
     let mut stopped = std::pin::pin!(stop.cancelled());
 
@@ -82,8 +96,8 @@ pub(crate) async fn serve(
         let received = tokio::select! {
             biased;
             () = &mut stopped => break,
-            Some(_) = tasks.join_next() => {
-                upstreams.retain(|_, upstream| Rc::strong_count(upstream) > 1);
+            Some(_) = forwarder.answer_tasks.join_next() => {
+                forwarder.close_finished_upstreams();
                 continue;
             }
             received = shared.listener.receive(&mut buffer) => received,
@@ -96,38 +110,73 @@ pub(crate) async fn serve(
         let sent = match shared.proxy.check_query(&packet, query) {
             Action::Ignore => continue,
             Action::Reply(reply) => shared.listener.reply(&packet, &reply),
-            Action::Forward(question) => {
-                let pod = packet.client.ip();
-                let now = Instant::now();
-                let upstream = match upstreams.get(&pod) {
-                    Some(upstream) if now < upstream.retires_at => Ok(Rc::clone(upstream)),
-                    _ => Upstream::open(pod, now).map(Rc::new).inspect(|upstream| {
-                        tasks.spawn_local(Rc::clone(upstream).receive(Rc::clone(&shared)));
-                        upstreams.insert(pod, Rc::clone(upstream));
-                    }),
-                };
-
-                let random_id = || {
-                    counter += 1;
-                    let [first, second, ..] = secret.hash_one(counter).to_le_bytes();
-                    [first, second]
-                };
-                let pending = Pending {
-                    packet,
-                    question,
-                    id: [0; 2],
-                    sent_at: now,
-                };
-                upstream
-                    .and_then(|upstream| upstream.send(&shared.proxy, pending, query, random_id))
-            }
+            Action::Forward(question) => forwarder.forward(&shared, packet, question, query),
         };
         if let Err(error) = sent {
             debug!(%error, client = %packet.client, "query dropped");
         }
     }
 
-    tasks.join_all().await;
+    forwarder.answer_tasks.join_all().await;
+}
+
+impl Forwarder {
+    /// Sends a DNS query to its server, and records the query as pending.
+    fn forward(
+        &mut self,
+        shared: &Rc<Shared>,
+        packet: Intercepted,
+        question: Question,
+        query: &mut [u8],
+    ) -> io::Result<()> {
+        let now = Instant::now();
+        let upstream = self.upstream_for(shared, packet.client.ip(), now)?;
+
+        let pending = Pending {
+            packet,
+            question,
+            id: [0; 2],
+            sent_at: now,
+        };
+        upstream.send(&shared.proxy, pending, query, || {
+            self.message_ids.generate()
+        })
+    }
+
+    /// Returns the socket for a pod's DNS queries. Opens a new socket if the pod has none, or if
+    /// its socket has reached [`SOCKET_LIFETIME`].
+    fn upstream_for(
+        &mut self,
+        shared: &Rc<Shared>,
+        pod: IpAddr,
+        now: Instant,
+    ) -> io::Result<Rc<Upstream>> {
+        if let Some(upstream) = self.upstreams.get(&pod)
+            && now < upstream.retires_at
+        {
+            return Ok(Rc::clone(upstream));
+        }
+
+        let upstream = Rc::new(Upstream::open(pod, now)?);
+        self.answer_tasks
+            .spawn_local(Rc::clone(&upstream).receive(Rc::clone(shared)));
+        self.upstreams.insert(pod, Rc::clone(&upstream));
+        Ok(upstream)
+    }
+
+    /// Closes the upstream sockets on which no task receives DNS answers any more.
+    fn close_finished_upstreams(&mut self) {
+        self.upstreams
+            .retain(|_, upstream| Rc::strong_count(upstream) > 1);
+    }
+}
+
+impl MessageIds {
+    fn generate(&mut self) -> [u8; 2] {
+        self.counter += 1;
+        let [first, second, ..] = self.secret.hash_one(self.counter).to_le_bytes();
+        [first, second]
+    }
 }
 
 impl Upstream {
@@ -164,7 +213,8 @@ impl Upstream {
         };
         query.id = std::mem::replace(id(message).ok_or(io::ErrorKind::InvalidData)?, *entry.key());
 
-        // `try_send_to` would fail until the runtime has seen that a new socket is writable.
+        // Send on the raw socket, because Tokio's `try_send_to` fails until the runtime has
+        // seen that a new socket is writable.
         socket2::SockRef::from(&self.socket).send_to(message, &query.packet.server.into())?;
         entry.insert(query);
         proxy.count_open(1);
@@ -185,14 +235,14 @@ impl Upstream {
             .count_open(-self.pending.take().len().cast_signed());
     }
 
-    fn pass_answer(
-        &self,
-        Shared {
+    /// Reads one DNS answer, restores the client's message ID, and sends the answer to the pod.
+    /// Returns `None` if the answer is dropped, for example because it matches no pending query.
+    fn pass_answer(&self, shared: &Shared) -> Option<()> {
+        let Shared {
             proxy,
             listener,
             buffer,
-        }: &Shared,
-    ) -> Option<()> {
+        } = shared;
         let mut buffer = buffer.borrow_mut();
         let mut pending = self.pending.borrow_mut();
         let (len, server) = self.socket.try_recv_from(&mut buffer).ok()?;
