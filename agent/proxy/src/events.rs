@@ -1,6 +1,6 @@
-//! Records requests for the agent: events for flows, and counts for metrics.
+//! Records L7 requests for the agent: events for the flow log, and request counts for metrics.
 //!
-//! Under load, events are left out, but all requests are counted.
+//! Under load, some events are dropped, but all requests are counted.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -18,10 +18,11 @@ use crate::authorization::Decision;
 use crate::rules::Access;
 use crate::sync::lock;
 
-/// Maximum number of requests per pod that get events between two polls. The agent polls ten times
-/// a second.
+/// The maximum number of requests per pod for which flow events are recorded between two polls.
+/// The agent polls ten times a second.
 const MAX_EVENTS_OF_POD: usize = 50;
-/// Maximum number of requests across all pods that get events between two polls.
+/// The maximum number of requests, across all pods, for which flow events are recorded between
+/// two polls by the agent.
 const MAX_EVENTS: usize = 500;
 /// Maximum number of distinct counters per pod. Further counters omit the peer IP and the Kafka
 /// topic. At twice this number, no more counters are created.
@@ -41,7 +42,7 @@ pub(crate) struct Pending {
     event: Option<Box<RequestEvent>>,
 }
 
-/// Collects events and counts from all threads until the agent asks for them.
+/// Collects flow events and request counts from all threads until the agent fetches them.
 #[derive(Clone, Default)]
 pub(crate) struct Recorder(Arc<Mutex<Records>>);
 
@@ -51,9 +52,9 @@ struct Records {
     lost: u64,
     requests: usize,
     pods: HashMap<IpAddr, PodRecords>,
-    /// When the agent last took the events.
+    /// When the agent last fetched the flow events.
     events_taken_at: Option<Instant>,
-    /// When the agent last took the counts.
+    /// When the agent last fetched the request counts for metrics.
     counts_taken_at: Option<Instant>,
 }
 
@@ -89,7 +90,7 @@ impl CountKey {
 }
 
 impl Recorder {
-    /// Records the start of a request with the decision about it.
+    /// Records the start of a request, together with the policy decision that allows or denies it.
     pub(crate) fn begin(
         &self,
         packet: Intercepted,
@@ -98,17 +99,21 @@ impl Recorder {
         details: impl FnOnce() -> Details,
     ) -> Pending {
         let first_rule = decision.matched_rules().first();
-        let allowing = first_rule.map(|matched| (matched.list, matched.text()));
-        self.begin_with(packet, decision.verdict(), access, allowing, details)
+        let allowing_rule = first_rule.map(|matched| (matched.list, matched.text()));
+        self.begin_with(packet, decision.verdict(), access, allowing_rule, details)
     }
 
-    /// Records the start of a request. `allowing` is the rule that matches it, with its list.
+    /// Records the start of a request, and returns the value to pass to [`Recorder::end`].
+    /// `allowing_rule` is the rule that allows the request, with the rule list that contains it.
+    ///
+    /// If the event buffer is full, `details` is not called and the request only counts towards
+    /// metrics.
     pub(crate) fn begin_with(
         &self,
         packet: Intercepted,
         verdict: Verdict,
         access: &Access,
-        allowing: Option<(&RuleList, &dyn Display)>,
+        allowing_rule: Option<(&RuleList, &dyn Display)>,
         details: impl FnOnce() -> Details,
     ) -> Pending {
         let mut pending = Pending {
@@ -121,7 +126,9 @@ impl Recorder {
             return pending;
         }
 
-        let policies = match allowing {
+        // Name the policy that allows the request. For a denied or audited request, name all
+        // policies that have L7 rules for the connection.
+        let policies = match allowing_rule {
             Some((list, _)) => Vec::from_iter(list.record.clone()),
             None if verdict == Verdict::Allowed => Vec::new(),
             None => {
@@ -136,7 +143,7 @@ impl Recorder {
             connection: packet,
             verdict,
             policies,
-            rule: allowing.map(|(_, rule)| rule.to_string()),
+            rule: allowing_rule.map(|(_, rule)| rule.to_string()),
             details: details(),
             response: None,
         };
@@ -231,7 +238,7 @@ impl Records {
             pod.requests += 1;
             self.requests += 1;
         } else {
-            // Both the request event and the response event are lost.
+            // Count two lost events: one for the request and one for its response.
             self.lost += 2;
         }
         has_room
@@ -245,6 +252,7 @@ impl Records {
         }
     }
 
+    /// Adds a finished request to the latency histogram of its client, server and outcome.
     fn count(
         &mut self,
         mut connection: Intercepted,
@@ -276,14 +284,15 @@ impl Records {
     }
 }
 
-/// Prepares the text of a TLS error for a flow. It may quote names from the peer's certificate.
+/// Truncates a TLS error and removes its control characters for the flow log, because the error
+/// may quote names from the peer's certificate.
 pub(crate) fn printable_reason(error: &dyn Display) -> String {
     let text = error.to_string();
     let printable = text.chars().filter(|character| !character.is_control());
     printable.take(MAX_REASON_CHARS).collect()
 }
 
-/// Returns the nearest number of microseconds with five significant bits.
+/// Converts a duration to microseconds, rounded to five significant bits.
 fn rounded(duration: Duration) -> u32 {
     let micros = u32::try_from(duration.as_micros()).unwrap_or(u32::MAX);
     let unit = 1 << (u32::BITS - micros.leading_zeros()).saturating_sub(5);

@@ -1,4 +1,6 @@
-//! Decides about the packets that the datapath holds back for the proxy.
+//! Delays a client's SYN until the server has answered, and tracks changes of the peer's
+//! identity. The datapath holds back the affected packets, and this module releases or refuses
+//! them.
 //!
 //! ```text
 //!  client           datapath            gate              server
@@ -44,20 +46,22 @@ use crate::sockets::{self, ConnectionId, Origin, is_refusal, room_above};
 /// The maximum size of a frame that the datapath holds back for the proxy. Such a frame may be a
 /// whole GSO packet.
 const MAX_FRAME_BYTES: usize = 66 << 10;
-/// How long a connection to the server waits for its client. It covers two lost SYN-ACKs.
+/// How long an established server connection is kept while the client has not completed its TCP
+/// handshake. It covers two lost SYN-ACKs.
 const SERVER_LIFETIME: Duration = Duration::from_secs(4);
 /// How long the identity of a connection that was not accepted yet is remembered. Linux gives up on
 /// a half-open connection after 63 s.
 const ENTRY_LIFETIME: Duration = Duration::from_secs(70);
-/// Limits for connections to servers that have no client yet. Beyond them, the proxy accepts first
-/// and dials afterwards, so that a SYN flood costs a server only a few connections.
+/// The per-client limit on server connections that are opened before the client's SYN is
+/// answered. Beyond it, the proxy accepts first and connects afterwards, so that a SYN flood
+/// costs a server only a few connections.
 const MAX_EARLY_DIALS_OF_CLIENT: usize = 256;
 const MAX_EARLY_DIALS_OF_POD: usize = 1024;
 /// Server connections that are opened before their client is accepted may use at most the number of
 /// free file descriptors divided by this value.
 const DESCRIPTOR_FRACTION: usize = 8;
-/// Limits for tracked connections that are not accepted yet. Beyond these limits, the client's held
-/// packets are dropped.
+/// The maximum number of half-open connections that are tracked per client. Beyond it, the
+/// packets of the client's new connections are dropped.
 const MAX_ENTRIES_OF_CLIENT: usize = 16_384;
 const MAX_ENTRIES: usize = 1 << 18;
 
@@ -83,11 +87,12 @@ pub(crate) struct HeldPacket {
     link: LinkAddr,
 }
 
-/// What the proxy has learned from a connection's held packets by the time the listener accepts the
-/// connection.
+/// The peer identity and the server connection that the proxy has obtained before accepting a
+/// client's connection.
 #[derive(Default)]
 pub(crate) struct Prepared {
-    /// The latest identity of the peer, which may differ from the one in the socket's mark.
+    /// The latest security identity of the peer. It may be newer than the identity in the accepted
+    /// socket's `SO_MARK`.
     pub(crate) peer: Option<u32>,
     pub(crate) server: Option<TcpStream>,
 }
@@ -114,14 +119,16 @@ impl HeldPacket {
         self.segment.is_syn()
     }
 
-    /// Returns the connection of the packet, with the identity that the packet has.
+    /// Returns the packet's client and server addresses, and the peer identity that the datapath
+    /// has attached to it.
     pub(crate) const fn ends(&self) -> &Intercepted {
         &self.segment.ends
     }
 }
 
 impl Gate {
-    /// `socket` is the result of [`listen_for_held_packets`](crate::listeners::listen_for_held_packets).
+    /// Starts receiving the packets that the datapath holds back. `socket` must come from
+    /// `listen_for_held_packets`.
     pub(crate) fn new(context: Arc<Context>, socket: OwnedFd) -> io::Result<Self> {
         Ok(Self {
             context,
@@ -138,8 +145,8 @@ impl Gate {
         })
     }
 
-    /// Waits for the next held packet, and meanwhile answers the SYNs whose dial has ended. It is
-    /// safe to cancel.
+    /// Waits for the next packet that the datapath holds back. Meanwhile, answers the SYNs of
+    /// clients whose server connection has succeeded or failed. This method is cancel safe.
     pub(crate) async fn next_packet(&mut self) -> HeldPacket {
         loop {
             let buffer = &mut self.buffer;
@@ -151,7 +158,8 @@ impl Gate {
                 biased;
                 Some(Ok((id, dialed))) = self.dials.join_next() => self.finish_dial(id, dialed),
                 received = receive => {
-                    // Only the datapath can send through this interface.
+                    // Trust only frames from the proxy's interface, which only the datapath can
+                    // send through.
                     if let Ok((len, Some(link))) = received
                         && link.ifindex() == self.interface
                         && let Some(segment) = Segment::parse(&self.buffer[..len])
@@ -164,8 +172,9 @@ impl Gate {
         }
     }
 
-    /// Decides about a packet. `is_open` says that it belongs to an accepted connection, which has
-    /// already been given the packet's identity.
+    /// Releases or drops a packet that the datapath holds back, or keeps a SYN while connecting to
+    /// the server. `is_open` means that the packet belongs to an accepted connection, whose peer
+    /// identity the caller has already updated.
     pub(crate) fn handle(&mut self, packet: HeldPacket, is_open: bool) {
         let is_syn = packet.is_syn();
         if is_open && !is_syn {
@@ -175,7 +184,8 @@ impl Gate {
         let ends = *packet.ends();
         let may_dial = is_syn && self.may_dial_early(&ends);
 
-        // Only a pod's identity has to be remembered. So a flood from spoofed addresses takes no room.
+        // Release the packet without tracking it if the peer is not a pod. Only pod identities
+        // have to be remembered, so a flood from spoofed addresses uses no memory.
         let is_known = self.entries.contains_key(&ConnectionId::of(&ends));
         if !may_dial && !is_known && !is_allocated(ends.peer) {
             return self.release(&packet);
@@ -201,7 +211,8 @@ impl Gate {
         self.send(&syn.link, syn.segment.refusal());
     }
 
-    /// Takes what is known about a connection that the listener has just accepted.
+    /// Stops tracking a connection that the listener has just accepted, and returns its latest peer
+    /// identity and any server connection opened for it.
     pub(crate) fn take(&mut self, ends: &Intercepted) -> Prepared {
         let Some(entry) = self.remove(ConnectionId::of(ends)) else {
             return Prepared::default();
@@ -216,7 +227,8 @@ impl Gate {
         }
     }
 
-    /// Receives from another socket from now on. SYNs that are held already still get their answer.
+    /// Switches to another packet socket. SYNs that are already waiting for their server are still
+    /// answered.
     pub(crate) fn replace_socket(&mut self, socket: OwnedFd) -> io::Result<()> {
         self.socket = register(socket)?;
         Ok(())
@@ -236,6 +248,8 @@ impl Gate {
         for (id, entry) in &mut self.entries {
             let age = now.saturating_duration_since(entry.updated_at);
             let is_dialing = matches!(entry.server, Server::Dialing(_));
+            // Track a pod's connection as long as the kernel may still complete the handshake,
+            // because its peer identity is needed then.
             let lifetime = if is_dialing || is_allocated(entry.ends.peer) {
                 ENTRY_LIFETIME
             } else {
@@ -245,6 +259,7 @@ impl Gate {
             if age >= lifetime {
                 expired.push(*id);
             } else if age >= SERVER_LIFETIME && matches!(entry.server, Server::Connected(_)) {
+                // Close only the server connection, and keep the peer identity.
                 entry.server = Server::None;
                 abandoned.push(entry.ends);
             }
@@ -346,9 +361,11 @@ impl Gate {
         if is_refusal(&error) {
             self.refuse(&syn);
         } else if error.kind() == io::ErrorKind::TimedOut {
+            // The server has not answered, so the client gets no answer either.
             self.remove(id);
         } else {
-            // The proxy lacks a resource, which is no fault of the server. It dials again later.
+            // The proxy lacks a resource, which is not the server's fault. Accept the client, and
+            // connect to the server again afterwards.
             self.release(&syn);
         }
     }
@@ -357,8 +374,8 @@ impl Gate {
         self.send(&packet.link, packet.segment.release());
     }
 
-    /// Sends a frame in reply to a held packet. If the frame is lost, the client retransmits its
-    /// packet.
+    /// Sends the Ethernet frame that releases or refuses a packet held back by the datapath. Errors
+    /// are only logged, because the client retransmits its packet.
     fn send(&self, link: &LinkAddr, frame: Option<Vec<u8>>) {
         if let Some(frame) = frame
             && let Err(error) = sendto(self.socket.as_raw_fd(), &frame, link, MsgFlags::empty())

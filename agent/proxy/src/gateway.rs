@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 pub(crate) use self::datagrams::DatagramRoutes;
+use crate::balancer::Service;
 use crate::connection::Connection;
 use crate::events::printable_reason;
 use crate::mtls::HANDSHAKE_TIMEOUT;
@@ -33,14 +34,15 @@ use crate::routes::{GatewayPort, LocalGateway, Routes, draw_backend};
 use crate::sync::when_woken;
 use crate::transport::encrypted;
 
-/// What the listener and the routes say about one connection. It is a copy, so that a long
-/// connection keeps no old version of all routes.
+/// How a Gateway handles one connection: whether it terminates TLS, and where it forwards the
+/// traffic. The settings are copied, so that a long-lived connection does not keep an outdated
+/// routing table in memory.
 struct Plan {
     termination: Option<Termination>,
     forwarding: Forwarding,
 }
 
-/// A listener that decrypts the connection.
+/// The name and TLS configuration of a Gateway listener that terminates TLS.
 struct Termination {
     listener: String,
     config: Arc<ServerConfig>,
@@ -63,7 +65,8 @@ pub(crate) async fn serve(
     gateway: Arc<LocalGateway>,
     client: Side,
 ) -> io::Result<()> {
-    // If a Gateway were its own backend, a request would loop until it used up all connections.
+    // Reject a Gateway that is its own backend, because a request would loop until it used
+    // up all connections.
     if gateway.endpoint.addresses.contains(&connection.client.ip()) {
         return Err(io::Error::other("the Gateway has called itself"));
     }
@@ -84,6 +87,8 @@ pub(crate) async fn serve(
     }
 }
 
+/// Serves a connection to a Gateway port: selects the listener by SNI, terminates TLS if the
+/// listener is configured to, and then routes either each HTTP request or the whole connection.
 async fn serve_listener(
     connection: &Arc<Connection>,
     mut port: GatewayPort,
@@ -100,7 +105,8 @@ async fn serve_listener(
         String::new()
     };
 
-    // The client gets a reset rather than a TLS alert, as the conformance suite demands.
+    // If no listener or route matches, reset the connection instead of sending a TLS alert.
+    // The Gateway API conformance suite requires this.
     let plan = Plan::new(&directory.routes(), &port, protocol, &server_name)
         .ok_or_else(|| io::Error::other("no listener or route takes the connection"))?;
 
@@ -122,21 +128,29 @@ async fn serve_listener(
             let service = directory
                 .service_for_gateway(&port.gateway, &backend, may_encrypt)
                 .ok_or_else(|| io::Error::other("the backend of the route is invalid"))?;
-            service.caller.wait_for_service().await?;
-
-            // The Gateway's connections to a backend are limited, so one client must not take all.
-            let limit = service.caller.frontend().source.settings.max_requests;
-            let _open_connection = service
-                .caller
-                .admit(connection.client.ip(), limit)
-                .ok_or_else(|| {
-                    io::Error::other("the client has too many connections to the service")
-                })?;
-
-            let server = Box::pin(connection.connect_backend(&service)).await?;
-            Box::pin(tunnel::run(client, Side::new(server))).await
+            tunnel_to_service(connection, &service, client).await
         }
     }
+}
+
+/// Connects to one backend of a service, and copies bytes between the client and that backend.
+async fn tunnel_to_service(
+    connection: &Connection,
+    service: &Service,
+    client: Side,
+) -> io::Result<()> {
+    service.caller.wait_for_service().await?;
+
+    // Apply the per-client request limit, so that one client cannot use up all of the
+    // Gateway's connections to a backend.
+    let limit = service.caller.frontend().source.settings.max_requests;
+    let _open_connection = service
+        .caller
+        .admit(connection.client.ip(), limit)
+        .ok_or_else(|| io::Error::other("the client has too many connections to the service"))?;
+
+    let server = Box::pin(connection.connect_backend(service)).await?;
+    Box::pin(tunnel::run(client, Side::new(server))).await
 }
 
 /// Returns the protocol of any listener at a port. Either all of them have TLS, or none does.
@@ -148,13 +162,15 @@ fn protocol_of_port(routes: &Routes, port: &GatewayPort) -> Option<ListenerProto
 }
 
 impl Plan {
+    /// Decides how to handle a connection to a Gateway port, given its SNI `server_name`. Returns
+    /// `None` if there is no matching listener, TLS configuration, route or backend.
     fn new(
         routes: &Routes,
         port: &GatewayPort,
         port_protocol: Option<ListenerProtocol>,
         server_name: &str,
     ) -> Option<Self> {
-        // Without TLS, only the `Host` of each request tells the listeners apart.
+        // For plain HTTP, the listener is selected later, by the `Host` header of each request.
         if port_protocol? == ListenerProtocol::Http {
             return Some(Self {
                 termination: None,
@@ -189,13 +205,15 @@ impl Plan {
     }
 }
 
-/// Completes the TLS handshake whose `ClientHello` was already read. A failure becomes a flow.
+/// Completes the TLS handshake whose `ClientHello` was already read. A failure is reported in
+/// the flow log.
 async fn accept_tls(
     connection: &Connection,
     config: Arc<ServerConfig>,
     client: Side,
 ) -> io::Result<Side> {
-    // After an error here, the handshake below sends the alert.
+    // Replay the buffered `ClientHello` into the TLS session. Errors are ignored, because
+    // the handshake then fails and sends the TLS alert.
     let feed_hello = |session: &mut ServerConnection| {
         let mut hello = &client.unread[..];
         while !hello.is_empty()

@@ -15,10 +15,11 @@ use crate::transport::Transport;
 
 /// Size limit for the headers of a message, and for one read of HTTP/1.
 pub(crate) const MAX_HEAD_BYTES: u32 = 64 << 10;
-/// Limit for the number of headers in an HTTP/1 message. hyper's default is 100. Beyond that, it allocates and fills 64 bytes
-/// for each possible header of every message, so a higher limit slows down all requests.
+/// The maximum number of headers in an HTTP/1 message. Above its default of 100, hyper
+/// allocates and fills 64 bytes per possible header for every message, so a higher limit slows
+/// down all requests.
 pub(crate) const MAX_HEADERS: usize = 256;
-/// How much an HTTP/2 stream may queue for a side that does not read.
+/// The number of bytes that an HTTP/2 stream may buffer for a peer that does not read.
 pub(crate) const SEND_BUFFER_BYTES: usize = 32 << 10;
 
 /// A request body that can be sent to a server.
@@ -38,7 +39,7 @@ pub(crate) async fn start_http1<B: OutgoingBody>(
     on_end: impl FnOnce() + Send + 'static,
 ) -> hyper::Result<http1::SendRequest<B>> {
     let (sender, connection) = http1::Builder::new()
-        // For a small message, a copy costs less than `writev`.
+        // Disable vectored writes, because copying a small message is cheaper than `writev`.
         .writev(false)
         .preserve_header_case(true)
         .allow_obsolete_multiline_headers_in_responses(true)

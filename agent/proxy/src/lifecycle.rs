@@ -29,25 +29,27 @@ use crate::rules::Access;
 use crate::sync::when_woken;
 use crate::transport::{PeerState, Transport};
 
-/// A client of a balanced service that stays silent for this long is waiting for the server to
-/// speak first. Linkerd waits equally long.
+/// The protocol detection timeout for services with L7 load balancing. A client that sends
+/// nothing for this long is assumed to wait for the server to speak first. Linkerd uses the
+/// same timeout.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a connection passes the proxy.
+/// The reason why the datapath has redirected a connection to the proxy.
 pub(crate) enum Mode {
-    /// L7 policies or mTLS apply. `server` is the connection that was opened before the client's
-    /// was accepted, if any.
+    /// L7 policies or mTLS apply to the connection. `server` is the server connection, if the proxy
+    /// opened it before accepting the client.
     Direct {
         server: Option<Transport>,
     },
-    /// The client has called a service with L7 load balancing. `tag` is the client pod's tag.
+    /// The client has called a service with L7 load balancing. `tag` distinguishes the client pod
+    /// from earlier pods with the same IP.
     Balanced {
         tag: u32,
     },
     Gateway(Arc<LocalGateway>),
 }
 
-/// The protocols that rules can look into.
+/// The application protocol of a connection, as far as L7 policies can inspect it.
 enum Protocol {
     Http,
     Kafka,
@@ -133,7 +135,8 @@ async fn serve_with_server(
     if !access.lists.is_empty() {
         read_first_request(connection, &mut client, &mut server).await?;
 
-        // A health check may only open and close the connection.
+        // If the client closes without sending data, as a TCP health check does, close both
+        // sides gracefully.
         if client.unread.is_empty() {
             return tokio::try_join!(client.transport.shutdown(), server.transport.shutdown())
                 .map(drop);
@@ -153,8 +156,9 @@ async fn serve_with_server(
 
 /// Waits for the first bytes of the client.
 ///
-/// Connection pools open connections long before they use them. So a pod may stay silent for as long as the server allows.
-/// External clients have many addresses, and could use up the server's quota in this way.
+/// A pod may stay silent for as long as the server allows, because connection pools open
+/// connections long before using them. External clients time out, because they could otherwise
+/// use up the server's connection quota from many addresses.
 async fn read_first_request(
     connection: &Connection,
     client: &mut Side,

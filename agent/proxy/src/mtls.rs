@@ -41,12 +41,13 @@ use crate::events::{Recorder, printable_reason};
 use crate::rules::Rules;
 use crate::transport::{Transport, encrypted};
 
-/// The ALPN name of this protocol, so that later versions can offer others.
+/// The ALPN protocol name for mTLS between proxies. It is versioned, so that later releases can
+/// negotiate another protocol.
 const PROTOCOL: &[u8] = b"landbridge-mtls/1";
 /// Time limit for a TLS handshake, or for a complete `ClientHello`.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Performs the handshakes for all pods of the node.
+/// Performs the mTLS handshakes for all pods of the node.
 pub(crate) struct Authenticator {
     rules: watch::Receiver<Arc<Rules>>,
     certificates: Certificates,
@@ -54,7 +55,7 @@ pub(crate) struct Authenticator {
     recorder: Recorder,
 }
 
-/// The other end of a connection, as its certificate has proven it.
+/// The authenticated peer of an mTLS connection, with the identity in its certificate.
 pub(crate) struct Peer {
     identity: u32,
     certificate: CertificateDer<'static>,
@@ -122,7 +123,8 @@ impl Authenticator {
             && !self.certificates.contains(pod.identity)
             && self.is_required(ends)
         {
-            // The next handshake reports the error. Pooled connections still work without the certificate.
+            // Ignore a missing certificate: pooled connections still work without it, and the next
+            // handshake reports the error.
             let _ = Box::pin(self.certificates.get(pod.identity)).await;
         }
     }
@@ -183,7 +185,8 @@ impl Authenticator {
         .await
     }
 
-    /// Returns a future that completes when [`Peer::is_trusted`] no longer holds.
+    /// Returns a future that completes when the peer's cluster is disconnected or no longer has the
+    /// CA that signed the peer's certificate.
     pub(crate) fn distrusted(&self, mut peer: Peer) -> impl Future<Output = ()> + Send + use<> {
         let mut rules = self.rules.clone();
         async move {
@@ -197,7 +200,8 @@ impl Authenticator {
         }
     }
 
-    /// Runs one side of a handshake, checks the names of the peer, and reports the result.
+    /// Runs the client or server side of an mTLS handshake, checks the names in the peer's
+    /// certificate, and reports the result in the flow log.
     async fn handshake<F>(
         &self,
         ends: &Intercepted,
@@ -360,7 +364,8 @@ pub(crate) fn is_rejection(error: &std::io::Error) -> bool {
         return false;
     };
 
-    // These alerts belong to the handshake, so the server has processed no application data.
+    // Match only TLS alerts that belong to the handshake, after which the server cannot
+    // have processed application data.
     matches!(
         alert,
         AlertDescription::AccessDenied

@@ -1,4 +1,4 @@
-//! The proxy from start to stop.
+//! The life cycle of the proxy process: startup, the main loop, upgrades and shutdown.
 //!
 //! ```text
 //! handover ─► enter the namespace, drop privileges ─► serve ─► a signal, or a successor ─► drain
@@ -58,8 +58,8 @@ use crate::workers::Workers;
 
 /// How often the proxy reads the agent's files and tells the datapath that it is alive.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// How long a proxy with a successor waits for the answers to open DNS queries. Resolvers wait
-/// equally long.
+/// How long a replaced proxy waits for the answers to pending DNS queries. It matches the
+/// timeout of resolvers.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a proxy without a successor waits for open DNS queries. The wait is short, because the
 /// next proxy may be unable to start until this proxy has exited.
@@ -124,15 +124,16 @@ pub struct Args {
 /// The main thread's state.
 struct Proxy {
     folder: Folder,
-    /// The handover for a successor, with the TCP listener and the socket for held packets. The UDP
-    /// sockets are added only while the handover is being sent.
+    /// The file descriptors to pass to a new proxy during an upgrade, including the TCP listener
+    /// and the packet socket. The UDP sockets are added only while they are being sent.
     handover: Handover,
     context: Arc<Context>,
     workers: Workers,
     gate: Gate,
-    /// A socket that gets copies of the held packets since the last handover. A successor may have
-    /// released some of them before this proxy has noticed it.
-    held_since_handover: Option<(OwnedFd, Instant)>,
+    /// A second packet socket, opened when a new proxy asks to take over. It queues copies of the
+    /// packets that the datapath holds back, so that this proxy misses no identity change before it
+    /// notices the takeover.
+    drain_socket: Option<DrainSocket>,
     dns: Rc<DnsProxy>,
     balancer: Balancer,
     certificates_file: FollowedFile,
@@ -144,6 +145,12 @@ struct Proxy {
     failed_ports: Vec<u16>,
     /// The tasks that serve DNS listeners and DNS connections, and that reply to the agent.
     tasks: JoinSet<()>,
+}
+
+/// The packet socket from which a replaced proxy learns about identity changes while it drains.
+struct DrainSocket {
+    socket: OwnedFd,
+    opened_at: Instant,
 }
 
 struct DnsPort {
@@ -158,10 +165,11 @@ struct StopSignal<'a> {
     has_arrived: bool,
 }
 
-/// Runs the proxy on the calling thread, which has to be the only one.
+/// Runs the proxy until it is stopped or replaced, or runs the health probe that `args`
+/// selects. The calling thread must be the only thread of the process.
 ///
 /// # Errors
-/// If it lacks a privilege, or the agent has removed its interface.
+/// If the proxy lacks a capability, or the agent has removed its network interface.
 pub fn run(args: &Args) -> anyhow::Result<()> {
     if args.liveness_probe {
         return CrashLog::new(&args.dir).check_liveness();
@@ -170,6 +178,8 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         return CrashLog::new(&args.dir).check_takeover();
     }
 
+    // Obtain the network namespace, BPF maps and sockets from the running proxy or the
+    // agent.
     let folder = Folder(args.dir.clone());
     let mut handover = wait_for_handover(&folder);
     handover.sender = Sender::this_version(args.supervised);
@@ -181,7 +191,8 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     confine(&handover.namespace)
         .context("cannot enter the network namespace: it needs CAP_SYS_ADMIN and CAP_NET_RAW")?;
 
-    // New threads inherit the namespace and the privileges.
+    // Start the worker threads only now, so that they inherit the network namespace and the
+    // reduced capabilities.
     let context = Arc::new(Context::new(Box::new(KernelNetwork)));
     let threads = args.threads.unwrap_or_else(default_threads);
     let workers =
@@ -191,26 +202,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         .enable_all()
         .build()?;
     LocalSet::new().block_on(&runtime, async {
-        let gate = open_gate(Arc::clone(&context), &mut handover)
-            .context("cannot open a packet socket")?;
-
-        let proxy = Proxy {
-            dns: Rc::new(DnsProxy::new(folder.clone(), maps)),
-            balancer: Balancer::new(folder.clone(), Arc::clone(&context.directory)),
-            folder,
-            handover,
-            context,
-            workers,
-            gate,
-            held_since_handover: None,
-            certificates_file: FollowedFile::default(),
-            relabelled_file: FollowedFile::default(),
-            relabelled_peers: RelabelledPeers::default(),
-            datagram_routes: DatagramRoutes::default(),
-            dns_ports: BTreeMap::new(),
-            failed_ports: Vec::new(),
-            tasks: JoinSet::new(),
-        };
+        let proxy = Proxy::new(folder, handover, maps, context, workers)?;
         proxy.run(*args.drain_timeout).await
     })
 }
@@ -263,8 +255,9 @@ fn confine(namespace: &OwnedFd) -> io::Result<()> {
     Ok(set_no_new_privs(true)?)
 }
 
-/// Opens the gate on the inherited packet socket, in which packets have queued up while no proxy was
-/// running. Older versions hand over no such socket, in which case a new socket is opened.
+/// Starts receiving the packets that the datapath holds back for the proxy. Uses the inherited
+/// packet socket, where packets have queued up while no proxy was running, or opens a new
+/// socket if an older version has passed none.
 fn open_gate(context: Arc<Context>, handover: &mut Handover) -> io::Result<Gate> {
     if let Some(inherited) = handover
         .listeners
@@ -280,6 +273,38 @@ fn open_gate(context: Arc<Context>, handover: &mut Handover) -> io::Result<Gate>
 }
 
 impl Proxy {
+    /// Creates the state of the main thread. Must be called inside the Tokio runtime.
+    fn new(
+        folder: Folder,
+        mut handover: Handover,
+        maps: ProxyMaps,
+        context: Arc<Context>,
+        workers: Workers,
+    ) -> anyhow::Result<Self> {
+        let gate = open_gate(Arc::clone(&context), &mut handover)
+            .context("cannot open a packet socket")?;
+
+        Ok(Self {
+            dns: Rc::new(DnsProxy::new(folder.clone(), maps)),
+            balancer: Balancer::new(folder.clone(), Arc::clone(&context.directory)),
+            folder,
+            handover,
+            context,
+            workers,
+            gate,
+            drain_socket: None,
+            certificates_file: FollowedFile::default(),
+            relabelled_file: FollowedFile::default(),
+            relabelled_peers: RelabelledPeers::default(),
+            datagram_routes: DatagramRoutes::default(),
+            dns_ports: BTreeMap::new(),
+            failed_ports: Vec::new(),
+            tasks: JoinSet::new(),
+        })
+    }
+
+    /// Serves traffic until a stop signal arrives or a new proxy (the successor) takes over. Then
+    /// finishes pending DNS queries, and drains open connections for up to `drain_timeout`.
     async fn run(mut self, drain_timeout: Duration) -> anyhow::Result<()> {
         let arrival = pin!(shutdown_signal().context("cannot listen for signals")?);
         let mut stop_signal = StopSignal {
@@ -289,12 +314,13 @@ impl Proxy {
 
         let has_successor = self.serve(&mut stop_signal).await?;
 
-        self.finish_queries(if has_successor {
+        let query_timeout = if has_successor {
             QUERY_TIMEOUT
         } else {
             STOP_TIMEOUT
-        })
-        .await;
+        };
+        self.finish_queries(query_timeout).await;
+
         if has_successor {
             info!(
                 connections = self.count_connections(),
@@ -317,13 +343,14 @@ impl Proxy {
         Ok(())
     }
 
-    /// Accepts connections until a signal arrives or a successor takes over. Returns whether there
-    /// is a successor.
+    /// Runs the main loop, which accepts connections and control requests until a stop signal
+    /// arrives or a new proxy takes over. Returns true if a new proxy has taken over.
     async fn serve(&mut self, stop_signal: &mut StopSignal<'_>) -> anyhow::Result<bool> {
         let listener = self.inherit_sockets()?;
         self.maintain()?;
 
-        // A successor announces itself by replacing the control socket.
+        // A new proxy takes over by replacing the control socket, so remember the socket's
+        // inode to detect that.
         let path = self.folder.proxy_socket();
         let control = take_over_socket(&path)
             .with_context(|| format!("cannot listen at {}", path.display()))?;
@@ -334,8 +361,8 @@ impl Proxy {
 
         let mut maintenance = pin!(sleep(INTERVAL));
         loop {
-            // The runtime fires timers only after many events in a row. An overloaded proxy would
-            // miss its heartbeat meanwhile, and the agent would kill it with all its connections.
+            // Check the clock directly, because a busy runtime fires timers late. An overloaded
+            // proxy would otherwise miss its heartbeat, and the agent would kill it.
             if Instant::now() >= maintenance.deadline() {
                 if control_inode() != own_inode {
                     break;
@@ -361,7 +388,8 @@ impl Proxy {
         Ok(control_inode() != own_inode)
     }
 
-    /// Starts to serve the UDP sockets of the handover, and returns the TCP listener.
+    /// Starts serving DNS on the UDP sockets inherited from the agent or the previous proxy, and
+    /// returns the inherited TCP listener.
     fn inherit_sockets(&mut self) -> anyhow::Result<TcpListener> {
         let mut udp_sockets = BTreeMap::<u16, Vec<OwnedFd>>::new();
         for socket in std::mem::take(&mut self.handover.listeners) {
@@ -383,7 +411,8 @@ impl Proxy {
             .find(|socket| !is_for_held_packets(socket))
             .context("the handover has no TCP listener")?;
 
-        // An older version may have created the listener with different socket options.
+        // Set the socket options again, because an older version may have created the listener
+        // with different options.
         listeners::tune(&SockRef::from(listener))?;
         Ok(TcpListener::from_std(listener.try_clone()?.into())?)
     }
@@ -396,12 +425,12 @@ impl Proxy {
 
         // The new proxy now answers the packets that the datapath holds back. This proxy gets
         // copies of them on its own socket, so it still learns when the identity of a peer changes.
-        let own_socket = match self.held_since_handover.take() {
-            Some((socket, _)) => Ok(socket),
+        let own_socket = match self.drain_socket.take() {
+            Some(DrainSocket { socket, .. }) => Ok(socket),
             None => listen_for_held_packets(),
         };
         if let Err(error) = own_socket.and_then(|socket| self.gate.replace_socket(socket)) {
-            warn!(%error, "cannot follow the identities of peers while draining");
+            warn!(%error, "cannot track peer identity changes while draining");
         }
 
         let deadline = Instant::now() + limit;
@@ -420,7 +449,8 @@ impl Proxy {
         while self.count_connections() > 0 && start.elapsed() < drain_timeout {
             if self.dns.is_alive() {
                 last_seen_alive = Instant::now();
-                // This proxy's last heartbeat has expired by then, so a heartbeat means a successor.
+                // After `QUERY_TIMEOUT`, this proxy's last heartbeat has expired, so a live heartbeat
+                // must come from a new proxy.
                 has_successor |= start.elapsed() > QUERY_TIMEOUT;
             } else if !has_successor || last_seen_alive.elapsed() > SUCCESSOR_RESTART_TIMEOUT {
                 break;
@@ -455,7 +485,8 @@ impl Proxy {
         let _: Result<(), _> = timeout(duration, observe).await;
     }
 
-    /// Reads the files that the agent has replaced.
+    /// Reloads the rules, services, routes, relabelled pods and certificates if the agent has
+    /// replaced their files.
     fn follow_agent(&mut self) {
         self.context.set_rules(&self.dns.rules());
         self.balancer.maintain();
@@ -487,16 +518,18 @@ impl Proxy {
     /// Tells the datapath that the proxy is alive, and reloads the files that the agent has
     /// replaced.
     fn maintain(&mut self) -> anyhow::Result<()> {
-        // Not every error means that the interface is gone: the lookup also fails if no file
-        // descriptor is free.
+        // Only `ENODEV` means that the proxy's interface is gone. The lookup also fails if no
+        // file descriptor is free.
         let is_removed = nix::net::if_::if_nametoindex(INTERFACE) == Err(Errno::ENODEV);
         ensure!(
             !is_removed,
             "the agent has removed the interface of this proxy: start it again"
         );
 
-        self.held_since_handover
-            .take_if(|(_, since)| since.elapsed() > SUCCESSOR_RESTART_TIMEOUT);
+        // Close the extra packet socket if a new proxy asked for the sockets but never took
+        // over.
+        self.drain_socket
+            .take_if(|socket| socket.opened_at.elapsed() > SUCCESSOR_RESTART_TIMEOUT);
 
         self.dns.maintain()?;
         self.follow_agent();
@@ -507,7 +540,8 @@ impl Proxy {
         Ok(())
     }
 
-    /// Opens and closes UDP sockets, so that each port of a DNS rule has them.
+    /// Opens UDP listeners for the ports in DNS policies, and closes the listeners of ports that
+    /// are no longer used.
     fn follow_dns_ports(&mut self) {
         let wanted_ports = self.dns.ports();
         self.dns_ports.retain(|port, _| wanted_ports.contains(port));
@@ -526,7 +560,7 @@ impl Proxy {
                 warn!(
                     port,
                     error = chain(&error),
-                    "queries to a port get no answer, retrying"
+                    "cannot listen for DNS queries on a port, retrying"
                 );
                 self.failed_ports.push(port);
             }
@@ -558,7 +592,8 @@ impl Proxy {
     fn handle_held_packet(&mut self, packet: HeldPacket) {
         let is_open = self.follow_peer(packet.ends());
 
-        // After a refusal, the client's node retries at another backend. After a later reset, it cannot.
+        // Refuse the SYN if the server has exhausted its connection quota, so that the client's
+        // node can retry with another backend. A reset after the handshake cannot be retried.
         if !is_open && packet.is_syn() && self.workers.is_server_full(packet.ends()) {
             self.context
                 .recorder
@@ -572,12 +607,14 @@ impl Proxy {
     /// Updates the peer identity of an open connection from `ends`. Returns false if there is no
     /// such connection.
     fn follow_peer(&self, ends: &Intercepted) -> bool {
-        // The agent writes the rules for a new identity before the datapath lets its packets in.
+        // Reload the rules first. The agent writes the rules for a new identity before the
+        // datapath admits its packets.
         self.context.set_rules(&self.dns.rules());
         self.workers.follow_peer(ends)
     }
 
-    /// Starts the task of a new connection, or resets the connection.
+    /// Hands a newly accepted connection to a worker thread, or serves it on this thread if DNS
+    /// policies apply. Resets the connection if a connection quota is exhausted.
     fn admit(&mut self, client: TcpStream) {
         let Some((mut ends, arrival)) = sockets::identify(&client) else {
             return;
@@ -585,10 +622,14 @@ impl Proxy {
 
         let mut server = None;
         if arrival == Arrival::WithRules {
+            // The proxy may have connected to the server, or learned a newer peer identity, before
+            // it accepted the client.
             let prepared = self.gate.take(&ends);
             ends.peer = prepared.peer.unwrap_or(ends.peer);
             server = prepared.server;
         } else {
+            // Reload services and routes, because the client may be calling a new service or
+            // Gateway.
             self.balancer.follow_files();
         }
         self.context.set_rules(&self.dns.rules());
@@ -642,9 +683,10 @@ impl Proxy {
     fn hand_over(&mut self, stream: &UnixStream) {
         self.datagram_routes.pin_sessions();
         self.dns.save_names();
-        self.held_since_handover = listen_for_held_packets()
-            .ok()
-            .map(|socket| (socket, Instant::now()));
+        self.drain_socket = listen_for_held_packets().ok().map(|socket| DrainSocket {
+            socket,
+            opened_at: Instant::now(),
+        });
 
         // The sockets of port 53 come first, because one message can pass only a limited number of
         // file descriptors.

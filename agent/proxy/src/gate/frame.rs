@@ -1,4 +1,5 @@
-//! Reads held frames, and builds the frames that answer them. Pure.
+//! Parses the Ethernet frames that the datapath holds back for the proxy, and builds the frames
+//! that release or refuse them.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,7 +12,7 @@ use landbridge_proxy_contract::Intercepted;
 
 const HOP_LIMIT: u8 = 64;
 
-/// The header of a held TCP segment.
+/// The header of a TCP segment that the datapath holds back until the proxy releases it.
 ///
 /// The data is not kept: it may be larger than the MTU, and its checksum may be unfinished. The
 /// sender retransmits it, which happens once for each change of its identity.
@@ -22,7 +23,8 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    /// `None` unless the frame has a mark of the datapath and an unfragmented TCP segment.
+    /// Parses an Ethernet frame. Returns `None` unless it contains an unfragmented TCP segment and
+    /// its source MAC address encodes the datapath's metadata (the packet mark).
     pub(super) fn parse(frame: &[u8]) -> Option<Self> {
         let (ethernet, ip_packet) = Ethernet2Header::from_slice(frame).ok()?;
         let mark = Proxy::mark_of_mac(ethernet.source);
@@ -60,7 +62,8 @@ impl Segment {
     /// proxy's socket.
     pub(super) fn release(&self) -> Option<Vec<u8>> {
         let mut header = self.header.clone();
-        // Without the data before it, a FIN would end the stream too early.
+        // Clear the FIN flag: the segment is released without its payload, so a FIN would end
+        // the stream too early.
         header.fin = false;
 
         let source_mac = Proxy::mac_with_mark(self.mark);

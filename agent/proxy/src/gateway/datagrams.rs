@@ -4,8 +4,9 @@
 //! A datagram is forwarded with a lower TTL, as by a router. Otherwise it would circle forever
 //! between Gateways that are each other's backends.
 //!
-//! In an upgrade, the successor's listener takes over the port. Before that, each open session is *pinned*: it gets a socket
-//! on the same port that is connected to its client. Linux prefers such a socket, so the session stays in the old proxy.
+//! During an upgrade, the new proxy's listener takes over the port. Before that, each open
+//! session is *pinned*: it gets a socket on the same port that is connected to its client.
+//! Linux prefers such a socket, so the session stays in the old proxy.
 
 use std::collections::HashMap;
 use std::io;
@@ -44,7 +45,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_SESSIONS: usize = 1024;
 const MAX_SESSIONS_OF_GATEWAY: usize = 4096;
 const MAX_DATAGRAM_BYTES: usize = 64 << 10;
-/// The datagrams of pinned sessions that wait for their relay. If the queue is full, further datagrams stay in their sockets.
+/// The queue length for datagrams of UDP sessions that stay in the old proxy during an upgrade.
+/// If the queue is full, further datagrams wait in their sockets.
 const PINNED_QUEUE_LEN: usize = 64;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -72,7 +74,8 @@ struct Relay {
     gateway: Arc<LocalGateway>,
     address: SocketAddr,
     sessions: HashMap<SocketAddr, Session>,
-    /// One task for each session. It returns the session's client.
+    /// The tasks that forward backend replies, one for each UDP session. Each task returns its
+    /// client's address when the session ends.
     reply_tasks: JoinSet<SocketAddr>,
     pin_requests: watch::Receiver<()>,
     session_counter: Weak<()>,
@@ -88,38 +91,42 @@ struct PinnedDatagram {
 struct Session {
     path: Arc<BackendPath>,
     caller: Arc<Caller>,
-    /// The TTL that the socket has. It is 0 before the first datagram.
+    /// The IP TTL that is currently set on the backend socket, or 0 before the first datagram.
     ttl: u32,
     reply_task: AbortHandle,
-    /// Reads from the connected socket of a pinned session.
+    /// The task that reads the client's datagrams from a dedicated socket, which keeps the UDP
+    /// session in this process during an upgrade.
     pinned_task: Option<AbortOnDropHandle<()>>,
     _counted: Option<Arc<()>>,
 }
 
-/// What a session shares with the task that passes on its replies.
+/// The backend socket and timers of a UDP session, shared with the task that forwards the
+/// backend's replies.
 struct BackendPath {
     socket: UdpSocket,
     attempt: Attempt,
     times: Mutex<Times>,
-    /// Notified when `Times::waiting_since` is set.
+    /// Wakes the reply task when the UDP session starts waiting for a reply from its backend.
     started_waiting: Notify,
 }
 
 #[derive(Clone, Copy)]
 struct Times {
     last_use: Instant,
-    /// When the oldest datagram without a result was sent.
+    /// When the oldest datagram was sent that the backend has not answered and that has not timed
+    /// out yet.
     waiting_since: Option<Instant>,
 }
 
 impl DatagramRoutes {
-    /// Keeps the open sessions in this process when a successor takes over the listeners.
+    /// Keeps the open UDP sessions in this process when a new proxy takes over the listeners.
     pub(crate) fn pin_sessions(&self) {
         self.pin_requests.send_replace(());
     }
 
-    /// Ends the listeners that were removed, with their sessions. A draining proxy calls this instead of
-    /// [`DatagramRoutes::follow`], because a new listener would take its port from the successor.
+    /// Closes the UDP listeners that were removed from their Gateway, with their sessions. A
+    /// draining proxy calls this instead of [`DatagramRoutes::follow`], because opening a listener
+    /// would take the port from the new proxy.
     pub(crate) fn end_removed_listeners(&mut self, directory: &Directory) {
         let routes = directory.routes();
 
@@ -138,12 +145,14 @@ impl DatagramRoutes {
         Arc::strong_count(&self.session_counter) - 1
     }
 
-    /// Starts and ends tasks so that each listener has one. `spawn` runs a task on a worker.
+    /// Starts a task for each new UDP listener of a Gateway, and stops the tasks of removed
+    /// listeners. `spawn` runs a task on a worker thread.
     pub(crate) fn follow(
         &mut self,
         directory: &Arc<Directory>,
         mut spawn: impl FnMut(BoxFuture<'static, ()>),
     ) {
+        // Listener tasks that are still in this map at the end are stopped when it is dropped.
         let mut previous_tasks = std::mem::take(&mut self.tasks);
         let routes = directory.routes();
 
@@ -198,7 +207,8 @@ impl Relay {
                 }
                 Ok(()) = self.pin_requests.changed() => self.pin_sessions(&pinned_sender),
                 Some(ended) = self.reply_tasks.join_next_with_id() => {
-                    // The client may already have a newer session.
+                    // Remove the UDP session of the finished task, unless a newer session of
+                    // the same client has replaced it.
                     if let Ok((task, client)) = ended
                         && self.sessions.get(&client).is_some_and(|session| session.reply_task.id() == task)
                     {
@@ -263,7 +273,7 @@ impl Relay {
         let client = received.client;
         let ttl = received.ttl.saturating_sub(1);
         if ttl == 0 {
-            return Err(io::Error::other("its TTL is used up"));
+            return Err(io::Error::other("the TTL of the datagram has expired"));
         }
 
         let mut session = match self.sessions.remove(&client) {
@@ -283,6 +293,8 @@ impl Relay {
         Ok(())
     }
 
+    /// Opens a UDP session for a client: selects a backend, connects a socket to it, and starts the
+    /// task that forwards its replies. Evicts another session if the listener is at its limit.
     fn open_session(
         &mut self,
         listener: &Arc<UdpSocket>,
@@ -303,7 +315,8 @@ impl Relay {
             }
         })?;
 
-        // Like the quotas of connections, this leaves file descriptors for others.
+        // Also limit the UDP sessions by the number of free file descriptors, so that one
+        // listener cannot use them all.
         if self.sessions.len() >= self.max_sessions().min(room_above(&socket)) {
             self.make_room();
         }
@@ -379,10 +392,12 @@ impl Relay {
     }
 }
 
-/// Passes the datagrams of a pinned session to its relay.
+/// Reads from the dedicated socket that keeps a UDP session in this process during an upgrade,
+/// and queues the datagrams for the listener's task.
 async fn read_pinned(socket: UdpSocket, queue: mpsc::Sender<PinnedDatagram>) {
     loop {
-        // An idle session needs no buffer. An error is an ICMP message about an earlier reply, and the socket still works.
+        // Wait for a datagram before allocating a buffer. Ignore errors: they are ICMP messages
+        // about earlier replies, and the socket still works.
         if socket.peek_sender().await.is_err() {
             continue;
         }
@@ -420,7 +435,8 @@ impl Session {
         }
         drop(times);
 
-        // Tokio's own method would refuse until the runtime has seen that a new socket is writable.
+        // Send on the raw socket, because Tokio's `try_send` fails until the runtime has seen
+        // that a new socket is writable.
         socket
             .send(datagram)
             .inspect_err(|error| path.count_error(error))?;
@@ -435,7 +451,9 @@ impl Drop for Session {
 }
 
 impl BackendPath {
-    /// Passes on the backend's datagrams, until the session is idle or the backend refuses it.
+    /// Forwards the backend's datagrams to the client, and reports missing replies to outlier
+    /// detection. Returns the client's address when the session is idle or the socket fails, for
+    /// example after an ICMP error.
     async fn pass_replies(
         self: Arc<Self>,
         listener: Arc<UdpSocket>,
@@ -459,6 +477,7 @@ impl BackendPath {
                     }
                     self.pass_reply(&listener, client).await;
                 }
+                // The client has sent a datagram, so restart the loop with the reply timeout.
                 () = self.started_waiting.notified() => {}
                 () = sleep_until(deadline) => {
                     let mut times = lock(&self.times);

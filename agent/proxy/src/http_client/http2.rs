@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper::client::conn::http2::{Builder, Connection as Driver, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{Mutex, Notify};
@@ -60,10 +60,12 @@ pub(crate) struct Http2Stream<B> {
     pub(crate) is_on_new_connection: bool,
 }
 
-/// Counts towards the stream limit of its connection. Keep it until the response has ended.
+/// A guard that counts one stream towards the stream limit of an HTTP/2 connection. Keep it
+/// until the response has ended.
 pub(crate) struct StreamSlot(Arc<Http2Status>);
 
-/// What the tasks and the requests of one connection share.
+/// The stream counts and liveness of an HTTP/2 server connection, shared by its tasks and
+/// requests.
 #[derive(Default)]
 pub(crate) struct Http2Status {
     open_streams: AtomicUsize,
@@ -155,7 +157,9 @@ impl<B: OutgoingBody> Http2Connections<B> {
 }
 
 impl<B: OutgoingBody> Connection<B> {
-    /// Starts HTTP/2 and waits for the server's SETTINGS, which contain its stream limit.
+    /// Performs the HTTP/2 handshake and waits for the server's SETTINGS, which contain its stream
+    /// limit. Then spawns the task that drives the connection, which calls `on_end` when the
+    /// connection takes no more requests.
     async fn start(
         transport: Transport,
         limits: Http2Limits,
@@ -164,8 +168,8 @@ impl<B: OutgoingBody> Connection<B> {
     ) -> Result<Self, DialError> {
         let status = Arc::<Http2Status>::default();
         let frozen = status.frozen.clone();
-        // If this future is dropped, the connection must not stay open waiting for the server.
-        let abandon = frozen.clone().drop_guard();
+        // Abort the connection if this future is dropped before the server's SETTINGS arrive.
+        let abort_on_drop = frozen.clone().drop_guard();
 
         let transport = tapped(transport, ReadCounter(Arc::clone(&status)));
         let transport = cut_when(transport, async move {
@@ -183,7 +187,9 @@ impl<B: OutgoingBody> Connection<B> {
             .await
             .map_err(|_| DialError::Refused)?;
 
-        // hyper's reading task runs on this thread, so it has handled the data before this wakes up.
+        // The stream limit is 0 until the server's SETTINGS arrive, so check it after each
+        // read. hyper reads on this thread, so it has processed the data before this task wakes
+        // up.
         while driver.current_max_send_streams() == 0 {
             if status.closed.is_cancelled() {
                 return Err(status
@@ -196,33 +202,41 @@ impl<B: OutgoingBody> Connection<B> {
         }
         let server_limit = driver.current_max_send_streams();
         status.server_max_streams.store(server_limit, Relaxed);
-        abandon.disarm();
+        abort_on_drop.disarm();
 
-        let task_status = Arc::clone(&status);
-        tokio::spawn(async move {
-            let server_max_streams = &task_status.server_max_streams;
-            let drive = poll_fn(move |context| {
-                let server_limit = driver.current_max_send_streams();
-                server_max_streams.store(server_limit, Relaxed);
-                Pin::new(&mut driver).poll(context)
-            });
+        tokio::spawn(Self::drive(driver, Arc::clone(&status), prober, on_end));
+        Ok(Self { sender, status })
+    }
 
-            let serve = async {
-                // A connection error can be ignored here, because the affected requests also
-                // receive it.
-                let _ = drive.await;
-                on_end();
-            };
-
-            // The driver ends when the connection takes no more requests, but open streams go on.
-            let probe = task_status.closed.run_until_cancelled(async {
-                prober.server_froze(&task_status).await;
-                task_status.frozen.cancel();
-            });
-            tokio::join!(serve, when_woken(probe));
+    /// Runs an HTTP/2 connection until it closes. Keeps the server's stream limit in `status` up to
+    /// date, and aborts the connection if the server process stops responding.
+    async fn drive(
+        mut driver: Driver<TokioIo<Transport>, B, TokioExecutor>,
+        status: Arc<Http2Status>,
+        prober: Prober,
+        on_end: impl FnOnce() + Send + 'static,
+    ) {
+        let server_max_streams = &status.server_max_streams;
+        let polling = poll_fn(move |context| {
+            let server_limit = driver.current_max_send_streams();
+            server_max_streams.store(server_limit, Relaxed);
+            Pin::new(&mut driver).poll(context)
         });
 
-        Ok(Self { sender, status })
+        let serve = async {
+            // A connection error can be ignored here, because the affected requests also receive
+            // it.
+            let _ = polling.await;
+            on_end();
+        };
+
+        // Keep probing the server until the socket closes. hyper's connection future ends
+        // earlier, while streams may still be open.
+        let probe = status.closed.run_until_cancelled(async {
+            prober.server_froze(&status).await;
+            status.frozen.cancel();
+        });
+        tokio::join!(serve, when_woken(probe));
     }
 
     fn reserve(&self, is_on_new_connection: bool) -> Http2Stream<B> {

@@ -1,7 +1,8 @@
 //! A connection to an HTTP/1 server, which may respond and close before it has read the whole request.
 //!
-//! The next write then fails, and hyper would report that in place of the response, such as a 413. So writes seem to succeed, and the
-//! next read finds the response, or the end of the connection.
+//! The next write then fails, and hyper would report that error instead of the response, such
+//! as a 413. This wrapper hides the write error, so that the next read returns the response or
+//! the end of the connection.
 
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
@@ -13,8 +14,8 @@ use crate::transport::Transport;
 
 pub(crate) struct ServerStream {
     stream: Transport,
-    /// The error of an earlier write. The kernel reports a reset only once, and a response that was
-    /// cut must not look complete.
+    /// The error of an earlier write, kept for a later read. The kernel reports a reset only once,
+    /// and a truncated response must not look complete.
     error: Option<ErrorKind>,
 }
 

@@ -26,8 +26,9 @@ const WAIT_MEMORY: Duration = Duration::from_mins(1);
 pub(super) struct Certificates {
     /// The current certificates, keyed by numeric identity.
     current: watch::Sender<HashMap<u32, Certificate>>,
-    /// The identities whose certificate is missing. All connections of an identity share one deadline, so that they fail at
-    /// once if the certificate stays missing.
+    /// The deadlines for certificates that have not arrived yet, keyed by identity. All connections
+    /// of an identity share one deadline, so that they fail immediately if the certificate stays
+    /// missing.
     waits: Mutex<HashMap<u32, Wait>>,
 }
 
