@@ -16,7 +16,7 @@ use crate::transport::Transport;
 
 /// Longest wait for the first request. After that, the timeouts of the server apply.
 pub(crate) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
-/// This many bytes are enough to tell the protocols apart.
+/// The number of bytes from a client that protocol detection needs.
 pub(crate) const FIRST_BYTES: usize = 4;
 const FIRST_READ_BYTES: usize = 4 << 10;
 
@@ -34,7 +34,8 @@ impl Side {
         }
     }
 
-    /// Reads until there are [`FIRST_BYTES`], the connection ends, or `needs_more` returns false.
+    /// Buffers the start of a connection for protocol detection. Stops after at least
+    /// [`FIRST_BYTES`] bytes, at the end of the stream, or when `needs_more` returns false.
     pub(crate) async fn read_first(&mut self, needs_more: fn(&[u8]) -> bool) -> io::Result<()> {
         while self.unread.len() < FIRST_BYTES && needs_more(&self.unread) {
             // Waiting for data before the read means that an idle connection needs no buffer.

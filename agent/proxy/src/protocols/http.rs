@@ -55,7 +55,8 @@ const LARGE_WINDOWS: Http2Limits = Http2Limits {
     stream_window_bytes: 256 << 10,
     max_streams: 1024,
 };
-/// The limits for a client that has used up [`Resource::LargeWindows`].
+/// The HTTP/2 limits for a client that has exhausted its quota of connections with large flow
+/// control windows ([`Resource::LargeWindows`]).
 const SMALL_WINDOWS: Http2Limits = Http2Limits {
     stream_window_bytes: 32 << 10,
     ..LARGE_WINDOWS
@@ -77,7 +78,8 @@ const REQUEST_BEGINNINGS: [&[u8]; 9] = [
 pub(crate) enum Destination {
     /// The server that the client has called, over this open connection.
     Server(Transport),
-    /// The backends of a service. `tag` is the client pod's tag.
+    /// Requests are balanced across the backends of a service. `tag` distinguishes the client pod
+    /// from earlier pods with the same IP.
     Service {
         service: Service,
         tag: u32,
@@ -85,7 +87,8 @@ pub(crate) enum Destination {
     Gateway(GatewayPort),
 }
 
-/// What the requests of a connection share. Each open request holds a reference.
+/// The state shared by all HTTP requests of one client connection. Each open request holds a
+/// reference to it.
 struct Session {
     connection: Arc<Connection>,
     forwarding: Forwarding,
@@ -94,7 +97,8 @@ struct Session {
     request_started: Notify,
     /// Whether a request has arrived since the last check for idleness.
     has_new_requests: AtomicBool,
-    /// The upgrade that follows the last response.
+    /// The tunnel to run after the last HTTP response, if the server has accepted a protocol
+    /// upgrade.
     tunnel: Mutex<Option<PendingTunnel>>,
     /// The HTTP/2 connections that have carried requests of this client, by their address in memory.
     http2_servers: Mutex<HashMap<usize, Weak<Http2Status>>>,
@@ -140,13 +144,16 @@ pub(crate) fn may_begin_request(first: &[u8]) -> bool {
     REQUEST_BEGINNINGS.iter().any(fits)
 }
 
-/// Serves the requests of a connection, and the tunnel that may follow them.
+/// Serves the HTTP/1 or HTTP/2 requests of a client connection. If a request upgrades the
+/// protocol, for example to WebSocket, it then runs the resulting tunnel.
 pub(crate) async fn serve(
     connection: Arc<Connection>,
     client: Side,
     destination: Destination,
 ) -> io::Result<()> {
     let is_http2 = client.unread.starts_with(b"PRI ");
+
+    // Large HTTP/2 flow control windows cost memory, so they are subject to a quota.
     let window_permit = if is_http2 {
         connection.share.try_take(Resource::LargeWindows)
     } else {
@@ -162,16 +169,7 @@ pub(crate) async fn serve(
         Destination::Service { service, tag } => Forwarding::Service { service, tag },
         Destination::Gateway(port) => Forwarding::Gateway(port),
     };
-    let session = Arc::new(Session {
-        connection,
-        forwarding,
-        client: SharedTransport::new(client.transport),
-        signals: Arc::new(ClientSignals::new()),
-        request_started: Notify::new(),
-        has_new_requests: AtomicBool::new(false),
-        tunnel: Mutex::default(),
-        http2_servers: Mutex::default(),
-    });
+    let session = Arc::new(Session::new(connection, forwarding, client.transport));
     let stream = ClientStream::new(
         session.client.clone(),
         client.unread.freeze(),
@@ -193,13 +191,27 @@ pub(crate) async fn serve(
 }
 
 impl Session {
-    /// A drain does not close an idle HTTP/1 connection, because a request may be on its way. The
-    /// next response closes it.
+    fn new(connection: Arc<Connection>, forwarding: Forwarding, client: Transport) -> Self {
+        Self {
+            connection,
+            forwarding,
+            client: SharedTransport::new(client),
+            signals: Arc::new(ClientSignals::new()),
+            request_started: Notify::new(),
+            has_new_requests: AtomicBool::new(false),
+            tunnel: Mutex::default(),
+            http2_servers: Mutex::default(),
+        }
+    }
+
+    /// Serves an HTTP/1 client connection. A draining proxy closes the connection only after the
+    /// next response, because closing it while idle could race with a new request.
     async fn serve_http1(self: &Arc<Self>, stream: ClientStream) -> io::Result<()> {
         let served = http1::Builder::new()
-            // For a small message, a copy costs less than `writev`.
+            // Disable vectored writes, because copying a small message is cheaper than `writev`.
             .writev(false)
-            // `client_left` decides what a FIN means.
+            // Keep serving after the client's FIN. `client_left` detects whether the client is
+            // really gone.
             .half_close(true)
             .preserve_header_case(true)
             .auto_date_header(false)
@@ -221,11 +233,15 @@ impl Session {
         }
     }
 
+    /// Serves an HTTP/2 client connection, and shuts it down gracefully when the proxy drains or
+    /// the service loses L7 load balancing.
     async fn serve_http2(
         self: &Arc<Self>,
         stream: ClientStream,
         limits: Http2Limits,
     ) -> io::Result<()> {
+        // Wait for the server's SETTINGS first, so that the client does not see a working
+        // connection to an unresponsive server.
         if let Forwarding::Direct(upstream) = &self.forwarding {
             tokio::select! {
                 biased;
@@ -260,7 +276,8 @@ impl Session {
         }
     }
 
-    /// Drives the client's connection. `shut_down` closes it after its open requests.
+    /// Runs hyper's connection future `served` to completion. Starts a graceful shutdown with
+    /// `shut_down` when the server closes, `should_reconnect` completes, or the connection is idle.
     async fn drive<F: Future<Output = hyper::Result<()>>>(
         self: &Arc<Self>,
         served: F,
@@ -269,6 +286,7 @@ impl Session {
     ) -> io::Result<()> {
         let mut served = pin!(served);
 
+        // This future yields true if the reason for closing the connection is idleness.
         let should_close = when_woken(async {
             tokio::select! {
                 biased;
@@ -284,7 +302,8 @@ impl Session {
         };
         shut_down(served.as_mut());
 
-        // A request whose head never completes must not keep an idle connection open.
+        // Limit the shutdown time of an idle connection, so that incomplete request headers
+        // cannot keep it open.
         let ended = if is_idle {
             timeout(FIRST_REQUEST_TIMEOUT, served).await?
         } else {
@@ -293,7 +312,8 @@ impl Session {
         ended.map_err(io::Error::other)
     }
 
-    /// The future is boxed, because hyper and tokio move it several times for each HTTP/2 stream.
+    /// Handles one HTTP request. The returned future is boxed, because hyper and Tokio move it
+    /// several times for each HTTP/2 stream.
     fn respond(
         self: Arc<Self>,
         request: Request<Incoming>,
@@ -408,7 +428,8 @@ impl Session {
         }
     }
 
-    /// Tells the servers of this client's streams whenever the client sends a ping. Never returns.
+    /// Triggers a liveness check of the client's HTTP/2 servers whenever the client sends a PING
+    /// frame. Never returns.
     async fn relay_pings(&self) -> io::Result<()> {
         loop {
             self.signals.ping.notified().await;

@@ -1,4 +1,4 @@
-//! Kafka without TLS.
+//! Enforces Kafka policies on plaintext connections between clients and brokers.
 //!
 //! ```text
 //! client ─► requests ─► request::check (pure) ─► broker
@@ -32,28 +32,49 @@ use crate::events::Pending;
 use crate::quota::{Permit, Resource};
 use crate::rules::Access;
 
-/// Largest frame in memory: the default of `socket.request.max.bytes`.
+/// The maximum size of a Kafka frame that the proxy buffers. It is the default of Kafka's
+/// `socket.request.max.bytes`.
 const MAX_FRAME_BYTES: u32 = 100 << 20;
-/// Longest wait for the rest of a frame.
+/// How long the proxy waits for the rest of a partially received Kafka frame.
 const FRAME_TIMEOUT: Duration = Duration::from_mins(2);
 /// Maximum number of in-flight requests per connection. Further requests have to wait.
 const MAX_IN_FLIGHT: usize = 64;
 /// Maximum number of topics per request in flows and metrics. Denied topics take precedence.
 const MAX_REPORTED: usize = 64;
 const MAX_NAME_BYTES: usize = 255;
+/// The size of the length prefix of a Kafka frame.
+const LENGTH_BYTES: usize = 4;
+const CORRELATION_ID_BYTES: usize = 4;
 /// Buffer size for the first read of a frame.
 const FIRST_READ_BYTES: usize = 4 << 10;
 /// Buffer size for streaming the rest of a response.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// A request that waits for its turn to be answered.
+/// A Kafka request that is queued until all earlier requests have been answered.
 struct InFlightRequest {
     header: Header,
     /// The rules that applied when the request was checked.
     access: Arc<Access>,
     reply: Reply,
-    topics: Vec<(Option<String>, Pending)>,
+    topics: Vec<ReportedTopic>,
     _permit: Option<Permit>,
+}
+
+/// A topic of a Kafka request, whose outcome still has to be recorded for flows and metrics.
+struct ReportedTopic {
+    /// The topic name, or `None` for a request that names no topic.
+    name: Option<String>,
+    pending: Pending,
+}
+
+/// The error codes with which a Kafka request was answered.
+#[derive(Default)]
+struct ResponseErrors {
+    /// The error code of a response that the proxy has generated, and otherwise 0.
+    proxy_error_code: i16,
+    /// The topics in the broker's response with their error codes. Empty unless the proxy has
+    /// parsed the response.
+    broker_topics: Vec<Topic>,
 }
 
 /// Reads length-prefixed Kafka frames from a connection.
@@ -62,6 +83,8 @@ struct Frames<R> {
     buffer: BytesMut,
 }
 
+/// Proxies a Kafka connection until either side closes it. Requests and responses are processed
+/// concurrently, and a queue of in-flight requests keeps the responses in order.
 pub(crate) async fn serve(connection: &Connection, client: Side, broker: Side) -> io::Result<()> {
     let (from_client, mut to_client) = tokio::io::split(client.transport);
     let (from_broker, mut to_broker) = tokio::io::split(broker.transport);
@@ -76,8 +99,8 @@ pub(crate) async fn serve(connection: &Connection, client: Side, broker: Side) -
 
     {
         let (queue, in_flight) = mpsc::channel(MAX_IN_FLIGHT);
-        let requests = requests(connection, client_frames, &mut to_broker, queue);
-        let mut responses = std::pin::pin!(responses(
+        let requests = forward_requests(connection, client_frames, &mut to_broker, queue);
+        let mut responses = std::pin::pin!(forward_responses(
             connection,
             broker_frames,
             &mut to_client,
@@ -88,6 +111,7 @@ pub(crate) async fn serve(connection: &Connection, client: Side, broker: Side) -
             ended = &mut responses => ended?,
             ended = requests => {
                 ended?;
+                // No more requests follow, but the queued requests still need their responses.
                 timeout(FRAME_TIMEOUT, responses).await??;
             }
         }
@@ -96,8 +120,10 @@ pub(crate) async fn serve(connection: &Connection, client: Side, broker: Side) -
     tokio::try_join!(to_client.shutdown(), to_broker.shutdown()).map(drop)
 }
 
-/// Checks each request, queues it for [`responses`], and forwards its allowed part to the broker.
-async fn requests(
+/// Checks each Kafka request against the policies, queues it for [`forward_responses`], and
+/// forwards its allowed topics to the broker. A request that cannot be parsed ends the
+/// connection.
+async fn forward_requests(
     connection: &Connection,
     mut frames: Frames<impl AsyncRead + Unpin>,
     mut broker: impl AsyncWrite + Unpin,
@@ -121,27 +147,23 @@ async fn requests(
             ..
         } = checked;
 
-        // The denied topics are kept until the request is answered, so their memory still counts
-        // against the quota.
-        let is_kept = matches!(&reply, Reply::Corrected(denied, _) if denied.iter().any(|topics| !topics.is_empty()));
-        let (queued_permit, _forwarding_permit) = if is_kept {
+        // Denied topics stay in memory until the response is built, so in that case the memory
+        // quota stays reserved in the queue. Otherwise it is released after forwarding.
+        let (queued_permit, _forwarding_permit) = if keeps_denied_topics(&reply) {
             (Some(permit), None)
         } else {
             (None, Some(permit))
         };
 
         let is_last = matches!(reply, Reply::Close);
-        if queue
-            .send(InFlightRequest {
-                header,
-                access,
-                reply,
-                topics,
-                _permit: queued_permit,
-            })
-            .await
-            .is_err()
-        {
+        let request = InFlightRequest {
+            header,
+            access,
+            reply,
+            topics,
+            _permit: queued_permit,
+        };
+        if queue.send(request).await.is_err() {
             break;
         }
 
@@ -155,8 +177,17 @@ async fn requests(
     Ok(())
 }
 
-/// Answers the queued requests in order, and records the outcome for each topic.
-async fn responses(
+/// Whether the proxy has to remember denied topics in order to add their errors to the broker's
+/// response.
+fn keeps_denied_topics(reply: &Reply) -> bool {
+    match reply {
+        Reply::Corrected(denied, _) => denied.iter().any(|topics| !topics.is_empty()),
+        _ => false,
+    }
+}
+
+/// Answers the queued Kafka requests in order, and records the outcome for each topic.
+async fn forward_responses(
     connection: &Connection,
     mut frames: Frames<impl AsyncRead + Unpin>,
     mut client: impl AsyncWrite + Unpin,
@@ -166,8 +197,8 @@ async fn responses(
         let in_flight = tokio::select! {
             biased;
             in_flight = queue.recv() => in_flight,
-            // Requests are queued before they are forwarded, so the broker owes no response here.
-            // A completed read therefore ends the connection.
+            // With an empty queue, the broker owes no response. So end the connection if the
+            // broker closes it or sends unexpected data.
             ended = frames.fill(1) => return ended.map(drop),
         };
         let Some(InFlightRequest {
@@ -181,71 +212,105 @@ async fn responses(
             return Ok(());
         };
 
-        let mut broker_topics = Vec::new();
-        let mut error_code = 0;
-        match reply {
-            Reply::None | Reply::Close => {}
-            Reply::Own(response, code) => {
-                write_frame(&mut client, &[response]).await?;
-                error_code = code;
-            }
-            Reply::Unchanged => {
-                let len = frames.response_len(&header).await?;
-                frames.copy(len, &mut client).await?;
-            }
-            Reply::Corrected(denied, delay) => {
-                let len = frames.response_len(&header).await?;
-                let (response, _permit) = frames
-                    .read(connection, Resource::ResponseBytes, len)
-                    .await?;
-                let pieces;
-                (pieces, broker_topics) = header
-                    .correct(&access, &denied, &response)
-                    .ok_or(io::ErrorKind::InvalidData)?;
-                if !delay.is_zero() {
-                    sleep(delay).await;
-                }
-                write_frame(&mut client, &pieces).await?;
-            }
-        }
+        let errors = write_response(
+            connection,
+            &mut frames,
+            &mut client,
+            &header,
+            &access,
+            reply,
+        )
+        .await?;
 
-        for (topic, pending) in topics {
-            let is_same =
-                |other: &&Topic| other.name.as_deref() == topic.as_deref().map(str::as_bytes);
-            let error_code = if pending.verdict == Verdict::Denied && error_code == 0 {
-                TOPIC_AUTHORIZATION_FAILED
-            } else {
-                broker_topics
-                    .iter()
-                    .find(is_same)
-                    .map_or(error_code, |topic| topic.error_code)
+        for topic in topics {
+            let error_code = errors.code_for(&topic);
+            let outcome = Outcome::Kafka {
+                api: header.api,
+                topic: topic.name,
+                error_code,
             };
-            connection.context.recorder.end(
-                pending,
-                Outcome::Kafka {
-                    api: header.api,
-                    topic,
-                    error_code,
-                },
-            );
+            connection.context.recorder.end(topic.pending, outcome);
         }
     }
 }
 
-/// Reports a request, once for each of its topics.
+/// Sends the client the response to one Kafka request. Depending on `reply`, that is nothing,
+/// an error generated by the proxy, or the broker's response, either unchanged or rewritten
+/// according to the policies.
+async fn write_response(
+    connection: &Connection,
+    broker_frames: &mut Frames<impl AsyncRead + Unpin>,
+    client: &mut (impl AsyncWrite + Unpin),
+    header: &Header,
+    access: &Access,
+    reply: Reply,
+) -> io::Result<ResponseErrors> {
+    let mut errors = ResponseErrors::default();
+
+    match reply {
+        Reply::None | Reply::Close => {}
+        Reply::Own(response, error_code) => {
+            write_frame(client, &[response]).await?;
+            errors.proxy_error_code = error_code;
+        }
+        Reply::Unchanged => {
+            let len = broker_frames.response_len(header).await?;
+            broker_frames.copy(len, client).await?;
+        }
+        Reply::Corrected(denied_topics, delay) => {
+            let len = broker_frames.response_len(header).await?;
+            let (response, _permit) = broker_frames
+                .read(connection, Resource::ResponseBytes, len)
+                .await?;
+            let (pieces, broker_topics) = header
+                .correct(access, &denied_topics, &response)
+                .ok_or(io::ErrorKind::InvalidData)?;
+            errors.broker_topics = broker_topics;
+
+            if !delay.is_zero() {
+                sleep(delay).await;
+            }
+            write_frame(client, &pieces).await?;
+        }
+    }
+    Ok(errors)
+}
+
+impl ResponseErrors {
+    /// Returns the Kafka error code that flows and metrics show for one topic of the request.
+    fn code_for(&self, topic: &ReportedTopic) -> i16 {
+        if topic.pending.verdict == Verdict::Denied && self.proxy_error_code == 0 {
+            return TOPIC_AUTHORIZATION_FAILED;
+        }
+
+        let name = topic.name.as_deref().map(str::as_bytes);
+        self.broker_topics
+            .iter()
+            .find(|broker_topic| broker_topic.name.as_deref() == name)
+            .map_or(self.proxy_error_code, |broker_topic| {
+                broker_topic.error_code
+            })
+    }
+}
+
+/// Records the start of a Kafka request for flows and metrics, once for each of its topics.
 fn record_request(
     connection: &Connection,
     access: &Access,
     checked: &Checked<'_>,
-) -> Vec<(Option<String>, Pending)> {
+) -> Vec<ReportedTopic> {
     let Header {
         api,
         version,
         correlation_id,
         ..
     } = checked.header;
+
+    // If the proxy closes the connection without forwarding anything, every topic counts as
+    // denied.
     let is_refused = checked.forwarded.is_empty() && matches!(checked.reply, Reply::Close);
 
+    // Report denied topics first, so that the limit on reported topics does not hide them.
     let denied_topics = checked.verdicts.iter().filter(|(_, rule)| rule.is_none());
     let allowed_topics = checked.verdicts.iter().filter(|(_, rule)| rule.is_some());
     let reported = denied_topics
@@ -255,11 +320,13 @@ fn record_request(
             let topic = topic.as_ref().map(|name| {
                 String::from_utf8_lossy(&name[..name.len().min(MAX_NAME_BYTES)]).into_owned()
             });
+
             let verdict = if is_refused {
                 Verdict::Denied
             } else {
                 access.verdict(rule.is_some() || api.is_always_allowed())
             };
+
             let details = || {
                 Details::Kafka(KafkaDetails {
                     api,
@@ -278,7 +345,10 @@ fn record_request(
                 rule,
                 details,
             );
-            (topic, pending)
+            ReportedTopic {
+                name: topic,
+                pending,
+            }
         });
     reported.collect()
 }
@@ -316,12 +386,16 @@ impl<R: AsyncRead + Unpin> Frames<R> {
 
     /// Peeks at the length prefix of the next frame. Returns `None` at the end of the connection.
     async fn next_len(&mut self) -> io::Result<Option<u32>> {
-        Ok(self.fill(4).await?.then(|| (&self.buffer[..]).get_u32()))
+        Ok(self
+            .fill(LENGTH_BYTES)
+            .await?
+            .then(|| (&self.buffer[..]).get_u32()))
     }
 
-    /// Like [`Frames::next_len`], for a frame that has to be the response to a request.
+    /// Peeks at the length of the broker's next frame. Fails unless the frame has the correlation
+    /// ID of `request`.
     async fn response_len(&mut self, request: &Header) -> io::Result<u32> {
-        if !self.fill(8).await? {
+        if !self.fill(LENGTH_BYTES + CORRELATION_ID_BYTES).await? {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
 
@@ -350,18 +424,16 @@ impl<R: AsyncRead + Unpin> Frames<R> {
 
         let permit = connection.share.take(resource, len).await?;
         let len = len as usize;
-        self.buffer.advance(4);
+        self.buffer.advance(LENGTH_BYTES);
         let mut frame = Vec::with_capacity(len);
         frame.put(self.buffer.split_to(len.min(self.buffer.len())));
 
+        // Read the rest directly into the frame, without reading into the next frame.
         let rest = async {
-            while let missing @ 1.. = len - frame.len() {
-                if self
-                    .reader
-                    .read_buf(&mut (&mut frame).limit(missing))
-                    .await?
-                    == 0
-                {
+            while frame.len() < len {
+                let missing_bytes = len - frame.len();
+                let mut free_space = (&mut frame).limit(missing_bytes);
+                if self.reader.read_buf(&mut free_space).await? == 0 {
                     return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
                 }
             }
@@ -373,7 +445,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
 
     /// Streams a frame to `writer`, including the length prefix.
     async fn copy(&mut self, len: u32, writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
-        let mut rest = 4 + len as usize;
+        let mut rest = LENGTH_BYTES + len as usize;
         let mut chunk = Vec::with_capacity(rest.min(CHUNK_BYTES));
         chunk.put(self.buffer.split_to(rest.min(self.buffer.len())));
 

@@ -1,4 +1,5 @@
-//! A request to a service with L7 load balancing, or to the backend of a route.
+//! Forwards and retries a request to a service with L7 load balancing, or to the backend of a
+//! route.
 //!
 //! ```text
 //! circuit breaker ─► select a backend ─► authorize ─► send ─► report the result ─► response
@@ -6,7 +7,7 @@
 //!                           └───────── if a retry is safe ───────────┘
 //! ```
 //!
-//! Each attempt is a flow of its own, with the backend as its destination.
+//! The flow log shows each attempt separately, with the backend as its destination.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -40,7 +41,7 @@ struct Call<'a> {
     settings: &'a RequestBalancing,
     request: ClientRequest,
     body: &'a Replay,
-    /// The time limit for the head of the response, over all attempts.
+    /// The deadline for receiving the response headers, across all attempts.
     deadline: Option<Instant>,
     client_upgrade: Option<OnUpgrade>,
 }
@@ -55,9 +56,16 @@ enum Next {
     Retry,
 }
 
+/// Whether a retry is charged to the retry budget of the calling pod or Gateway.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RetryCost {
+    Free,
+    Budgeted,
+}
+
 impl Session {
-    /// Sends a request to a backend, and to others if that fails. `route_timeout_millis` replaces
-    /// the timeout of the service; 0 means no limit.
+    /// Sends a request to a backend of `service`, and retries with other backends if that fails.
+    /// `route_timeout_millis` overrides the service's request timeout; 0 means no limit.
     pub(super) async fn balance(
         self: &Arc<Self>,
         service: &Service,
@@ -69,6 +77,7 @@ impl Session {
         let frontend = service.caller.frontend();
         let settings = &frontend.source.settings;
 
+        // The circuit breaker rejects the request if the client has too many open requests.
         let mut open_request = service.caller.admit(client, settings.max_requests);
         if open_request.is_none() {
             return Ok(self
@@ -97,6 +106,7 @@ impl Session {
 
             match call.try_backend(attempt).await {
                 Next::Respond(mut response) => {
+                    // Keep the request counted by the circuit breaker until the response body has ended.
                     if let Ok(response) = &mut response {
                         response.body_mut().hold(open_request.take());
                     }
@@ -131,11 +141,14 @@ impl Session {
 }
 
 impl Call<'_> {
+    /// Makes one attempt: authorizes the request for the selected backend, sends it, and decides
+    /// whether to respond to the client or to retry.
     async fn try_backend(&mut self, mut attempt: Attempt) -> Next {
         let selection = self.session.connection.selection(self.service, &attempt);
         let hop = selection.hop.clone();
 
-        // The rules for each backend may change the request in their own way.
+        // Work on a copy of the request, because each backend's L7 rules may rewrite it
+        // differently.
         let mut request = ClientRequest {
             parts: self.request.parts.clone(),
             ..self.request
@@ -146,10 +159,13 @@ impl Call<'_> {
             return Next::Respond(Ok(exchange.refuse(&refusal)));
         }
 
+        // The client's `Connection` options do not apply to a pooled backend connection, except
+        // for a protocol upgrade.
         let asks_for_tunnel = wants_tunnel(&request.parts);
         if !asks_for_tunnel {
             remove_connection_options(&mut request.parts.headers);
         }
+
         let body = Revocable::new(self.body.again(), exchange.revocation());
         let sending = self.send(&mut attempt, &hop, Request::from_parts(request.parts, body));
         let sent = exchange.unless_revoked(pin!(sending)).await;
@@ -161,6 +177,7 @@ impl Call<'_> {
             Some(Err(fault)) => {
                 attempt.count_fault(&fault);
                 if self.may_retry_after(&attempt, &fault) {
+                    // Record the status of the failed attempt for the flow log.
                     exchange.set_status(refusal_for(&fault).status());
                     return Next::Retry;
                 }
@@ -169,6 +186,7 @@ impl Call<'_> {
                 self.request.kind.discard(self.body.again()).await;
                 Next::Respond(exchange.fail(failure_for(fault)))
             }
+            // A policy change has revoked the request while it waited for the response.
             None => Next::Respond(Ok(exchange.refuse(&Refusal::Denied))),
         }
     }
@@ -180,7 +198,7 @@ impl Call<'_> {
     ) -> (Exchange, Option<Refusal>) {
         match self.service.method.origin() {
             Origin::Client => Exchange::authorize(self.session, request, Some(selection)),
-            // A Gateway's connections pass the datapath like a pod's connections.
+            // Skip authorization for a Gateway, because the datapath enforces its policies.
             Origin::Gateway => {
                 let exchange = Exchange::unchecked(self.session, request, selection.hop.ends);
                 let refusal = exchange.overload();
@@ -195,7 +213,7 @@ impl Call<'_> {
         hop: &Hop,
         request: Request<PooledBody>,
     ) -> Result<Response<Incoming>, Fault> {
-        // Only an attempt that can be repeated gets a timeout of its own.
+        // Apply the per-attempt timeout only if the request could be retried afterwards.
         let is_repeatable = self.is_idempotent() && !attempt.is_last();
         let attempt_deadline = if is_repeatable {
             deadline_after(self.settings.try_timeout_millis)
@@ -204,9 +222,9 @@ impl Call<'_> {
         };
 
         let dialer = &self.session.connection.context.dialer;
-        let can_move = || is_repeatable && self.body.can_repeat();
+        let can_retry = || is_repeatable && self.body.can_repeat();
         let on_http2 = |server: &_| self.session.note_http2_server(server);
-        let sending = attempt.send(dialer, hop, request, can_move, &on_http2);
+        let sending = attempt.send(dialer, hop, request, can_retry, &on_http2);
 
         match self.deadline.into_iter().chain(attempt_deadline).min() {
             Some(deadline) => timeout_at(deadline, sending)
@@ -216,6 +234,9 @@ impl Call<'_> {
         }
     }
 
+    /// Reports a backend's response to outlier detection. Retries the request if the status is one
+    /// of the service's retry codes, and otherwise forwards the response. `asks_for_tunnel` means
+    /// that the request was a protocol upgrade or a CONNECT.
     fn handle_response(
         &mut self,
         mut exchange: Exchange,
@@ -231,12 +252,18 @@ impl Call<'_> {
             .settings
             .retry_codes
             .contains(&response.status().as_u16());
-        if has_retry_code && self.is_idempotent() && self.prepare_retry(&attempt, true) {
+        if has_retry_code
+            && self.is_idempotent()
+            && self.prepare_retry(&attempt, RetryCost::Budgeted)
+        {
             return Next::Retry;
         }
+
         if exchange.has_failed() {
             attempt.count_error_for_client();
         }
+
+        // Keep the attempt counted as load on the backend until the response has ended.
         exchange.attempt = Some(attempt);
 
         if Exchange::opens_tunnel(&self.request.parts.method, response.status()) {
@@ -249,7 +276,8 @@ impl Call<'_> {
                 return Next::Respond(Ok(exchange.refuse(&refusal)));
             }
         } else {
-            // The client connection outlives the backend connection.
+            // Hide the backend's `Connection: close` and HTTP/1.0 version, so that the client's
+            // connection stays open.
             remove_connection_options(response.headers_mut());
             *response.version_mut() = response.version().max(Version::HTTP_11);
         }
@@ -259,12 +287,16 @@ impl Call<'_> {
     fn may_retry_after(&self, attempt: &Attempt, fault: &Fault) -> bool {
         // The retry budget protects backends from repeated work. A failed connection attempt has
         // caused no work, so its retry is free.
-        let needs_budget = !matches!(fault, Fault::Dial(_));
-        fault.is_safe_to_repeat(self.is_idempotent()) && self.prepare_retry(attempt, needs_budget)
+        let cost = if matches!(fault, Fault::Dial(_)) {
+            RetryCost::Free
+        } else {
+            RetryCost::Budgeted
+        };
+        fault.is_safe_to_repeat(self.is_idempotent()) && self.prepare_retry(attempt, cost)
     }
 
-    /// Returns whether another attempt may follow. If so, the body is ready to be sent again.
-    fn prepare_retry(&self, attempt: &Attempt, needs_budget: bool) -> bool {
+    /// Returns whether the request may be retried. If so, its body has been rewound for the retry.
+    fn prepare_retry(&self, attempt: &Attempt, cost: RetryCost) -> bool {
         let has_time = self
             .deadline
             .is_none_or(|deadline| Instant::now() < deadline);
@@ -272,7 +304,7 @@ impl Call<'_> {
         !attempt.is_last()
             && has_time
             && self.body.can_repeat()
-            && (!needs_budget || self.service.caller.take_retry())
+            && (cost == RetryCost::Free || self.service.caller.take_retry())
             && self.body.rewind()
     }
 
@@ -290,10 +322,13 @@ pub(super) fn spawn_mirror(
     let connection = Arc::clone(connection);
     let mirror = Box::pin(async move { send_mirror(&connection, &service, request).await });
 
-    // The service's request limit bounds the number of these tasks, and the timeout their life.
+    // The mirror task can run detached: the service's request limit bounds the number of
+    // such tasks, and the timeout bounds their lifetime.
     tokio::spawn(timeout(MIRROR_TIMEOUT, mirror));
 }
 
+/// Sends a mirrored request to one backend, without retries, and discards the response. Returns
+/// `None` if the request is not admitted, is denied by a policy, or fails.
 async fn send_mirror(
     connection: &Connection,
     service: &Service,
@@ -308,8 +343,11 @@ async fn send_mirror(
     let hop = selection.hop.clone();
     let (mut parts, body) = request.into_parts();
 
+    // A pod's L7 policies also apply to mirrored requests. The datapath enforces a
+    // Gateway's policies.
     if service.method.origin() == Origin::Client {
-        let head = Head::with_headers(&parts, false);
+        let has_two_lengths = false;
+        let head = Head::with_headers(&parts, has_two_lengths);
         let (grant, rights) = connection.grant(Traffic::Request(head.clone()), Some(selection));
         let decision = authorize(&rights.access, rights.security, &grant.traffic);
         if decision.is_denied() {
@@ -319,7 +357,14 @@ async fn send_mirror(
     }
 
     let request = Request::from_parts(parts, Revocable::new(body, None));
-    let sending = attempt.send(&connection.context.dialer, &hop, request, || false, &|_| ());
+    let can_retry = || false;
+    let sending = attempt.send(
+        &connection.context.dialer,
+        &hop,
+        request,
+        can_retry,
+        &|_| (),
+    );
     let response = match sending.await {
         Ok(response) => response,
         Err(fault) => {
@@ -329,6 +374,7 @@ async fn send_mirror(
     };
     attempt.count_response(response.status().is_server_error());
 
+    // Read the response to its end, so that the backend connection can be reused.
     let mut body = response.into_body();
     while body.frame().await.is_some_and(|frame| frame.is_ok()) {}
     Some(())

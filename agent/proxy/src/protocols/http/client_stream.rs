@@ -1,4 +1,5 @@
-//! The client's connection as hyper reads it. It notices or repairs what hyper hides or refuses:
+//! Inspects the bytes from an HTTP client before hyper reads them, to handle three cases that
+//! hyper hides or rejects:
 //!
 //! - A request with both `Content-Length` and `Transfer-Encoding`, so that the proxy can reject it.
 //!   If the head arrives in pieces or behind another request, the server gets only the chunks
@@ -27,7 +28,8 @@ const ACK_FLAG: u8 = 1;
 
 pub(super) struct ClientStream {
     transport: SharedTransport,
-    /// Bytes that were already inspected, and that hyper gets before any others.
+    /// Bytes from the client that were already inspected. hyper reads them before any new data from
+    /// the socket.
     pending: Bytes,
     protocol: Protocol,
     signals: Arc<ClientSignals>,
@@ -36,7 +38,7 @@ pub(super) struct ClientStream {
 /// The state that the reader of the client's connection shares with the code that handles its HTTP
 /// requests.
 pub(super) struct ClientSignals {
-    /// Set by the session when the last request has been read completely.
+    /// True once the previous HTTP request, including its body, has been read completely.
     pub(super) is_between_requests: Arc<AtomicBool>,
     pub(super) has_two_lengths: AtomicBool,
     pub(super) ping: Notify,
@@ -44,7 +46,8 @@ pub(super) struct ClientSignals {
 
 enum Protocol {
     Http1 {
-        /// Whether the last call was a write, so that the next read probably starts a request.
+        /// Whether the last I/O on the client connection was a write, in which case the next read
+        /// probably starts a new request.
         expects_head: bool,
     },
     Http2(FrameScanner),
@@ -68,7 +71,8 @@ impl ClientSignals {
 }
 
 impl ClientStream {
-    /// `first` are the bytes that were read to detect the protocol.
+    /// Wraps a client connection. `first` holds the bytes that protocol detection has already read
+    /// from it.
     pub(super) fn new(
         transport: SharedTransport,
         first: Bytes,
@@ -91,7 +95,8 @@ impl ClientStream {
         stream
     }
 
-    /// Returns the connection after an upgrade. hyper has already read `buffered` from it.
+    /// Unwraps the client connection after a protocol upgrade. `buffered` holds the bytes that
+    /// hyper has read but not consumed.
     pub(super) fn into_side(self, buffered: &[u8]) -> Side {
         let mut unread = BytesMut::from(buffered);
         unread.extend_from_slice(&self.pending);
@@ -102,7 +107,8 @@ impl ClientStream {
         }
     }
 
-    /// Looks at bytes from the client. Returns other bytes if hyper should get those instead.
+    /// Scans bytes from the client for HTTP/2 pings and ambiguous body lengths. Returns replacement
+    /// bytes if the query of a request had to be percent-encoded.
     fn inspect(&mut self, bytes: &[u8]) -> Option<Bytes> {
         match &mut self.protocol {
             Protocol::Http2(scanner) => {
@@ -119,7 +125,7 @@ impl ClientStream {
                     .has_two_lengths
                     .store(has_two_lengths(bytes), Relaxed);
 
-                // Bytes of a body must never be changed, whatever they look like.
+                // Skip the escaping inside a request body, even if its bytes look like a request line.
                 if !self.signals.is_between_requests.load(Relaxed) {
                     return None;
                 }
@@ -142,8 +148,8 @@ fn has_two_lengths(head: &[u8]) -> bool {
     has_header(b"transfer-encoding:") && has_header(b"content-length:")
 }
 
-/// Percent-encodes the characters that hyper refuses in the query of a request line. Returns `None`
-/// if `bytes` does not start with a complete request line that has any.
+/// Percent-encodes the characters that hyper rejects in the query of a request line. Returns
+/// `None` if `bytes` does not start with a complete request line, or if nothing needs encoding.
 fn with_escaped_query(bytes: &[u8]) -> Option<Bytes> {
     let is_refused = |byte: &u8| matches!(byte, b'"' | b'<' | b'>');
 
@@ -180,7 +186,8 @@ impl FrameScanner {
         }
     }
 
-    /// Consumes the next bytes of the connection. Returns whether a ping starts in them.
+    /// Scans the next bytes from an HTTP/2 client. Returns whether they complete the header of a
+    /// PING frame that is not an acknowledgement.
     fn finds_ping(&mut self, mut bytes: &[u8]) -> bool {
         let mut has_ping = false;
 
@@ -224,7 +231,8 @@ impl AsyncRead for ClientStream {
         let pending = std::mem::take(&mut self.pending);
         let len = pending.len().min(buffer.remaining());
         buffer.put_slice(&pending[..len]);
-        // An empty slice releases the memory of the first read.
+        // Keep the unread bytes. If none are left, `slice` returns an empty value, which frees
+        // the buffer.
         self.pending = pending.slice(len..);
         Poll::Ready(Ok(()))
     }

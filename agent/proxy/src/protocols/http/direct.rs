@@ -1,4 +1,5 @@
-//! Requests to the server that the client has called. The two connections end together.
+//! Forwards HTTP requests to the server that the client has called, without load balancing.
+//! When the client connection or the server connection closes, the proxy closes the other.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -26,9 +27,10 @@ use crate::transport::{PeerState, Transport};
 type DirectBody = Revocable<RequestBody>;
 type SendResult = Result<Response<Incoming>, TrySendError<Request<DirectBody>>>;
 
-/// The connection to the server.
+/// The proxy's HTTP connection to the server that a client has called directly.
 pub(super) struct Upstream {
-    /// The open connection, until the proxy starts HTTP on it.
+    /// The server connection that was opened when the client connected. It is taken when the proxy
+    /// starts HTTP on it.
     unused: Mutex<Option<Transport>>,
     http1: tokio::sync::Mutex<Option<http1::SendRequest<DirectBody>>>,
     http2: Http2Connections<DirectBody>,
@@ -38,21 +40,22 @@ pub(super) struct Upstream {
 
 #[derive(Default)]
 struct EndSignal {
-    /// Set from a request for an upgrade until the server declines it. HTTP then ends although the
-    /// connection goes on.
+    /// Set when the client requests a protocol upgrade, and cleared if the server declines. While
+    /// it is set, the end of HTTP does not mean that the server connection has closed.
     is_upgrading: AtomicBool,
     ended: Notify,
 }
 
 impl Session {
-    /// Sends a request to the connection's own server, if the rules allow it.
+    /// Authorizes a request and forwards it to the server that the client has called. If the server
+    /// accepts a protocol upgrade, prepares the tunnel that follows the response.
     pub(super) async fn forward_directly(
         self: Arc<Self>,
         mut request: ClientRequest,
         body: RequestBody,
     ) -> Result<Response<Reply>, BoxError> {
         let Forwarding::Direct(upstream) = &self.forwarding else {
-            return Err("bug: the connection has no server of its own".into());
+            return Err("bug: direct forwarding was used on a load-balanced connection".into());
         };
 
         let (mut exchange, refusal) = Exchange::authorize(&self, &mut request, None);
@@ -67,6 +70,9 @@ impl Session {
         if !wants_tunnel(&parts) {
             client_upgrade = None;
         }
+
+        // An upgrade ends HTTP on the server connection, which must not close the client
+        // connection.
         upstream
             .end
             .is_upgrading
@@ -79,8 +85,10 @@ impl Session {
         let mut response = match sent {
             Some(Ok(response)) => response,
             Some(Err(failure)) => return exchange.fail(failure),
+            // A policy change has revoked the request while it waited for the response.
             None => return Ok(exchange.refuse(&Refusal::Denied)),
         };
+        // Keep the HTTP/2 stream reserved until the response has ended.
         exchange.stream_slot = stream_slot;
 
         if !Exchange::opens_tunnel(&method, response.status()) {
@@ -105,11 +113,12 @@ impl Upstream {
 
     /// Starts HTTP/2, and waits for the server's SETTINGS.
     ///
-    /// The proxy must not send its own SETTINGS earlier. The client, and the outlier detection on its
-    /// node, would take them for a response of a server that hangs.
+    /// The proxy must not send its own SETTINGS earlier. The client, and the outlier detection on
+    /// its node, would mistake them for a response even if the server hangs.
     ///
     /// # Errors
-    /// If the server stays silent. A server that rejects HTTP/2 fails the allowed requests instead.
+    /// If the server stays silent. Other errors, such as a server that rejects HTTP/2, are reported
+    /// when a request is sent.
     pub(super) async fn wait_for_http2(&self, connection: &Connection) -> Result<(), DialError> {
         match self.reserve_http2(connection).await {
             Err(DialError::Unanswered) => Err(DialError::Unanswered),
@@ -128,7 +137,8 @@ impl Upstream {
         self.end.ended.notified().await;
     }
 
-    /// Sends a request. If the connection ends before any of it is written, it opens a new one.
+    /// Sends a request to the server. If the connection closes before any part of the request is
+    /// written, retries once on a new connection.
     async fn send(
         &self,
         session: &Session,
@@ -149,7 +159,7 @@ impl Upstream {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(error)) => Fault::of(error.into_error()),
             Err(error) => {
-                debug!(?error, server = %session.connection.destination, "cannot connect again");
+                debug!(?error, server = %session.connection.destination, "cannot reconnect to the server");
                 self.end.ended.notify_one();
                 Fault::Dial(error)
             }
@@ -157,6 +167,12 @@ impl Upstream {
         Err(failure_for_client(fault, is_http2))
     }
 
+    /// Sends a request once, over the existing server connection if it is usable and otherwise over
+    /// a new connection. The outer error means that connecting failed, and the inner error that
+    /// sending failed.
+    ///
+    /// For HTTP/2, the stream reservation is stored in `stream_slot`, which the caller must keep
+    /// until the response ends.
     async fn try_send(
         &self,
         session: &Session,
@@ -177,8 +193,8 @@ impl Upstream {
             return Ok(stream.sender.try_send_request(request).await);
         }
 
-        let mut current = self.http1.lock().await;
-        if let Some(sender) = &mut *current
+        let mut http1_sender = self.http1.lock().await;
+        if let Some(sender) = &mut *http1_sender
             && sender.ready().await.is_ok()
         {
             return Ok(sender.try_send_request(request).await);
@@ -191,7 +207,7 @@ impl Upstream {
                 .map_err(|_| DialError::Refused)
         })
         .await?;
-        Ok(current.insert(sender).try_send_request(request).await)
+        Ok(http1_sender.insert(sender).try_send_request(request).await)
     }
 
     async fn reserve_http2(
@@ -210,7 +226,8 @@ impl Upstream {
         let unused = lock(&self.unused).take();
 
         match unused {
-            // The server may have closed the connection while the client was silent.
+            // Use the existing connection only if the server has not closed it while the client was
+            // idle.
             Some(transport) if transport.peer_state() == PeerState::Open => Ok(transport),
             _ => connection.connect_server(None).await,
         }
@@ -226,8 +243,8 @@ impl Upstream {
     }
 }
 
-/// A client that has called the server itself should see what it would see without the proxy, so
-/// that its own retry logic applies.
+/// Converts a server failure into what the client would have seen without the proxy, so that
+/// the client's own retry logic applies.
 fn failure_for_client(fault: Fault, is_http2: bool) -> Failure {
     match fault {
         // The server has not processed the request, so the client may repeat it (RFC 9113, 8.7).

@@ -1,4 +1,5 @@
-//! One request at one server: its authorization, its flows, and the response to the client.
+//! Handles one HTTP request to one server: authorizes it, records it in the flow log, and
+//! builds the response to the client.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -33,19 +34,22 @@ use crate::sync::lock;
 /// kernel would reset the connection.
 const MAX_DISCARDED_BYTES: usize = 1 << 20;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
-/// The status in flows if the client has left before the response, as in nginx.
+/// The HTTP status that the flow log shows if the client disconnects before the response, as in
+/// nginx.
 const CLIENT_LEFT: u16 = 499;
 /// The HTTP methods that get their own label value in metrics.
 const KNOWN_METHODS: [&str; 9] = [
     "GET", "POST", "PUT", "DELETE", "HEAD", "PATCH", "OPTIONS", "CONNECT", "TRACE",
 ];
-/// Limits for the texts and the headers in a flow.
+/// The maximum length of a request's method, host, target, or header name or value in the flow
+/// log.
 const MAX_FLOW_TEXT_BYTES: usize = 512;
 const MAX_FLOW_HEADERS: usize = 32;
 const GRPC_UNKNOWN: u8 = 2;
 const MAX_GRPC_STATUS: u8 = 16;
 
-/// What a response has to know about the client's request. A Gateway may change the request later.
+/// The properties of the client's original request that determine the form of the response.
+/// They are saved up front, because a Gateway may rewrite the request.
 #[derive(Clone, Copy)]
 pub(super) struct RequestKind {
     version: Version,
@@ -57,15 +61,18 @@ pub(super) struct RequestKind {
 pub(super) struct Exchange {
     session: Arc<Session>,
     kind: RequestKind,
-    /// The flow that reports this request, or `None` once the outcome is recorded.
+    /// The pending flow log record of this request, or `None` once its outcome is recorded.
     flow: Option<Flow>,
     /// Lets a policy change revoke the request. It is `None` for a Gateway, and for a request that
     /// goes to no server.
     grant: Option<Arc<Grant>>,
     permit: Option<Permit>,
-    /// This field and the next two keep the request counted as open until its response has ended.
+    /// Keeps the request counted towards the server's HTTP/2 stream limit until the response has
+    /// ended.
     pub(super) stream_slot: Option<StreamSlot>,
+    /// Keeps the request counted as load on its backend until the response has ended.
     pub(super) attempt: Option<Attempt>,
+    /// Keeps the request counted towards the client's request limit until the response has ended.
     open_request: Option<OpenRequest>,
 }
 
@@ -115,16 +122,18 @@ impl RequestKind {
 }
 
 impl Exchange {
-    /// Authorizes a request to a backend, or to the connection's own server if there is none, and
-    /// gives the request the form that the rules have matched.
+    /// Checks a request against the L7 policies for `backend`, or for the server that the client
+    /// has called if `backend` is `None`. An allowed request is rewritten to the normalized form
+    /// that the rules have matched.
     ///
-    /// The second value says why the request must not be sent.
+    /// Returns the in-flight request, and a refusal if it is denied or exceeds the client's quota.
     pub(super) fn authorize(
         session: &Arc<Session>,
         request: &mut ClientRequest,
         backend: Option<Selection>,
     ) -> (Self, Option<Refusal>) {
         let head = Head::with_headers(&request.parts, request.has_two_lengths);
+        // Register the request, so that a later policy change can revoke it.
         let (grant, rights) = session.connection.grant(Traffic::Request(head), backend);
         let decision = authorize(&rights.access, rights.security, &grant.traffic);
         let Traffic::Request(head) = &grant.traffic else {
@@ -209,9 +218,10 @@ impl Exchange {
         Some(self.grant.clone()?)
     }
 
-    /// Runs `sending` unless the request is revoked first, in which case the result is `None`.
+    /// Awaits `sending`, or returns `None` if a policy change revokes the request first.
     ///
-    /// The future is borrowed, because an async function would hold a large argument twice.
+    /// The future is passed by reference, because an async function would store a large argument
+    /// twice.
     pub(super) async fn unless_revoked<T>(
         &self,
         sending: Pin<&mut impl Future<Output = T>>,
@@ -290,8 +300,8 @@ impl Exchange {
 
     /// Sends a response that the proxy has created.
     pub(super) fn reply_by_itself(mut self, response: Response<Bytes>) -> Response<Reply> {
-        // The next policy check would revoke a denied request and cut this response, so the request
-        // is no longer checked.
+        // Stop checking the request against the policies. The next check would revoke a denied
+        // request and abort its error response.
         self.grant = None;
         self.reply(response.map(|body| Either::Right(Full::new(body))))
     }
@@ -303,7 +313,8 @@ impl Exchange {
 
     fn reply(mut self, mut response: Response<Either<Incoming, Full<Bytes>>>) -> Response<Reply> {
         if self.kind.is_http1() {
-            // Without chunks, only the end of the connection can mark the end of such a body.
+            // HTTP/1.0 has no chunked encoding, so a body of unknown length is ended by closing the
+            // connection.
             let ends_with_connection = self.kind.version == Version::HTTP_10
                 && response.body().size_hint().exact().is_none();
             let is_last = ends_with_connection || self.session.wants_reconnect();
@@ -316,7 +327,8 @@ impl Exchange {
             }
         }
 
-        // The gRPC status is in the trailers, unless the response has no body.
+        // Record the outcome now, unless this is a gRPC response whose status will arrive in
+        // the trailers.
         self.set_status(response.status());
         let has_grpc_status = self.set_grpc_status(response.headers());
         if has_grpc_status || !self.kind.is_grpc {
@@ -336,7 +348,8 @@ impl Exchange {
         }
     }
 
-    /// Returns whether the headers contain a gRPC status.
+    /// Records the `grpc-status` header as the outcome of the request. Returns whether a status was
+    /// recorded.
     pub(super) fn set_grpc_status(&mut self, headers: &HeaderMap) -> bool {
         let outcome = self.flow.as_mut().map(|flow| &mut flow.outcome);
         let Some(Outcome::Http { grpc_status, .. }) = outcome else {
@@ -381,7 +394,8 @@ impl Drop for Exchange {
 impl Reply {
     /// Keeps the request counted towards the service's limit until this body has ended.
     ///
-    /// At a Gateway, the tunnel after an upgrade also counts, because all clients share the Gateway's ports.
+    /// At a Gateway, the tunnel after a protocol upgrade also counts, because all clients share the
+    /// Gateway's source ports.
     pub(super) fn hold(&mut self, open_request: Option<OpenRequest>) {
         let session = &self.exchange.session;
 
@@ -452,29 +466,31 @@ fn outcome_without_response(head: &Head) -> Outcome {
     }
 }
 
+/// Returns the request headers for the flow log. A value is included only if `options` lists
+/// its header.
+fn flow_headers(headers: &HeaderMap, options: &Options) -> Vec<(String, Option<String>)> {
+    let redacted_headers = headers.iter().take(MAX_FLOW_HEADERS).map(|(name, value)| {
+        let is_shown = options
+            .shown_headers
+            .iter()
+            .any(|shown| name == shown.as_str());
+        let shown_value = is_shown.then(|| flow_text(value.as_bytes()));
+        (flow_text(name.as_ref()), shown_value)
+    });
+    redacted_headers.collect()
+}
+
+/// Describes an HTTP request for the flow log. The query and the header values are redacted
+/// unless `options` asks for them.
 fn flow_details(
     head: &Head,
     request: &Parts,
     decision: &Decision<'_>,
     options: &Options,
 ) -> HttpDetails {
-    let headers = request
-        .headers
-        .iter()
-        .take(MAX_FLOW_HEADERS)
-        .map(|(name, value)| {
-            let is_shown = options
-                .shown_headers
-                .iter()
-                .any(|shown| name == shown.as_str());
-            (
-                flow_text(name.as_ref()),
-                is_shown.then(|| flow_text(value.as_bytes())),
-            )
-        });
     let mismatches = head.mismatches(decision).into_iter().take(MAX_FLOW_HEADERS);
 
-    // An invalid host may contain a password.
+    // Strip any `user:password@` prefix from the host, so that no password is logged.
     let host = head.host.as_bytes().rsplit(|byte| *byte == b'@').next();
     let target = head.normal_target().unwrap_or(head.original_target());
     let shown_target = if options.shows_queries {
@@ -482,6 +498,9 @@ fn flow_details(
     } else {
         target.path()
     };
+
+    // Report an ambiguous path, host or body length only if no rule has matched the
+    // request.
     let defect = if decision.matched_rules().is_empty() {
         head.defect()
     } else {
@@ -493,7 +512,7 @@ fn flow_details(
         host: flow_text(host.unwrap_or_default()),
         target: flow_text(shown_target.as_bytes()),
         protocol: protocol_name(head.version).into(),
-        headers: headers.collect(),
+        headers: flow_headers(&request.headers, options),
         mismatches: mismatches.map(|header| header.name.clone()).collect(),
         defect: defect.map(|defect| defect.text().into()),
     }

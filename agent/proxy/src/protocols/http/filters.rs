@@ -1,6 +1,7 @@
-//! What routes and Gateways change in requests and responses (Gateway API 1.6, `HTTPRouteFilter`). Pure.
+//! Applies the filters of routes to requests and responses (Gateway API 1.6,
+//! `HTTPRouteFilter`).
 //!
-//! Each request has a `Host` header, and a target without scheme and host.
+//! The functions expect a request with a `Host` header, and a target without scheme and host.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -22,7 +23,8 @@ const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const DEFAULT_MAX_AGE: u32 = 5;
 
-/// How a request has reached its rule.
+/// The scheme, port and matched path prefix of an incoming request, which redirect and rewrite
+/// filters need.
 pub(super) struct Arrival<'a> {
     pub(super) is_secure: bool,
     pub(super) port: u16,
@@ -65,7 +67,8 @@ pub(super) fn joined<'a>(
     values.reduce(|all, next| [&all, separator, &next].concat().into())
 }
 
-/// Whether a request has passed so many proxies that it goes round in a loop. Each round would take another connection.
+/// Whether `X-Forwarded-For` lists so many proxies that the request must be in a routing loop.
+/// Each round of the loop would use another connection.
 pub(super) fn is_in_loop(headers: &HeaderMap) -> bool {
     let clients = headers
         .get_all(FORWARDED_FOR)
@@ -86,7 +89,8 @@ pub(super) fn add_forwarded(headers: &mut HeaderMap, client: IpAddr, is_secure: 
     headers.insert(FORWARDED_PROTO, HeaderValue::from_static(scheme(is_secure)));
 }
 
-/// Returns the response to a preflight request, or a redirect.
+/// Returns the response if a route's filters answer the request without a backend: a CORS
+/// preflight response or a redirect.
 pub(super) fn own_response(
     filters: &Filters,
     request: &Parts,
@@ -102,6 +106,8 @@ pub(super) fn own_response(
     redirect(filters.redirect.as_ref()?, request, arrival)
 }
 
+/// Builds the response of a redirect filter. Parts of the URL that the filter does not set come
+/// from the request, except that setting the scheme also selects its default port.
 fn redirect(filter: &Redirect, request: &Parts, arrival: &Arrival<'_>) -> Option<Response<()>> {
     let scheme = filter
         .scheme
@@ -197,7 +203,7 @@ fn change_headers(HeaderChanges { set, add, remove }: &HeaderChanges, headers: &
     for name in remove {
         headers.remove(name);
     }
-    // Inserting and appending fail only beyond 32,768 headers.
+    // The errors are ignored, because adding a header fails only beyond 32,768 headers.
     for (name, value) in set.iter().filter_map(parsed) {
         let _ = headers.try_insert(name, value);
     }
@@ -255,7 +261,8 @@ fn allows(cors: &Cors, origin: &HeaderValue) -> bool {
         return false;
     };
     cors.allow_origins.iter().any(|allowed| {
-        // Browsers omit the default port from the origin.
+        // Strip the default port from the allowed origin, because browsers omit it from
+        // `Origin`.
         let default_port = if allowed.starts_with("https:") {
             ":443"
         } else {

@@ -1,4 +1,4 @@
-//! A request to a Gateway, or to a service that may have routes.
+//! Routes an HTTP request that is sent to a Gateway, or to a service that may have routes.
 //!
 //! ```text
 //! listener ─► rule ─► filters ─┬─► a backend, by weight ─► balanced ─► filters ─► response
@@ -42,6 +42,8 @@ struct Route<'a> {
 }
 
 impl Session {
+    /// Handles a request to a Gateway or a load-balanced service. Finds the matching route rule and
+    /// applies it. For a service without routes, the request is only load-balanced.
     pub(super) async fn route(
         self: Arc<Self>,
         mut request: ClientRequest,
@@ -71,6 +73,8 @@ impl Session {
             },
         };
 
+        // Save the `Origin` header for the CORS filter of the response, because sending
+        // consumes the request.
         let origin = request.parts.headers.get(ORIGIN).cloned();
         if matches!(self.forwarding, Forwarding::Gateway(_)) {
             filters::add_forwarded(
@@ -80,10 +84,11 @@ impl Session {
             );
         }
 
-        let own_response = route
+        // Redirects and CORS preflight requests are answered without a backend.
+        let filter_response = route
             .filters()
             .find_map(|filters| filters::own_response(filters, &request.parts, &route.arrival));
-        let mut response = match own_response {
+        let mut response = match filter_response {
             Some(response) => {
                 let exchange = self.begin_without_backend(&request, &body).await;
                 exchange.reply_by_itself(response.map(|()| Bytes::new()))
@@ -97,13 +102,16 @@ impl Session {
         Ok(response)
     }
 
-    /// Finds the rule for a request, and gives the request the form that filters expect: a target
-    /// without scheme and host, and a `Host` header.
+    /// Finds the route rule for a request, and gives the request the form that filters expect: a
+    /// target without scheme and host, and a `Host` header. Rejects ambiguous and CONNECT requests.
     ///
-    /// It returns a copy of the rule, so that a slow request keeps no old version of all routes.
+    /// The rule is copied, so that a slow request does not keep an outdated routing table in
+    /// memory.
     fn find_route(&self, request: &mut ClientRequest) -> Result<Routing<'_>, Refusal> {
         let routes = self.connection.context.directory.routes();
 
+        // Look up a service's routes first, because a request to a service without routes stays
+        // unchanged.
         let service_table = match &self.forwarding {
             Forwarding::Service { service, .. } => match self.table_of_service(&routes, service) {
                 Some(table) => Some(table),
@@ -125,6 +133,7 @@ impl Session {
         parts.headers.insert(HOST, head.host.clone());
         let host = filters::host(&parts.headers);
 
+        // A Gateway's routes depend on the listener that the host selects.
         let table = match &self.forwarding {
             Forwarding::Gateway(port) => table_of_gateway(&routes, port, &host, parts)?,
             Forwarding::Service { .. } | Forwarding::Direct(_) => {
@@ -133,7 +142,8 @@ impl Session {
         };
         let (entry, target) = match_target(table, &host, &head, parts)?;
 
-        // HTTP/1.0 needs no `Host`, and many health checks send none. But the backend may get a later version.
+        // Use the destination address if `Host` is missing, as in many HTTP/1.0 health checks.
+        // The backend may be sent a later HTTP version, which requires a host.
         if head.host.is_empty()
             && let Ok(address) = self.connection.destination.to_string().try_into()
         {
@@ -156,20 +166,22 @@ impl Session {
             .of_service(frontend.source.port.as_ref()?, client_namespace)
     }
 
+    /// Applies the route's request filters and sends the request to the route's backend. Once the
+    /// backend has responded, sends copies to the route's mirrors.
     async fn send_to_backend(
         self: &Arc<Self>,
         route: &Route<'_>,
         mut request: ClientRequest,
         body: &Replay,
     ) -> Result<Response<Reply>, BoxError> {
-        let are_filters_valid = route.filters().all(|filters| {
-            filters::change_request(filters, &mut request.parts, &route.arrival).is_some()
-        });
+        let are_filters_valid = route.apply_request_filters(&mut request.parts).is_some();
 
+        // Copy the request for the mirrors before it is converted to the backend's HTTP
+        // version.
         let mirrors: Vec<(&Mirror, Parts)> = route
             .filters()
             .flat_map(|filters| &filters.mirrors)
-            .filter(|mirror| is_drawn(mirror))
+            .filter(|mirror| is_sampled(mirror))
             .map(|mirror| (mirror, request.parts.clone()))
             .collect();
 
@@ -183,13 +195,15 @@ impl Session {
                 .await);
         };
 
-        // If the agent does not send the backends in time, the service simply has none.
+        // Ignore a timeout while waiting for the agent's backend list. The request is then
+        // treated as one to a service without backends.
         let _ = service.caller.wait_for_service().await;
         let timeout_millis = route.entry.rule().timeout_millis;
         let response = self
             .balance(&service, timeout_millis, request, body)
             .await?;
 
+        // A request can be mirrored only if its whole body is still buffered.
         for (mirror, mut parts) in mirrors {
             if let Some(body) = body.copy()
                 && let Some(service) = self.prepare_for(&mirror.backend, &mut parts)
@@ -200,14 +214,16 @@ impl Session {
         Ok(response)
     }
 
-    /// Gives a request the HTTP version that a backend needs, and returns the backend's service.
-    /// `None` if the backend is invalid, or the request has no valid form in that version.
+    /// Converts a request to the HTTP version that a route's backend needs, and returns the
+    /// backend's service. Returns `None` if the backend is invalid, or the request cannot be
+    /// expressed in that version.
     fn prepare_for(&self, backend: &RouteBackend, request: &mut Parts) -> Option<Service> {
         let directory = &self.connection.context.directory;
 
         let (service, version) = match &self.forwarding {
             Forwarding::Gateway(port) => {
-                // HTTP/2 has no `Upgrade`, so the TLS handshake must not offer it either.
+                // Use HTTP/1.1 for a protocol upgrade, also in ALPN, because HTTP/2 has no `Upgrade`
+                // header.
                 let mut backend = Cow::Borrowed(backend);
                 if backend.is_http2 && request.headers.contains_key(UPGRADE) {
                     backend.to_mut().is_http2 = false;
@@ -218,22 +234,21 @@ impl Session {
                 } else {
                     Version::HTTP_11
                 };
-                (
-                    directory.service_for_gateway(&port.gateway, &backend, true)?,
-                    version,
-                )
+                let may_encrypt = true;
+                let service =
+                    directory.service_for_gateway(&port.gateway, &backend, may_encrypt)?;
+                (service, version)
             }
             Forwarding::Service { tag, .. } => {
                 let client = self.connection.client.ip();
-                (
-                    directory.service_for_pod(backend.port.as_ref()?, client, *tag),
-                    request.version,
-                )
+                let service = directory.service_for_pod(backend.port.as_ref()?, client, *tag);
+                (service, request.version)
             }
             Forwarding::Direct(_) => return None,
         };
 
-        // hyper reports no `100 Continue` of an HTTP/2 server, so the body cannot wait for one.
+        // Send the request body right away, because hyper does not report an HTTP/2 server's
+        // `100 Continue`.
         if version == Version::HTTP_2
             && let Some(signal) = request.extensions.get::<ContinueSignal>()
         {
@@ -247,6 +262,13 @@ impl Session {
 }
 
 impl Route<'_> {
+    /// Applies the route's rewrite and header filters to a request. Returns `None` if the result is
+    /// invalid.
+    fn apply_request_filters(&self, request: &mut Parts) -> Option<()> {
+        self.filters()
+            .try_for_each(|filters| filters::change_request(filters, request, &self.arrival))
+    }
+
     /// Returns the rule's filters, and then the backend's filters.
     fn filters(&self) -> impl Iterator<Item = &Filters> + Send {
         let rule_filters = self.entry.rule().filters.as_deref();
@@ -255,7 +277,7 @@ impl Route<'_> {
     }
 }
 
-fn is_drawn(mirror: &Mirror) -> bool {
+fn is_sampled(mirror: &Mirror) -> bool {
     let [numerator, denominator] = mirror.fraction;
     fastrand::u32(..denominator.max(1)) < numerator
 }
@@ -271,7 +293,8 @@ fn table_of_gateway<'a>(
     }
     let routed_listener = port.listener(routes, host).ok_or(Refusal::NoRoute)?;
 
-    // A client may have reused a TLS connection for the host of another listener.
+    // Reject a request that reuses a TLS connection for a host that belongs to another
+    // listener.
     let listener = &routed_listener.listener;
     let fits_connection = match &port.secured_by {
         Some(name) => listener.protocol == ListenerProtocol::Https && listener.name == *name,
@@ -283,17 +306,19 @@ fn table_of_gateway<'a>(
     Ok(&routed_listener.routes)
 }
 
-/// Returns the rule for a request, and the target that the backend gets.
+/// Returns the route rule that matches a request, and the path and query to send to the
+/// backend.
 ///
-/// Rules match the normal form of the path. The backend still gets the client's own spelling,
-/// which signed URLs depend on, unless it could read that spelling as the path of another rule.
+/// Rules match the normalized path. The backend still receives the client's original path,
+/// which signed URLs depend on, unless the backend could interpret it as the path of another
+/// rule.
 fn match_target<'t, 'h>(
     table: &'t RouteTable,
     host: &str,
     head: &'h Head,
     request: &Parts,
 ) -> Result<(&'t RouteEntry, &'h PathAndQuery), Refusal> {
-    let find = |target: &PathAndQuery| {
+    let find_rule = |target: &PathAndQuery| {
         let routed_request = RoutedRequest {
             method: head.method.as_str(),
             host,
@@ -305,13 +330,16 @@ fn match_target<'t, 'h>(
         })
     };
 
+    // In the common case, the client's path is already normalized.
     let original = head.original_target();
     if head.normal_target() == Some(original) {
-        return Ok((find(original).ok_or(Refusal::NoRoute)?, original));
+        return Ok((find_rule(original).ok_or(Refusal::NoRoute)?, original));
     }
 
+    // If routing neither matches on the path nor rewrites it, even an ambiguous path is
+    // safe.
     if !table.looks_at_paths(host) {
-        let entry = find(original).ok_or(Refusal::NoRoute)?;
+        let entry = find_rule(original).ok_or(Refusal::NoRoute)?;
         if !changes_path(entry) {
             return Ok((entry, original));
         }
@@ -320,9 +348,9 @@ fn match_target<'t, 'h>(
     let normal = head
         .normal_target()
         .ok_or(Refusal::Ambiguous(Defect::Path))?;
-    let entry = find(normal).ok_or(Refusal::NoRoute)?;
+    let entry = find_rule(normal).ok_or(Refusal::NoRoute)?;
 
-    let matches_same_rule = find(original).is_some_and(|other| std::ptr::eq(other, entry));
+    let matches_same_rule = find_rule(original).is_some_and(|other| std::ptr::eq(other, entry));
     let keeps_spelling =
         matches_same_rule && !has_dot_segments(original.path()) && !changes_path(entry);
     Ok((entry, if keeps_spelling { original } else { normal }))
@@ -342,8 +370,8 @@ fn changes_path(entry: &RouteEntry) -> bool {
         .into_iter()
         .chain(backend_filters)
         .any(|filters| {
-            // Redirects count too, because a leading `//` or `/\` changes the meaning of a
-            // `Location` header.
+            // Treat every redirect as a path change, because a leading `//` or `/\` changes the
+            // meaning of a `Location` header.
             filters.rewrite.path.is_some() || filters.redirect.is_some()
         })
 }

@@ -13,7 +13,7 @@ use self::Kind::{
 pub(super) struct Layout {
     api: KafkaApi,
     pub(super) max_version: i16,
-    /// The first version with compact lengths and tagged fields.
+    /// The first version of the Kafka API that uses compact lengths and tagged fields.
     pub(super) flexible: i16,
     /// The request fields. Empty for an API without topics, for which the proxy only needs the
     /// response fields to write a denial.
@@ -35,12 +35,13 @@ pub(super) enum Kind {
     /// An array of 32-bit numbers.
     Ints,
     Array(&'static [Field]),
-    /// An array with an element for each topic, which has its `Name`.
+    /// An array with one structure per Kafka topic. Each structure contains a `Name` field.
     Topics(&'static [Field]),
     /// An array of the names of topics.
     Names,
     Name,
-    /// An array with an element for each partition of a topic, which has its `Index`.
+    /// An array with one structure per partition of a topic. Each structure contains an `Index`
+    /// field.
     Partitions(&'static [Field]),
     /// An array of the indexes of partitions.
     Indexes,
@@ -48,7 +49,8 @@ pub(super) enum Kind {
     Error,
     Acks,
     MaxWait,
-    /// ID and epoch of a fetch session.
+    /// The two fields that identify a Kafka fetch session: its ID and its epoch (a request
+    /// counter).
     Session,
 }
 
@@ -83,7 +85,8 @@ const OFFSETS: Kind = Topics(&[
 ]);
 const INDEXES: Kind = Topics(&[all(Name), all(Indexes)]);
 
-/// Fields after the last topics of a message are left out, unless the proxy writes the whole message.
+/// The message layouts of the supported Kafka APIs. Fields after the last topic list are
+/// omitted, unless the proxy generates the whole message.
 #[rustfmt::skip]
 static LAYOUTS: [Layout; 23] = [
     // Produce
@@ -137,7 +140,7 @@ static LAYOUTS: [Layout; 23] = [
     layout!(23 up to 4, flexible 4:
         [since(3, Fixed(4)), all(Topics(&[all(Name), all(Partitions(&[all(Index), since(2, Fixed(4)), all(Fixed(4))]))]))]
         => [since(2, Fixed(4)), all(Topics(&[all(Name), all(Partitions(&[all(Error), all(Index), since(1, Unset(4)), all(Unset(8))]))]))]),
-    // AddPartitionsToTxn. Later versions are for brokers.
+    // AddPartitionsToTxn. Later versions are omitted, because only brokers use them.
     layout!(24 up to 3, flexible 3: [all(Text), all(Fixed(10)), all(INDEXES)] => [all(Fixed(4)), ERRORS]),
     // TxnOffsetCommit
     layout!(28 up to 5, flexible 3:
@@ -153,7 +156,8 @@ static LAYOUTS: [Layout; 23] = [
         [all(Topics(&[all(Name)]))]
         => [all(Fixed(4)), all(Topics(&[all(Error), all(Name), all(Fixed(17)),
             all(Array(&[all(Fixed(14)), all(Ints), all(Ints), all(Ints), all(Ints), all(Ints)])), all(Fixed(4))]))]),
-    // FindCoordinator. Later versions repeat the keys of the request.
+    // FindCoordinator. Later versions are omitted, because their response repeats the
+    // coordinator keys of the request.
     layout!(10 up to 3, flexible 3: [] => [since(1, Fixed(4)), all(Error), since(1, Text), all(Unset(4)), all(Text), all(Unset(4))]),
     // JoinGroup
     layout!(11 up to 9, flexible 6: [] => [

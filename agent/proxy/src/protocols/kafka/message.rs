@@ -1,5 +1,5 @@
-//! Finds the topics in a Kafka message, and rewrites its topic lists. Records are never decoded.
-//! Pure.
+//! Finds the topics in a Kafka message, and rewrites its topic lists. The Kafka records in a
+//! message are never decoded.
 //!
 //! Every parsing step consumes at least one byte or fails, and the number of results is limited, so
 //! time and memory are bounded by the message size.
@@ -12,6 +12,12 @@ use super::layouts::{Field, Kind};
 
 /// Maximum total number of topics and partitions in a message.
 const MAX_ELEMENTS: usize = 1 << 18;
+/// The size of a string's length prefix in Kafka API versions without compact encoding.
+const STRING_PREFIX_BYTES: usize = 2;
+/// The size of an array's length prefix in Kafka API versions without compact encoding.
+const ARRAY_PREFIX_BYTES: usize = 4;
+/// The size of the two 32-bit fields that identify a Kafka fetch session.
+const FETCH_SESSION_BYTES: usize = 8;
 
 /// The API version of a Kafka message, which determines its encoding.
 #[derive(Clone, Copy, Debug)]
@@ -20,17 +26,17 @@ pub(super) struct Format {
     pub(super) is_flexible: bool,
 }
 
-/// The fields of a message that matter for rules.
+/// The fields of a Kafka message that are needed to enforce policies.
 #[derive(Debug, Default)]
 pub(super) struct Fields {
     pub(super) lists: Vec<TopicList>,
     pub(super) acks: Option<i16>,
     pub(super) max_wait_millis: i32,
-    /// The byte offset of the ID and epoch of a Kafka fetch session in the message.
+    /// The byte offset in a Kafka Fetch request of the fields that identify its fetch session.
     pub(super) session: Option<usize>,
 }
 
-/// An array of topics.
+/// An array of topics in a Kafka message, with its location for rewriting.
 pub(super) struct TopicList {
     /// The byte range of the whole array, including its length prefix.
     span: Range<usize>,
@@ -87,7 +93,9 @@ impl Format {
         out.push(rest.to_le_bytes()[0]);
     }
 
-    /// Writes a structure with an error code and nothing else, for a topic or one of its partitions.
+    /// Encodes the Kafka response structure `fields` for a topic, or for its partition `index`.
+    /// Only the topic name, partition indexes and `error_code` are filled in; all other fields are
+    /// empty.
     pub(super) fn put_error(
         self,
         out: &mut Vec<u8>,
@@ -100,24 +108,28 @@ impl Format {
             match kind {
                 Kind::Fixed(len) => out.put_bytes(0, len),
                 Kind::Unset(len) => out.put_bytes(0xff, len),
-                Kind::Text => self.put_len(out, 0, 2),
+                Kind::Text => self.put_len(out, 0, STRING_PREFIX_BYTES),
                 Kind::Name => {
                     let name = topic.name.as_deref().unwrap_or_default();
-                    self.put_len(out, name.len(), 2);
+                    self.put_len(out, name.len(), STRING_PREFIX_BYTES);
                     out.extend(name);
                 }
                 Kind::Partitions(fields) => {
-                    self.put_len(out, topic.partitions.len(), 4);
+                    self.put_len(out, topic.partitions.len(), ARRAY_PREFIX_BYTES);
                     for index in &topic.partitions {
                         self.put_error(out, fields, topic, *index, error_code);
                     }
                 }
                 Kind::Index => out.put_i32(index),
                 Kind::Error => out.put_i16(error_code),
-                _ => self.put_len(out, 0, 4),
+                _ => self.put_len(out, 0, ARRAY_PREFIX_BYTES),
             }
         }
-        out.put_bytes(0, self.is_flexible.into());
+
+        // In Kafka's flexible versions, a structure ends with its number of tagged fields.
+        if self.is_flexible {
+            out.push(0);
+        }
     }
 
     /// Removes the topics that `is_kept` rejects from a message, and adds topics that carry
@@ -136,21 +148,29 @@ impl Format {
         let mut pieces = Vec::new();
         let mut offset = 0;
 
-        for (number, list) in lists.iter().enumerate() {
-            let kept: Vec<_> = list.topics.iter().filter(|topic| is_kept(topic)).collect();
-            let added = added.get(number).map_or(&[][..], Vec::as_slice);
-            if kept.len() == list.topics.len() && added.is_empty() {
+        for (list_index, list) in lists.iter().enumerate() {
+            let kept_topics: Vec<_> = list.topics.iter().filter(|topic| is_kept(topic)).collect();
+            let added_topics = added.get(list_index).map_or(&[][..], Vec::as_slice);
+            if kept_topics.len() == list.topics.len() && added_topics.is_empty() {
                 continue;
             }
 
-            let mut start = Vec::new();
-            self.put_len(&mut start, kept.len() + added.len(), 4);
-            for topic in added {
-                self.put_error(&mut start, list.fields, topic, 0, error_code);
+            // The new topic list starts with its length and the added topics.
+            let mut list_start = Vec::new();
+            self.put_len(
+                &mut list_start,
+                kept_topics.len() + added_topics.len(),
+                ARRAY_PREFIX_BYTES,
+            );
+            for topic in added_topics {
+                self.put_error(&mut list_start, list.fields, topic, 0, error_code);
             }
-            pieces.extend([message.slice(offset..list.span.start), start.into()]);
+
+            // Reuse the bytes before the topic list, and the kept topics, without copying them.
+            pieces.extend([message.slice(offset..list.span.start), list_start.into()]);
             pieces.extend(
-                kept.into_iter()
+                kept_topics
+                    .into_iter()
                     .map(|topic| message.slice(topic.span.clone())),
             );
             offset = list.span.end;
@@ -232,7 +252,7 @@ impl<'a> Reader<'a> {
         Some(())
     }
 
-    /// Reads the body of a message, as far as its layout goes.
+    /// Parses the body of a Kafka message. Any bytes after the last field in `layout` are ignored.
     pub(super) fn body(&mut self, layout: &[Field]) -> Option<Fields> {
         let mut parsed_fields = Fields::default();
         self.fields(layout, &mut parsed_fields, &mut Topic::default())
@@ -260,6 +280,9 @@ impl<'a> Reader<'a> {
             .try_for_each(|kind| self.field(kind, parsed_fields, topic))
     }
 
+    /// Parses one field of a Kafka message. Stores message-level values in `parsed_fields` and
+    /// topic-level values in `topic`, and skips fields that policies do not need. Returns `None` if
+    /// the field is invalid.
     fn field(&mut self, kind: Kind, parsed_fields: &mut Fields, topic: &mut Topic) -> Option<()> {
         match kind {
             Kind::Fixed(len) | Kind::Unset(len) => drop(self.bytes(len)?),
@@ -267,7 +290,7 @@ impl<'a> Reader<'a> {
             Kind::Bytes => drop(self.count().and_then(|len| self.bytes(len))?),
             Kind::Ints => drop(
                 self.count()
-                    .and_then(|len| self.bytes(len.checked_mul(4)?))?,
+                    .and_then(|len| self.bytes(len.checked_mul(size_of::<i32>())?))?,
             ),
             Kind::Array(layout) | Kind::Partitions(layout) => {
                 (0..self.count()?)
@@ -285,6 +308,7 @@ impl<'a> Reader<'a> {
                         let name = self.bytes(len)?;
                         Some(self.message.slice_ref(name))
                     }
+                    // A negative length encodes a null topic name.
                     Err(_) => None,
                 };
             }
@@ -297,7 +321,11 @@ impl<'a> Reader<'a> {
             }
             Kind::Acks => parsed_fields.acks = Some(self.i16()?),
             Kind::MaxWait => parsed_fields.max_wait_millis = self.i32()?,
-            Kind::Session => parsed_fields.session = self.bytes(8).map(|_| Some(self.at - 8))?,
+            Kind::Session => {
+                let session_offset = self.at;
+                self.bytes(FETCH_SESSION_BYTES)?;
+                parsed_fields.session = Some(session_offset);
+            }
         }
         Some(())
     }
