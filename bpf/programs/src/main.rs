@@ -14,7 +14,8 @@
 //! - Older kernels have more rules, see `state::tables`. `cargo xtask test programs_load` asks their verifiers.
 #![no_std]
 #![no_main]
-// The compiler has no function for compare-and-swap on this target.
+// Inline assembly is needed because the compiler has no compare-and-swap function for the BPF
+// target.
 #![feature(asm_experimental_arch)]
 
 // Layers, from the top. A module uses only lower layers, and `cargo xtask check` enforces that.
@@ -37,7 +38,8 @@ fn panic(_: &core::panic::PanicInfo) -> ! {
     loop {}
 }
 
-/// The kernel allows some helpers only for GPL-compatible programs.
+/// The license that the programs declare to the kernel, which allows some BPF helpers only for
+/// GPL-compatible programs.
 #[unsafe(link_section = "license")]
 #[unsafe(no_mangle)]
 static LICENSE: [u8; 7] = *b"GPL v2\0";

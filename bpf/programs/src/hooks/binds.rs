@@ -36,21 +36,25 @@ fn check_bind(ctx: &SockAddrContext, family: Family) -> i32 {
         protocol,
         scope: ServiceKey::INTERNAL,
     };
+
     // SAFETY: the kernel passes a valid context, which is the helper's only argument.
     if !is_in_node_port_range(key.port)
         || unsafe { bpf_get_netns_cookie(ctx.sock_addr.cast()) } != namespace()
     {
         return PROCEED;
     }
-    // `0.0.0.0` and `::` cover all addresses of the node, and `::` covers IPv4, too.
-    let mut other = ServiceKey {
+
+    // A bind to `0.0.0.0` or `::` covers all node IPs. Because `::` also accepts IPv4 traffic, such
+    // a bind is checked against the IPv4 `NodePorts` as well.
+    let mut ipv4_wildcard_key = ServiceKey {
         address: ServiceKey::NODE_PORT,
         ..key
     };
-    let is_any = address == ServiceKey::NODE_PORT6;
-    if is_service(&mut key) == 0 && !(is_any && is_service(&mut other) != 0) {
+    let is_ipv6_wildcard = address == ServiceKey::NODE_PORT6;
+    if is_service(&mut key) == 0 && !(is_ipv6_wildcard && is_service(&mut ipv4_wildcard_key) != 0) {
         return PROCEED;
     }
+
     if has_socket_errors() {
         // SAFETY: the helper takes only an integer argument.
         unsafe { bpf_set_retval(-EADDRINUSE) };

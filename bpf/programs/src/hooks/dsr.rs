@@ -1,12 +1,13 @@
-//! Direct server return. See [`dsr`] for the format.
+//! Direct server return: a backend on another node replies straight to the external client. See
+//! [`dsr`] for the packet format.
 //!
 //! ```text
 //!  first node           external_dnat ─► tunnel
 //!  node of the backend  from_overlay ┈► dsr_arrival ┈► external_policy ─► pod ┈► external_reply ─► client
 //! ```
 //!
-//! The backend's node keeps the same entries as if the client had connected to it directly, so a
-//! router may also move a connection to that node.
+//! The backend's node keeps the same NAT and connection tracking entries as if the client had
+//! connected to it directly, so a router may also move a connection to that node.
 
 use aya_ebpf::{
     bindings::__sk_buff, helpers::bpf_redirect, macros::classifier, programs::TcContext,
@@ -55,7 +56,8 @@ pub fn forward(ctx: &TcContext, flow: &mut Flow, backend: &ServiceFlow, peer: u3
     Ok(unsafe { bpf_redirect(overlay_interface(), 0) } as i32)
 }
 
-/// See [`forward`]. Returns the drop reason, or 0.
+/// Prepares a client's packet for the tunnel to its backend's node, on behalf of [`forward`].
+/// Returns a drop reason, or 0 on success.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn forward_dsr_global(
@@ -72,6 +74,8 @@ pub extern "C" fn forward_dsr_global(
     prepare(&TcContext::new(skb), flow, backend, peer).map_or_else(|reason| reason.0.into(), |()| 0)
 }
 
+/// Tracks a direct server return connection, sets the tunnel key for the backend's node, and
+/// encodes the selected backend in the packet's MAC addresses.
 #[inline(always)]
 fn prepare(
     ctx: &TcContext,
@@ -100,6 +104,8 @@ fn prepare(
     Ok(())
 }
 
+/// Handles a direct server return packet on the backend's node: validates the forwarding node and
+/// the client, translates the destination to the backend, and continues with the policy check.
 #[inline(always)]
 fn arrive(ctx: &TcContext) -> Outcome {
     let dropped = |reason| {
@@ -109,6 +115,7 @@ fn arrive(ctx: &TcContext) -> Outcome {
         })
     };
 
+    // Accept the packet only from a node that may forward for direct server return.
     {
         let mut tunnel = TunnelKey::default();
         read_tunnel_key(ctx, &mut tunnel).or_drop(IN)?;
@@ -136,6 +143,8 @@ fn arrive(ctx: &TcContext) -> Outcome {
     );
 
     Maps.fill_in_ports(&mut flow).or_drop(IN)?;
+
+    // The forwarding node has encoded its choice of backend in the MAC addresses.
     let Ok(macs) = ctx.load(0) else {
         return dropped(Reason::INVALID_PACKET);
     };
@@ -145,6 +154,9 @@ fn arrive(ctx: &TcContext) -> Outcome {
         port,
         ..TriedBackend::default()
     };
+
+    // The backend must be a local pod, and the sender must not mistake it for a deleted pod with
+    // the same IP.
     let Some(pod) = endpoint(&backend.address) else {
         return dropped(Reason::UNKNOWN_TARGET);
     };
@@ -152,6 +164,7 @@ fn arrive(ctx: &TcContext) -> Outcome {
         return dropped(Reason::REUSED_ADDRESS);
     }
 
+    // Store the NAT entries for replies, and rewrite the destination.
     let mut receiver = ServiceFlow::default();
     if !accept_backend(&flow, &backend, &mut receiver).or_drop(IN)? {
         return dropped(Reason::UNKNOWN_TARGET);
@@ -165,33 +178,41 @@ fn arrive(ctx: &TcContext) -> Outcome {
     tail_call(ctx, Step::ExternalPolicy, IN)
 }
 
-/// Returns 1 if the forwarding node may have meant an earlier pod that had the same address as the
-/// pod at `interface`.
+/// Returns 1 if the forwarding node may have selected a deleted pod whose IP the pod at `interface`
+/// now reuses.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_fenced_from_sender(skb: *mut __sk_buff, interface: u32) -> u64 {
-    let Some(required) = required_epoch(interface) else {
+    let Some(minimum_epoch) = required_epoch(interface) else {
         return 0;
     };
 
     let mut tunnel = TunnelKey::default();
     let has_key = read_tunnel_key(&TcContext::new(skb), &mut tunnel).is_ok();
-    u64::from(!has_key || confirmed_epoch(&tunnel.source) < required)
+    u64::from(!has_key || confirmed_epoch(&tunnel.source) < minimum_epoch)
 }
 
-/// Tells a client in the SYN-ACK to send segments that fit into a tunnel, if another node forwards them. `flow` has the
-/// service as its source already. See [`dsr::clamp_segment_size`].
+/// Lowers the maximum segment size (MSS) in the SYN-ACK of a direct server return connection, so
+/// that the client's segments fit into the tunnel from the forwarding node. Always returns 0.
+///
+/// The source of `flow` must already be the service address. See [`dsr::clamp_segment_size`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn clamp_segment_size(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     /// The extra overhead of an IPv6 tunnel compared with an IPv4 tunnel, in bytes.
     const LONGER_HEADER: u32 = 20;
+    // Byte offsets in the TCP header.
+    const DATA_OFFSET: usize = 12;
+    const CHECKSUM_OFFSET: usize = 16;
+    const OPTIONS_OFFSET: usize = 20;
 
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = unsafe { flow.as_ref() }.filter(|flow| flow.tcp_flags & tcp::SYN != 0) else {
         return 0;
     };
 
+    // A connection that another node forwards has a NAT entry marked `REDIRECTED`. Leave all other
+    // connections unchanged.
     let request = ServiceFlowKey {
         direction: ServiceFlowKey::TO_SERVICE,
         ..reply_key(flow, flow.destination, 0)
@@ -203,22 +224,28 @@ pub extern "C" fn clamp_segment_size(skb: *mut __sk_buff, flow: *const Flow) -> 
         return 0;
     }
 
-    // Linux and gVisor put the MSS option first.
+    // Only the first TCP option is examined, because Linux and gVisor put the MSS option first.
     let ctx = TcContext::new(skb);
     let header = usize::from(flow.transport);
-    let Ok([offset, _, old_option]) = ctx.load::<[u32; 3]>(header + 12) else {
+    let Ok([offset, _, old_option]) = ctx.load::<[u32; 3]>(header + DATA_OFFSET) else {
         return 0;
     };
 
     let mtu = overlay_mtu().saturating_sub(LONGER_HEADER);
-    // Only a TCP header of more than five words has options.
+
+    // Rewrite the MSS only if the TCP header has options, which makes it longer than five words.
     if offset.to_ne_bytes()[0] >> 4 > 5
         && let Some(new_option) = dsr::clamp_segment_size(old_option, mtu, flow.version)
         && ctx
-            .l4_csum_replace(header + 16, old_option.into(), new_option.into(), 4)
+            .l4_csum_replace(
+                header + CHECKSUM_OFFSET,
+                old_option.into(),
+                new_option.into(),
+                4,
+            )
             .is_ok()
     {
-        let _ = ctx.store(header + 20, &new_option, 0);
+        let _ = ctx.store(header + OPTIONS_OFFSET, &new_option, 0);
     }
     0
 }

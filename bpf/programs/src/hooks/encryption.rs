@@ -24,35 +24,42 @@ use crate::packet::tunnel::{TunnelKey, read_tunnel_key};
 use crate::state::metrics::count;
 use crate::state::tables::{encrypted, endpoint, ipcache_entry};
 
-/// Mark of packets from WireGuard. It stays when the kernel removes the tunnel header.
+/// The packet mark for traffic that WireGuard has decrypted. The mark survives when the kernel
+/// removes the tunnel header.
 const DECRYPTED: u32 = 0x4c42_0005;
 
 /// Handles packets from WireGuard, which has already verified their source. These packets have no
 /// Ethernet header.
 #[classifier]
 pub fn from_wireguard(ctx: TcContext) -> i32 {
-    let mut to = Address::default();
-    let is_for_tunnel = address_global(ctx.skb.skb, DESTINATION, &mut to) != 0
-        && ipcache_entry(&to).identity == identity::HOST
+    let mut destination = Address::default();
+    let is_for_tunnel = address_global(ctx.skb.skb, DESTINATION, &mut destination) != 0
+        && ipcache_entry(&destination).identity == identity::HOST
         && may_be_tunnel_packet(&|offset| load(ctx.skb.skb, offset), overlay_port());
     if !is_for_tunnel {
-        // Otherwise another cluster could send packets into the network of this node.
+        // Drop everything except tunnel packets for this node, so that another cluster cannot use
+        // WireGuard to send packets into this node's network.
         count(Reason::UNKNOWN_TARGET, Direction::Ingress, ctx.len());
         return DROP;
     }
+
     ctx.set_mark(DECRYPTED);
     PASS
 }
 
-/// Hook: packets from a tunnel, before `from_overlay`.
+/// Drops tunnel packets that a node with encryption has sent outside WireGuard. Runs before
+/// `from_overlay`.
 #[classifier]
 pub fn require_decrypted(ctx: TcContext) -> i32 {
     if mark(&ctx) == DECRYPTED {
         ctx.set_mark(0);
         return PASS;
     }
+
     let mut tunnel = TunnelKey::default();
-    // Copies of fragments come here again, with other marks of the datapath.
+
+    // Copies of IP fragments pass this program again with another of the datapath's packet marks.
+    // All these marks share their upper 16 bits, and such packets are not checked twice.
     let is_plain = mark(&ctx) >> 16 != DECRYPTED >> 16
         && read_tunnel_key(&ctx, &mut tunnel).is_ok()
         && encrypted(&tunnel.source).is_some();
@@ -63,14 +70,16 @@ pub fn require_decrypted(ctx: TcContext) -> i32 {
     }
 }
 
-/// Hook: packets to the underlay, before `to_uplink`.
+/// Drops outgoing packets that would carry pod or tunnel traffic unencrypted to a node that
+/// requires encryption. Runs before `to_uplink`.
 #[classifier]
 pub fn refuse_plain(ctx: TcContext) -> i32 {
-    let mut to = Address::default();
-    if address_global(ctx.skb.skb, DESTINATION, &mut to) == 0 {
+    let mut destination = Address::default();
+    if address_global(ctx.skb.skb, DESTINATION, &mut destination) == 0 {
         return PASS;
     }
-    let is_plain = encrypted(&to).is_some_and(|node| {
+
+    let is_plain = encrypted(&destination).is_some_and(|node| {
         node == NodeNumber::NONE
             || reveals_tunnel(&|offset| load(ctx.skb.skb, offset), overlay_port())
     });
@@ -85,15 +94,17 @@ pub fn refuse_plain(ctx: TcContext) -> i32 {
 /// encrypted node, and from such a node to pods, must arrive through the tunnel.
 #[classifier]
 pub fn require_tunnel(ctx: TcContext) -> i32 {
-    let mut from = Address::default();
-    let mut to = Address::default();
-    if address_global(ctx.skb.skb, SOURCE, &mut from) == 0
-        || address_global(ctx.skb.skb, DESTINATION, &mut to) == 0
+    let mut source = Address::default();
+    let mut destination = Address::default();
+    if address_global(ctx.skb.skb, SOURCE, &mut source) == 0
+        || address_global(ctx.skb.skb, DESTINATION, &mut destination) == 0
     {
         return PASS;
     }
-    let is_for_pod = || endpoint(&to).is_some() || ipcache_entry(&to).node != NodeNumber::NONE;
-    let is_plain = encrypted(&from).is_some_and(|node| node == NodeNumber::NONE || is_for_pod());
+
+    let is_for_pod =
+        || endpoint(&destination).is_some() || ipcache_entry(&destination).node != NodeNumber::NONE;
+    let is_plain = encrypted(&source).is_some_and(|node| node == NodeNumber::NONE || is_for_pod());
     if is_plain {
         finish(&ctx, Err(Reason::UNENCRYPTED).or_drop(Direction::Ingress))
     } else {
@@ -119,27 +130,31 @@ pub fn stop_loop(ctx: TcContext) -> i32 {
 const SOURCE: u32 = 0;
 pub const DESTINATION: u32 = 1;
 
-/// Reads the [`SOURCE`] or the [`DESTINATION`] of a packet. Returns 0 if it is not IP.
+/// Writes the [`SOURCE`] or [`DESTINATION`] address of a packet to `result`. Returns 0 if the
+/// packet is neither IPv4 nor IPv6.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn address_global(skb: *mut __sk_buff, which: u32, result: *mut Address) -> u64 {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
     // not alias them. The kernel passes a valid context.
-    let (Some(result), kind) = (unsafe { (result.as_mut(), (*skb).protocol) }) else {
+    let (Some(result), ether_type) = (unsafe { (result.as_mut(), (*skb).protocol) }) else {
         return 0;
     };
-    let found = match u16::from_be(kind as u16) {
+
+    let address = match u16::from_be(ether_type as u16) {
         0x0800 => load(skb, 12 + which * 4).map(|word: u32| Address::from_ipv4(word.to_ne_bytes())),
         0x86dd => load(skb, 8 + which * 16).map(Address::from_words),
         _ => None,
     };
-    found.map(|address| *result = address).is_some().into()
+    address.map(|address| *result = address).is_some().into()
 }
 
-/// Reads integers at an offset from the IP header.
+/// Reads an integer or an array of integers from a packet, at a byte offset from the start of the
+/// IP header.
 #[inline(always)]
 fn load<T>(skb: *mut __sk_buff, offset: u32) -> Option<T> {
     const FROM_NETWORK_HEADER: u32 = 1;
+
     let mut value = MaybeUninit::<T>::uninit();
     let len = size_of::<T>() as u32;
     // SAFETY: the helper writes all bytes of the value, and all are valid for integers.

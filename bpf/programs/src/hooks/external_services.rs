@@ -15,16 +15,16 @@
 //! Dotted arrows are [tail calls](crate::packet::tail_calls). Replies of the node itself are translated by
 //! `to_uplink` and `to_overlay`.
 //!
-//! The node that is called selects the backend; the next node sees a packet for a pod. If the backend is a
-//! `NodePort` of another node, that node selects again. Each time costs a hop, so that no packet circulates
-//! forever.
+//! The node that the client connects to selects the backend, so the next node sees a packet for a
+//! pod. If the backend is a `NodePort` of another node, that node selects a backend again. Each
+//! forwarding node decrements the TTL, so that no packet circulates forever.
 //!
 //! Pods and nodes of the mesh call other nodes in the same way, because the nodes of a cluster know the
 //! services of that cluster only. Their packets come through the tunnel with a checked identity:
 //! `from_overlay`, then `external_reply`, then `external_dnat`.
 
-// Pointer arguments of global functions must point to the stack. The compiler would place constants
-// elsewhere.
+// `black_box` forces constants onto the stack, because pointer arguments of global BPF functions
+// must point to the stack.
 use core::hint::black_box;
 
 use aya_ebpf::{helpers::bpf_redirect, macros::classifier, programs::TcContext};
@@ -70,7 +70,8 @@ pub fn external_dnat(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Refuses the packet of an external client or of a pod, as its [`Refusal`] says.
+/// Answers a rejected service packet of a pod or an external client with the ICMP error that the
+/// previous program has described in a [`Refusal`].
 #[classifier]
 pub fn service_error(ctx: TcContext) -> i32 {
     let outcome = if Refusal::read(&ctx).is_for_pod {
@@ -88,8 +89,8 @@ pub fn external_policy(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Forwards the packet to a backend elsewhere, with this node as the source, so that the reply comes back
-/// here.
+/// Forwards an external client's packet to a remote backend. The source is rewritten to this node's
+/// address, so that the reply returns through this node.
 #[classifier]
 pub fn external_snat(ctx: TcContext) -> i32 {
     let outcome = snat(&ctx);
@@ -116,8 +117,8 @@ fn identity_of_client(source: &Address) -> Result<u32, Reason> {
     }
 
     match sender.identity {
-        // The source is an address that another node uses only inside tunnels, so the sender's
-        // identity cannot be verified.
+        // The source is an address that another node uses only inside tunnels. The sender cannot be
+        // verified, so it is treated as an external client.
         identity::REMOTE_NODE => Ok(identity::WORLD),
         _ => Err(Reason::INVALID_SOURCE),
     }
@@ -152,6 +153,8 @@ fn dnat(ctx: &TcContext) -> Outcome {
         );
     }
 
+    // A packet that can be forwarded returns from within this match. The other arms yield the drop
+    // reason and the MTU (0 if irrelevant) for an ICMP error.
     let mut backend = ServiceFlow::default();
     let (reason, mtu) = match find_external_backend(ctx, &mut flow, &mut backend) {
         // Send no ICMP error if other nodes have backends, because a load balancer may send the
@@ -169,6 +172,7 @@ fn dnat(ctx: &TcContext) -> Outcome {
         Ok(false) => return pass_to_node(ctx, &flow, peer),
         Ok(true) if is_ttl_expired(&flow) => (Reason::TTL_EXCEEDED, 0),
         Ok(true) => {
+            // A backend was found. Forward the packet unless it is too big for the tunnel.
             let node = ipcache_entry(&backend.address).node;
             let error = if backend.has_dsr() || has_tunnel(node) {
                 tunnel_mtu_error(ctx, &flow, node).or_drop(IN)?
@@ -191,6 +195,8 @@ fn dnat(ctx: &TcContext) -> Outcome {
     tail_call(ctx, Step::ServiceError, IN)
 }
 
+/// Forwards an external client's packet with direct server return, or translates its destination
+/// and continues with the policy check.
 #[inline(always)]
 fn send_to_backend(
     ctx: &TcContext,
@@ -253,7 +259,8 @@ fn entry_for_reply(client: &Address, called: &Address) -> IpcacheEntry {
     entry
 }
 
-/// Sends a packet towards a node: through the tunnel with this identity, or through an uplink.
+/// Sends a packet towards `node`. If the node is reached through a tunnel, the tunnel header
+/// carries `identity`. Otherwise the packet leaves through the interface that `uplink` returns.
 #[inline(always)]
 fn send_towards(
     ctx: &TcContext,
@@ -271,7 +278,8 @@ fn send_towards(
     Ok(unsafe { bpf_redirect(overlay_interface(), 0) } as i32)
 }
 
-/// The trace point for a packet of [`send_towards`].
+/// Returns the trace point to report for a packet sent to `node`: the tunnel or the underlay
+/// network.
 #[inline(always)]
 fn trace_point_to(node: NodeNumber) -> TracePoint {
     if has_tunnel(node) {
@@ -287,6 +295,8 @@ pub fn decrement_ttl(ctx: &TcContext, flow: &Flow) -> Result<(), Dropped> {
     apply_hop(ctx, flow.version, &black_box([0; 3])).or_drop(OUT)
 }
 
+/// Tracks an external client's packet after DNAT, and passes it on to its backend. Ingress policy
+/// is enforced here only if the backend is a local pod.
 #[inline(always)]
 fn check_policy(ctx: &TcContext) -> Outcome {
     let TailCallArgs { peer, .. } = TailCallArgs::read(ctx);
@@ -303,17 +313,20 @@ fn check_policy(ctx: &TcContext) -> Outcome {
         None => ipcache_entry(&flow.destination).identity,
     };
 
+    // Track the connection, and record its progress for outlier detection.
     Maps.fill_in_ports(&mut flow).or_drop(IN)?;
     let status = track_request(&flow, backend_identity, false).or_drop(IN)?;
     observe_external(ctx, &flow, status, false);
     Maps.remember_ports(&flow);
 
     let Some(receiver) = receiver else {
+        // A remote backend needs SNAT, so that its replies return through this node.
         if backend_identity != identity::HOST {
             TailCallArgs { peer, status }.write(ctx);
             return tail_call(ctx, Step::ExternalSnat, OUT);
         }
 
+        // The backend is the node itself, so the network stack takes the packet.
         set_host_packet(ctx).or_drop(IN)?;
         count(Reason::FORWARDED, IN, len);
         trace(
@@ -327,6 +340,7 @@ fn check_policy(ctx: &TcContext) -> Outcome {
         return Ok(PASS);
     };
 
+    // The backend is a local pod. Its ingress policy may send the packet through the L7 proxy.
     let status = check_endpoint(ctx, receiver, IN, &mut flow, peer).or_drop(IN)?;
     if status.contains(ConntrackStatus::PROXIED) {
         TailCallArgs { peer, status }.write(ctx);
@@ -346,6 +360,8 @@ fn check_policy(ctx: &TcContext) -> Outcome {
     Ok(action)
 }
 
+/// Rewrites the source of an external client's packet to an address and port of this node, and
+/// sends the packet to its remote backend.
 #[inline(always)]
 fn snat(ctx: &TcContext) -> Outcome {
     let TailCallArgs { peer, status } = TailCallArgs::read(ctx);
@@ -354,6 +370,8 @@ fn snat(ctx: &TcContext) -> Outcome {
         return Ok(PASS);
     }
 
+    // A remote pod sees this node's router address. Any other backend sees the address of the
+    // outgoing uplink.
     let backend = ipcache_entry(&flow.destination);
     let is_underlay = backend.node == NodeNumber::NONE;
     let client = if is_underlay {
@@ -371,8 +389,9 @@ fn snat(ctx: &TcContext) -> Outcome {
     rewrite_sender(ctx, &mut flow, &source.address, source.port).or_drop(OUT)?;
     decrement_ttl(ctx, &flow)?;
 
-    // CIDR identities are local to a node, so they are sent as `WORLD`. Any other client is in the
-    // mesh, but its packet now has this node's address.
+    // Choose the identity for the tunnel header. CIDR identities are local to a node, so they are
+    // sent as `WORLD`. A client in the mesh is sent as `REMOTE_NODE`, because its packet now has
+    // this node's address.
     let is_world = peer == identity::WORLD || peer >= identity::FIRST_LOCAL;
     let claimed_identity = if is_world {
         identity::WORLD
@@ -395,6 +414,8 @@ fn snat(ctx: &TcContext) -> Outcome {
     Ok(action)
 }
 
+/// Undoes SNAT and DNAT on a backend's reply, and sends the reply to the external client. A tunnel
+/// packet that turns out not to be a reply continues in [`external_dnat`].
 #[inline(always)]
 fn reply(ctx: &TcContext) -> Outcome {
     let dropped = |reason| {
@@ -428,10 +449,13 @@ fn reply(ctx: &TcContext) -> Outcome {
     if is_ttl_expired(&flow) {
         return dropped(Reason::TTL_EXCEEDED);
     }
+
+    // Restore the service address as the source.
     let Some(status) = reverse_dnat_external(ctx, &mut flow).or_drop(OUT)? else {
         return dropped(Reason::SERVICE_FLOW_EXPIRED);
     };
     if is_direct() {
+        // With direct server return, the client's segments must fit into a tunnel.
         dsr::clamp_segment_size(ctx.skb.skb, &flow);
     }
 

@@ -1,4 +1,5 @@
-//! Programs that inject the faults of drills into the traffic with other nodes.
+//! Programs that inject packet loss, delay and refused connections into the traffic with other
+//! nodes during a failure drill.
 //!
 //! They are attached only while the node has faults, and run before the other programs of their interface.
 //!
@@ -40,7 +41,8 @@ use crate::state::tables::{Maps, endpoint, ipcache_entry};
 
 const IN: Direction = Direction::Ingress;
 const OUT: Direction = Direction::Egress;
-/// Mark of packets that come to an egress hook for the second time, so that they are not delayed or checked again.
+/// The packet mark for packets that reach an egress hook for the second time, so that they are not
+/// delayed or checked again.
 pub const RELEASED: u32 = 0x4c42_0003;
 
 #[btf_map]
@@ -58,7 +60,7 @@ struct KernelFaults;
 impl Faults for KernelFaults {
     #[inline(always)]
     fn of_target(&self, target: &FaultTarget) -> u32 {
-        // SAFETY: a value is a single number.
+        // SAFETY: the map value is a single integer, which is copied immediately.
         unsafe { FAULT_TARGETS.get(target) }.map_or(0, |faults| *faults)
     }
 
@@ -90,7 +92,7 @@ pub fn fault_release(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Returns the effect of the faults on a packet.
+/// Returns whether the injected faults drop, refuse or delay a packet, or leave it alone.
 #[inline(always)]
 fn effect_on(flow: &Flow, direction: Direction) -> Effect {
     let packed_effect = effect_global(flow, u32::from(matches!(direction, Direction::Ingress)));
@@ -105,16 +107,16 @@ fn effect_on(flow: &Flow, direction: Direction) -> Effect {
     }
 }
 
-// An effect is packed into one word. From the highest bits: the kind (2 bits), the delay in
-// milliseconds (30), and the interface index (32).
+// The effect of a fault on a packet is packed into 64 bits. From the highest bits: the kind of
+// effect (2 bits), the delay in milliseconds (30), and the interface index (32).
 const KIND_SHIFT: u32 = 62;
 const MAX_MILLIS: u32 = (1 << (KIND_SHIFT - 32)) - 1;
 const LOST: u64 = 1;
 const REFUSED: u64 = 2;
 const DELAYED: u64 = 3;
 
-/// See [`effect_on`]. This is a separate function because the map keys would take too much of the
-/// caller's stack.
+/// Returns the packed effect of the injected faults on a packet. This function is separate from
+/// [`effect_on`] because the map keys would take too much of the caller's stack.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn effect_global(flow: *const Flow, ingress: u32) -> u64 {
@@ -145,7 +147,8 @@ pub extern "C" fn effect_global(flow: *const Flow, ingress: u32) -> u64 {
 #[inline(always)]
 fn receive(ctx: &TcContext) -> Outcome {
     let mut flow = Flow::default();
-    // The next program decides about all other packets.
+
+    // Faults apply only to valid IP packets. Leave all other packets to the next program.
     let Ok(Scope::Network) = read_packet(ctx, &mut flow) else {
         return Ok(PASS);
     };
@@ -159,16 +162,21 @@ fn receive(ctx: &TcContext) -> Outcome {
     }
 }
 
+/// Drops, refuses or delays an outgoing packet if an injected fault applies to it. A packet that
+/// has already been delayed passes.
 #[inline(always)]
 fn send(ctx: &TcContext) -> Outcome {
     if mark(ctx) == RELEASED {
         if interface(ctx) == overlay_interface() {
-            // `to_overlay` clears the mark.
+            // Tell `to_overlay` that the tunnel key is already set. That program clears the packet
+            // mark.
             ctx.set_mark(TUNNEL_KEY_SET);
             return Ok(PASS);
         }
         ctx.set_mark(0);
-        // `to_uplink` would miss that the packet came from its pod.
+
+        // Skip the remaining programs, because `to_uplink` can no longer tell that the delayed
+        // packet came from its pod's interface.
         return Ok(TC_ACT_OK as i32);
     }
 
@@ -193,6 +201,8 @@ fn send(ctx: &TcContext) -> Outcome {
 /// Pods whose packets are translated (`--host-sockets-only`) ignore the answer, because it has the address of the backend.
 #[inline(always)]
 fn refuse(ctx: &TcContext, flow: &Flow) -> Outcome {
+    // If the connection can be retried on another backend, drop the SYN silently so that the client
+    // retransmits it.
     if is_tried_again(ctx, flow) {
         return Err(Dropped {
             reason: Reason::INJECTED_BY_DRILL,
@@ -200,6 +210,7 @@ fn refuse(ctx: &TcContext, flow: &Flow) -> Outcome {
         });
     }
 
+    // Turn the packet into an ICMP error, which is then delivered to the local sender.
     let error = IcmpError::PortUnreachable;
     if !reply_with_error_from(
         ctx,
@@ -224,13 +235,15 @@ fn refuse(ctx: &TcContext, flow: &Flow) -> Outcome {
     };
 
     apply_hop(ctx, flow.version, mac_addresses_of(sender)).or_drop(IN)?;
-    // From this hook, the kernel cannot redirect to the pod's side directly.
+
+    // An egress hook cannot redirect straight into the pod. The `RATE_LIMITED` flag selects the
+    // path through the node's end of the veth pair instead.
     Ok(redirect_to_endpoint(ctx.skb.skb, sender.interface, Endpoint::RATE_LIMITED) as i32)
 }
 
 /// Index of the loopback interface, in every network namespace.
 const LOOPBACK: u32 = 1;
-/// Redirects to the receiving side of an interface.
+/// The `bpf_redirect` flag that delivers a packet to an interface's ingress instead of its egress.
 const BPF_F_INGRESS: u64 = 1;
 
 /// Delays a packet by sending it to the agent, which returns the packet when the delay has elapsed.
@@ -261,6 +274,8 @@ fn hold(ctx: &TcContext, flow: &Flow, millis: u32, delay_interface: u32) -> Outc
     Ok(unsafe { bpf_redirect(delay_interface, 0) as i32 })
 }
 
+/// Sends a delayed packet on to the uplink or tunnel that [`hold`] recorded at the start of its
+/// frame.
 #[inline(always)]
 fn release(ctx: &TcContext) -> Outcome {
     let Ok(held) = ctx.load::<HeldPacket>(0) else {

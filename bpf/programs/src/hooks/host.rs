@@ -40,7 +40,8 @@ use crate::state::tables::{Maps, encrypted, endpoint, has_tunnel, identity_of, s
 
 const IN: Direction = Direction::Ingress;
 const OUT: Direction = Direction::Egress;
-/// The [tag](Endpoint::tag) of the node.
+/// The [endpoint tag](Endpoint::tag) that identifies the node's own connections in the connection
+/// table.
 const TAG: u16 = Endpoint::HOST_INTERFACE as u16;
 
 #[btf_map]
@@ -63,6 +64,8 @@ pub fn from_host(ctx: TcContext) -> i32 {
     enforce(&ctx, OUT)
 }
 
+/// Applies the host firewall to a packet and returns the tc action. Connections are tracked even if
+/// the verdict is not enforced, as in audit mode.
 #[inline(always)]
 fn enforce(ctx: &TcContext, direction: Direction) -> i32 {
     let Some(host) = endpoint(&black_box(Endpoint::HOST_KEY)) else {
@@ -93,11 +96,14 @@ fn check(ctx: &TcContext, host: &Endpoint, direction: Direction) -> Result<(), R
     let mut flow = Flow::default();
     match read_packet(ctx, &mut flow) {
         Ok(Scope::Link) => return Ok(()),
-        // Rules without ports apply to all protocols, such as VRRP.
+        // Continue with unknown transport protocols such as VRRP, because policy rules without
+        // ports apply to them too.
         Ok(Scope::Network) | Err(Reason::UNKNOWN_TRANSPORT) => {}
         Err(reason) => return Err(reason),
     }
 
+    // Look up the peer's identity. The result is 0 if the host firewall does not apply, and may
+    // carry the `UNRESTRICTED` flag above the identity.
     let peer = if direction == IN {
         sender_global(ctx.skb.skb, &flow)
     } else {
@@ -113,6 +119,7 @@ fn check(ctx: &TcContext, host: &Endpoint, direction: Direction) -> Result<(), R
     let is_ingress = u32::from(direction == IN);
     let exemption = exemption_global(&flow, is_ingress, peer);
 
+    // Essential traffic, and replies on connections that predate the policy, pass without tracking.
     if exemption == ALWAYS || is_older_reply(ctx, &flow, is_ingress) {
         Maps.remember_ports(&flow);
         return Ok(());
@@ -142,7 +149,9 @@ fn is_ip(ctx: &TcContext) -> bool {
 
     // SAFETY: the kernel passes a valid context.
     let ether_type = unsafe { (*ctx.skb.skb).protocol };
-    // The stack removes further tags that name no VLAN. The parser refuses such packets.
+
+    // Count packets with a further VLAN tag as IP, so that the parser rejects them. The network
+    // stack would strip a tag that names no VLAN and accept the packet.
     !belongs_to_vlan(ctx)
         && matches!(
             u16::from_be(ether_type as u16),
@@ -150,7 +159,8 @@ fn is_ip(ctx: &TcContext) -> bool {
         )
 }
 
-/// Returns the identity of the sender; 0 if the packet is not for the node.
+/// Returns the security identity of an incoming packet's sender, or 0 if the node only forwards the
+/// packet.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
@@ -160,15 +170,16 @@ pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
         return 0;
     };
 
-    // Only the kernel knows all addresses that it accepts, such as broadcast and link-local
-    // addresses. For addresses that are valid on every network, such as multicast, a route lookup
-    // finds the default route although the packets are not forwarded.
-    let is_for_all = flow
+    // Use a route lookup to recognize forwarded packets, because only the kernel knows all
+    // addresses that it accepts, such as broadcast and link-local addresses. Skip the lookup for
+    // 0.0.0.0/8, multicast and higher addresses: it would find the default route although such
+    // packets are not forwarded.
+    let is_valid_on_every_network = flow
         .destination
         .ipv4()
         .is_some_and(|[first, ..]| first == 0 || first >= 224);
     let receiver = identity_of(&black_box(flow.destination));
-    if receiver != identity::HOST && !is_for_all && is_forwarded(ctx, flow) {
+    if receiver != identity::HOST && !is_valid_on_every_network && is_forwarded(ctx, flow) {
         return 0;
     }
 
@@ -178,11 +189,13 @@ pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
         tunnel_identity(ctx).unwrap_or(identity::WORLD)
     } else {
         match sender_entry(&flow.source) {
+            // An incoming packet is not trusted for having one of this node's own addresses.
             IpcacheEntry {
                 identity: identity::HOST,
                 ..
             } => identity::WORLD,
-            // Pods of other nodes have to use the tunnel.
+            // Pods of other nodes must use the tunnel, so a packet that bypasses it counts as
+            // external traffic.
             IpcacheEntry { identity, node } if is_allocated(identity) && has_tunnel(node) => {
                 identity::WORLD
             }
@@ -195,7 +208,8 @@ pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
 /// Flag of [`receiver_global`]: the connection is tracked, but egress rules do not apply.
 const UNRESTRICTED: u64 = 1 << 32;
 
-/// Returns the identity of the receiver; 0 if no reply will come to the node.
+/// Returns the security identity of an outgoing packet's receiver, possibly with the
+/// [`UNRESTRICTED`] flag. Returns 0 for a forwarded packet whose replies will not be for the node.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn receiver_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
@@ -205,7 +219,8 @@ pub extern "C" fn receiver_global(skb: *mut __sk_buff, flow: *const Flow) -> u64
         return 0;
     };
 
-    // Firewall rules may masquerade the containers of other networks, such as Docker's.
+    // Ignore forwarded packets unless firewall rules have masqueraded them, as Docker does for its
+    // containers. Replies to masqueraded packets are addressed to the node, so they need tracking.
     let is_forwarded = arrival_interface(ctx) != 0;
     if is_forwarded
         && (is_in_node_port_range(flow.source_port)
@@ -220,11 +235,13 @@ pub extern "C" fn receiver_global(skb: *mut __sk_buff, flow: *const Flow) -> u64
         | if is_unrestricted { UNRESTRICTED } else { 0 }
 }
 
-// Results of `exemption_global`.
+/// The packet is for a port that no host policy can close. Its connection is still tracked.
 const EXEMPT: u64 = 1;
+/// The packet is essential traffic, such as DHCP, and passes the host firewall without tracking.
 const ALWAYS: u64 = 2;
 
-/// See [`always_passes`] and [`is_exempt`].
+/// Checks whether a packet bypasses the host policy. Returns [`ALWAYS`] for [essential
+/// traffic](always_passes), [`EXEMPT`] for an [exempt port](is_exempt), and 0 otherwise.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn exemption_global(flow: *const Flow, is_ingress: u32, peer: u32) -> u64 {
@@ -237,7 +254,7 @@ pub extern "C" fn exemption_global(flow: *const Flow, is_ingress: u32, peer: u32
     if always_passes(flow, direction, peer, overlay_port()) {
         return ALWAYS;
     }
-    // SAFETY: the value is not read.
+    // SAFETY: the lookup only tests whether the key exists, and never reads the map value.
     is_exempt(flow, direction, peer, |key| {
         unsafe { EXEMPTIONS.get(key) }.is_some()
     })
@@ -261,6 +278,7 @@ fn is_older_reply(ctx: &TcContext, flow: &Flow, is_ingress: u32) -> bool {
     }
 }
 
+/// Returns 1 if a packet belongs to a tracked connection of the node, in either direction.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_tracked_global(flow: *const Flow, is_ingress: u32) -> u64 {
@@ -293,6 +311,7 @@ pub extern "C" fn has_socket_global(
         return 0;
     };
 
+    // The socket lookup expects the peer as the source, whichever way the packet travels.
     let source = (&flow.source, flow.source_port);
     let destination = (&flow.destination, flow.destination_port);
     let ((peer, peer_port), (local_address, port)) = if is_ingress != 0 {
@@ -303,7 +322,8 @@ pub extern "C" fn has_socket_global(
     let peer_port = u16::from_ne_bytes(peer_port) & mask as u16;
     let port = u16::from_ne_bytes(port);
 
-    // SAFETY: the tuple has only integers, and is valid for both sizes. A socket that is found has to be released.
+    // SAFETY: the lookup tuple contains only integers, and is large enough for IPv4 and IPv6. The
+    // socket reference that the lookup returns is released.
     unsafe {
         let mut tuple: bpf_sock_tuple = core::mem::zeroed();
         let tuple_union = &mut tuple.__bindgen_anon_1;
@@ -340,7 +360,8 @@ pub fn protected_node(flow: &Flow, sender: &Endpoint, status: ConntrackStatus) -
     NodeNumber(protected_node_global(flow, sender, status.0.into()) as u32)
 }
 
-/// See [`protected_node`].
+/// Returns the number of the node to which a pod's packet must be tunnelled because of a host
+/// policy or encryption, or [`NodeNumber::NONE`]. See [`protected_node`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn protected_node_global(
@@ -355,10 +376,12 @@ pub extern "C" fn protected_node_global(
 
     let encrypted = encrypted(&flow.destination);
     if ConntrackStatus(status as u8).contains(ConntrackStatus::REPLY) {
-        // A reply keeps the address of the pod anyway.
+        // A reply is not masqueraded, so a host policy can identify the pod without the tunnel.
+        // Only encryption requires the tunnel here.
         return encrypted.unwrap_or_default().0.into();
     }
 
+    // An encrypted node is treated like a node with a host policy.
     let node = match encrypted {
         Some(node) => Some(NodeAddress {
             node,

@@ -19,48 +19,61 @@ use crate::state::tables::{endpoint, ipcache_entry};
 /// Marks a packet timestamp as a departure time on the monotonic clock (`BPF_SKB_CLOCK_MONOTONIC`).
 /// The kernel keeps only such timestamps when it forwards a packet.
 const MONOTONIC: u8 = 1;
-/// Other CPUs may send packets of the same pod at the same time.
+/// How often the program tries to update a pod's next departure time. An attempt fails if another
+/// CPU sends a packet of the same pod at the same time.
 const ATTEMPTS: u32 = 8;
 
 #[btf_map]
 static PACING: HashMap<u32, Pacing, { PACING_LEN as usize }, { BPF_F_NO_PREALLOC as usize }> =
     HashMap::new();
 
-/// Hook: packets from a pod with a bandwidth limit. Packets that stay on the node do not count
-/// towards the limit.
+/// Enforces a pod's egress bandwidth limit by assigning a departure time to each packet. Packets
+/// that stay on the node do not count towards the limit.
 #[classifier]
 pub fn pace(ctx: TcContext) -> i32 {
     let Some(pacing) = PACING.get_ptr_mut(interface(&ctx)) else {
         return PASS;
     };
+
     let skb = ctx.skb.skb;
-    let mut to = Address::default();
-    if address_global(skb, DESTINATION, &mut to) == 0
-        || endpoint(&to).is_some()
-        || ipcache_entry(&to).identity == identity::HOST
+    let mut destination = Address::default();
+    if address_global(skb, DESTINATION, &mut destination) == 0
+        || endpoint(&destination).is_some()
+        || ipcache_entry(&destination).identity == identity::HOST
     {
         return PASS;
     }
+
     // SAFETY: the kernel passes a valid context, and keeps the entry while the program runs.
     unsafe {
-        let wanted = if (*skb).tstamp_type == MONOTONIC {
+        // The sending socket may already have set a departure time.
+        let requested_departure = if (*skb).tstamp_type == MONOTONIC {
             (*skb).tstamp
         } else {
             0
         };
         let now = bpf_ktime_get_ns();
-        let state = &raw mut (*pacing).next_departure;
+
+        // Reserve the packet's transmission time atomically, and retry if another CPU was faster.
+        let next_departure_ptr = &raw mut (*pacing).next_departure;
         for _ in 0..ATTEMPTS {
-            let next = state.read_volatile();
-            let Some(departure) = schedule((*pacing).bits_per_second, next, ctx.len(), wanted, now)
-            else {
+            let next_departure = next_departure_ptr.read_volatile();
+            let Some(departure) = schedule(
+                (*pacing).bits_per_second,
+                next_departure,
+                ctx.len(),
+                requested_departure,
+                now,
+            ) else {
                 break;
             };
-            if compare_exchange(state, next, departure.next) {
+            if compare_exchange(next_departure_ptr, next_departure, departure.next) {
                 bpf_skb_set_tstamp(skb, departure.at, MONOTONIC.into());
                 return PASS;
             }
         }
     }
+
+    // Drop the packet: it would have to wait too long, or every attempt lost the race.
     finish(&ctx, Err(Reason::PACING_HORIZON).or_drop(Direction::Egress))
 }

@@ -1,5 +1,5 @@
-//! Programs at the node's side of a pod's interface: what pods send, and what they get from the node's
-//! network stack.
+//! Programs on the node's end of a pod's veth pair. They handle the packets that the pod sends, and
+//! the packets that the node's network stack sends to the pod.
 
 use aya_ebpf::{
     bindings::BPF_F_INGRESS, helpers::bpf_redirect, macros::classifier, programs::TcContext,
@@ -52,7 +52,8 @@ pub fn pod_slow(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Packets from a pod to a service, after [`pod_dnat`](crate::hooks::pod_services::pod_dnat) has chosen the backend.
+/// Forwards a pod's packet to a service after [`pod_dnat`](crate::hooks::pod_services::pod_dnat)
+/// has rewritten its destination to a backend.
 #[classifier]
 pub fn pod_to_backend(ctx: TcContext) -> i32 {
     let outcome = egress(&ctx, true);
@@ -66,7 +67,7 @@ pub fn pod_ndp(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Hook: packets that the node's network stack sends to a pod, from the node itself or from
+/// Handles packets that the node's network stack sends to a pod, from the node itself or from
 /// external clients. Packets from pods and other nodes bypass the stack. They also bypass this
 /// program, unless the pod has a bandwidth limit.
 #[classifier]
@@ -83,6 +84,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     const OUT: Direction = Direction::Egress;
     const IN: Direction = Direction::Ingress;
 
+    // A marked copy of a first IP fragment only serves to release fragments that arrived early.
     if !is_translated && is_copy(ctx, Hook::FromPod) {
         return tail_call(ctx, Step::HeldFragment, OUT);
     }
@@ -97,9 +99,11 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         Translated::NOT
     };
 
-    // An odd generation number keeps a translated flow out of the flow cache. The flow must not be
-    // cached, because its next packet arrives with the service address again.
+    // A translated flow must not enter the flow cache, because its next packet arrives with the
+    // service address again. Making the map change counter (the generation) odd prevents caching.
     let generation = generation() | u32::from(is_translated);
+
+    // Step 1: validate the source. Only the proxy may send from an address that is not its own.
     let sender = match endpoint(&flow.source) {
         Some(sender) if sender.interface == interface(ctx) => sender,
         _ if !is_translated && interface(ctx) == proxy_interface() => {
@@ -113,10 +117,13 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         }
     };
 
+    // A fragment that overtook the first fragment is stored, and processed later.
     if !is_translated && is_held(ctx, &flow, Hook::FromPod, None) {
         return Ok(DROP);
     }
 
+    // Step 2: look up the destination. A local pod has the node number 0, which is hidden from the
+    // verifier so that it checks the following code only once.
     let receiver = endpoint(&flow.destination);
     let destination = match receiver {
         Some(receiver) => IpcacheEntry {
@@ -126,7 +133,8 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         None => ipcache_entry(&flow.destination),
     };
 
-    // Pod addresses are never service addresses.
+    // Step 3: divert service traffic to the proxy for L7 load balancing, or to DNAT. Pod IPs are
+    // never service addresses, so they skip the service lookup.
     let is_pod = receiver.is_some() || is_allocated(destination.identity);
     // An unknown identity means that the address is in a service CIDR, though it may be unused.
     let may_be_service = !is_translated && !is_pod;
@@ -146,7 +154,9 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         return tail_call(ctx, Step::PodDnat, OUT);
     }
 
-    // This connection never uses L7 load balancing, even if its first attempt went to the proxy.
+    // The sending socket has selected a backend that the packet must no longer use, so DNAT
+    // replaces the backend. Such a connection never uses L7 load balancing, even if its first
+    // attempt went to the proxy.
     if !is_translated && has_lost_backend(ctx, &mut flow, sender) {
         return tail_call(ctx, Step::PodDnat, OUT);
     }
@@ -156,6 +166,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         trace_arrival(ctx, &flow, TracePoint::FromEndpoint, OUT, identities);
     }
 
+    // Step 4: enforce the egress policy. A DNS policy may substitute its own peer identity.
     let peer = named_peer(sender, &raw mut flow, destination.identity) as u32;
     let status = match check_endpoint(ctx, sender, OUT, &mut flow, peer) {
         // The connection collides with a translated connection, and needs a source port alias.
@@ -165,6 +176,8 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         status => status.or_drop(OUT)?,
     };
 
+    // Step 5: decide whether the packet goes to the proxy, and sample UDP traffic for outlier
+    // detection. The lowest byte of the flags is the updated connection status.
     let routing_flags = route_from_pod(ctx.skb.skb, sender, &raw const flow, peer, status.0.into());
     observe_from_pod(ctx.skb.skb, &raw const flow, peer, routing_flags as u32);
     let status = ConntrackStatus(routing_flags as u8);
@@ -188,7 +201,8 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     }
 
     if status.contains(ConntrackStatus::TRANSLATED) {
-        // The pod is the backend of an external client, which expects the service's address.
+        // The pod is replying to an external client, so the service address must be restored as the
+        // source.
         TailCallArgs {
             peer: sender.identity,
             status,
@@ -197,7 +211,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         return tail_call(ctx, Step::ExternalReply, OUT);
     }
 
-    // The destination is a local pod, so its ingress policy is enforced here too.
+    // Step 6: if the destination is a local pod, enforce its ingress policy and deliver the packet.
     if let Some(receiver) = receiver {
         count(Reason::FORWARDED, OUT, ctx.len());
         let ingress_status =
@@ -212,6 +226,8 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
             ));
         }
 
+        // Service replies, proxied connections and packets from a pod to itself need a further
+        // program before delivery.
         let is_service_reply = ingress_status.needs_reply_step();
         if is_service_reply || flow.is_hairpin() {
             TailCallArgs {
@@ -250,6 +266,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         return Ok(action);
     }
 
+    // Keep pods from forging tunnel packets: the tunnel port is allowed only towards other pods.
     if is_tunnel_packet(&flow) && !is_allocated(destination.identity) {
         return Err(Dropped {
             reason: Reason::ENCAPSULATION_PROHIBITED,
@@ -257,6 +274,8 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         });
     }
 
+    // Step 7: choose the tunnel, an uplink or the network stack. A packet to another node's IP
+    // takes the tunnel only if that node has a host policy or uses encryption.
     let is_for_node =
         destination.identity == identity::REMOTE_NODE && destination.node == NodeNumber::NONE;
     let node = if is_for_node {
@@ -266,6 +285,8 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     };
     let is_outside = node == NodeNumber::NONE;
 
+    // `target` is the sender's identity for the tunnel, the interface index for an uplink, or 0 for
+    // the network stack.
     let mut underlay = Address::default();
     let mut target = sender.identity;
     let mut mtu = 0;
@@ -321,6 +342,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         }
     };
 
+    // Step 8: cache the route for the fast path, and send the packet.
     count(Reason::FORWARDED, OUT, ctx.len());
     let cached_route = (
         Hook::FromPod,
@@ -376,7 +398,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
     };
 
     if mark(ctx) == DELIVERED {
-        // Another program has checked the packet. The mark is for this program only.
+        // Another program has already enforced policy on this packet. Clear the packet mark that
+        // says so, and let the packet pass.
         ctx.set_mark(0);
         return Ok(PASS);
     }
@@ -391,6 +414,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
         _ => return dropped(Reason::UNKNOWN_TARGET),
     };
 
+    // Determine the sender's identity, and reject spoofed sources.
     let peer = if let Some(sender) = endpoint(&flow.source) {
         // The source address belongs to another pod on this node, so the packet must come from that
         // pod's interface.
@@ -401,7 +425,9 @@ fn ingress(ctx: &TcContext) -> Outcome {
     } else {
         let source = sender_entry(&flow.source);
         let is_from_node = arrival_interface(ctx) == 0;
-        // Packets from behind a tunnel do not arrive through the stack.
+
+        // Senders that are reached through a tunnel never arrive through the network stack, so drop
+        // such packets as spoofed. The exception is chaining behind another CNI.
         if !is_chained()
             && (source.node != NodeNumber::NONE || !is_from_node && is_error_of_tunnelled(&flow))
         {
@@ -411,7 +437,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
         match source.identity {
             // Packets without an ingress interface were sent by this node, whatever their source address.
             _ if is_from_node => identity::HOST,
-            // Anything else with an address of this node was masqueraded by the stack, or is spoofed.
+            // A forwarded packet with this node's address was masqueraded or spoofed, so it counts
+            // as external traffic.
             identity::HOST => identity::WORLD,
             identity => identity,
         }
@@ -426,7 +453,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
 
     let status = check_endpoint(ctx, receiver, IN, &mut flow, peer).or_drop(IN)?;
     if status.contains(ConntrackStatus::PROXIED) {
-        // A program at an egress hook cannot redirect to the other end of a veth pair. `from_proxy` does that.
+        // An egress hook cannot redirect straight into the proxy's namespace, so hand the packet to
+        // `from_proxy`, which can.
         ctx.set_mark(mark_towards_pod(peer, status));
         // SAFETY: the helper takes only integer arguments.
         return Ok(unsafe { bpf_redirect(proxy_interface(), BPF_F_INGRESS.into()) } as i32);

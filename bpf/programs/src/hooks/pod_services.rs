@@ -56,6 +56,8 @@ pub fn pod_hairpin(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
+/// Rewrites the destination of a pod's packet from a service to a backend, and continues in
+/// `pod_to_backend`. A packet that cannot be forwarded is answered with an ICMP error.
 #[inline(always)]
 fn dnat(ctx: &TcContext) -> Outcome {
     let mut flow = Flow::default();
@@ -68,6 +70,7 @@ fn dnat(ctx: &TcContext) -> Outcome {
             direction: OUT,
         });
     };
+
     trace_arrival(
         ctx,
         &flow,
@@ -75,10 +78,15 @@ fn dnat(ctx: &TcContext) -> Outcome {
         OUT,
         (sender.identity, identity::UNKNOWN),
     );
-    // ICMP errors quote the packet as the pod sent it, so they must be sent before the translation.
+
+    // Check the TTL before the translation, because an ICMP error must quote the packet as the pod
+    // sent it.
     if is_ttl_expired(&flow) {
         return refuse(ctx, Reason::TTL_EXCEEDED, 0);
     }
+
+    // Find the backend. The errors that this match yields are reported to the pod with ICMP; all
+    // other errors drop the packet silently.
     let mut receiver = ServiceFlow::default();
     let has_receiver = match find_backend(ctx, &mut flow, sender, &mut receiver) {
         Err(reason @ (Reason::NO_SERVICE_BACKEND | Reason::CONNECTION_LIMIT)) => Err(reason),
@@ -87,12 +95,14 @@ fn dnat(ctx: &TcContext) -> Outcome {
         Ok(false) if is_unused(&flow.destination) && !is_reply(&flow, sender) => {
             Err(Reason::NO_SERVICE_BACKEND)
         }
-        found => Ok(found.or_drop(OUT)?),
+        lookup_result => Ok(lookup_result.or_drop(OUT)?),
     };
     let has_receiver = match has_receiver {
         Ok(has_receiver) => has_receiver,
         Err(reason) => return refuse(ctx, reason, 0),
     };
+
+    // Translate the packet, unless it is too big for the tunnel to the backend's node.
     if has_receiver {
         let node = ipcache_entry(&receiver.address).node;
         if has_tunnel(node)
@@ -103,9 +113,12 @@ fn dnat(ctx: &TcContext) -> Outcome {
         }
         dnat_to(ctx, &mut flow, &mut receiver).or_drop(OUT)?;
     }
+
     tail_call(ctx, Step::PodToBackend, OUT)
 }
 
+/// Continues with the program that sends the pod an ICMP error. `mtu` is 0 unless the packet is too
+/// big.
 #[inline(always)]
 fn refuse(ctx: &TcContext, reason: Reason, mtu: u16) -> Outcome {
     Refusal {
@@ -136,7 +149,8 @@ pub fn send_error(ctx: &TcContext) -> Outcome {
     ))
 }
 
-/// Changes a packet that has passed policy, and delivers it to its pod.
+/// Rewrites a packet with `change` and delivers it to its destination pod. The previous program has
+/// already enforced policy, and passes its result in [`TailCallArgs`].
 #[inline(always)]
 fn deliver_changed(
     ctx: &TcContext,
@@ -148,12 +162,14 @@ fn deliver_changed(
         return Ok(PASS);
     }
     Maps.fill_in_ports(&mut flow).or_drop(IN)?;
+
     let Some(receiver) = endpoint(&flow.destination) else {
         return Err(Dropped {
             reason: Reason::UNKNOWN_TARGET,
             direction: IN,
         });
     };
+
     let len = ctx.len();
     change(ctx, &mut flow, receiver).or_drop(IN)?;
     let action = deliver(ctx, &flow, receiver).or_drop(IN)?;

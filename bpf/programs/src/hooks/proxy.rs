@@ -67,12 +67,13 @@ const IN: Direction = Direction::Ingress;
 /// The mark of a packet that has been through the proxy. A pod cannot forge this mark, because the
 /// pod's interface clears packet marks.
 const FROM_PROXY: u32 = 0x4c42_0005;
-/// See [`route_from_pod`].
+/// A flag in the result of [`route_from_pod`]: the packet must be redirected to the proxy.
 pub const NEEDS_PROXY: u64 = 1 << 8;
 /// Result code for a SYN that was sent towards the proxy only because an earlier proxied connection
 /// had the same ports.
 const NOT_BALANCED: u64 = 1 << 8;
-/// The packet goes to the packet socket of the proxy.
+/// Result code for a packet that the proxy must inspect on its packet socket before its TCP socket
+/// may receive the packet.
 const HELD: u64 = 1 << 9;
 /// A flag that is combined with the packet direction. It means that the proxy has sent back a
 /// packet that it was holding.
@@ -82,7 +83,8 @@ const RELEASED: u32 = 1 << 8;
 #[btf_map]
 static PROXY_LISTENER: SockMap<1> = SockMap::new();
 
-/// Hook in the namespace of the proxy: one socket accepts connections to all addresses and ports.
+/// Steers TCP connections in the proxy's network namespace to a single listening socket, whatever
+/// their destination address and port.
 #[sk_lookup]
 pub fn to_listener(ctx: SkLookupContext) -> u32 {
     // The redirect fails for UDP, and the kernel then does its normal socket lookup.
@@ -146,6 +148,8 @@ pub extern "C" fn route_from_pod(
         return status;
     };
 
+    // The proxy has sent this packet on the pod's behalf. Flag a new connection as proxied, so that
+    // its replies return to the proxy.
     if mark(&ctx) == FROM_PROXY {
         ctx.set_mark(0);
         if status & (REPLY | PROXIED) == 0 {
@@ -155,16 +159,19 @@ pub extern "C" fn route_from_pod(
     }
 
     if flow.protocol != protocol::TCP {
-        // The proxy may have used the same port before.
+        // Only TCP connections stay with the proxy. For other protocols, ignore the proxied flag,
+        // which may be left over from the proxy's earlier use of the same port.
         status &= !PROXIED;
     }
+
+    // Check the pod's L7 rules. The function takes and returns the status in the second byte.
     let status = apply_proxy_rules(sender, flow, peer, OUT as u32, status << 8) >> 8;
     // The multiplication copies the `PROXIED` bit to the `NEEDS_PROXY` bit without a branch.
     status | (status & PROXIED) * (NEEDS_PROXY / PROXIED)
 }
 
-/// Returns 1 if a packet of the pod with this tag goes to the proxy for L7 load balancing. If the
-/// proxy is not running, new connections get a backend as they do for any other service.
+/// Returns 1 if a packet of the pod identified by `tag` goes to the proxy for L7 load balancing. If
+/// the proxy is not running, new connections get a backend as they do for any other service.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_for_balancer(skb: *mut __sk_buff, flow: *mut Flow, tag: u32) -> u64 {
@@ -189,7 +196,8 @@ pub extern "C" fn is_for_balancer(skb: *mut __sk_buff, flow: *mut Flow, tag: u32
     )
 }
 
-/// See [`balancing::is_with_proxy`].
+/// Returns 1 if a packet belongs to an existing connection between the proxy and the pod identified
+/// by `tag`. See [`balancing::is_with_proxy`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_with_proxy_global(flow: *const Flow, tag: u32) -> u64 {
@@ -199,7 +207,8 @@ pub extern "C" fn is_with_proxy_global(flow: *const Flow, tag: u32) -> u64 {
         .into()
 }
 
-/// Whether a packet goes to a service that is balanced per request for the pod with this tag, and the proxy runs.
+/// Returns 1 if the proxy is running and the packet's destination service uses L7 load balancing
+/// for the pod identified by `tag`.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_per_request_global(flow: *const Flow, tag: u32) -> u64 {
@@ -223,7 +232,8 @@ pub extern "C" fn is_per_request_global(flow: *const Flow, tag: u32) -> u64 {
     )
 }
 
-/// See [`balancing::track`].
+/// Tracks a packet that goes to the proxy for L7 load balancing, so that replies are allowed.
+/// Returns 0 on failure. See [`balancing::track`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn track_balanced_global(flow: *const Flow, tag: u32) -> u64 {
@@ -248,7 +258,8 @@ fn enter(ctx: &TcContext, mark: u32, direction: Direction) -> Outcome {
     )
 }
 
-/// Lets a held packet reach the socket of the proxy.
+/// Delivers a packet that the proxy has inspected and sent back to the proxy's TCP socket. The
+/// original packet mark is restored from the source MAC address.
 #[inline(always)]
 fn release(ctx: &TcContext) -> Outcome {
     let source_mac = ctx
@@ -263,12 +274,14 @@ fn release(ctx: &TcContext) -> Outcome {
     )
 }
 
-/// Acts on the result of [`enter_global`].
+/// Redirects a packet to the proxy, continues with ordinary service translation, or drops the
+/// packet, according to the result code of [`enter_global`].
 #[inline(always)]
 fn forward(ctx: &TcContext, prepared: u64, direction: Direction) -> Outcome {
     match prepared {
         0 => Ok(redirect_to_pod(proxy_interface())),
-        // The kernel reads the new EtherType only if the packet really passes the interface.
+        // Send the packet through the veth pair instead of straight to its other end, because only
+        // then does the kernel read the rewritten EtherType.
         // SAFETY: the helper takes only integer arguments.
         HELD => Ok(unsafe { bpf_redirect(proxy_interface(), 0) } as i32),
         NOT_BALANCED => tail_call(ctx, Step::PodDnat, OUT),
@@ -279,7 +292,12 @@ fn forward(ctx: &TcContext, prepared: u64, direction: Direction) -> Outcome {
     }
 }
 
-/// Prepares a packet for the proxy. Returns a drop reason, [`NOT_BALANCED`], [`HELD`], or 0.
+/// Prepares a packet for redirection to the proxy. Returns 0 for normal delivery, [`HELD`] if the
+/// proxy must inspect the packet first, [`NOT_BALANCED`] if the packet needs ordinary service
+/// translation instead, or a drop reason.
+///
+/// `mark` is the packet mark that the proxy will see. With L7 load balancing, its lower 16 bits
+/// identify the client pod. `direction` is a [`Direction`], possibly with the [`RELEASED`] flag.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -> u64 {
@@ -289,6 +307,8 @@ pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -
         return reason.0.into();
     }
 
+    // A SYN may be here only because an earlier proxied connection had the same ports. If L7 load
+    // balancing no longer applies, take the connection away from the proxy.
     if mark & Proxy::BALANCED != 0
         && is_syn(&flow)
         && is_per_request_global(&raw const flow, u32::from(mark as u16)) == 0
@@ -301,11 +321,14 @@ pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -
         return Reason::NO_PROXY.0.into();
     }
 
+    // Rate-limit the DNS queries that each pod sends to the proxy.
     let is_query = direction == OUT as u32 && flow.protocol == protocol::UDP;
     if is_query && endpoint(&flow.source).is_some_and(|sender| !take_from_budget(sender, &flow)) {
         return Reason::RATE_LIMITED.0.into();
     }
 
+    // Packets for L7 load balancing have skipped the policy check that normally tracks a
+    // connection, so track them here.
     if mark & Proxy::BALANCED != 0 {
         let tag = u32::from(mark as u16);
         if Maps.fill_in_ports(&mut flow).is_err()
@@ -332,8 +355,12 @@ pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -
     }
 }
 
-/// Returns [`HELD`] if the proxy has to see a packet before its socket may get it, a drop reason, or 0. For a packet that the
-/// proxy has released, it stores the identity as confirmed.
+/// Decides whether the proxy must inspect a client's TCP packet before its socket receives the
+/// packet. That applies to a SYN, and to a packet whose peer identity the proxy has not confirmed
+/// for the connection. Returns [`HELD`] if so, 0 if not, or a drop reason.
+///
+/// `is_released` is nonzero if the proxy has already inspected the packet. The peer identity is
+/// then stored as confirmed.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn must_hold_global(flow: *const Flow, mark: u32, is_released: u32) -> u64 {
@@ -343,7 +370,8 @@ pub extern "C" fn must_hold_global(flow: *const Flow, mark: u32, is_released: u3
         return 0;
     };
 
-    // The mark of a reply has no identity. A later fragment is useless without the first one.
+    // Never hold replies, whose packet mark carries no identity, or later IP fragments, which are
+    // useless without the first fragment.
     let is_from_client = peer != identity::UNKNOWN && !flow.is_error();
     if flow.protocol != protocol::TCP || !is_from_client || flow.fragment == Fragment::LATER {
         return 0;
@@ -363,7 +391,8 @@ pub extern "C" fn must_hold_global(flow: *const Flow, mark: u32, is_released: u3
         return set_confirmed_peer(flow, tag, direction as u32, peer);
     }
 
-    // Only pods have labels that can change.
+    // Only a pod's identity needs to be confirmed again, because only pods have labels that can
+    // change during a connection.
     let needs_confirmation = || {
         is_allocated(peer)
             && !is_syn(flow)
@@ -373,8 +402,9 @@ pub extern "C" fn must_hold_global(flow: *const Flow, mark: u32, is_released: u3
         return 0;
     }
 
-    // All clients share the queue of held packets, so no client may fill it. During an external SYN
-    // flood, the kernel answers immediately, with SYN cookies if necessary.
+    // All clients share the queue of packets that await the proxy's inspection, so clients are
+    // rate-limited. Over the limit, a pod's packets are dropped. External SYNs go straight to the
+    // proxy's socket, where the kernel answers with SYN cookies if necessary.
     let is_external = direction == IN && !is_allocated(peer);
     let (budget, over_budget) = if is_external {
         (ProxyBudget::EXTERNAL_CLIENTS, 0)
@@ -392,7 +422,8 @@ pub extern "C" fn must_hold_global(flow: *const Flow, mark: u32, is_released: u3
     }
 }
 
-/// Addresses a packet to the packet socket of the proxy.
+/// Rewrites the Ethernet header so that the proxy's packet socket receives the packet. The packet
+/// mark travels in the source MAC address.
 #[inline(always)]
 fn hold(ctx: &TcContext, mark: u32) -> Result<(), Reason> {
     let ether_type = black_box(Proxy::HELD_ETHER_TYPE).to_be_bytes();
@@ -414,12 +445,17 @@ fn leave(ctx: &TcContext) -> Outcome {
         return Ok(DROP);
     }
 
-    // Only replies are known by now. A later fragment of a request overtakes its first one here.
+    // Missing ports are not an error here. Fragment ports are known only for replies at this point,
+    // because a later fragment of a request overtakes the first fragment.
     let has_ports = Maps.fill_in_ports(&mut flow).is_ok();
     let sender = endpoint(&flow.source);
     let receiver = endpoint(&flow.destination);
 
+    // The last byte of the destination MAC address tells whether the proxy acts for a server
+    // (ingress) or for a client (egress).
     if ctx.load::<u8>(5) == Ok(Proxy::INGRESS_MAC[5]) {
+        // On the ingress side, anything but a reply in the server's name is a request to the
+        // server.
         if !sender.is_some_and(|server| {
             is_reply_at(&raw const flow, server.tag().into(), OUT as u32) != 0
         }) {
@@ -429,6 +465,7 @@ fn leave(ctx: &TcContext) -> Outcome {
         && has_ports
         && is_reply_at(&raw const flow, client.tag().into(), IN as u32) != 0
     {
+        // On the egress side, a reply goes to the local client, after reverse NAT if needed.
         let peer = identity_of(&flow.source);
         let status = check_endpoint(ctx, client, IN, &mut flow, peer).or_drop(IN)?;
         if status.contains(ConntrackStatus::TRANSLATED) {
@@ -443,6 +480,7 @@ fn leave(ctx: &TcContext) -> Outcome {
         return deliver(ctx, &flow, client).or_drop(IN);
     }
 
+    // Inject all other packets as if their source pod had sent them, so that its policy applies.
     let Some(sender) = sender else {
         return Err(Dropped {
             reason: Reason::INVALID_SOURCE,
@@ -456,7 +494,8 @@ fn leave(ctx: &TcContext) -> Outcome {
     Ok(unsafe { bpf_redirect(sender.interface, BPF_F_INGRESS.into()) } as i32)
 }
 
-/// Whether a packet that a pod sees in a [`Direction`] is a reply.
+/// Returns 1 if a packet is a reply on a tracked connection of the pod identified by `tag`.
+/// `direction` is the packet's [`Direction`] as that pod sees it.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_reply_at(flow: *const Flow, tag: u32, direction: u32) -> u64 {
@@ -484,8 +523,10 @@ fn to_server(ctx: &TcContext, flow: &mut Flow, server: Option<&Endpoint>) -> Out
     };
 
     let client = identity_of(&flow.source);
-    // The client identity that the policies allowed was only in the tunnel header. The node is
-    // always allowed, and so is the pod itself.
+
+    // The client identity that policy allowed was only in the tunnel header, so the check cannot
+    // always be repeated. Use the node's identity, which is always allowed, unless another client
+    // opens a connection to a pod without L7 rules.
     let is_hairpin = flow.source == hairpin_address(&flow.source);
     let peer = if has_proxy_rules(server, IN as u32) || !is_syn(flow) || is_hairpin {
         identity::HOST
@@ -493,6 +534,8 @@ fn to_server(ctx: &TcContext, flow: &mut Flow, server: Option<&Endpoint>) -> Out
         client
     };
 
+    // Track the connection as ingress (1), and flag it so that the server's replies go to the
+    // proxy.
     let status = to_status(check_endpoint_global(server, 1, flow, peer)).or_drop(IN)?;
     if !status.contains(ConntrackStatus::PROXIED) {
         set_proxied(flow, server.tag().into(), IN as u32);

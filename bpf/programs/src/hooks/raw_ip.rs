@@ -25,13 +25,14 @@ use crate::packet::frame::{OrDrop, PASS, finish, interface, mark};
 
 const ETHERTYPE_OFFSET: usize = 12;
 
-/// Hook: packets from the uplink, before all other programs.
+/// Adds an Ethernet header to packets from the uplink. Runs before all other ingress programs.
 #[classifier]
 pub fn raw_ip_in(ctx: TcContext) -> i32 {
     finish(&ctx, add_header(&ctx).or_drop(Direction::Ingress))
 }
 
-/// Hook: packets to the uplink, before all other programs.
+/// Adds an Ethernet header to packets to the uplink. Runs before all other egress programs, and
+/// skips them when the packet returns from [`raw_ip_send`].
 #[classifier]
 pub fn raw_ip_out(ctx: TcContext) -> i32 {
     if mark(&ctx) == RELEASED {
@@ -42,10 +43,13 @@ pub fn raw_ip_out(ctx: TcContext) -> i32 {
     finish(&ctx, add_header(&ctx).or_drop(Direction::Egress))
 }
 
-/// Hook: packets to the uplink, after all other programs.
+/// Removes the added Ethernet header by redirecting the packet to the same uplink. Runs after all
+/// other egress programs.
 #[classifier]
 pub fn raw_ip_send(ctx: TcContext) -> i32 {
-    // This program is attached before `raw_ip_out`. Until then, packets begin with their IP version instead of an empty address.
+    // This program is attached earlier than `raw_ip_out`, so it may briefly see packets without an
+    // Ethernet header, and lets them pass. They begin with the IP version instead of a zero MAC
+    // address.
     let has_header = ctx.load::<u8>(0) == Ok(0);
     if !has_header {
         return PASS;

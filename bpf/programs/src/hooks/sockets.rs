@@ -38,10 +38,12 @@ use crate::state::metrics::count;
 
 const ECONNREFUSED: i32 = 111;
 const SOCK_DGRAM: u32 = 2;
-/// Return values: allow the call, or let it fail.
+/// The return value with which a socket program allows the system call.
 pub const PROCEED: i32 = 1;
+/// The return value with which a socket program makes the system call fail.
 pub const REFUSE: i32 = 0;
-/// Spreads consecutive cookies over all 64-bit numbers (the golden ratio as a fraction of 2^64).
+/// A hash multiplier that spreads consecutive socket cookies over all 64-bit numbers (the golden
+/// ratio as a fraction of 2^64).
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[btf_map]
@@ -113,7 +115,11 @@ pub fn sock_release(ctx: SockContext) -> i32 {
     PROCEED
 }
 
-/// Replaces a service address by a backend. `connects` is true for connect, and false for a single message.
+/// Replaces the service address in a socket call with a backend address, and records the
+/// translation so that it can be reversed. Returns [`REFUSE`] if the service has no usable backend,
+/// and otherwise [`PROCEED`].
+///
+/// `connects` is true for `connect`, and false for `sendmsg`.
 #[inline(always)]
 fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     let called = SocketAddress::read(ctx.sock_addr, family);
@@ -128,6 +134,8 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
 
     // SAFETY: the kernel passes a valid context, which is the helper's only argument.
     let is_pod_socket = || unsafe { bpf_get_netns_cookie(ctx.sock_addr.cast()) } != namespace();
+
+    // Step 1: find the service, unless this socket's traffic is translated packet by packet.
     let service_entry = if is_for_host_sockets_only() && is_pod_socket() {
         None
     } else {
@@ -140,7 +148,8 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
         return PROCEED;
     };
 
-    // A host port at the loopback address is for the node itself: pods have a loopback interface of their own.
+    // Do not translate a pod's call to a loopback address. A host port on that address is for the
+    // node itself, and pods have their own loopback interface.
     if called.is_loopback() && is_pod_socket() {
         return PROCEED;
     }
@@ -151,7 +160,7 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     let random = unsafe { bpf_get_prandom_u32() };
     // SAFETY: the kernel passes a valid context, and keeps the service entry while the program
     // runs.
-    let namespace = unsafe {
+    let affinity_namespace = unsafe {
         if (*service).affinity_seconds > 0 {
             bpf_get_netns_cookie(ctx.sock_addr.cast())
         } else {
@@ -159,6 +168,8 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
         }
     };
 
+    // Step 2: for an unconnected UDP socket, look up the backend that it last used for this
+    // service. `session` numbers that record, and is 0 if no record can be kept.
     let mut translation = SocketTranslation {
         service: called.address,
         service_port: called.port,
@@ -171,7 +182,8 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
         0
     };
 
-    // With session affinity, every message goes through backend selection to renew the affinity.
+    // Keep the socket's previous backend while it belongs to the service and is not ejected. With
+    // session affinity, every message goes through backend selection to renew the affinity.
     // SAFETY: the kernel keeps the service's entry while the program runs.
     let may_keep_backend =
         is_message && unsafe { (*service).affinity_seconds } == 0 && !translation.backend.is_none();
@@ -179,20 +191,24 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
         && has_backend_of(service, &translation) != 0
         && (is_pod_socket() || is_ejected_for_node(service, &translation) == 0);
     if !keeps_backend {
-        // Messages without a session go to the same backend while the backends stay the same.
-        let number = if connects {
+        // Step 3: select a backend. `sendmsg` hashes the socket cookie, so that a socket's messages
+        // go to the same backend while the set of backends is unchanged.
+        let selection_seed = if connects {
             random
         } else {
             (cookie.wrapping_mul(SPREAD) >> 32) as u32
         };
-        let mut backend = select_backend(&key, service, namespace, number, !connects);
-        // Pods avoid ejected backends at the packet level instead; see `tries` and `ejections`.
+        let mut backend =
+            select_backend(&key, service, affinity_namespace, selection_seed, !connects);
+
+        // Replace an ejected backend only for the node's own sockets. Pods avoid ejected backends
+        // at the packet level; see `tries` and `ejections`.
         if (connects || is_message) && !is_pod_socket() {
-            let search = Search::for_node(number, protocol == protocol::UDP);
+            let search = Search::for_node(selection_seed, protocol == protocol::UDP);
             backend = backend.and_then(|first| for_node(service, first, search));
         }
 
-        // An IPv4 socket cannot connect to an IPv6 address.
+        // An IPv4 socket cannot connect to an IPv6 backend, so such a backend counts as missing.
         let Some(backend) =
             backend.filter(|backend| family == Family::V6 || backend.address.ipv4().is_some())
         else {
@@ -226,6 +242,8 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
         translation.service_port = translation.backend_port;
     }
 
+    // Step 4: record the translation, so that `recvmsg` and `getpeername` can show the service
+    // address.
     let mut is_changed = true;
     if connects {
         store_connect(cookie, &translation);
@@ -296,7 +314,8 @@ fn refuse(ctx: &SockAddrContext, cookie: u64, protocol: u8, called: &SocketTrans
     REFUSE
 }
 
-/// Removes old translations when a socket connects or sends to an address that is no service.
+/// Removes a socket's stale service translation when the socket connects or sends to an address
+/// that is not a service.
 #[inline(always)]
 fn forget_old_service(ctx: &SockAddrContext, called: &SocketAddress, protocol: u8, connects: bool) {
     // SAFETY: the kernel passes a valid context, which is the helper's only argument.
@@ -308,8 +327,8 @@ fn forget_old_service(ctx: &SockAddrContext, called: &SocketAddress, protocol: u
     }
 }
 
-/// Replaces a backend's address by the service that the socket called. `is_message` is true for the source of
-/// a message, which may come from anywhere.
+/// Replaces a backend address with the service address that the socket called. `is_message` is true
+/// for `recvmsg`, whose message may come from any peer, and false for `getpeername`.
 #[inline(always)]
 fn reverse_translate(ctx: &SockAddrContext, family: Family, is_message: bool) -> i32 {
     let peer = SocketAddress::read(ctx.sock_addr, family);
@@ -362,7 +381,7 @@ fn show_service(
     .write(ctx.sock_addr, family);
 }
 
-/// Address and port of a socket call.
+/// The IP address and port that an application passes to, or receives from, a socket system call.
 pub struct SocketAddress {
     pub address: Address,
     pub port: [u8; 2],
@@ -377,7 +396,8 @@ impl SocketAddress {
                 Family::V4 => Address::from_ipv4((*socket).user_ip4.to_ne_bytes()),
                 Family::V6 => Address::from_words((*socket).user_ip6),
             };
-            // The field has 32 bits; its first two bytes are the port.
+
+            // The kernel stores the port in the first two bytes of the 32-bit `user_port` field.
             let [a, b, _, _] = (*socket).user_port.to_ne_bytes();
             Self {
                 address,

@@ -1,4 +1,4 @@
-//! Events of TCP sockets that have called a service.
+//! Handles the kernel's events for TCP sockets that connect to a service.
 //!
 //! ```text
 //!  connect:  a pod repeats its SYN sooner, so that a retry comes in time; it gives up no sooner
@@ -34,15 +34,16 @@ use crate::state::tables::{Maps, endpoint};
 
 const AF_INET: u32 = 2;
 const SOL_TCP: i32 = 6;
-/// How often a socket repeats its SYN before `connect` fails.
+/// The socket option that sets how often a SYN is retransmitted before `connect` fails.
 const TCP_SYNCNT: i32 = 7;
-/// A FIN counts as a received byte.
+/// The number of bytes that a FIN adds to a socket's `bytes_received` counter.
 const FIN_LEN: u64 = 1;
 
 #[btf_map]
 static CALLS: Array<Call, { CALLS_LEN as usize }> = Array::new();
 
-/// Reads a field of the context. The read is volatile, because the verifier allows no computed offsets, and no wider reads.
+/// Reads a field of the `bpf_sock_ops` context. The read is volatile so that the compiler neither
+/// computes offsets nor widens the read, which the verifier would reject.
 macro_rules! field {
     ($ops:expr, $($field:tt)+) => {
         // SAFETY: the kernel passes a valid context.
@@ -50,7 +51,7 @@ macro_rules! field {
     };
 }
 
-/// The two ends of a socket.
+/// The local and remote addresses and ports of a TCP socket.
 struct Ends {
     local: Address,
     remote: Address,
@@ -64,12 +65,14 @@ impl Ends {
         let mut ends = Self {
             local: Address::from_words([0, 1, 2, 3].map(|word| field!(ops, local_ip6[word]))),
             remote: Address::from_words([0, 1, 2, 3].map(|word| field!(ops, remote_ip6[word]))),
-            // Both fields have 32 bits. The local port is in host byte order, and the remote port
-            // is in network byte order.
+            // The kernel stores both ports in 32 bits: the local port in host byte order, and the
+            // remote port in network byte order.
             local_port: (field!(ops, local_port) as u16).to_be_bytes(),
             remote_port: (u32::from_be(field!(ops, remote_port)) as u16).to_be_bytes(),
         };
-        // An IPv6 socket that connects to an IPv4 address gets its own IPv6 address only after the SYN.
+
+        // Use the IPv4 fields for an IPv6 socket with an IPv4 peer too, because the kernel sets
+        // that socket's local IPv6 address only after the SYN.
         if field!(ops, family) == AF_INET || ends.remote.is_ipv4() {
             ends.local = Address::from_ipv4(field!(ops, local_ip4).to_ne_bytes());
             ends.remote = Address::from_ipv4(field!(ops, remote_ip4).to_ne_bytes());
@@ -81,7 +84,8 @@ impl Ends {
 #[sock_ops]
 pub fn tcp_events(ctx: SockOpsContext) -> u32 {
     match ctx.op() {
-        // The kernel also requests the initial timeout on behalf of listening sockets.
+        // The kernel also requests the initial timeout on behalf of listening sockets. Only a full
+        // socket is a client that connects.
         BPF_SOCK_OPS_TIMEOUT_INIT if field!(ctx.ops, is_fullsock) != 0 => on_connect(&ctx),
         BPF_SOCK_OPS_STATE_CB => on_state(&ctx),
         _ => {}
@@ -89,6 +93,8 @@ pub fn tcp_events(ctx: SockOpsContext) -> u32 {
     PROCEED as u32
 }
 
+/// Returns a socket's cookie and its entry in `CALLS`. Sockets can share an entry, so the entry may
+/// describe another socket.
 #[inline(always)]
 fn cookie_and_call(ctx: &SockOpsContext) -> Option<(u64, &'static mut Call)> {
     // SAFETY: the kernel passes a valid context, which is the helper's only argument. If two
@@ -116,7 +122,8 @@ fn on_connect(ctx: &SockOpsContext) {
         return;
     };
 
-    // A socket may connect again after a failure. Its retransmission count is then already raised.
+    // Detect a socket that connects again after a failure, so that its SYN retransmission limit is
+    // not raised twice.
     let is_reconnect = call.socket_cookie == cookie;
     let Some(service) = called(ctx, cookie).filter(|service| service.tries > 0) else {
         if is_reconnect {
@@ -133,6 +140,8 @@ fn on_connect(ctx: &SockOpsContext) {
     // If the state callback cannot be enabled, the end of the connection is not counted.
     let _ = ctx.set_cb_flags((ctx.cb_flags() | BPF_SOCK_OPS_STATE_CB_FLAG) as i32);
 
+    // Halve the initial timeout of one second `shift` times. Extra retransmissions keep the client
+    // from giving up sooner.
     let shift = service
         .timeout_shift
         .min(ServiceSettings::MAX_TIMEOUT_SHIFT);
@@ -206,6 +215,7 @@ fn on_state(ctx: &SockOpsContext) {
         return;
     }
 
+    // Ignore sockets for which `on_connect` has recorded no service.
     let Some((cookie, call)) =
         cookie_and_call(ctx).filter(|(cookie, call)| call.socket_cookie == *cookie)
     else {
@@ -220,6 +230,7 @@ fn on_state(ctx: &SockOpsContext) {
         return;
     }
 
+    // A silent backend is blamed only if the client waited long enough before giving up.
     let has_waited = now().wrapping_sub(call.started_at) >= MIN_PATIENCE;
     let client = if is_of_pod {
         ends.local
@@ -231,12 +242,14 @@ fn on_state(ctx: &SockOpsContext) {
     if new_state == BPF_TCP_ESTABLISHED {
         count_result(&key, ConnectResult::Accepted);
     } else if old_state == BPF_TCP_SYN_SENT {
+        // The socket closed during the handshake.
         if has_waited {
             count_result(&key, ConnectResult::Unanswered);
         } else if connect_translation(cookie).is_some() {
             count_result(&key, ConnectResult::Refused);
         } else {
-            // The application has closed the socket.
+            // The application closed the socket early, which says nothing about the backend, so
+            // nothing is counted.
             return;
         }
         count_result(&key, ConnectResult::Failed);
@@ -247,12 +260,15 @@ fn on_state(ctx: &SockOpsContext) {
         && field!(ctx.ops, data_segs_out) > 0
         && field!(ctx.ops, bytes_received) <= FIN_LEN
     {
+        // The client sent data and waited, but received at most a FIN.
         follow_translation(&ends, &mut key);
         count_result(&key, ConnectResult::Stalled);
     }
 }
 
-/// Counts the SYN of a socket of the node that a drill refuses. The ICMP error arrives within `connect`, and so does not end it.
+/// Counts a failed connection when an injected fault refuses the SYN of one of the node's own
+/// sockets. The ICMP error arrives while `connect` is still running, and so does not end the
+/// connection attempt.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn count_refusal(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
@@ -283,7 +299,8 @@ pub extern "C" fn count_refusal(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     0
 }
 
-/// Replaces the backend in `key` if the packets of a pod's socket are translated.
+/// Sets `key` to the backend that a pod's connection really reached, if its packets were translated
+/// by DNAT.
 #[inline(always)]
 fn follow_translation(ends: &Ends, key: &mut BackendKey) {
     let Some(pod) = endpoint(&ends.local) else {

@@ -1,4 +1,4 @@
-//! Programs for benchmarks and tests. Only the object for tests has them.
+//! Programs for benchmarks and tests. They are compiled only into the test build of the BPF object.
 
 use aya_ebpf::{
     helpers::{bpf_get_prandom_u32, bpf_redirect},
@@ -13,19 +13,19 @@ use crate::packet::tunnel::write_key;
 use crate::state::tables::ipcache_entry;
 use crate::trial::read_tunnel_key;
 
-/// Benchmark: an empty program.
+/// Passes every packet unchanged, as a baseline for benchmarks.
 #[classifier]
 pub fn no_op(_: TcContext) -> i32 {
     PASS
 }
 
-/// Benchmark: a program that only sends the packet back.
+/// Sends every packet back out of its interface, as a baseline for XDP benchmarks.
 #[aya_ebpf::macros::xdp(frags)]
 pub fn xdp_bounce(_: aya_ebpf::programs::XdpContext) -> u32 {
     aya_ebpf::bindings::xdp_action::XDP_TX
 }
 
-/// Benchmark: a program that only sends the packet into a tunnel.
+/// Sends every packet into a fixed tunnel, to benchmark the cost of encapsulation alone.
 #[classifier]
 pub fn encapsulate(ctx: TcContext) -> i32 {
     if !write_key(
@@ -48,7 +48,8 @@ fn random_address() -> Address {
     Address::from_ipv4((10 << 24 | number).to_be_bytes())
 }
 
-/// Looks up the identity of the tunnel key's address, and returns it as the mark.
+/// Looks up the security identity of the tunnel's remote address, and stores it in the packet mark
+/// for tests to read.
 #[classifier]
 pub fn lookup_tunnel_source(ctx: TcContext) -> i32 {
     if let Some((_, address)) = read_tunnel_key(&ctx) {
@@ -57,15 +58,16 @@ pub fn lookup_tunnel_source(ctx: TcContext) -> i32 {
     PASS
 }
 
-/// Benchmark: looks up a random address. The result is stored in the mark, so that the compiler keeps the
-/// lookup.
+/// Benchmarks an ipcache lookup of a random address. The result is stored in the packet mark, so
+/// that the compiler keeps the lookup.
 #[classifier]
 pub fn lookup_random(ctx: TcContext) -> i32 {
     ctx.set_mark(ipcache_entry(&random_address()).identity);
     PASS
 }
 
-/// Benchmark: [`lookup_random`] without the lookup.
+/// Generates a random address without looking it up, as the baseline for the [`lookup_random`]
+/// benchmark.
 #[classifier]
 pub fn no_lookup(ctx: TcContext) -> i32 {
     ctx.set_mark(random_address().words()[3]);

@@ -39,8 +39,8 @@ use crate::state::tables::{endpoint, has_tunnel, ipcache_entry, is_unused, sende
 
 const IN: Direction = Direction::Ingress;
 
-/// Hook: packets from the underlay. With direct routing, these include packets from pods on other
-/// nodes. Known flows take the fast path.
+/// Handles packets from the underlay network. With direct routing, these include packets from pods
+/// on other nodes. Flows in the flow cache take the fast path.
 #[classifier]
 pub fn from_uplink(ctx: TcContext) -> i32 {
     fast_path(
@@ -66,20 +66,22 @@ pub fn uplink_to_node(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Hook: packets to the underlay. Known flows take the fast path.
+/// Handles packets that leave the node for the underlay network. Flows in the flow cache take the
+/// fast path.
 #[classifier]
 pub fn to_uplink(ctx: TcContext) -> i32 {
     fast_path(&ctx, Hook::ToUplink, Step::UplinkOutSlow, Direction::Egress)
 }
 
-/// Slow path of [`to_uplink`]: masquerading.
+/// Handles the outgoing packets that [`to_uplink`] does not find in the flow cache, and masquerades
+/// pod traffic.
 #[classifier]
 pub fn uplink_out_slow(ctx: TcContext) -> i32 {
     let outcome = egress(&ctx);
     finish(&ctx, outcome)
 }
 
-/// Caches that packets of a flow pass unchanged.
+/// Adds a flow cache entry that lets the flow's next packets pass unchanged.
 #[inline(always)]
 fn cache_node_flow(ctx: &TcContext, flow: &Flow, generation: u32, hook: Hook) {
     cache_flow(
@@ -109,16 +111,22 @@ fn ingress(ctx: &TcContext) -> Outcome {
         })
     };
 
+    // A marked copy of a first IP fragment only serves to release fragments that arrived early.
     if is_copy(ctx, Hook::FromUplink) {
         return tail_call(ctx, Step::HeldFragment, IN);
     }
 
     let mut flow = Flow::default();
     let parsed = read_packet(ctx, &mut flow);
-    // The prefilter is also checked here, because an uplink may have no XDP program.
+
+    // Apply the prefilter (the list of blocked source CIDRs) here too, because an uplink may have
+    // no XDP program.
     if parsed != Ok(Scope::Link) && is_prefiltered(&flow) != 0 {
         return dropped(Reason::PREFILTERED);
     }
+
+    // Ignore ARP and NDP requests for a Gateway whose proxy is down, so that another node takes
+    // over its address.
     if parsed == Ok(Scope::Link) && asks_for_dead_gateway(ctx.skb.skb, &raw const flow) != 0 {
         return Ok(DROP);
     }
@@ -128,7 +136,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
 
     let generation = generation();
     if endpoint(&flow.source).is_some() {
-        // A packet from the underlay cannot come from a pod on this node.
+        // Drop the packet as spoofed: traffic from the underlay cannot come from a pod on this
+        // node.
         return dropped(Reason::INVALID_SOURCE);
     }
     let Some(receiver) = endpoint(&flow.destination) else {
@@ -136,16 +145,20 @@ fn ingress(ctx: &TcContext) -> Outcome {
     };
 
     let sender = sender_entry(&flow.source);
-    // Nodes behind a tunnel must use the tunnel, and this node's own packets never arrive here.
+
+    // Drop spoofed sources: senders behind a tunnel must use the tunnel, and this node's own
+    // packets never arrive from the underlay.
     if sender.identity == identity::HOST || is_behind_tunnel(&flow, sender.node) {
         return dropped(Reason::INVALID_SOURCE);
     }
 
+    // A fragment that overtook the first fragment is stored, and processed later.
     if is_held(ctx, &flow, Hook::FromUplink, None) {
         return Ok(DROP);
     }
     if sender.node == NodeNumber::NONE && is_left_to_stack(&flow.origin) {
-        // `to_pod` checks the policy.
+        // The network stack forwards this packet to the pod, and `to_pod` then enforces the ingress
+        // policy.
         return Ok(PASS);
     }
 
@@ -174,6 +187,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
     }
 
     let len = ctx.len();
+
+    // Service replies need reverse NAT, and proxied connections go to the proxy.
     if status.needs_reply_step() {
         TailCallArgs {
             peer: sender.identity,
@@ -186,8 +201,9 @@ fn ingress(ctx: &TcContext) -> Outcome {
     let action = deliver(ctx, &flow, receiver).or_drop(IN)?;
     count(Reason::FORWARDED, IN, len);
 
-    // An odd generation prevents caching. Replies to masqueraded connections arrive addressed to
-    // the node, so the next packet would not match the translated addresses.
+    // Do not cache replies to masqueraded connections: they arrive addressed to the node, so the
+    // next packet would not match the translated addresses. Making the map change counter (the
+    // generation) odd prevents caching.
     let generation = generation | u32::from(is_masquerading() && !is_allocated(sender.identity));
     cache_flow(
         ctx,
@@ -225,7 +241,8 @@ fn would_loop(ctx: &TcContext, flow: &Flow) -> bool {
         && routed_uplink(ctx, flow) != 0
 }
 
-/// Maps masqueraded replies back to their pod, and finds calls of services.
+/// Handles a packet from the underlay that is not addressed to a pod. Answers health probes,
+/// reverses masquerading, and diverts service traffic. All other packets go to the network stack.
 #[inline(always)]
 fn to_node(ctx: &TcContext) -> Outcome {
     let mut flow = Flow::default();
@@ -239,21 +256,27 @@ fn to_node(ctx: &TcContext) -> Outcome {
         direction: IN,
     });
     let sender = ipcache_entry(&flow.source);
-    // For IPv6, the stack would accept the packet and forward it as the node's own.
+
+    // Drop packets that claim this node's address as their source. For IPv6, the network stack
+    // would accept such a packet and forward it as the node's own.
     if sender.identity == identity::HOST {
         return spoofed;
     }
 
+    // With direct routing, the health probes of other nodes arrive here and are answered directly.
     let is_tunnelled = has_tunnel(sender.node);
     if is_direct() && !is_tunnelled && sender.identity == identity::REMOTE_NODE && is_probe(&flow) {
         reply_to_probe(ctx, &flow).or_drop(IN)?;
         return Ok(to_underlay(interface(ctx)));
     }
+
+    // A fragment that overtook the first fragment is stored, and processed later.
     if !is_tunnelled && is_held(ctx, &flow, Hook::FromUplink, None) {
         return Ok(DROP);
     }
 
     if let Translation::To(client) = reverse_masquerade(&mut flow) {
+        // A masqueraded client that is not a local pod is an external client of a service.
         if client.endpoint_tag == 0 && endpoint(&client.address).is_none() {
             // A backend that is reached through a tunnel must also reply through the tunnel, as it
             // must for pod clients.
@@ -276,6 +299,7 @@ fn to_node(ctx: &TcContext) -> Outcome {
             return tail_call(ctx, Step::ExternalReply, IN);
         }
 
+        // The reply is for a local pod. Restore the pod's address and run the slow path again.
         rewrite(
             ctx,
             &mut flow,
@@ -297,7 +321,8 @@ fn to_node(ctx: &TcContext) -> Outcome {
     }
 
     if is_unused(&flow.destination) || would_loop(ctx, &flow) {
-        // The node would send the packet back to the gateway.
+        // No service uses this address and port. Refuse the packet, because the network stack would
+        // route it back to the gateway.
         return Ok(if refuse(ctx, &flow, IN) {
             to_underlay(interface(ctx))
         } else {
@@ -305,6 +330,8 @@ fn to_node(ctx: &TcContext) -> Outcome {
         });
     }
 
+    // The packet is for the node itself. Remove any stale service translation, so that the node's
+    // replies keep their source.
     forget_external_flow(&flow);
     datagrams::observe_reply(
         ctx,
@@ -338,7 +365,8 @@ fn egress(ctx: &TcContext) -> Outcome {
             .or_drop(OUT)?
             .is_none()
         {
-            // TCP replies pass, because the network of a client may overlap with a service CIDR.
+            // Refuse new connections to unused service addresses. TCP replies pass, because a
+            // client's network may overlap with a service CIDR.
             if may_open_connection(&flow) && is_unused(&flow.destination) {
                 // SAFETY: the helper takes only integer arguments.
                 let redirect_to_stack =
@@ -356,7 +384,8 @@ fn egress(ctx: &TcContext) -> Outcome {
         return Ok(PASS);
     };
 
-    // From any other interface than the pod's, the source is spoofed.
+    // A packet with a pod's source address must have arrived on that pod's interface. Otherwise it
+    // is dropped as spoofed.
     if sender.interface != arrival_interface(ctx) {
         return Err(Dropped {
             reason: Reason::INVALID_SOURCE,
@@ -365,9 +394,16 @@ fn egress(ctx: &TcContext) -> Outcome {
     }
 
     let receiver = ipcache_entry(&flow.destination).identity;
-    // Without direct routing, the network does not know pod addresses. Clouds drop packets from such sources.
-    let is_node = receiver == identity::REMOTE_NODE && is_direct();
-    if !is_masquerading() || receiver == identity::HOST || is_node || is_allocated(receiver) {
+
+    // Traffic to pods and to this node is never masqueraded. Traffic to other nodes is exempt only
+    // with direct routing: otherwise the network does not know pod IPs, and clouds drop packets
+    // from unknown sources.
+    let is_directly_routed_node = receiver == identity::REMOTE_NODE && is_direct();
+    if !is_masquerading()
+        || receiver == identity::HOST
+        || is_directly_routed_node
+        || is_allocated(receiver)
+    {
         cache_node_flow(ctx, &flow, generation, Hook::ToUplink);
         return Ok(PASS);
     }

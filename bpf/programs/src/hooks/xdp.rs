@@ -58,9 +58,9 @@ pub struct Passage {
     backend: ServiceFlow,
     /// The tunnel to the backend. Its destination is unset if the packet needs no tunnel.
     tunnel: Tunnel,
-    /// The first 12 bytes of the frame to the next hop.
+    /// The destination and source MAC addresses for the frame to the next hop.
     macs: [u32; 3],
-    /// Identities of client and backend.
+    /// The security identities of the client and the backend, in that order.
     identities: [u32; 2],
     node: NodeNumber,
 }
@@ -68,7 +68,8 @@ pub struct Passage {
 #[btf_map]
 static PASSAGE: PerCpuArray<Passage, 1> = PerCpuArray::new();
 
-/// Hook: packets from the underlay, before the kernel has a socket buffer for them.
+/// Drops packets from blocked sources and forwards external service traffic to other nodes, before
+/// the kernel allocates a socket buffer.
 #[xdp(frags)]
 pub fn xdp_uplink(ctx: XdpContext) -> u32 {
     let Some(passage) = PASSAGE.get_ptr_mut(0) else {
@@ -97,7 +98,8 @@ pub fn xdp_uplink(ctx: XdpContext) -> u32 {
     forward(ctx.ctx, passage) as u32
 }
 
-/// Hook: takes the place of [`xdp_uplink`] while a drill injects faults in tc. Drivers restart if a program is detached.
+/// Passes all packets to tc. Replaces [`xdp_uplink`] while tc injects faults for a drill, because
+/// detaching an XDP program would restart the driver.
 #[xdp(frags)]
 pub fn xdp_paused(_: XdpContext) -> u32 {
     XDP_PASS
@@ -118,7 +120,9 @@ fn frame_len(ctx: *mut xdp_md) -> u32 {
 
 // The verifier checks each of the following global functions separately; see `state::tables`.
 
-/// Returns 1 for a plain packet of a client outside of the mesh, unless it may be a reply.
+/// Returns 1 if XDP may forward a packet: it comes from a client outside the mesh, needs no special
+/// handling, and cannot be a reply to a masqueraded connection. Stores the packet's IP length and
+/// the client's identity in `passage`.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_for_xdp(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
@@ -134,6 +138,7 @@ pub extern "C" fn is_for_xdp(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
         return 0;
     };
 
+    // tc also takes over while a monitor traces all arriving packets.
     let client = sender_entry(&flow.source);
     if !is_outsider(client) || may_be_masquerade_reply(flow) || wants_arrivals() {
         return 0;
@@ -144,6 +149,8 @@ pub extern "C" fn is_for_xdp(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
 
     tunnel.inner_len = len;
     identities[0] = client.identity;
+
+    // Leave truncated packets, senders that require encryption, and kube-proxy's connections to tc.
     let is_for_xdp = u32::from(len) + ETHERNET_LEN as u32 <= frame_len(ctx)
         && encrypted(&flow.source).is_none()
         && (!is_beside_kube_proxy() || is_for_service(flow, Client::EXTERNAL));
@@ -179,6 +186,8 @@ pub extern "C" fn find_way(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     if receiver.node != NodeNumber::NONE
         && (!is_direct() || backend.has_dsr() || has_tunnel(receiver.node))
     {
+        // The backend is reached through a tunnel, so the packet must fit the tunnel MTU and is
+        // routed to the backend's node.
         let Ok(underlay) = node_underlay(receiver.node) else {
             return 0;
         };
@@ -195,12 +204,15 @@ pub extern "C" fn find_way(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     } else if backend.has_dsr()
         || receiver.node == NodeNumber::NONE && receiver.identity != identity::REMOTE_NODE
     {
-        // The backend is on this node or outside the mesh. XDP would let the neighbour entry of an outside server expire.
+        // Leave backends on this node or outside the mesh to tc. XDP would let the kernel's
+        // neighbour entry for an external server expire.
         return 0;
     } else {
+        // No tunnel is needed. The route lookup uses the source address that SNAT will assign.
         tunnel.source = masquerade_client(ctx, receiver.node).address(flow.version);
     }
 
+    // XDP cannot encrypt, and can send only through the interface on which the packet arrived.
     if encrypted(&route_destination).is_some() {
         0
     } else {
@@ -259,12 +271,14 @@ pub extern "C" fn forward(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
         return XDP_PASS.into();
     };
 
-    // XDP takes no further samples of UDP, because each datagram would need a lookup.
+    // Report only packets that update the connection entry to outlier detection. Taking further UDP
+    // samples would cost XDP a lookup for each datagram.
     if status.contains(ConntrackStatus::UPDATED) {
         let has_dsr = passage.backend.has_dsr();
         observe_external(&XdpContext::new(ctx), &passage.flow, status, has_dsr);
     }
 
+    // Without direct server return, use SNAT so that replies return through this node.
     if !passage.backend.has_dsr() {
         let Ok(Translation::To(source)) =
             masquerade_source(&mut passage.flow, masquerade_client(ctx, passage.node))
@@ -283,6 +297,7 @@ pub extern "C" fn forward(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     };
     trace_xdp(ctx, &passage.flow, point, (client, backend), status);
 
+    // The packet is modified from here on, so a failure can no longer fall back to tc.
     if rewrite_packet(ctx, passage) == 0 || add_headers(ctx, passage) == 0 {
         return drop_packet(&XdpContext::new(ctx), &passage.flow, Reason::WRITE_FAILED).into();
     }
@@ -292,7 +307,8 @@ pub extern "C" fn forward(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     XDP_TX.into()
 }
 
-/// Changes the IP packet. Returns 0 if that fails.
+/// Writes the translated addresses and ports into the packet, or only decrements the TTL for direct
+/// server return. Returns 0 on failure.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn rewrite_packet(ctx: *mut xdp_md, passage: *const Passage) -> u64 {
@@ -328,23 +344,27 @@ pub extern "C" fn add_headers(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
 
     let packet = || Linear::of_xdp(&XdpContext::new(ctx));
     if !tunnel.destination.is_none() {
+        // With direct server return, the inner MAC addresses tell the other node which backend was
+        // selected.
         (tunnel.vni, tunnel.inner_macs) = if backend.has_dsr() {
             (identity::DSR, dsr::encode(backend))
         } else {
             (identity::WORLD, [0; 3])
         };
+
+        // The flow hash gives all packets of a connection the same outer source port.
         let hash = Hash::new()
             .address(&flow.source)
             .ports(flow.source_port, flow.destination_port);
         tunnel.hash = (hash.end() >> 32) as u16;
         tunnel.port = overlay_port() as u16;
 
-        // SAFETY: the helpers take nothing, or the context and a number.
-        let is_longer = unsafe {
+        // SAFETY: the kernel passes a valid context, and the helpers take no other pointers.
+        let has_header_room = unsafe {
             tunnel.identification = bpf_get_prandom_u32() as u16;
             bpf_xdp_adjust_head(ctx, -(tunnel.overhead() as i32)) == 0
         };
-        if !is_longer || tunnel.write(&mut packet(), is_geneve()).is_none() {
+        if !has_header_room || tunnel.write(&mut packet(), is_geneve()).is_none() {
             return 0;
         }
     }
