@@ -1,4 +1,4 @@
-//! What programs do with one packet: parse, check, rewrite, forward and report it.
+//! Functions that parse, check, rewrite, forward and report a single packet.
 
 pub mod answers;
 pub mod datagrams;

@@ -21,13 +21,14 @@ use crate::state::backends::allowance;
 use crate::state::handshakes::{apply, handshake, remove_handshake, state_of, tried};
 use crate::state::tables::{Maps, to_result};
 
-/// See [`syn_sequence`].
+/// Returns the sequence number of the SYN that a packet carries or answers. See [`syn_sequence`].
 #[inline(always)]
 fn sequence(skb: *mut __sk_buff, flow: &Flow) -> Option<u32> {
     u32::try_from(syn_sequence_global(skb, flow)).ok()
 }
 
-/// See [`sequence`]. Returns `u64::MAX` if the packet has no SYN sequence number.
+/// Returns the sequence number of the SYN that a packet carries or answers, or `u64::MAX` if there
+/// is no such SYN.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn syn_sequence_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
@@ -149,10 +150,12 @@ pub fn after_check(ctx: &TcContext, flow: &Flow, tag: u16, is_ingress: bool, che
     }
 }
 
-/// Looks at the reply of a backend to an external client, before its source is replaced.
+/// Records a backend's reply to an external client for connection retries and outlier detection.
+/// Call this before the reply's source is rewritten.
 ///
 /// # Errors
-/// [`Reason::TRIED_ELSEWHERE`].
+/// Returns [`Reason::TRIED_ELSEWHERE`] if the reply must be dropped because the connection is
+/// retried on another backend.
 #[inline(always)]
 pub fn check_external_reply(
     ctx: &TcContext,
@@ -170,7 +173,12 @@ pub fn check_external_reply(
     to_result(after_check(ctx, flow, 0, true, u64::from(status.0) << 8) & 0xff)
 }
 
-/// See [`after_check`].
+/// Updates the connection retry state and the backend's connection limit after the policy check of
+/// a packet that opens, refuses or closes a TCP connection.
+///
+/// `checked` holds the check's drop reason in its first byte and the [`ConntrackStatus`] in its
+/// second. It is returned unchanged, unless a backend's reply must be withheld from the client.
+/// `tag` identifies the pod, and `ingress` is nonzero for a packet to that pod.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn after_check_global(
@@ -188,6 +196,7 @@ pub extern "C" fn after_check_global(
     let reason = Reason(checked as u8);
     let status = ConntrackStatus((checked >> 8) as u8);
     if reason != Reason::FORWARDED {
+        // The packet is dropped. If policy has denied a SYN, record that in its handshake.
         let is_denied = matches!(
             reason,
             Reason::POLICY_DENIED | Reason::POLICY_DENIED_BY_DENYLIST
@@ -198,12 +207,14 @@ pub extern "C" fn after_check_global(
         return checked;
     }
 
-    // Only the client's side of a connection matters.
+    // Retries and limits are handled on the client's side, so continue only for outgoing requests
+    // and incoming replies.
     if status.contains(ConntrackStatus::REPLY) != (ingress != 0) {
         return checked;
     }
 
-    // After the client's FIN, the backend may still send.
+    // A closed connection is credited back to the backend's connection limit. The client's FIN does
+    // not count as closing, because the backend may still send.
     let closing_flags = if ingress != 0 {
         tcp::FIN | tcp::RST
     } else {
@@ -231,7 +242,7 @@ pub extern "C" fn after_check_global(
     }
 }
 
-/// Returns the handshake of a packet that is a SYN.
+/// Returns the tracked handshake that a SYN belongs to, or `None` for other packets.
 #[inline(always)]
 fn handshake_of_syn(skb: *mut __sk_buff, flow: &Flow) -> Option<&'static mut Handshake> {
     if is_whole_syn(flow) {
@@ -261,6 +272,8 @@ fn is_withheld(skb: *mut __sk_buff, flow: &Flow, tag: u32, status: ConntrackStat
     let Some(handshake) = handshake(&flow.destination, sequence) else {
         return false;
     };
+
+    // Find the connection attempt that went to the replying backend.
     let attempt = try_of_global(handshake, flow) as u32;
     if attempt >= MAX_TRIES.into() {
         return false;
@@ -273,6 +286,9 @@ fn is_withheld(skb: *mut __sk_buff, flow: &Flow, tag: u32, status: ConntrackStat
     };
     let previous_state = state_of(handshake);
     let state = apply(handshake, answer);
+
+    // If the backend of an earlier attempt has won, send the client's packets to that backend
+    // again.
     if state.present() < previous_state.present() {
         return_to_backend_global(
             handshake,
@@ -310,7 +326,9 @@ pub extern "C" fn try_of_global(handshake: *mut Handshake, flow: *const Flow) ->
         .into()
 }
 
-/// Sends the client's next packets to the backend of an earlier attempt, which has answered first.
+/// Updates a connection's NAT entry so that the client's next packets go to the backend of an
+/// earlier attempt, which has answered first. `answer` is that backend's reply, and `is_translated`
+/// is nonzero if the attempt used DNAT.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn return_to_backend_global(
@@ -334,10 +352,12 @@ pub extern "C" fn return_to_backend_global(
         endpoint_tag: tag as u16,
     };
     if is_translated == 0 {
+        // The client's socket is connected to this backend directly, so no NAT entry is needed.
         Maps.remove_service_flow(&key);
         return 0;
     }
 
+    // Keep the replacement source port (the alias) if the attempt used one.
     let has_alias = answer.destination_port != handshake.client_port;
     let client_port = if has_alias {
         answer.destination_port

@@ -6,10 +6,11 @@
 //! | the node | `to_overlay`, `uplink_out_slow`, `to_pod` | `overlay_slow`, `uplink_to_node`, `pod_slow` |
 //! | an external client | `external_policy`, `external_dnat` with direct server return, XDP | the translation of the reply |
 //!
-//! - Traffic counts once the selection of a backend has put the client and the backend into `OBSERVED`.
+//! - Traffic is counted only after backend selection has added the client and the backend to the
+//!   `OBSERVED` map.
 //! - The samples are the packets that create or refresh a connection's entry, and up to eight more a second in each direction.
 //!   Packets in the flow cache are never samples, so the fast path does not change.
-//! - Every ICMP error counts that says that the backend is unreachable.
+//! - Every ICMP error that reports the backend as unreachable is counted.
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use landbridge_bpf_maps::{Address, BackendKey, ConnectResult, ServiceFlowKey, identity};
@@ -32,7 +33,7 @@ pub enum Client {
     External = 2,
 }
 
-/// Counts a packet that may be a datagram to a backend.
+/// Samples a packet for outlier detection if it is a UDP datagram to a service backend.
 #[inline(always)]
 pub fn observe_request(flow: &Flow, client: Client, status: ConntrackStatus) {
     if flow.protocol == protocol::UDP {
@@ -40,7 +41,8 @@ pub fn observe_request(flow: &Flow, client: Client, status: ConntrackStatus) {
     }
 }
 
-/// Counts a packet that may be the reply of a UDP backend, or an ICMP error about a datagram to it.
+/// Samples a packet for outlier detection if it is a UDP backend's reply, or an ICMP error about a
+/// datagram to that backend.
 #[inline(always)]
 pub fn observe_reply(ctx: &TcContext, flow: &Flow, client: Client, status: ConntrackStatus) {
     if flow.protocol == protocol::UDP {
@@ -59,7 +61,8 @@ pub fn leave_if_ejected(flow: &Flow, tag: u32, status: ConntrackStatus) {
     }
 }
 
-/// Returns the key of a backend in `OBSERVED`. `kind` is a [`Client`], and `client` its address in the packet.
+/// Builds the `OBSERVED` map key for the UDP traffic between a client and a backend. `kind` is a
+/// [`Client`] value, and `client` is the client's IP address.
 #[inline(always)]
 fn observed_key(kind: u32, client: &Address, backend: &Address, port: [u8; 2]) -> BackendKey {
     let mut key =
@@ -72,7 +75,8 @@ fn observed_key(kind: u32, client: &Address, backend: &Address, port: [u8; 2]) -
     key
 }
 
-/// Whether a packet is a sample. `sampled_at` is the time of the last sample in its direction.
+/// Decides whether to count a datagram for outlier detection. `sampled_at` is the time of the last
+/// counted datagram in the same direction, and is updated if this datagram is counted.
 #[inline(always)]
 fn take_sample(sampled_at: &mut u32, flow: &Flow, status: u32) -> bool {
     let is_updated = ConntrackStatus(status as u8).contains(ConntrackStatus::UPDATED);
@@ -83,7 +87,8 @@ fn take_sample(sampled_at: &mut u32, flow: &Flow, status: u32) -> bool {
     true
 }
 
-/// Returns the counts for a key of `OBSERVED` that has got its service. External clients are counted by their own address.
+/// Returns the result counters for the client and backend in `key`, whose service ID must be set.
+/// Each external client is counted under its own address.
 #[inline(always)]
 fn counts_of(key: &mut BackendKey, kind: u32, client: &Address) -> Option<Counts> {
     let is_external = kind == Client::External as u32;
@@ -101,8 +106,9 @@ fn is_udp(flow: *const Flow) -> bool {
 
 // The verifier checks each of the following global functions separately; see `state::tables`.
 
-/// Looks at a packet that a pod sends and that its policy allows. `peer` is the identity of the destination. The lowest byte of
-/// `status` is a [`ConntrackStatus`], and any higher bit says that the packet goes to the proxy.
+/// Samples an allowed UDP packet from a pod for outlier detection. `peer` is the identity of the
+/// destination. The lowest byte of `status` is a [`ConntrackStatus`], and any higher bit means that
+/// the packet goes to the proxy.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn observe_from_pod(
@@ -121,14 +127,16 @@ pub extern "C" fn observe_from_pod(
             observe_reply_global(skb, flow, Client::Node as u32, status);
         }
     } else if !is_for_proxy {
-        // The proxy may deny a query. Otherwise the query passes here again, when the proxy forwards it.
+        // DNS queries on their way to the proxy are not counted, because the proxy may deny them.
+        // An allowed query passes here again when the proxy forwards it.
         observe_request_global(flow, Client::Pod as u32, status);
     }
     0
 }
 
-/// Looks at a packet for a pod. `peer` is the identity of the sender. `checked` is a drop reason, or has the
-/// [`ConntrackStatus`] in its second byte.
+/// Samples a UDP packet to a pod for outlier detection. `peer` is the identity of the sender.
+/// `checked` is the result of the policy check: a drop reason, or a [`ConntrackStatus`] in the
+/// second byte.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn observe_to_pod(
@@ -147,14 +155,15 @@ pub extern "C" fn observe_to_pod(
             observe_request_global(flow, Client::Node as u32, status.0.into());
         }
     } else if interface(&TcContext::new(skb)) != proxy_interface() {
-        // A reply from the proxy was either generated by the proxy, or already counted on its way
-        // to the proxy.
+        // Replies from the proxy are not counted. They were either generated by the proxy, or
+        // already counted on their way to the proxy.
         observe_reply_global(skb, flow, Client::Pod as u32, status.0.into());
     }
     0
 }
 
-/// See [`observe_request`].
+/// Counts a sampled datagram to a monitored UDP backend as unanswered. Replies are counted
+/// separately. `kind` is a [`Client`] value.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn observe_request_global(flow: *const Flow, kind: u32, status: u32) -> u64 {
@@ -165,6 +174,7 @@ pub extern "C" fn observe_request_global(flow: *const Flow, kind: u32, status: u
     if flow.is_error() || flow.fragment == Fragment::LATER {
         return 0;
     }
+
     let mut key = observed_key(kind, &flow.source, &flow.destination, flow.destination_port);
     let Some(backend) = observed(&key) else {
         return 0;
@@ -180,7 +190,8 @@ pub extern "C" fn observe_request_global(flow: *const Flow, kind: u32, status: u
     0
 }
 
-/// See [`observe_reply`].
+/// Counts a sampled reply of a monitored UDP backend as a response, or an ICMP unreachable error as
+/// a refusal. `kind` is a [`Client`] value.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn observe_reply_global(
@@ -196,6 +207,7 @@ pub extern "C" fn observe_reply_global(
     if flow.fragment == Fragment::LATER || flow.is_error() && is_refusal_global(skb, flow) == 0 {
         return 0;
     }
+
     let mut key = observed_key(kind, &flow.destination, &flow.origin, flow.source_port);
     let Some(backend) = observed(&key) else {
         return 0;
@@ -227,7 +239,8 @@ pub extern "C" fn is_refusal_global(skb: *mut __sk_buff, flow: *const Flow) -> u
         .into()
 }
 
-/// See [`leave_if_ejected`].
+/// Returns 1 if outlier detection has ejected the destination backend of a UDP flow for the flow's
+/// client. `tag` identifies the client pod, or is 0 for an external client.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn has_ejected_backend_global(flow: *const Flow, tag: u32) -> u64 {
@@ -235,6 +248,7 @@ pub extern "C" fn has_ejected_backend_global(flow: *const Flow, tag: u32) -> u64
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
+
     let kind = if tag == 0 {
         Client::External
     } else {
@@ -254,12 +268,15 @@ pub extern "C" fn has_ejected_backend_global(flow: *const Flow, tag: u32) -> u64
     if is_ejected(&key) {
         return 1;
     }
-    // A backend can also be ejected for an individual external client.
+
+    // Also check the client's own address, because a backend can be ejected for an individual
+    // external client.
     key.client = flow.source;
     is_ejected(&key).into()
 }
 
-/// Deletes the entry that leads from the service to the backend. The entry for replies stays, so that late replies still arrive.
+/// Deletes the NAT entry that sends a UDP flow to its backend, so that the next datagram selects a
+/// backend again. The reverse entry stays, so that late replies still arrive.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn forget_backend_global(flow: *const Flow, tag: u32) -> u64 {
@@ -267,10 +284,12 @@ pub extern "C" fn forget_backend_global(flow: *const Flow, tag: u32) -> u64 {
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
+
     let mut key = direct_reply_key(flow, tag as u16);
     let Some(service) = Maps.service_flow(&key) else {
         return 0;
     };
+
     key.server = service.address;
     key.server_port = service.port;
     key.client_port = service.client_port_or(key.client_port);

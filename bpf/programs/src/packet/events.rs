@@ -1,8 +1,8 @@
 //! Events for `landbridge-agent monitor`: dropped packets, traces, policy verdicts, and sockets that call
 //! services.
 //!
-//! Without a listener, an event costs one array lookup, and only packets with something to report get there:
-//! dropped ones, and those that change their connection's entry.
+//! While no monitor is listening, an event costs one array lookup. Only dropped packets and packets
+//! that change their connection tracking entry pay that cost.
 
 use aya_ebpf::{
     bindings::{
@@ -36,7 +36,8 @@ static EVENT_BUDGET: PerCpuArray<EventBudget, 1> = PerCpuArray::new();
 
 /// Size of a record in the ring buffer, with the kernel's header.
 const RECORD: u64 = 8 + size_of::<Event>() as u64;
-/// How many records beyond the fill mark wake up the listener. A wakeup takes ten times as long as an event.
+/// The number of events that wake up the monitor once the ring buffer is a quarter full. Other
+/// events do not, because a wakeup takes ten times as long as writing an event.
 const WAKEUPS: u64 = 8;
 
 /// Packs the description of an event into one number, because global functions have five arguments at most.
@@ -50,14 +51,15 @@ fn describe(kind: EventKind, sub_type: u8, direction: Direction, flags: u8) -> u
     ]))
 }
 
-/// Packs the identities of both sides into one number.
+/// Packs the security identities of a packet's source (lower half) and destination (upper half)
+/// into one integer.
 #[inline(always)]
 const fn pack_identities(source: u32, destination: u32) -> u64 {
     (destination as u64) << 32 | source as u64
 }
 
-/// Whether a listener wants events of a kind. Checked first, because it needs neither a call nor the clock.
-/// The listener may be gone.
+/// Whether a monitor has subscribed to events of this kind. This is a cheap first check without a
+/// helper call, so it does not notice that the subscription has expired.
 #[inline(always)]
 fn is_wanted(kind: EventKind) -> bool {
     EVENT_CONTROL
@@ -73,7 +75,8 @@ pub fn wants_arrivals() -> bool {
         .is_some_and(|control| control.kinds & EventControl::ARRIVALS != 0)
 }
 
-/// Returns the cost of an event if a listener wants events of this kind now.
+/// Returns the number of rate limit tokens that an event costs, or `None` if no monitor currently
+/// subscribes to this kind of event.
 #[inline(always)]
 fn event_cost(kind: u8, now: u64) -> Option<u32> {
     let control = EVENT_CONTROL.get(0)?;
@@ -107,9 +110,11 @@ fn reserve<T>(kind: u8, time: u64) -> Option<RingBufEntry<T>> {
 /// Submits a record, and wakes up the listener when the ring buffer is a quarter full.
 #[inline(always)]
 fn submit<T>(record: RingBufEntry<T>) {
-    let mark = EVENTS.query(BPF_RB_RING_SIZE as u64) / 4;
-    let above = EVENTS.query(BPF_RB_AVAIL_DATA as u64).wrapping_sub(mark);
-    record.submit(if above < WAKEUPS * RECORD {
+    let wakeup_threshold = EVENTS.query(BPF_RB_RING_SIZE as u64) / 4;
+    let bytes_above_threshold = EVENTS
+        .query(BPF_RB_AVAIL_DATA as u64)
+        .wrapping_sub(wakeup_threshold);
+    record.submit(if bytes_above_threshold < WAKEUPS * RECORD {
         BPF_RB_FORCE_WAKEUP
     } else {
         BPF_RB_NO_WAKEUP
@@ -123,14 +128,14 @@ pub extern "C" fn emit_packet_event(
     skb: *mut __sk_buff,
     flow: *const Flow,
     identities: u64,
-    about: u64,
+    description: u64,
 ) -> u64 {
     // SAFETY: the kernel passes a valid context.
     write_packet_event(
         || unsafe { ((*skb).len, (*skb).ifindex) },
         flow,
         identities,
-        about,
+        description,
     )
 }
 
@@ -141,33 +146,42 @@ pub extern "C" fn emit_xdp_event(
     ctx: *mut xdp_md,
     flow: *const Flow,
     identities: u64,
-    about: u64,
+    description: u64,
 ) -> u64 {
     // SAFETY: the kernel passes a valid context.
-    let place = || unsafe { (bpf_xdp_get_buff_len(ctx) as u32, (*ctx).ingress_ifindex) };
-    write_packet_event(place, flow, identities, about)
+    let len_and_interface =
+        || unsafe { (bpf_xdp_get_buff_len(ctx) as u32, (*ctx).ingress_ifindex) };
+    write_packet_event(len_and_interface, flow, identities, description)
 }
 
-/// `place` returns the length of the frame and its interface.
+/// Writes an event about a packet to the ring buffer, if a monitor is listening and the rate limit
+/// allows it. Always returns 0.
+///
+/// `len_and_interface` returns the frame length and the interface index. `identities` is packed by
+/// [`pack_identities`], and `description` by [`describe`].
 #[inline(always)]
 fn write_packet_event(
-    place: impl Fn() -> (u32, u32),
+    len_and_interface: impl Fn() -> (u32, u32),
     flow: *const Flow,
     identities: u64,
-    about: u64,
+    description: u64,
 ) -> u64 {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
-    let [kind, sub_type, direction, flags, ..] = about.to_le_bytes();
+
+    let [kind, sub_type, direction, flags, ..] = description.to_le_bytes();
     // SAFETY: the helper only reads the clock.
     let time = unsafe { bpf_ktime_get_ns() };
     let Some(mut record) = reserve::<Event>(kind, time) else {
         return 0;
     };
-    let (len, interface) = place();
-    let ends = flow.tcp_flags & (tcp::FIN | tcp::RST) != 0;
+
+    let (len, interface) = len_and_interface();
+    let closes_connection = flow.tcp_flags & (tcp::FIN | tcp::RST) != 0;
+
+    // For ICMP, the event reports the ICMP type (the policy port) in place of the destination port.
     let is_icmp = flow.policy_port != flow.destination_port;
     record.write(Event {
         time,
@@ -188,7 +202,11 @@ fn write_packet_event(
         protocol: flow.policy_protocol,
         tcp_flags: flow.tcp_flags,
         direction,
-        flags: if ends { flags | Event::CLOSES } else { flags },
+        flags: if closes_connection {
+            flags | Event::CLOSES
+        } else {
+            flags
+        },
     });
     submit(record);
     0
@@ -213,20 +231,22 @@ pub fn trace_socket(
     }
 }
 
-/// See [`trace_socket`].
+/// Writes an event about a socket's service translation to the ring buffer. `description` holds the
+/// [`SocketPoint`] in its first byte and the IP protocol in its second. Always returns 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn emit_socket_event(
     socket: *mut bpf_sock_addr,
     translation: *const SocketTranslation,
     cookie: u64,
-    about: u32,
+    description: u32,
 ) -> u64 {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(translation) = (unsafe { translation.as_ref() }) else {
         return 0;
     };
-    let [point, protocol, ..] = about.to_le_bytes();
+
+    let [point, protocol, ..] = description.to_le_bytes();
     // SAFETY: the helper only reads the clock.
     let time = unsafe { bpf_ktime_get_ns() };
     // SAFETY: the kernel passes a valid context, which is the helper's only argument.
@@ -252,7 +272,7 @@ pub extern "C" fn emit_socket_event(
     0
 }
 
-/// Emits an event about a packet that calls a service, and gets this backend.
+/// Emits an event that reports which backend was selected for a packet to a service.
 #[inline(always)]
 pub fn trace_translation(flow: &Flow, backend: &ServiceFlow) {
     if is_wanted(EventKind::Socket) {
@@ -260,7 +280,8 @@ pub fn trace_translation(flow: &Flow, backend: &ServiceFlow) {
     }
 }
 
-/// See [`trace_translation`].
+/// Writes the service and the selected backend of a packet to the ring buffer, in the format of a
+/// socket event. Always returns 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn emit_translation_event(flow: *const Flow, backend: *const ServiceFlow) -> u64 {
@@ -269,11 +290,13 @@ pub extern "C" fn emit_translation_event(flow: *const Flow, backend: *const Serv
     else {
         return 0;
     };
+
     // SAFETY: the helper only reads the clock.
     let time = unsafe { bpf_ktime_get_ns() };
     let Some(mut record) = reserve::<SocketEvent>(EventKind::Socket as u8, time) else {
         return 0;
     };
+
     record.write(SocketEvent {
         time,
         translation: SocketTranslation {
@@ -307,8 +330,8 @@ fn flags_of(status: ConntrackStatus) -> u8 {
     flags
 }
 
-/// Emits a trace event if the packet changed its connection's entry. The numbers are the identities of source
-/// and destination.
+/// Emits a trace event if the packet changed its connection tracking entry. `source` and
+/// `destination` are security identities.
 #[inline(always)]
 pub fn trace(
     ctx: &TcContext,
@@ -319,17 +342,17 @@ pub fn trace(
     status: ConntrackStatus,
 ) {
     if status.contains(ConntrackStatus::UPDATED) && is_wanted(EventKind::Trace) {
-        let about = describe(EventKind::Trace, point as u8, direction, flags_of(status));
+        let description = describe(EventKind::Trace, point as u8, direction, flags_of(status));
         emit_packet_event(
             ctx.skb.skb,
             flow,
             pack_identities(source, destination),
-            about,
+            description,
         );
     }
 }
 
-/// Emits a trace event for an incoming packet, if the listener wants all of them.
+/// Emits a trace event for an incoming packet, if a monitor has asked for all arriving packets.
 #[inline(always)]
 pub fn trace_arrival(
     ctx: &TcContext,
@@ -339,12 +362,12 @@ pub fn trace_arrival(
     (source, destination): (u32, u32),
 ) {
     if wants_arrivals() {
-        let about = describe(EventKind::Trace, point as u8, direction, 0);
+        let description = describe(EventKind::Trace, point as u8, direction, 0);
         emit_packet_event(
             ctx.skb.skb,
             flow,
             pack_identities(source, destination),
-            about,
+            description,
         );
     }
 }
@@ -359,33 +382,35 @@ pub fn trace_untracked(
     direction: Direction,
     (source, destination): (u32, u32),
 ) {
-    const MARKS: u8 = tcp::SYN | tcp::FIN | tcp::RST;
+    const OPEN_OR_CLOSE_FLAGS: u8 = tcp::SYN | tcp::FIN | tcp::RST;
+
     let Some(control) = EVENT_CONTROL.get(0) else {
         return;
     };
-    let wanted = if flow.tcp_flags & MARKS != 0 {
+
+    let required_subscription = if flow.tcp_flags & OPEN_OR_CLOSE_FLAGS != 0 {
         EventKind::Trace.bit()
     } else {
         EventControl::ARRIVALS
     };
-    if control.kinds & wanted != 0 {
-        let opens = if flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN {
+    if control.kinds & required_subscription != 0 {
+        let event_flags = if flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN {
             Event::OPENS
         } else {
             0
         };
-        let about = describe(EventKind::Trace, point as u8, direction, opens);
+        let description = describe(EventKind::Trace, point as u8, direction, event_flags);
         emit_packet_event(
             ctx.skb.skb,
             flow,
             pack_identities(source, destination),
-            about,
+            description,
         );
     }
 }
 
-/// Emits the verdict of a policy about a new connection, or from time to time about one that audit mode
-/// allows.
+/// Emits a policy verdict event for a new connection or a denied packet, and periodically for a
+/// connection that only audit mode allows. `endpoint` and `peer` are security identities.
 #[inline(always)]
 pub fn policy_verdict(
     skb: *mut __sk_buff,
@@ -397,6 +422,7 @@ pub fn policy_verdict(
     if !is_wanted(EventKind::PolicyVerdict) {
         return;
     }
+
     let (reason, flags) = match outcome {
         Ok(status)
             if status.contains(ConntrackStatus::NEW)
@@ -408,6 +434,7 @@ pub fn policy_verdict(
         Err(reason @ (Reason::POLICY_DENIED | Reason::POLICY_DENIED_BY_DENYLIST)) => (reason, 0),
         Err(_) => return,
     };
+
     let identities = match direction {
         Direction::Ingress => pack_identities(peer, endpoint),
         Direction::Egress => pack_identities(endpoint, peer),
@@ -424,11 +451,11 @@ pub fn policy_verdict(
 #[btf_map]
 static DROPPED: PerCpuArray<Flow, 1> = PerCpuArray::new();
 
-/// See [`report_drop`]. It parses the packet again, so that packets that pass do not have to carry the result
-/// along.
+/// Writes an event about a dropped packet to the ring buffer. The packet is parsed again here, so
+/// that programs need not keep the parsed headers in case of a drop.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn emit_drop_event(skb: *mut __sk_buff, about: u64) -> u64 {
+pub extern "C" fn emit_drop_event(skb: *mut __sk_buff, description: u64) -> u64 {
     if !is_wanted(EventKind::Drop) {
         return 0;
     }
@@ -436,6 +463,7 @@ pub extern "C" fn emit_drop_event(skb: *mut __sk_buff, about: u64) -> u64 {
     if event_cost(EventKind::Drop as u8, unsafe { bpf_ktime_get_ns() }).is_none() {
         return 0;
     }
+
     let Some(slot) = DROPPED.get_ptr_mut(0) else {
         return 0;
     };
@@ -443,6 +471,9 @@ pub extern "C" fn emit_drop_event(skb: *mut __sk_buff, about: u64) -> u64 {
     let flow = unsafe { &mut *slot };
     *flow = Flow::default();
     read_packet_global(skb, flow);
+
+    // Prefer the sender identity in the tunnel header. Direct server return packets carry a marker
+    // there instead of an identity.
     let source = match tunnel_identity(&TcContext::new(skb)) {
         Ok(claimed) if claimed != identity::DSR => claimed,
         _ => identity_of(&flow.source),
@@ -451,7 +482,7 @@ pub extern "C" fn emit_drop_event(skb: *mut __sk_buff, about: u64) -> u64 {
         skb,
         flow,
         pack_identities(source, identity_of(&flow.destination)),
-        about,
+        description,
     )
 }
 
@@ -464,7 +495,8 @@ pub fn report_drop(ctx: &TcContext, reason: Reason, direction: Direction) {
     );
 }
 
-/// Like [`trace`], for a packet that XDP sends.
+/// Emits a trace event for a packet that XDP forwards, if the packet changed its connection
+/// tracking entry.
 #[inline(always)]
 pub fn trace_xdp(
     ctx: *mut xdp_md,
@@ -474,13 +506,13 @@ pub fn trace_xdp(
     status: ConntrackStatus,
 ) {
     if status.contains(ConntrackStatus::UPDATED) && is_wanted(EventKind::Trace) {
-        let about = describe(
+        let description = describe(
             EventKind::Trace,
             point as u8,
             Direction::Egress,
             flags_of(status),
         );
-        emit_xdp_event(ctx, flow, pack_identities(source, destination), about);
+        emit_xdp_event(ctx, flow, pack_identities(source, destination), description);
     }
 }
 

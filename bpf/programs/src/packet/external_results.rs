@@ -1,5 +1,5 @@
-//! Counts what the packets of an external client show about its backend. See [`progress`] for TCP, and
-//! [`datagrams`](crate::packet::datagrams) for UDP.
+//! Infers the health of a backend from the packets of its external clients, for outlier detection.
+//! See [`progress`] for TCP, and [`datagrams`](crate::packet::datagrams) for UDP.
 //!
 //! Without direct server return, the [handshake](crate::packet::answers) counts whether a connection is accepted.
 
@@ -17,7 +17,8 @@ use crate::state::backends::{Counts, observed};
 use crate::state::connections::{index_of_external, progress_at};
 use crate::state::handshakes::{handshake, now};
 
-/// Looks at a tracked packet of an external client. `flow` has the backend as its destination.
+/// Updates a backend's outlier detection counters from a tracked packet of an external client. The
+/// destination of `flow` must be the backend.
 ///
 /// Most TCP segments cost nothing here: only those that change or refresh the connection's entry are read.
 #[inline(always)]
@@ -35,7 +36,11 @@ pub fn observe_external(ctx: &impl ReadSyn, flow: &Flow, status: ConntrackStatus
     }
 }
 
-/// Applies a TCP segment to the connection with an [index](index_of_external). A global function, see `tables`.
+/// Infers from an external client's TCP segment whether the backend has accepted, responded or
+/// stalled, and counts that result.
+///
+/// `index` is the connection's [index](index_of_external) in the connection table, and `numbers`
+/// holds the segment's [`SequenceNumbers`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn observe_segment_global(
@@ -63,8 +68,10 @@ pub extern "C" fn observe_segment_global(
     if service == BackendKey::UNKNOWN_SERVICE {
         return 0;
     }
+
     match progress::advance(state, flow.tcp_flags, numbers, now()) {
         Finding::Nothing => 0,
+        // Without direct server return, the backend's SYN-ACK has already been counted.
         Finding::Answered if has_dsr == 0 => 0,
         finding => count_finding_global(flow, service, finding as u32),
     }
@@ -81,9 +88,11 @@ pub extern "C" fn service_of_syn_global(flow: *const Flow, sequence: u32, has_ds
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
+
     if has_dsr == 0 {
         return handshake(&flow.source, sequence).map_or(0, |handshake| handshake.service.into());
     }
+
     let key = BackendKey::new(
         BackendKey::OUTSIDE,
         BackendKey::UNKNOWN_SERVICE,
@@ -93,7 +102,8 @@ pub extern "C" fn service_of_syn_global(flow: *const Flow, sequence: u32, has_ds
     observed(&key).map_or(0, |backend| backend.service.into())
 }
 
-/// Counts a [`Finding`], or [`SENT_SYN`].
+/// Adds a [`Finding`] about an external client's connection, or [`SENT_SYN`], to the outlier
+/// detection counters of its backend. Always returns 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn count_finding_global(flow: *const Flow, service: u32, finding: u32) -> u64 {
@@ -103,6 +113,7 @@ pub extern "C" fn count_finding_global(flow: *const Flow, service: u32, finding:
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
+
     let mut key = BackendKey::new(
         flow.source,
         service,
@@ -119,6 +130,7 @@ pub extern "C" fn count_finding_global(flow: *const Flow, service: u32, finding:
         counts.add(Unanswered, 1);
         counts.add(Failed, 1);
     } else if finding == Finding::Answered as u32 {
+        // The client has received a SYN-ACK, so take back the failure that its SYN counted.
         counts.add(Late, 1);
         counts.add(Failed, -1);
         counts.add(Accepted, 1);

@@ -41,8 +41,8 @@ static KNOWN_FLOWS: Array<CachedFlow, { KNOWN_FLOWS_LEN as usize }> = Array::new
 #[btf_map]
 static GENERATION: Array<u64, { GENERATION_LEN as usize }> = Array::new();
 
-/// Returns the slot of a flow for this CPU. One array for all CPUs, because a per-CPU map costs another
-/// memory access.
+/// Returns the flow cache entry that a flow maps to on this CPU. Each CPU uses its own part of a
+/// single array, because a per-CPU map costs another memory access.
 #[inline(always)]
 fn cache_slot(key: &FlowKey) -> Option<*mut CachedFlow> {
     // SAFETY: the helper only returns the number of the CPU.
@@ -54,11 +54,12 @@ fn cache_slot(key: &FlowKey) -> Option<*mut CachedFlow> {
 /// before any other map, so that a concurrent change is noticed.
 #[inline(always)]
 pub fn generation() -> u32 {
-    // Fall back to an odd generation number, which disables the flow cache.
+    // If the map change counter cannot be read, return an odd value, which disables the flow cache.
     GENERATION.get(0).map_or(1, |generation| *generation as u32)
 }
 
-/// A whole program: forwards a packet of a cached flow, or continues with the slow path in `step`.
+/// Runs the fast path of a hook: forwards a packet of a cached flow, or tail-calls the slow path
+/// program `step`. Returns the tc action.
 #[inline(always)]
 pub fn fast_path(ctx: &TcContext, hook: Hook, step: Step, direction: Direction) -> i32 {
     if is_uplink(hook as u8) && belongs_to_vlan(ctx) {
@@ -79,7 +80,8 @@ pub fn fast_path(ctx: &TcContext, hook: Hook, step: Step, direction: Direction) 
     finish(ctx, outcome)
 }
 
-/// Forwards a packet if its flow is cached.
+/// Forwards a packet according to its flow cache entry. Returns `None` if the packet needs the slow
+/// path.
 #[inline(always)]
 fn forward_cached(ctx: &TcContext, hook: Hook) -> Option<Outcome> {
     let mut key = FlowKey {
@@ -89,11 +91,14 @@ fn forward_cached(ctx: &TcContext, hook: Hook) -> Option<Outcome> {
     };
     let headers = read_flow_key(&Linear::of(ctx), &mut key)?;
     if is_uplink(hook as u8) {
+        // Tunnel packets use many source ports, but share one cache entry.
         merge_tunnel_flows(&mut key, overlay_port() as u16);
     }
 
-    // SAFETY: the slot belongs to this CPU, and packet programs do not interrupt each other.
+    // SAFETY: the cache entry belongs to this CPU, and packet programs do not interrupt each other.
     let cached = unsafe { &*cache_slot(&key)? };
+
+    // A cache entry is valid only until it expires or the agent changes the maps.
     let generation = generation();
     #[cfg(feature = "trial")]
     let generation = if crate::trial::has_fault(InjectedFault::StaleFlowCache) {
@@ -106,12 +111,15 @@ fn forward_cached(ctx: &TcContext, hook: Hook) -> Option<Outcome> {
         return None;
     }
 
+    // A tunnel packet must have the same sending node and identity that the slow path verified.
     if hook as u8 == Hook::FromOverlay as u8 {
         let TunnelKey { identity, source } = read_key(ctx.skb.skb)?;
         if identity != cached.identity || source != cached.tunnel_remote {
             return None;
         }
     }
+
+    // Leave oversized packets to the slow path, which can send an ICMP error.
     if hook as u8 == Hook::FromPod as u8
         && cached.forward_to == TUNNEL
         && exceeds_mtu(ctx, cached, &headers)
@@ -122,8 +130,8 @@ fn forward_cached(ctx: &TcContext, hook: Hook) -> Option<Outcome> {
     Some(forward(ctx, hook, cached, &headers))
 }
 
-/// The interface that identifies the sender of a packet: at the uplink's egress hook, the one where the
-/// packet arrived.
+/// Returns the index of the interface that identifies a packet's sender. At the uplink's egress
+/// hook, this is the interface on which the packet arrived; elsewhere, the hook's own interface.
 #[inline(always)]
 fn arrival_of(ctx: &TcContext, hook: Hook) -> u32 {
     if hook as u8 == Hook::ToUplink as u8 {
@@ -152,7 +160,8 @@ fn exceeds_mtu(ctx: &TcContext, cached: &CachedFlow, headers: &Headers) -> bool 
     segment == 0 || u32::from(headers.len) + segment > mtu + ETHERNET_LEN as u32
 }
 
-/// Forwards a packet as its flow's entry says.
+/// Sends a packet to the local pod, tunnel, uplink or network stack that its flow cache entry
+/// names.
 #[inline(always)]
 fn forward(ctx: &TcContext, hook: Hook, cached: &CachedFlow, headers: &Headers) -> Outcome {
     let len = ctx.len();
@@ -173,7 +182,7 @@ fn forward(ctx: &TcContext, hook: Hook, cached: &CachedFlow, headers: &Headers) 
         return Ok(redirect_to_pod(cached.interface));
     }
 
-    // Only packets of pods have other actions.
+    // Only packets from pods are redirected to a tunnel or an uplink, so all other packets pass.
     if hook as u8 != Hook::FromPod as u8 {
         return Ok(PASS);
     }
@@ -201,8 +210,11 @@ const TUNNEL: u16 = ForwardTo::Tunnel as u16;
 const UPLINK: u16 = ForwardTo::Uplink as u16;
 const PASS_THROUGH: u16 = ForwardTo::PassThrough as u16;
 
-/// Caches how a packet was forwarded, unless the next packets of its flow need the slow path. `target` is the index of
-/// the uplink, or the identity for the tunnel. `tunnel` is its other end and its MTU.
+/// Caches how a packet was forwarded, unless the next packets of its flow need the slow path.
+///
+/// `generation` is the map change counter, read before the forwarding decision. `pod` is the local
+/// destination pod. `tunnel` is the remote node's address and the tunnel MTU. `target` is the
+/// uplink's interface index, or the sender identity in the tunnel header.
 #[inline(always)]
 pub fn cache_flow(
     ctx: &TcContext,
@@ -217,12 +229,13 @@ pub fn cache_flow(
         u32,
     ),
 ) {
-    // Checking here saves a function call for the first packet of most flows, which is the slowest
-    // packet to process.
+    // A non-TCP packet that has updated its connection entry is not cached. Checking that here
+    // saves a function call for the first packet of most flows, which is the slowest to process.
     if status.contains(ConntrackStatus::UPDATED) && flow.policy_protocol != protocol::TCP {
         return;
     }
 
+    // Pack the values, because a BPF function takes at most five arguments.
     let interface = u64::from(arrival_of(ctx, hook));
     let packed = interface
         | (action as u64) << 32
@@ -240,8 +253,11 @@ pub fn cache_flow(
     );
 }
 
-/// See [`cache_flow`]. `packed` has the interface (32 bits), the action and the hook (4 each), the conntrack status (8)
-/// and the MTU (16); `generation_and_target` has 32 bits for each.
+/// Writes the flow cache entry for [`cache_flow`], if the flow may be cached. Always returns 0.
+///
+/// From the lowest bits, `packed` holds the interface index (32 bits), the action (4), the hook
+/// (4), the conntrack status (8) and the MTU (16). `generation_and_target` holds the map change
+/// counter in its lower half, and the uplink index or tunnel identity in its upper half.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn cache_flow_global(
@@ -265,8 +281,9 @@ pub extern "C" fn cache_flow_global(
     let hook = (packed >> 36) as u8 & 0xf;
     let action = (packed >> 32) as u16 & 0xf;
     let mut key = flow_key(flow, packed as u32, hook);
-    // Pods may use the tunnel port, too. Their packets are not merged with those of the tunnel, and not
-    // cached.
+
+    // Do not cache pod traffic that happens to use the tunnel port, because it would share a cache
+    // entry with real tunnel packets.
     if is_uplink(hook)
         && merge_tunnel_flows(&mut key, overlay_port() as u16)
         && action != PASS_THROUGH
@@ -278,7 +295,7 @@ pub extern "C" fn cache_flow_global(
     let Some(cached) = cache_slot(&key) else {
         return 0;
     };
-    // SAFETY: the slot belongs to this CPU, and packet programs do not interrupt each other.
+    // SAFETY: the cache entry belongs to this CPU, and packet programs do not interrupt each other.
     let cached = unsafe { &mut *cached };
     cached.key = key;
     cached.generation = generation;
@@ -286,6 +303,9 @@ pub extern "C" fn cache_flow_global(
     cached.expires_at = unsafe { bpf_jiffies64() } + LIFETIME;
     cached.forward_to = action;
     cached.mtu = (packed >> 48) as u16;
+
+    // The target is either an identity or an interface index. The fast path reads only the field
+    // that applies.
     let target = (generation_and_target >> 32) as u32;
     cached.identity = target;
     cached.interface = target;

@@ -39,16 +39,19 @@ static HELD_SLOTS: Array<HeldSlots, { HOLDING_HOOKS as usize }> = Array::new();
 #[btf_map]
 static HELD_FRAGMENTS: Array<HeldFragment, { (HOLDING_HOOKS * SLOTS) as usize }> = Array::new();
 
-/// Mark of the copy of a first fragment, plus its [`Hook`].
+/// The packet mark for a copy of a first IP fragment. The number of the [`Hook`] is added to this
+/// value.
 const COPY: u32 = 0x4c42_0010;
-/// Mark of a released fragment that has its tunnel key in the control block.
+/// The packet mark for a stored fragment that is reinjected with its tunnel key in the packet's
+/// control block (`skb->cb`).
 const HAS_TUNNEL_KEY: u32 = 0x4c42_0004;
 
-// States of a slot without a fragment.
+// The states of a fragment buffer that has no fragment ready: unused, or locked by a CPU.
 const FREE: u64 = 0;
 const BUSY: u64 = 1;
 
-/// Whether a packet at the start of a slow path has to continue with [`held_fragment`].
+/// Whether a packet is a copy of a first IP fragment, which [`held_fragment`] must overwrite with a
+/// fragment that arrived early.
 #[inline(always)]
 pub fn is_copy(ctx: &TcContext, hook: Hook) -> bool {
     mark(ctx) == COPY + hook as u32
@@ -63,7 +66,8 @@ pub fn is_held(ctx: &TcContext, flow: &Flow, hook: Hook, tunnel: Option<&TunnelK
     flow.fragment != Fragment::WHOLE && is_held_global(ctx.skb.skb, flow, hook as u32, tunnel) != 0
 }
 
-/// Like [`read_tunnel_key`], also for a released fragment: the copy has lost the key.
+/// Reads the tunnel key of an incoming packet. A reinjected fragment has lost its tunnel metadata,
+/// so its key is read from the packet's control block.
 ///
 /// # Errors
 /// Returns the errors of [`read_tunnel_key`].
@@ -91,7 +95,11 @@ pub fn held_fragment(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// See [`is_held`].
+/// Stores an IP fragment that has arrived before the first fragment of its datagram. Returns 1 if
+/// the fragment was stored, and 0 if the caller must process the packet now.
+///
+/// Each hook has a ring of buffers (slots) for such fragments. `tunnel` is null unless the packet
+/// came from a tunnel.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_held_global(
@@ -101,6 +109,8 @@ pub extern "C" fn is_held_global(
     tunnel: *const TunnelKey,
 ) -> u64 {
     let ctx = TcContext::new(skb);
+
+    // Hook numbers start at 1.
     let queue = hook.wrapping_sub(1);
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow), Some(slots)) = (unsafe { flow.as_ref() }, HELD_SLOTS.get_ptr_mut(queue))
@@ -108,6 +118,8 @@ pub extern "C" fn is_held_global(
         return 0;
     };
 
+    // The ports are known, so the fragment can proceed. A first fragment also sends a copy of
+    // itself to release any recently stored fragments.
     if !must_wait(&Maps, flow) {
         // SAFETY: `slots` points to a map value, and the timestamp is a single word.
         if flow.fragment == Fragment::FIRST && is_recent(unsafe { (*slots).last_time }, flow.time) {
@@ -116,8 +128,10 @@ pub extern "C" fn is_held_global(
         return 0;
     }
 
-    // SAFETY: `slots` points to a map value. If two CPUs get the same slot, only one of them can
-    // mark the slot as busy.
+    // Take the next buffer of the ring, even if that overwrites an older fragment.
+    //
+    // SAFETY: `slots` points to a map value. If two CPUs get the same buffer, only one of them can
+    // mark it as busy.
     let (slot, state) = unsafe {
         let slot = (*slots).next % SLOTS;
         (*slots).next = slot + 1;
@@ -131,7 +145,8 @@ pub extern "C" fn is_held_global(
         return 0;
     };
 
-    // SAFETY: a slot that this CPU has marked as busy is its own, and has room for the frame.
+    // SAFETY: marking the buffer as busy gives this CPU exclusive access, and `frame_len` has
+    // checked that the frame fits.
     unsafe {
         let previous_state = state.read_volatile();
         if previous_state == BUSY || !compare_exchange(state, previous_state, BUSY) {
@@ -147,26 +162,30 @@ pub extern "C" fn is_held_global(
             let [a, b, c, d] = tunnel.source.words();
             (*held).tunnel = [a, b, c, d, tunnel.identity];
         }
+
+        // Unlock the buffer, and label it with the datagram that the fragment belongs to.
         compare_exchange(state, BUSY, held_state(flow));
     }
 
-    // Another CPU may have processed the first fragment in the meantime.
+    // If another CPU has processed the first fragment in the meantime, trigger the release of the
+    // stored fragment here.
     if !must_wait(&Maps, flow) {
         send_copy(&ctx, hook);
     }
     1
 }
 
-/// Returns the length of a frame that fits into a slot.
+/// Returns `len` if a frame of that length is not empty and fits into a fragment buffer.
 #[inline(always)]
 fn frame_len(len: u32) -> Option<u32> {
-    // The verifier of Linux 6.1 does not infer a lower bound from a comparison with 0, but it does
-    // infer one from an addition.
+    // Subtract 1 and add it back to prove that the length is positive. The verifier of Linux 6.1
+    // infers a lower bound from an addition, but not from a comparison with 0.
     let last = black_box(u64::from(len).wrapping_sub(1));
     (last < MAX_HELD_LEN as u64).then(|| (last + 1) as u32)
 }
 
-/// Lets a copy of the packet arrive at its hook, after the packet itself.
+/// Sends a marked copy of the packet to the same hook, where the copy is processed after the
+/// original.
 #[inline(always)]
 fn send_copy(ctx: &TcContext, hook: u32) {
     let original_mark = mark(ctx);
@@ -176,6 +195,8 @@ fn send_copy(ctx: &TcContext, hook: u32) {
     ctx.set_mark(original_mark);
 }
 
+/// Replaces the marked copy of a first fragment with a stored fragment of the same datagram, and
+/// sends that fragment through its hook's slow path. Drops the copy if no fragment is waiting.
 #[inline(always)]
 fn release(ctx: &TcContext) -> Outcome {
     const IN: Direction = Direction::Ingress;
@@ -187,6 +208,7 @@ fn release(ctx: &TcContext) -> Outcome {
         return Ok(DROP);
     };
 
+    // Search the hook's buffers for a fragment of this datagram.
     let datagram_state = held_state(&flow);
     let mut slot = 0;
     // SAFETY: `slots` points to a map value, and each state is a single word.
@@ -204,6 +226,8 @@ fn release(ctx: &TcContext) -> Outcome {
 
     const FROM_POD: u32 = Hook::FromPod as u32;
     const FROM_OVERLAY: u32 = Hook::FromOverlay as u32;
+
+    // Replace the copy's packet mark, so that the slow path treats the fragment as a new arrival.
     ctx.set_mark(if hook == FROM_OVERLAY {
         HAS_TUNNEL_KEY
     } else {
@@ -216,8 +240,8 @@ fn release(ctx: &TcContext) -> Outcome {
     }
 }
 
-/// Overwrites a packet with the fragment in a slot, after sending a copy of the packet to release
-/// the next fragment. Returns 0 on failure.
+/// Overwrites a packet with the stored fragment in buffer number `slot`, and frees the buffer. A
+/// copy of the packet is sent first, to release the next fragment. Returns 0 on failure.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn take_global(
@@ -236,8 +260,10 @@ pub extern "C" fn take_global(
     };
 
     send_copy(&TcContext::new(skb), hook);
-    // SAFETY: a slot that this CPU has marked as busy is its own. The kernel passes a valid context.
+    // SAFETY: marking the buffer as busy gives this CPU exclusive access. The kernel passes a valid
+    // context.
     unsafe {
+        // Lock the buffer, unless another CPU has taken or replaced the fragment since the search.
         let state = &raw mut (*slots).states[slot as usize];
         let previous_state = state.read_volatile();
         if !is_held_for(previous_state, datagram_state)
@@ -250,6 +276,8 @@ pub extern "C" fn take_global(
         let frame = (&raw const (*held).frame).cast();
         let store = |len| bpf_skb_store_bytes(skb, 0, frame, len, BPF_F_RECOMPUTE_CSUM.into()) == 0;
         let is_taken = is_resized && frame_len((*held).len).is_some_and(store);
+
+        // Pass the tunnel key (four address words and the identity) in the control block.
         for index in 0..5 {
             (&raw mut (*skb).cb[index]).write_volatile((*held).tunnel[index]);
         }

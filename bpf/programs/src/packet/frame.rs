@@ -27,13 +27,13 @@ use crate::state::tables::opaque_zero;
 
 /// Packet type "for this host" (`linux/if_packet.h`).
 const PACKET_HOST: u32 = 0;
-/// Updates the kernel's checksum over the whole packet after a write.
+/// A flag for `bpf_skb_store_bytes` that also updates the kernel's checksum of the whole packet.
 const BPF_F_RECOMPUTE_CSUM: u64 = 1;
 
-/// Passes a packet to the next program and to the network stack.
+/// The tc action that passes a packet to the next program, and finally to the network stack.
 pub const PASS: i32 = TC_ACT_UNSPEC;
 
-/// Drops a packet without counting it.
+/// The tc action that drops a packet. Returning it directly bypasses the drop metrics.
 pub const DROP: i32 = TC_ACT_SHOT as i32;
 
 /// The reason for a drop, and the direction that it is counted for.
@@ -45,7 +45,8 @@ pub struct Dropped {
 /// The action for a packet (`TC_ACT_*`), or the reason to drop it.
 pub type Outcome = Result<i32, Dropped>;
 
-/// Adds the direction that a drop is counted for.
+/// Converts a drop reason into a [`Dropped`] error by adding the traffic direction for the drop
+/// metrics.
 pub trait OrDrop<T> {
     fn or_drop(self, direction: Direction) -> Result<T, Dropped>;
 }
@@ -60,7 +61,8 @@ impl<T> OrDrop<T> for Result<T, Reason> {
     }
 }
 
-/// Ends a program: counts and reports a dropped packet.
+/// Converts a program's outcome into its tc action. A dropped packet is counted and reported to the
+/// monitor.
 #[inline(always)]
 pub fn finish(ctx: &TcContext, outcome: Outcome) -> i32 {
     match outcome {
@@ -76,7 +78,7 @@ pub fn finish(ctx: &TcContext, outcome: Outcome) -> i32 {
     }
 }
 
-/// See [`finish`].
+/// Counts a dropped packet in the metrics, and reports it to the monitor.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn drop_packet_global(skb: *mut __sk_buff, reason: u32, ingress: u32) -> u64 {
@@ -92,9 +94,11 @@ pub extern "C" fn drop_packet_global(skb: *mut __sk_buff, reason: u32, ingress: 
     0
 }
 
+/// Reads a tc packet at any offset, including data outside the linear part of its buffer.
 pub struct Frame<'a>(pub &'a TcContext);
 
-/// The linear part of a packet, which has the headers of almost all packets. Access needs no helper call.
+/// The linear (contiguous) part of a packet buffer, which almost always contains the headers. It
+/// can be accessed without a helper call.
 pub struct Linear {
     begin: usize,
     end: usize,
@@ -123,13 +127,14 @@ impl Linear {
     /// A program with such a write gets a private copy of each shared packet.
     #[inline(always)]
     pub fn replace(&self, offset: usize, change: impl Fn(u32) -> u32) -> bool {
-        let place = self.begin + offset;
-        if place + 4 > self.end {
+        let word_ptr = self.begin + offset;
+        if word_ptr + 4 > self.end {
             return false;
         }
-        let place = place as *mut u32;
-        // SAFETY: within the packet, as below, and the program has its own copy.
-        unsafe { place.write_volatile(change(place.read_volatile())) };
+        let word_ptr = word_ptr as *mut u32;
+        // SAFETY: the bounds check keeps the word within the packet, and the program has its own
+        // copy of the packet data.
+        unsafe { word_ptr.write_volatile(change(word_ptr.read_volatile())) };
         true
     }
 }
@@ -141,14 +146,15 @@ impl Packet for Linear {
         if begin + 4 * N > self.end {
             return None;
         }
+
         let mut words = [0; N];
-        let mut place: *const u32 = begin as *const u32;
+        let mut word_ptr: *const u32 = begin as *const u32;
         for word in &mut words {
-            // SAFETY: within the packet. The kernel accepts unaligned reads only where the processor supports
-            // them.
+            // SAFETY: the bounds check keeps all `N` words within the packet. The kernel accepts
+            // unaligned reads only where the processor supports them.
             unsafe {
-                *word = place.read_volatile();
-                place = place.add(1);
+                *word = word_ptr.read_volatile();
+                word_ptr = word_ptr.add(1);
             }
         }
         Some(words)
@@ -162,13 +168,14 @@ impl PacketMut for Linear {
         if begin + 4 * N > self.end {
             return None;
         }
-        let mut place = begin as *mut u32;
+
+        let mut word_ptr = begin as *mut u32;
         for word in words {
             // SAFETY: the bounds check keeps all `N` words within the packet, and the program has
             // its own copy of the packet data.
             unsafe {
-                place.write_volatile(word);
-                place = place.add(1);
+                word_ptr.write_volatile(word);
+                word_ptr = word_ptr.add(1);
             }
         }
         Some(())
@@ -225,7 +232,8 @@ impl Packet for Frame<'_> {
     }
 }
 
-/// See [`read_packet`]. Returns the drop reason, 0, or [`LINK_LOCAL`].
+/// Parses a tc packet into `flow`. Returns 0 for an IP packet, [`LINK_LOCAL`] for ARP and neighbour
+/// discovery, or a drop reason.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn read_packet_global(skb: *mut __sk_buff, flow: *mut Flow) -> u64 {
@@ -246,8 +254,10 @@ fn read_frame(frame: &impl Packet, flow: *mut Flow) -> u64 {
     let Some(flow) = (unsafe { flow.as_mut() }) else {
         return u64::from(Reason::INVALID_PACKET.0);
     };
-    // SAFETY: the helper only reads a clock. It lags by a few milliseconds, but it is cheap, and both
-    // endpoints need the time.
+    // The coarse clock lags by a few milliseconds, but is cheap. It is read once here for the
+    // checks at both endpoints.
+    //
+    // SAFETY: the helper only reads a clock.
     flow.time = coarse_time(unsafe { bpf_ktime_get_coarse_ns() });
     match parse(frame, flow) {
         Ok(Scope::Network) => 0,
@@ -256,6 +266,8 @@ fn read_frame(frame: &impl Packet, flow: *mut Flow) -> u64 {
     }
 }
 
+/// The parser's result code for ARP and neighbour discovery packets. It is larger than any drop
+/// reason.
 pub const LINK_LOCAL: u64 = 256;
 
 /// Parses a packet, see [`parse`], and sets its arrival time.
@@ -303,7 +315,8 @@ pub fn is_ttl_expired(flow: &Flow) -> bool {
 
 /// Redirects a packet to the pod's side of its interface, bypassing the node's stack.
 ///
-/// The TTL is decremented here, once on the whole way. Check [`is_ttl_expired`] first.
+/// This is the only place on the packet's path that decrements the TTL. Check [`is_ttl_expired`]
+/// first.
 #[inline(always)]
 pub fn deliver(ctx: &TcContext, flow: &Flow, endpoint: &Endpoint) -> Result<i32, Reason> {
     apply_hop(ctx, flow.version, mac_addresses_of(endpoint))?;
@@ -317,14 +330,16 @@ pub extern "C" fn redirect_to_endpoint(skb: *mut __sk_buff, interface: u32, flag
     if flags & Endpoint::RATE_LIMITED == 0 {
         return redirect_to_pod(interface) as u64;
     }
+
     // The queueing discipline is on the node's end of the veth pair, so the packet passes `to_pod`
-    // first.
+    // first. Mark the packet so that `to_pod` does not check it again.
     TcContext::new(skb).set_mark(DELIVERED);
     // SAFETY: the helper takes only integer arguments.
     unsafe { bpf_redirect(interface, 0) as u64 }
 }
 
-/// Mark of packets that [`deliver`] sends through the node's side of a pod's interface. `to_pod` passes them.
+/// The packet mark that tells `to_pod` to let a packet pass, because policy was enforced before
+/// [`deliver`] sent it.
 pub const DELIVERED: u32 = 0x4c42_0002;
 
 /// The pod's and the node's MAC address, as the first 12 bytes of a frame to the pod.
@@ -332,7 +347,8 @@ pub const DELIVERED: u32 = 0x4c42_0002;
 pub fn mac_addresses_of(endpoint: &Endpoint) -> &[u32; 3] {
     const _: () = assert!(offset_of!(Endpoint, host_mac) == offset_of!(Endpoint, mac) + 6);
     const _: () = assert!(offset_of!(Endpoint, mac).is_multiple_of(4));
-    // SAFETY: both fields are adjacent, and aligned like words.
+    // SAFETY: the assertions prove that the two MAC address fields are adjacent and aligned to 4
+    // bytes.
     unsafe {
         &*core::ptr::from_ref(endpoint)
             .byte_add(offset_of!(Endpoint, mac))
@@ -345,47 +361,51 @@ pub fn mac_addresses_of(endpoint: &Endpoint) -> &[u32; 3] {
 /// # Errors
 /// [`Reason::WRITE_FAILED`] if the packet cannot be changed.
 #[inline(always)]
-pub fn apply_hop(ctx: &TcContext, version: u8, links: &[u32; 3]) -> Result<(), Reason> {
-    match apply_hop_global(ctx.skb.skb, u32::from(version), links) {
+pub fn apply_hop(ctx: &TcContext, version: u8, mac_addresses: &[u32; 3]) -> Result<(), Reason> {
+    match apply_hop_global(ctx.skb.skb, u32::from(version), mac_addresses) {
         0 => Ok(()),
         _ => Err(Reason::WRITE_FAILED),
     }
 }
 
-/// See [`apply_hop`]. Returns 0 on success.
+/// Sets a packet's MAC addresses and decrements its TTL, with direct packet access if possible.
+/// Returns 0 on success.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn apply_hop_global(
     skb: *mut __sk_buff,
     version: u32,
-    links: *const [u32; 3],
+    mac_addresses: *const [u32; 3],
 ) -> u64 {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
-    let Some(links) = (unsafe { links.as_ref() }) else {
+    let Some(mac_addresses) = (unsafe { mac_addresses.as_ref() }) else {
         return 1;
     };
+
     let ctx = TcContext::new(skb);
     #[cfg(not(feature = "trial"))]
     let has_bug = false;
     #[cfg(feature = "trial")]
     let has_bug = crate::trial::has_fault(InjectedFault::RefusedWrite)
         || crate::trial::has_fault(InjectedFault::ChecksumOffByOne);
-    if !has_bug && write_hop_direct(&ctx, version, links) {
+
+    if !has_bug && write_hop_direct(&ctx, version, mac_addresses) {
         return 0;
     }
-    u64::from(set_host_packet(&ctx).is_err() || write_hop(&ctx, version, links).is_err())
+    u64::from(set_host_packet(&ctx).is_err() || write_hop(&ctx, version, mac_addresses).is_err())
 }
 
-/// Like [`apply_hop`], without a helper call for IPv4. Returns false if the headers are not in the linear
-/// part.
+/// Sets a packet's MAC addresses and decrements its TTL with direct packet access, which needs no
+/// helper call for IPv4. Returns false if the headers are not in the linear part of the buffer.
 #[inline(always)]
-pub fn write_hop_direct(ctx: &TcContext, version: u32, links: &[u32; 3]) -> bool {
+pub fn write_hop_direct(ctx: &TcContext, version: u32, mac_addresses: &[u32; 3]) -> bool {
     // SAFETY: the kernel passes a valid context.
     if unsafe { (*ctx.skb.skb).pkt_type } != PACKET_HOST && set_host_packet(ctx).is_err() {
         return false;
     }
+
     let packet = Linear::of(ctx);
-    let is_further = if version == 4 {
+    let is_ttl_decremented = if version == 4 {
         packet.replace(TTL_OFFSET, decrement_ttl)
     } else {
         packet.replace(HOP_LIMIT_OFFSET - 1, |word| {
@@ -393,42 +413,46 @@ pub fn write_hop_direct(ctx: &TcContext, version: u32, links: &[u32; 3]) -> bool
             u32::from_ne_bytes([next_header, hop_limit.wrapping_sub(1), a, b])
         })
     };
-    let [a, b, c] = *links;
-    if !(is_further
+
+    // The two MAC addresses are the first three words of the frame.
+    let [a, b, c] = *mac_addresses;
+    if !(is_ttl_decremented
         && packet.replace(0, |_| a)
         && packet.replace(4, |_| b)
         && packet.replace(8, |_| c))
     {
         return false;
     }
+
     if version != 4 {
-        // The hop limit has no checksum that would balance the change. The kernel's checksum over the packet
-        // has to be decremented.
+        // IPv6 has no header checksum that would cancel out the lower hop limit, so adjust the
+        // kernel's checksum of the whole packet.
         // SAFETY: the helper takes the context and a number. It fails if the packet has no such checksum.
         unsafe { bpf_csum_update(ctx.skb.skb, u32::from((u16::MAX - 1).to_be())) };
     }
     true
 }
 
-/// Like [`apply_hop`], for headers outside of the linear part.
+/// Sets a packet's MAC addresses and decrements its TTL with helper calls, which also reach headers
+/// outside the linear part of the buffer.
 #[inline(always)]
-fn write_hop(ctx: &TcContext, version: u32, links: &[u32; 3]) -> Result<(), i64> {
+fn write_hop(ctx: &TcContext, version: u32, mac_addresses: &[u32; 3]) -> Result<(), i64> {
     if version == 4 {
-        let place = TTL_OFFSET;
-        let next = decrement_ttl(ctx.load(place)?);
+        let ttl_offset = TTL_OFFSET;
+        let ttl_word = decrement_ttl(ctx.load(ttl_offset)?);
         #[cfg(feature = "trial")]
-        let place = if crate::trial::has_fault(InjectedFault::RefusedWrite) {
+        let ttl_offset = if crate::trial::has_fault(InjectedFault::RefusedWrite) {
             usize::MAX
         } else {
-            place
+            ttl_offset
         };
         #[cfg(feature = "trial")]
-        let next = if crate::trial::has_fault(InjectedFault::ChecksumOffByOne) {
-            next ^ 1 << 16
+        let ttl_word = if crate::trial::has_fault(InjectedFault::ChecksumOffByOne) {
+            ttl_word ^ 1 << 16
         } else {
-            next
+            ttl_word
         };
-        ctx.store(place, &next, 0)?;
+        ctx.store(ttl_offset, &ttl_word, 0)?;
     } else {
         let hop_limit: u8 = ctx.load(HOP_LIMIT_OFFSET)?;
         ctx.store(
@@ -437,7 +461,7 @@ fn write_hop(ctx: &TcContext, version: u32, links: &[u32; 3]) -> Result<(), i64>
             BPF_F_RECOMPUTE_CSUM,
         )?;
     }
-    ctx.store(0, links, 0)
+    ctx.store(0, mac_addresses, 0)
 }
 
 /// Redirects a packet to the pod's side of an interface, unchanged.

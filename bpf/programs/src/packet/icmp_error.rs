@@ -1,4 +1,4 @@
-//! ICMP errors in place of packets that cannot be forwarded.
+//! Turns packets that cannot be forwarded into ICMP errors for their senders.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_skb_change_tail, programs::TcContext};
 use landbridge_bpf_maps::{Address, Direction, NodeNumber, Reason};
@@ -14,12 +14,13 @@ use crate::packet::frame::set_host_packet;
 use crate::packet::tunnel::{node_underlay, tunnel_mtu};
 use crate::state::metrics::count;
 
-/// Updates the kernel's checksum over the whole packet after a write.
+/// A flag for `bpf_skb_store_bytes` that also updates the kernel's checksum of the whole packet.
 pub const BPF_F_RECOMPUTE_CSUM: u64 = 1;
-/// Position of the "do not fragment" bit of IPv4.
+/// The offset in the frame of the byte that holds the IPv4 "don't fragment" flag.
 const DONT_FRAGMENT_OFFSET: usize = ETHERNET_LEN + 6;
 const DONT_FRAGMENT: u8 = 0x40;
-/// The segment size of SCTP packets with segmentation offload. It says nothing about the size of their segments.
+/// The placeholder that the kernel stores in `gso_size` for SCTP packets with segmentation offload.
+/// The real segment size is unknown.
 const GSO_BY_FRAGS: u32 = 0xffff;
 const UDP_LEN: u32 = 8;
 
@@ -45,7 +46,8 @@ pub fn tunnel_mtu_error(
     Ok((mtu != 0 && is_too_big(ctx, flow, mtu)).then_some(IcmpError::PacketTooBig(mtu as u16)))
 }
 
-/// See [`is_too_big`]: the slower checks, for large packets only.
+/// Returns 1 if a packet that is longer than `mtu` can be neither segmented nor fragmented to fit.
+/// [`is_too_big`] has already compared the total length.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_too_big_global(skb: *mut __sk_buff, flow: *const Flow, mtu: u32) -> u64 {
@@ -53,14 +55,18 @@ pub extern "C" fn is_too_big_global(skb: *mut __sk_buff, flow: *const Flow, mtu:
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
+
     let ctx = TcContext::new(skb);
     // SAFETY: the kernel passes a valid context.
-    let segment = unsafe { (*skb).gso_size };
-    if segment == GSO_BY_FRAGS {
+    let segment_size = unsafe { (*skb).gso_size };
+    if segment_size == GSO_BY_FRAGS {
         return 0;
     }
-    if segment != 0 {
-        let transport = if flow.protocol == protocol::TCP {
+
+    // A packet with segmentation offload fits if each segment fits together with its headers.
+    if segment_size != 0 {
+        let transport_header_len = if flow.protocol == protocol::TCP {
+            // The upper four bits of byte 12 are the TCP header length in 32-bit words.
             let Ok(offset) = ctx.load::<u8>(usize::from(flow.transport) + 12) else {
                 return 0;
             };
@@ -68,10 +74,14 @@ pub extern "C" fn is_too_big_global(skb: *mut __sk_buff, flow: *const Flow, mtu:
         } else {
             UDP_LEN
         };
-        if u32::from(flow.transport) + transport + segment <= mtu + ETHERNET_LEN as u32 {
+        if u32::from(flow.transport) + transport_header_len + segment_size
+            <= mtu + ETHERNET_LEN as u32
+        {
             return 0;
         }
     }
+
+    // Routers never fragment IPv6, and fragment IPv4 only if the sender allows it.
     if flow.version != 4 {
         return 1;
     }
@@ -101,7 +111,8 @@ pub fn reply_with_error(
     reply_with_error_from(ctx, flow, ErrorSource::Gateway, error, reason, direction)
 }
 
-/// The source address of an ICMP error. The values are masks, so that the verifier follows one path for both.
+/// Selects the source address of an ICMP error. The values are bit masks, so that the address is
+/// chosen without a branch for the verifier to follow.
 #[repr(u32)]
 #[derive(Clone, Copy)]
 pub enum ErrorSource {
@@ -110,7 +121,8 @@ pub enum ErrorSource {
     Called = u32::MAX,
 }
 
-/// Like [`reply_with_error`], with a choice of the source address.
+/// Counts a packet as dropped, and turns it into an ICMP error from the address that `source`
+/// selects. Returns false if no error can be sent.
 #[inline(always)]
 pub fn reply_with_error_from(
     ctx: &TcContext,
@@ -122,6 +134,7 @@ pub fn reply_with_error_from(
 ) -> bool {
     count(reason, direction, ctx.len());
     events::report_drop(ctx, reason, direction);
+
     let IcmpHeader { kind, code, rest } = error.header(flow.version);
     let kind_and_code = u32::from(kind) | u32::from(code) << 8;
     may_send_error(flow)
@@ -129,7 +142,10 @@ pub fn reply_with_error_from(
         && set_host_packet(ctx).is_ok()
 }
 
-/// Turns a packet into an ICMP error with this header. `source` is an [`ErrorSource`].
+/// Overwrites a packet with an ICMP error that quotes it. Returns 0 on success.
+///
+/// `kind_and_code` holds the ICMP type in its first byte and the code in its second. `rest` is the
+/// second word of the ICMP header, and `source` is an [`ErrorSource`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn write_error_global(
@@ -139,6 +155,8 @@ pub extern "C" fn write_error_global(
     source: u32,
 ) -> u64 {
     const FAILED: u64 = 1;
+
+    // The `source` mask selects the gateway or the packet's destination without a branch.
     let choose = |gateway: u32, called: u32| gateway & !source | called & source;
     let ctx = TcContext::new(skb);
     let header = IcmpHeader {
@@ -146,38 +164,44 @@ pub extern "C" fn write_error_global(
         code: (kind_and_code >> 8) as u8,
         rest,
     };
-    let Ok(kind) = ctx.load::<[u8; 2]>(ETHERNET_LEN - 2) else {
+
+    let Ok(ether_type) = ctx.load::<[u8; 2]>(ETHERNET_LEN - 2) else {
         return FAILED;
     };
-    let written = if kind == TYPE_IPV4 {
+    let written = if ether_type == TYPE_IPV4 {
         let (Some(router), Ok(quoted)) =
             (router().ipv4(), ctx.load::<[u32; QUOTED4]>(ETHERNET_LEN))
         else {
             return FAILED;
         };
-        // Packets with IP options get no error.
+
+        // Send no ICMP error for a packet with IP options. 0x45 means IPv4 with a 20-byte header.
         let [version_and_len, ..] = quoted[0].to_ne_bytes();
         if version_and_len != 0x45 {
             return FAILED;
         }
+
         let [_, _, _, _, destination, ..] = quoted;
         let source = choose(u32::from_ne_bytes(router), destination).to_ne_bytes();
         replace_packet::<ERROR4>(&ctx, &error4(source, header, &quoted))
     } else {
-        // Shorter datagrams are padded with zeros.
-        let shortest = (ETHERNET_LEN + 4 * QUOTED6) as u32;
+        // The ICMP error quotes a fixed number of bytes, so pad a shorter IPv6 packet with zeros.
+        let min_frame_len = (ETHERNET_LEN + 4 * QUOTED6) as u32;
         // SAFETY: the context is valid.
-        if ctx.len() < shortest && unsafe { bpf_skb_change_tail(skb, shortest, 0) } != 0 {
+        if ctx.len() < min_frame_len && unsafe { bpf_skb_change_tail(skb, min_frame_len, 0) } != 0 {
             return FAILED;
         }
         let Ok(quoted) = ctx.load::<[u32; QUOTED6]>(ETHERNET_LEN) else {
             return FAILED;
         };
+
+        // Words 6 to 9 of the IPv6 header are the destination address.
         let [_, _, _, _, _, _, a, b, c, d, ..] = quoted;
         let [e, f, g, h] = router6().words();
         let source = Address::from_words([choose(e, a), choose(f, b), choose(g, c), choose(h, d)]);
         replace_packet::<ERROR6>(&ctx, &error6(&source, header, &quoted))
     };
+
     if written { 0 } else { FAILED }
 }
 
@@ -190,6 +214,7 @@ pub fn replace_packet<const N: usize>(ctx: &TcContext, words: &[u32; N]) -> bool
     let Ok([a, b, c, d, e, f, g, h, i, j, k, l]) = ctx.load::<[u8; 12]>(0) else {
         return false;
     };
+
     // SAFETY: the context is valid.
     let has_len = unsafe { bpf_skb_change_tail(ctx.skb.skb, len, 0) } == 0;
     has_len

@@ -29,36 +29,47 @@ const PASSED: u64 = 256;
 const ANSWERED: u64 = 257;
 const IGNORED: u64 = 258;
 
-/// See [`handle_ndp`]. Turns a solicitation into its answer.
+/// Validates a pod's ARP or neighbour discovery packet, and turns a solicitation for the gateway
+/// into an advertisement. Returns [`PASSED`], [`ANSWERED`], [`IGNORED`] or a drop reason.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn handle_ndp_global(skb: *mut __sk_buff) -> u64 {
     let ctx = TcContext::new(skb);
-    let own = interface(&ctx);
+    let pod_interface = interface(&ctx);
     let gateway = router6();
-    let is_own =
-        |address: &Address| endpoint(address).is_some_and(|endpoint| endpoint.interface == own);
-    let solicitor = match ndp::check(&Frame(&ctx), &gateway, is_own) {
+    let is_pod_address = |address: &Address| {
+        endpoint(address).is_some_and(|endpoint| endpoint.interface == pod_interface)
+    };
+    let solicitor = match ndp::check(&Frame(&ctx), &gateway, is_pod_address) {
         Ok(NdpAction::Advertise(solicitor)) => solicitor,
         Ok(NdpAction::Pass) => return PASSED,
         Ok(NdpAction::Ignore) => return IGNORED,
         Err(reason) => return u64::from(reason.0),
     };
-    let Ok(destination) = ctx.load::<[u8; 6]>(0) else {
+
+    let Ok(destination_mac) = ctx.load::<[u8; 6]>(0) else {
         return u64::from(Reason::INVALID_PACKET.0);
     };
-    // A pod that only confirms a known gateway sends unicast, maybe from a link-local address. Other
-    // solicitations are multicast, and their source is an address of the pod.
-    let is_multicast = destination[0] & 1 != 0;
-    let mac = match endpoint(&solicitor) {
+
+    // Find the MAC address to advertise. A multicast solicitation comes from the pod's IP, which
+    // leads to its endpoint. A pod that only confirms a known gateway may use a link-local source,
+    // but sends unicast, so the frame's destination is the answer.
+    let is_multicast = destination_mac[0] & 1 != 0;
+    let gateway_mac = match endpoint(&solicitor) {
         Some(endpoint) => endpoint.host_mac,
         None if is_multicast => return PASSED,
-        None => destination,
+        None => destination_mac,
     };
-    if !replace_packet::<ADVERTISEMENT_WORDS>(&ctx, &advertisement(&gateway, &solicitor, mac)) {
+
+    if !replace_packet::<ADVERTISEMENT_WORDS>(
+        &ctx,
+        &advertisement(&gateway, &solicitor, gateway_mac),
+    ) {
         return u64::from(Reason::WRITE_FAILED.0);
     }
-    let [a, b, c, d, e, f] = mac;
+
+    // Set the source MAC address of the advertisement.
+    let [a, b, c, d, e, f] = gateway_mac;
     match ctx.store(6, &[a, b, c, d, e, f], BPF_F_RECOMPUTE_CSUM) {
         Ok(()) => ANSWERED,
         Err(_) => u64::from(Reason::WRITE_FAILED.0),

@@ -30,19 +30,26 @@ pub fn check_endpoint(
     peer: u32,
 ) -> Result<ConntrackStatus, Reason> {
     let is_ingress = matches!(direction, Direction::Ingress);
-    let number = check_and_report(ctx, endpoint, is_ingress, flow, peer);
+    let packed_verdict = check_and_report(ctx, endpoint, is_ingress, flow, peer);
     if is_ingress {
-        observe_to_pod(ctx.skb.skb, flow, peer, number);
+        observe_to_pod(ctx.skb.skb, flow, peer, packed_verdict);
     }
-    let number = if is_ingress {
-        apply_proxy_rules(endpoint, flow, peer, direction as u32, number)
+    let packed_verdict = if is_ingress {
+        apply_proxy_rules(endpoint, flow, peer, direction as u32, packed_verdict)
     } else {
-        number
+        packed_verdict
     };
-    to_status(after_check(ctx, flow, endpoint.tag(), is_ingress, number))
+    to_status(after_check(
+        ctx,
+        flow,
+        endpoint.tag(),
+        is_ingress,
+        packed_verdict,
+    ))
 }
 
-/// Like [`check_endpoint`], for the node itself, which has neither a proxy nor connection retries.
+/// Checks whether the host policy lets the node send or receive a packet. Unlike
+/// [`check_endpoint`], this involves neither the proxy nor connection retries.
 ///
 /// # Errors
 /// The drop reason.
@@ -65,7 +72,8 @@ pub fn check_host(
     )
 }
 
-/// Returns the result of [`check_endpoint_global`].
+/// Checks a packet at an endpoint, and emits a verdict event if a policy is enforced in that
+/// direction. Returns the packed result of [`check_endpoint_global`].
 #[inline(always)]
 fn check_and_report(
     ctx: &TcContext,
@@ -74,7 +82,7 @@ fn check_and_report(
     flow: &mut Flow,
     peer: u32,
 ) -> u64 {
-    let number = check_endpoint_global(endpoint, u32::from(is_ingress), flow, peer);
+    let packed_verdict = check_endpoint_global(endpoint, u32::from(is_ingress), flow, peer);
     if (if is_ingress {
         endpoint.ingress
     } else {
@@ -86,13 +94,15 @@ fn check_and_report(
             endpoint,
             u32::from(is_ingress),
             flow,
-            number | u64::from(peer) << 32,
+            packed_verdict | u64::from(peer) << 32,
         );
     }
-    number
+    packed_verdict
 }
 
-/// See [`check_endpoint`]. Returns the drop reason, or the [`ConntrackStatus`] in the second byte.
+/// Runs connection tracking and the policy check for a packet at an endpoint. `ingress` is 1 for a
+/// packet to the endpoint, and `peer` is the identity of the other side. Returns a drop reason in
+/// the first byte, or the [`ConntrackStatus`] in the second byte.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn check_endpoint_global(
@@ -107,12 +117,16 @@ pub extern "C" fn check_endpoint_global(
     else {
         return u64::from(Reason::POLICY_DENIED.0);
     };
+
     #[cfg(feature = "trial")]
     if crate::trial::has_fault(InjectedFault::PolicySkippedForReplies)
         && flow.tcp_flags & tcp::ACK != 0
     {
         return 0;
     }
+
+    // A pod with a reused IP must not exchange packets with nodes that may mistake it for the
+    // previous pod.
     if is_fenced(endpoint.interface, ingress, flow, peer) != 0 {
         return u64::from(Reason::REUSED_ADDRESS.0);
     }
@@ -132,22 +146,24 @@ pub extern "C" fn check_endpoint_global(
     }
 }
 
-/// Converts 1 to ingress and 0 to egress. Without a branch, because the compiler would make a copy of the code behind it for
-/// each direction, and the verifier would check both.
+/// Converts 1 to ingress and 0 to egress. The conversion avoids a branch, because the compiler
+/// would duplicate the following code for each direction, and the verifier would check both copies.
 #[inline(always)]
 fn direction_of(ingress: u32) -> Direction {
     const _: () = assert!(Direction::Ingress as u8 == 1 && Direction::Egress as u8 == 2);
-    // SAFETY: the number is 1 or 2.
+    // SAFETY: the value is 1 or 2, and both are valid `Direction` discriminants.
     unsafe { core::mem::transmute(core::hint::black_box(2 - (ingress & 1) as u8)) }
 }
 
-/// Converts the result of [`check_endpoint_global`].
+/// Unpacks the result of [`check_endpoint_global`] into a connection tracking status or a drop
+/// reason.
 #[inline(always)]
-pub fn to_status(number: u64) -> Result<ConntrackStatus, Reason> {
-    to_result(number & 0xff).map(|()| ConntrackStatus((number >> 8) as u8))
+pub fn to_status(packed_verdict: u64) -> Result<ConntrackStatus, Reason> {
+    to_result(packed_verdict & 0xff).map(|()| ConntrackStatus((packed_verdict >> 8) as u8))
 }
 
-/// Reports the result of [`check_endpoint_global`], which is in the lower half of `outcome_and_peer`.
+/// Emits a policy verdict event. `outcome_and_peer` holds the result of [`check_endpoint_global`]
+/// in its lower half, and the peer's identity in its upper half.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn report_verdict_global(

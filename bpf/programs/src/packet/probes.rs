@@ -6,7 +6,8 @@ use landbridge_bpf_verdict::{Flow, packet::ETHERNET_LEN};
 
 use crate::config::is_health_address;
 
-/// The link-layer source of replies. VXLAN drops a frame with the address of its own interface as a loop, and probes have no other.
+/// The source MAC address of replies to health probes. A probe carries only the MAC address of the
+/// VXLAN interface, which would drop a frame from its own address as a loop.
 const REPLY_SOURCE: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
 /// Whether a packet from another node is a health probe for this node.
@@ -15,7 +16,7 @@ pub fn is_probe(flow: &Flow) -> bool {
     flow.may_be_probe() && is_health_address(&flow.destination)
 }
 
-/// Turns a probe into its reply.
+/// Rewrites a health probe (an ICMP echo request) into an echo reply.
 ///
 /// # Errors
 /// [`Reason::WRITE_FAILED`]: the packet may be half written and must be dropped.
@@ -28,7 +29,8 @@ pub fn reply_to_probe(ctx: &TcContext, flow: &Flow) -> Result<(), Reason> {
     }
 }
 
-/// See [`reply_to_probe`]. Returns 0 on success.
+/// Swaps the IP addresses of a health probe and changes its ICMP type to echo reply. Returns 0 on
+/// success.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn reply_to_probe_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
@@ -36,8 +38,10 @@ pub extern "C" fn reply_to_probe_global(skb: *mut __sk_buff, flow: *const Flow) 
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 1;
     };
+
     let ctx = TcContext::new(skb);
     let transport = usize::from(flow.transport);
+
     // Swapping the addresses does not affect the checksum, so only the new ICMP type changes it.
     let write = || {
         ctx.store(6, &REPLY_SOURCE, 0)?;
@@ -51,6 +55,7 @@ pub extern "C" fn reply_to_probe_global(skb: *mut __sk_buff, flow: *const Flow) 
             ctx.store(ETHERNET_LEN + 24, &flow.source.0, 0)?;
             (128, 129)
         };
+
         let word = |kind: u8| u64::from(u16::from_ne_bytes([kind, 0]));
         ctx.l4_csum_replace(transport + 2, word(request), word(reply), 2)?;
         ctx.store::<u8>(transport, &reply, 0)

@@ -5,8 +5,9 @@
 //!  ICMP error  [ router ─► destination ][ ICMP [ destination ◄─ source ][ ports ] ]
 //! ```
 //!
-//! An ICMP error quotes a packet of the other direction. The quoted end is replaced, and the outer address if
-//! it is the same.
+//! An ICMP error quotes a packet that travelled in the opposite direction. The address and port are
+//! replaced in the quoted packet, and the outer address is replaced if it equals the quoted
+//! address.
 //!
 //! The checksum of SCTP is a CRC of ports and data, and no helper updates it. So only addresses can be replaced.
 
@@ -19,9 +20,11 @@ use landbridge_bpf_verdict::{
 
 const EINVAL: i64 = -22;
 const BPF_F_PSEUDO_HDR: u64 = 16;
-/// A checksum of 0 means "none" and is not updated (UDP over IPv4).
+/// A flag for `bpf_l4_csum_replace` that leaves a checksum of 0 unchanged. For UDP over IPv4, 0
+/// means that there is no checksum.
 const BPF_F_MARK_MANGLED_0: u64 = 32;
-/// Updates the sum of the whole packet, which the kernel keeps for some received packets (`CHECKSUM_COMPLETE`).
+/// A flag for `bpf_skb_store_bytes` that also updates the checksum of the whole packet, which the
+/// kernel keeps for some received packets (`CHECKSUM_COMPLETE`).
 const BPF_F_RECOMPUTE_CSUM: u64 = 1;
 
 /// Selects the source or the destination of a packet.
@@ -56,7 +59,8 @@ pub fn rewrite(
     }
 }
 
-/// See [`rewrite`]. Returns 0 on success.
+/// Replaces the source (if `is_source` is nonzero) or destination address and port, both in the
+/// packet and in `flow`. Returns 0 on success.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn rewrite_global(
@@ -81,7 +85,9 @@ pub extern "C" fn rewrite_global(
     };
     let outcome = packet.replace_end(flow, is_source, address, port);
 
+    // Keep the parsed flow consistent with the packet.
     if is_source {
+        // A router's ICMP error keeps the router as its outer source.
         if flow.origin == flow.source {
             flow.source = *address;
         }
@@ -90,6 +96,8 @@ pub extern "C" fn rewrite_global(
     } else {
         flow.destination = *address;
         flow.destination_port = port;
+
+        // Policy matches on the destination port, except for ICMP, where it matches on the type.
         if !flow.is_error() && flow.policy_protocol == flow.protocol && has_ports(flow.protocol) {
             flow.policy_port = port;
         }
@@ -150,13 +158,24 @@ impl Rewriting {
     /// Replaces the source or destination address and port in the packet, and updates all affected
     /// checksums.
     #[inline(always)]
-    fn replace_end(&self, flow: &Flow, is_source: bool, to: &Address, port: [u8; 2]) -> Written {
+    fn replace_end(
+        &self,
+        flow: &Flow,
+        is_source: bool,
+        new_address: &Address,
+        port: [u8; 2],
+    ) -> Written {
         let transport = usize::from(flow.transport);
-        let (from, old_port, is_in_outer_header) = if is_source {
+
+        // In a router's ICMP error, the source to replace (`origin`) appears only in the quoted
+        // packet.
+        let (old_address, old_port, is_in_outer_header) = if is_source {
             (flow.origin, flow.source_port, flow.origin == flow.source)
         } else {
             (flow.destination, flow.destination_port, true)
         };
+
+        // SCTP ports cannot change, because no helper updates the SCTP checksum.
         if flow.protocol == protocol::SCTP && port != old_port {
             return Err(EINVAL);
         }
@@ -165,23 +184,31 @@ impl Rewriting {
         let has_transport_header = flow.fragment != Fragment::LATER;
         if is_in_outer_header {
             if self.version == 4 {
-                self.ctx
-                    .l3_csum_replace(CHECKSUM_OFFSET, last_word(&from), last_word(to), 4)?;
+                self.ctx.l3_csum_replace(
+                    CHECKSUM_OFFSET,
+                    last_word(&old_address),
+                    last_word(new_address),
+                    4,
+                )?;
             }
-            // Only SCTP and ICMP over IPv4 have no addresses in their checksums.
+
+            // Update the transport checksum, which covers the IP addresses for all protocols except
+            // SCTP and ICMP over IPv4.
             if has_transport_header
                 && !matches!(flow.policy_protocol, protocol::ICMP | protocol::SCTP)
             {
                 self.address_in_checksum(
                     checksum,
-                    &from,
-                    to,
+                    &old_address,
+                    new_address,
                     BPF_F_PSEUDO_HDR | zero_checksum_flag(flow),
                 )?;
             }
-            self.store_address(ETHERNET_LEN, is_source, to)?;
+            self.store_address(ETHERNET_LEN, is_source, new_address)?;
         }
 
+        // Replace the port. Later fragments have no ports, and an ICMP error has them in the quoted
+        // packet after its 8-byte header.
         if !has_transport_header {
             return Ok(());
         }
@@ -190,8 +217,8 @@ impl Rewriting {
                 flow,
                 transport + 8,
                 is_source,
-                &from,
-                to,
+                &old_address,
+                new_address,
                 [old_port, port],
             );
         }
@@ -206,26 +233,31 @@ impl Rewriting {
     }
 
     #[inline(always)]
-    fn replace_error_source(&self, flow: &Flow, to: &Address) -> Written {
+    fn replace_error_source(&self, flow: &Flow, new_address: &Address) -> Written {
         if self.version == 4 {
-            self.ctx
-                .l3_csum_replace(CHECKSUM_OFFSET, last_word(&flow.source), last_word(to), 4)?;
+            self.ctx.l3_csum_replace(
+                CHECKSUM_OFFSET,
+                last_word(&flow.source),
+                last_word(new_address),
+                4,
+            )?;
         } else {
             let checksum = checksum(flow.policy_protocol, usize::from(flow.transport));
-            self.address_in_checksum(checksum, &flow.source, to, BPF_F_PSEUDO_HDR)?;
+            self.address_in_checksum(checksum, &flow.source, new_address, BPF_F_PSEUDO_HDR)?;
         }
-        self.store_address(ETHERNET_LEN, true, to)
+        self.store_address(ETHERNET_LEN, true, new_address)
     }
 
-    /// Replaces one end of the packet that an error quotes at `quoted_offset`, and updates the checksum of the error.
+    /// Replaces an address and port in the packet that an ICMP error quotes at `quoted_offset`, and
+    /// updates the ICMP checksum. `ports` holds the old port and the new port.
     #[inline(always)]
     fn replace_quoted(
         &self,
         flow: &Flow,
         quoted_offset: usize,
         is_source: bool,
-        from: &Address,
-        to: &Address,
+        old_address: &Address,
+        new_address: &Address,
         ports: [[u8; 2]; 2],
     ) -> Written {
         // The ICMP header takes the 8 bytes before the quoted packet, and has its checksum at
@@ -233,17 +265,24 @@ impl Rewriting {
         let checksum = quoted_offset - 8 + 2;
         let transport = if self.version == 4 {
             let [first]: [u8; 1] = self.ctx.load(quoted_offset)?;
-            // The quoted header's own checksum balances the new address, so the checksum of the error stays
-            // the same.
-            self.ctx
-                .l3_csum_replace(quoted_offset + 10, last_word(from), last_word(to), 4)?;
+
+            // The change to the quoted IPv4 header checksum cancels out the new address, so the
+            // ICMP checksum needs no update.
+            self.ctx.l3_csum_replace(
+                quoted_offset + 10,
+                last_word(old_address),
+                last_word(new_address),
+                4,
+            )?;
             quoted_offset + usize::from(first & 0xf) * 4
         } else {
-            self.address_in_checksum(checksum, from, to, 0)?;
+            self.address_in_checksum(checksum, old_address, new_address, 0)?;
             quoted_offset + IPV6_LEN
         };
 
-        self.store_address(quoted_offset, !is_source, to)?;
+        // The quoted packet travelled in the opposite direction, so source and destination are
+        // swapped.
+        self.store_address(quoted_offset, !is_source, new_address)?;
         let port_position = transport + port_offset(flow.protocol, !is_source);
         self.replace_port(checksum, port_position, ports, 0)
     }
@@ -256,15 +295,15 @@ impl Rewriting {
         ports: [[u8; 2]; 2],
         flags: u64,
     ) -> Written {
-        let [from, to] = ports;
-        if from == to {
+        let [old_port, new_port] = ports;
+        if old_port == new_port {
             return Ok(());
         }
 
         let word = |port: [u8; 2]| u64::from(u16::from_ne_bytes(port));
         self.ctx
-            .l4_csum_replace(checksum, word(from), word(to), flags | 2)?;
-        self.ctx.store(port_position, &to, 0)
+            .l4_csum_replace(checksum, word(old_port), word(new_port), flags | 2)?;
+        self.ctx.store(port_position, &new_port, 0)
     }
 
     /// Updates a checksum for a changed address.
@@ -272,22 +311,25 @@ impl Rewriting {
     fn address_in_checksum(
         &self,
         checksum: usize,
-        from: &Address,
-        to: &Address,
+        old_address: &Address,
+        new_address: &Address,
         flags: u64,
     ) -> Written {
         if self.version == 4 {
-            return self
-                .ctx
-                .l4_csum_replace(checksum, last_word(from), last_word(to), flags | 4);
+            return self.ctx.l4_csum_replace(
+                checksum,
+                last_word(old_address),
+                last_word(new_address),
+                flags | 4,
+            );
         }
 
         // SAFETY: both addresses have 16 bytes, which the helper only reads.
         let difference = unsafe {
             bpf_csum_diff(
-                from.0.as_ptr().cast_mut().cast(),
+                old_address.0.as_ptr().cast_mut().cast(),
                 16,
-                to.0.as_ptr().cast_mut().cast(),
+                new_address.0.as_ptr().cast_mut().cast(),
                 16,
                 0,
             )
@@ -297,21 +339,22 @@ impl Rewriting {
 
     /// Writes an address into the IP header at `header`.
     #[inline(always)]
-    fn store_address(&self, header: usize, is_source: bool, to: &Address) -> Written {
+    fn store_address(&self, header: usize, is_source: bool, new_address: &Address) -> Written {
         if self.version == 4 {
-            let [.., last_word] = to.words();
+            let [.., last_word] = new_address.words();
             self.ctx
                 .store(header + if is_source { 12 } else { 16 }, &last_word, 0)
         } else {
-            // In the sum of the packet, the checksum of an ICMP error balances a quoted address. Nothing balances an outer address:
-            // IPv6 has no header checksum, and later fragments have no transport checksum.
+            // Update the kernel's checksum of the whole packet only for an outer address. A change
+            // to a quoted address is cancelled out by the ICMP checksum, but IPv6 has no header
+            // checksum, and later fragments have no transport checksum.
             let flags = if header == ETHERNET_LEN {
                 BPF_F_RECOMPUTE_CSUM
             } else {
                 0
             };
             let offset = if is_source { 8 } else { 24 };
-            self.ctx.store(header + offset, &to.0, flags)
+            self.ctx.store(header + offset, &new_address.0, flags)
         }
     }
 }

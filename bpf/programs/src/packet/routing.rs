@@ -1,4 +1,4 @@
-//! The routes of the node.
+//! Looks up routes in the node's routing table (FIB) to choose the uplink for a packet.
 //!
 //! Packets of pods to the outside are sent to the uplink directly. In the network stack, firewall rules of other
 //! programs would drop them: the stack never sees the replies, which `from_uplink` delivers, so to its connection
@@ -35,10 +35,11 @@ pub fn uplink_to_outside(ctx: &TcContext, flow: &Flow) -> u32 {
     }
 }
 
-/// Whether the network stack forwards packets between pods and this address outside, in both directions.
+/// Whether the network stack, instead of the BPF programs, forwards both directions of the traffic
+/// between pods and this external address.
 ///
-/// Without masquerading, firewall rules may do that job. They may also keep pods away from link-local addresses, such as
-/// the metadata service of a cloud.
+/// If BPF masquerading is off, firewall rules may have to masquerade the traffic. Firewall rules
+/// may also keep pods away from link-local addresses, such as a cloud's metadata service.
 #[inline(always)]
 pub fn is_left_to_stack(outside: &Address) -> bool {
     const LINK_LOCAL: [u8; 2] = [169, 254];
@@ -48,7 +49,8 @@ pub fn is_left_to_stack(outside: &Address) -> bool {
             .is_some_and(|[a, b, ..]| [a, b] == LINK_LOCAL)
 }
 
-/// Returns the uplink for a packet that leaves the node in any case.
+/// Returns the interface index of the uplink for a packet that must leave the node. Falls back to
+/// the first uplink if no route selects an uplink.
 #[inline(always)]
 pub fn uplink_towards(ctx: &TcContext, flow: &Flow) -> u32 {
     let has_several = uplink_interface(1) != 0;
@@ -64,7 +66,8 @@ pub fn uplink_towards(ctx: &TcContext, flow: &Flow) -> u32 {
     }
 }
 
-/// Whether the network stack would forward a packet. Otherwise it is for the node, if for anybody.
+/// Whether the network stack would forward a packet, instead of delivering it locally or dropping
+/// it.
 #[inline(always)]
 pub fn is_forwarded(ctx: &TcContext, flow: &Flow) -> bool {
     route_global(ctx.skb.skb, flow) != 0
@@ -76,7 +79,8 @@ pub fn routed_uplink(ctx: &TcContext, flow: &Flow) -> u32 {
     route_global(ctx.skb.skb, flow) as u32
 }
 
-/// Returns [`routed_uplink`] in the lower half, and [`is_forwarded`] in the upper one.
+/// Looks up the route of a packet. The lower 32 bits of the result are the outgoing uplink's
+/// interface index, or 0. Bit 32 is set if the network stack would forward the packet.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn route_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
@@ -84,6 +88,7 @@ pub extern "C" fn route_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
+
     // SAFETY: the kernel passes a valid context.
     let mut route = route_query(
         unsafe { (*skb).ifindex },
@@ -91,9 +96,10 @@ pub extern "C" fn route_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
         &flow.destination,
         flow.version == 4,
     );
-    // SAFETY: the helper gets the size of the struct, and accesses nothing behind it.
+    // SAFETY: the kernel passes a valid context, and `route` has the size that the helper is given.
     let outcome =
         unsafe { bpf_fib_lookup(skb.cast(), &raw mut route, size_of::<FibLookup>() as i32, 0) };
+
     let has_route = outcome == 0 || outcome == BPF_FIB_LKUP_RET_NO_NEIGH;
     let forwarded = u64::from(has_route || outcome == BPF_FIB_LKUP_RET_FRAG_NEEDED) << 32;
     forwarded
@@ -104,8 +110,9 @@ pub extern "C" fn route_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
         }
 }
 
-/// Finds the next hop for an IP packet of `len` bytes, and writes the first 12 bytes of its frame to `macs`. Returns 0 unless
-/// the packet can leave through the interface where it has arrived.
+/// Finds the next hop for an IP packet of `len` bytes, and writes the destination and source MAC
+/// addresses to `macs`. Returns 1 only if the route leads out of the interface on which the packet
+/// arrived, as `XDP_TX` requires.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn route_back(
@@ -127,11 +134,14 @@ pub extern "C" fn route_back(
     }) else {
         return 0;
     };
+
     let mut route = route_query(interface, source, destination, destination.is_ipv4());
     route.__bindgen_anon_1.tot_len = len as u16;
     // SAFETY: the kernel passes a valid context, and `route` has the size that the helper is given.
     let outcome =
         unsafe { bpf_fib_lookup(ctx.cast(), &raw mut route, size_of::<FibLookup>() as i32, 0) };
+
+    // Pack the two 6-byte MAC addresses into three words, in Ethernet header order.
     let [a, b, c, d, e, f] = route.dmac;
     let [g, h, i, j, k, l] = route.smac;
     *macs = [[a, b, c, d], [e, f, g, h], [i, j, k, l]].map(u32::from_ne_bytes);
@@ -146,9 +156,10 @@ fn route_query(
     destination: &Address,
     is_ipv4: bool,
 ) -> FibLookup {
-    // SAFETY: the struct consists of numbers.
+    // SAFETY: `FibLookup` contains only integers, so all zeros is a valid value.
     let mut route: FibLookup = unsafe { zeroed() };
     route.ifindex = interface;
+
     let mut source = source.words();
     let mut destination = destination.words();
     route.family = AF_INET6;
@@ -157,7 +168,9 @@ fn route_query(
         source[0] = source[3];
         destination[0] = destination[3];
     }
-    // An IPv4 address is the first word.
+
+    // The IPv6 fields of the route lookup also serve IPv4, whose address is read from their first
+    // word.
     route.__bindgen_anon_3.ipv6_src = source;
     route.__bindgen_anon_4.ipv6_dst = destination;
     route

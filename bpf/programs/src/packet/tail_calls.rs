@@ -1,4 +1,4 @@
-//! Tail calls: some packets need a further program, a [`Step`].
+//! Tail calls, with which one BPF program hands a packet over to another program (a [`Step`]).
 
 use aya_ebpf::{macros::map, maps::ProgramArray, programs::TcContext};
 use landbridge_bpf_maps::{Direction, Reason, Step};
@@ -7,7 +7,7 @@ use landbridge_bpf_verdict::icmp_error::IcmpError;
 
 use crate::packet::frame::{Dropped, Outcome};
 
-// The loader fills this map before it attaches any program.
+// The programs that can be tail-called. The loader fills this map before it attaches any program.
 #[map]
 static STEPS: ProgramArray = ProgramArray::with_max_entries(Step::ALL.len() as u32, 0);
 
@@ -15,7 +15,8 @@ static STEPS: ProgramArray = ProgramArray::with_max_entries(Step::ALL.len() as u
 /// missing.
 #[inline(always)]
 pub fn tail_call(ctx: &TcContext, step: Step, direction: Direction) -> Outcome {
-    // SAFETY: the map has only programs of this type. The call returns only if the slot is empty.
+    // SAFETY: the map contains only tc programs. The tail call returns only if the requested
+    // program is missing.
     let _ = unsafe { STEPS.tail_call(ctx, step as u32) };
     Err(Dropped {
         reason: Reason::MISSED_TAIL_CALL,
@@ -23,7 +24,8 @@ pub fn tail_call(ctx: &TcContext, step: Step, direction: Direction) -> Outcome {
     })
 }
 
-/// Arguments for the next program, in the control block of the packet.
+/// The arguments for a tail-called program. They are passed in the packet's control block
+/// (`skb->cb`).
 #[derive(Clone, Copy)]
 pub struct TailCallArgs {
     pub peer: u32,
@@ -32,7 +34,8 @@ pub struct TailCallArgs {
 }
 
 impl TailCallArgs {
-    /// Stores the arguments. Only the next program reads them, so values of others can be overwritten.
+    /// Stores the arguments in the packet's control block. Only the next program reads them, so
+    /// earlier contents can be overwritten.
     #[inline(always)]
     pub fn write(self, ctx: &TcContext) {
         // SAFETY: the kernel passes a valid context to each program of this type.
@@ -53,7 +56,8 @@ impl TailCallArgs {
     }
 }
 
-/// The arguments of the step that answers a packet with an ICMP error. They take the place of [`TailCallArgs::peer`].
+/// The arguments for the tail-called program that answers a packet with an ICMP error. They are
+/// packed into [`TailCallArgs::peer`].
 #[derive(Clone, Copy)]
 pub struct Refusal {
     pub reason: Reason,

@@ -1,4 +1,5 @@
-//! Tunnel keys: the remote node and the identity of a packet in a tunnel.
+//! Reads and writes tunnel keys: the packet metadata that holds the remote node's address and the
+//! sender's security identity.
 
 use core::mem::offset_of;
 
@@ -17,11 +18,12 @@ use crate::state::tables::Maps;
 /// the node may set it as well; their packets have no tunnel key, and the interface drops them.
 pub const TUNNEL_KEY_SET: u32 = 0x4c42_0001;
 
-/// The key has IPv6 addresses.
+/// The helper flag for a tunnel key with IPv6 addresses.
 const BPF_F_TUNINFO_IPV6: u64 = 1;
 const BPF_F_ZERO_CSUM_TX: u64 = 2;
 const BPF_F_DONT_FRAGMENT: u64 = 4;
-/// The bytes of a [`bpf_tunnel_key`] that the programs use: all before the local address.
+/// The number of bytes of a [`bpf_tunnel_key`] that the programs use, which covers all fields
+/// before the local address.
 ///
 /// The struct got that address in Linux 6.0 (commit 26101f5ab6bd). Older kernels refuse its full size with `EINVAL`, and
 /// newer ones accept both sizes.
@@ -46,7 +48,7 @@ pub fn tunnel_mtu(node: NodeNumber, flow: &Flow) -> u32 {
     tunnel_mtu_global(node.0, flow.version.into()) as u32
 }
 
-/// See [`tunnel_mtu`].
+/// Returns the MTU of the tunnel to a node for packets of an IP version, or 0 for no limit.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn tunnel_mtu_global(node: u32, version: u32) -> u64 {
@@ -61,7 +63,8 @@ pub fn set_tunnel_key(ctx: &TcContext, underlay: &Address, identity: u32) -> Res
     set_tunnel_key_with(ctx, underlay, identity, true)
 }
 
-/// Like [`set_tunnel_key`]. Without `may_fragment`, a router drops the packet if it is too big for the path.
+/// Sets the remote node and the sender identity for a packet to the tunnel interface. If
+/// `may_fragment` is false, routers drop a tunnel packet that exceeds the path MTU.
 #[inline(always)]
 pub fn set_tunnel_key_with(
     ctx: &TcContext,
@@ -76,7 +79,8 @@ pub fn set_tunnel_key_with(
     }
 }
 
-/// See [`set_tunnel_key`]. Returns 0 on success.
+/// Sets a packet's tunnel key. This is a global function, so the verifier checks it only once.
+/// Returns 0 on success.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn set_tunnel_key_global(
@@ -92,7 +96,8 @@ pub extern "C" fn set_tunnel_key_global(
     u64::from(!write_key(skb, underlay, identity, flags))
 }
 
-/// See [`set_tunnel_key`], without a function call. Returns false if the kernel refuses.
+/// Sets a packet's tunnel key inline, which saves the fast path a function call. Returns false if
+/// the kernel rejects the key.
 #[inline(always)]
 pub fn write_key(skb: *mut __sk_buff, underlay: &Address, identity: u32, flags: u64) -> bool {
     let mut key = empty_tunnel_key();
@@ -108,7 +113,7 @@ pub fn write_key(skb: *mut __sk_buff, underlay: &Address, identity: u32, flags: 
         // checksum optional, but receivers may require it.
         BPF_F_TUNINFO_IPV6
     };
-    // SAFETY: the key is valid for its size.
+    // SAFETY: the kernel passes a valid context, and `key` has at least `KEY_SIZE` bytes.
     unsafe { bpf_skb_set_tunnel_key(skb, &mut key, KEY_SIZE, flags) == 0 }
 }
 
@@ -144,7 +149,8 @@ pub fn tunnel_identity(ctx: &TcContext) -> Result<u32, Reason> {
     read_tunnel_key(ctx, &mut tunnel).map(|()| tunnel.identity)
 }
 
-/// See [`read_tunnel_key`]. Returns 0 on success.
+/// Writes a packet's tunnel key to `result`. Returns 0 on success, and 1 if the packet has no
+/// tunnel key.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn read_tunnel_key_global(skb: *mut __sk_buff, result: *mut TunnelKey) -> u64 {
@@ -162,11 +168,12 @@ pub extern "C" fn read_tunnel_key_global(skb: *mut __sk_buff, result: *mut Tunne
     }
 }
 
-/// See [`read_tunnel_key`], without a function call.
+/// Returns a packet's tunnel key, if it has one. This function is inlined to save the fast path a
+/// function call.
 #[inline(always)]
 pub fn read_key(skb: *mut __sk_buff) -> Option<TunnelKey> {
     let mut key = empty_tunnel_key();
-    // SAFETY: the key is valid for its size.
+    // SAFETY: the kernel passes a valid context, and `key` has room for `KEY_SIZE` bytes.
     if unsafe { bpf_skb_get_tunnel_key(skb, &mut key, KEY_SIZE, 0) } == 0 {
         // SAFETY: the union was zeroed, and the kernel wrote an IPv4 address.
         let remote = unsafe { key.__bindgen_anon_1.remote_ipv4 };
@@ -176,7 +183,8 @@ pub fn read_key(skb: *mut __sk_buff) -> Option<TunnelKey> {
         });
     }
 
-    // The kernel returns the key of a tunnel over IPv6 only with this flag.
+    // Try again for a tunnel over IPv6, whose key the kernel returns only with
+    // `BPF_F_TUNINFO_IPV6`.
     // SAFETY: the kernel passes a valid context, and `key` has room for `KEY_SIZE` bytes.
     if unsafe { bpf_skb_get_tunnel_key(skb, &mut key, KEY_SIZE, BPF_F_TUNINFO_IPV6) } != 0 {
         #[cfg(feature = "trial")]
@@ -196,6 +204,6 @@ pub fn read_key(skb: *mut __sk_buff) -> Option<TunnelKey> {
 
 #[inline(always)]
 fn empty_tunnel_key() -> bpf_tunnel_key {
-    // SAFETY: the type has integer fields only.
+    // SAFETY: `bpf_tunnel_key` contains only integers, so all zeros is a valid value.
     unsafe { core::mem::zeroed() }
 }
