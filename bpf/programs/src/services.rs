@@ -26,7 +26,7 @@ use crate::config::is_in_node_port_range;
 use crate::state::metrics::is_written;
 use crate::state::tables::ipcache_entry;
 
-// The loader sets the sizes. It writes the arrays through shared memory.
+// The loader sets the sizes of the service maps, and writes the array maps through shared memory.
 #[btf_map]
 static SERVICES: HashMap<ServiceKey, ServiceEntry, { 1 << 16 }, { BPF_F_NO_PREALLOC as usize }> =
     HashMap::new();
@@ -66,14 +66,15 @@ impl Services for Maps {
 
     #[inline(always)]
     fn slot(&self, group: u32, slot: u32) -> Option<u16> {
-        // The black box keeps the bounds check, which the compiler would remove and the verifier needs.
+        // `black_box` keeps the bounds check, which the compiler would remove but the verifier
+        // needs.
         slot_of(MAGLEV.get(group)?, core::hint::black_box(slot))
     }
 
     #[inline(always)]
     fn affinity(&self, key: &AffinityKey) -> Option<&AffinityEntry> {
-        // SAFETY: an entry that is replaced meanwhile may be a mixture of the old and the new one. Then no
-        // backend matches its address.
+        // SAFETY: an affinity entry that is replaced concurrently may mix old and new values. That
+        // is harmless, because no backend then matches its address.
         unsafe { AFFINITY.get(key) }
     }
 
@@ -96,11 +97,11 @@ impl Services for Maps {
     fn search_step(
         &self,
         service: &ServiceEntry,
-        wanted: &ServiceFlow,
+        target_backend: &ServiceFlow,
         index: u32,
         step: u32,
     ) -> u32 {
-        search_step_global(service, wanted, index, step) as u32
+        search_step_global(service, target_backend, index, step) as u32
     }
 
     #[inline(always)]
@@ -120,12 +121,13 @@ impl Services for Maps {
     }
 
     #[inline(always)]
-    fn is_in_row(&self, service: &ServiceEntry, wanted: &ServiceFlow, first: u32) -> bool {
-        is_in_row_global(service, wanted, first) != 0
+    fn is_in_row(&self, service: &ServiceEntry, target_backend: &ServiceFlow, first: u32) -> bool {
+        is_in_row_global(service, target_backend, first) != 0
     }
 }
 
-/// See [`Services::rank_row`].
+/// Ranks 64 consecutive backends for rendezvous hashing, starting at position `first`. Returns the
+/// lowest of their ranks and `best`. See [`Services::rank_row`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn rank_row_global(
@@ -141,7 +143,8 @@ pub extern "C" fn rank_row_global(
     rank_row(&Maps, service, connection, first, best)
 }
 
-/// See [`Services::rank_backend`].
+/// Ranks one backend for rendezvous hashing, and returns the lower of its rank and `best`. See
+/// [`Services::rank_backend`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn rank_backend_global(
@@ -157,20 +160,22 @@ pub extern "C" fn rank_backend_global(
     rank_backend(&Maps, service, connection, position, best)
 }
 
-/// See [`Services::is_in_row`].
+/// Returns 1 if `target_backend` is among the 32 backends of a service that start at position
+/// `first`. See [`Services::is_in_row`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_in_row_global(
     service: *const ServiceEntry,
-    wanted: *const ServiceFlow,
+    target_backend: *const ServiceFlow,
     first: u32,
 ) -> u64 {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
-    let (Some(service), Some(wanted)) = (unsafe { service.as_ref() }, unsafe { wanted.as_ref() })
-    else {
+    let (Some(service), Some(target_backend)) = (unsafe { service.as_ref() }, unsafe {
+        target_backend.as_ref()
+    }) else {
         return 0;
     };
-    u64::from(is_in_row(&Maps, service, wanted, first))
+    u64::from(is_in_row(&Maps, service, target_backend, first))
 }
 
 /// Whether the backend that a socket uses still belongs to the service.
@@ -185,52 +190,54 @@ pub extern "C" fn has_backend_of(
     else {
         return 0;
     };
-    let wanted = ServiceFlow {
+    let target_backend = ServiceFlow {
         address: socket.backend,
         port: socket.backend_port,
         ..ServiceFlow::default()
     };
-    u64::from(has_backend_anywhere(&Maps, service, &wanted))
+    u64::from(has_backend_anywhere(&Maps, service, &target_backend))
 }
 
-/// See [`Services::search_step`].
+/// Runs one step of the binary search for a backend among a service's backends, and returns the new
+/// index. See [`Services::search_step`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn search_step_global(
     service: *const ServiceEntry,
-    wanted: *const ServiceFlow,
+    target_backend: *const ServiceFlow,
     index: u32,
     step: u32,
 ) -> u64 {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
-    let (Some(service), Some(wanted)) = (unsafe { service.as_ref() }, unsafe { wanted.as_ref() })
-    else {
+    let (Some(service), Some(target_backend)) = (unsafe { service.as_ref() }, unsafe {
+        target_backend.as_ref()
+    }) else {
         return u64::from(index);
     };
-    u64::from(search_step(&Maps, service, wanted, index, step))
+    u64::from(search_step(&Maps, service, target_backend, index, step))
 }
 
 #[inline(always)]
 pub fn service(key: &ServiceKey) -> Option<*mut ServiceEntry> {
-    let found = SERVICES.get_ptr_mut(key);
+    let entry = SERVICES.get_ptr_mut(key);
     #[cfg(feature = "trial")]
     if crate::trial::has_fault(landbridge_bpf_maps::InjectedFault::StaleBackend) {
-        return found.and_then(|found| crate::trial::stale(key, found));
+        return entry.and_then(|entry| crate::trial::stale(key, entry));
     }
-    found
+    entry
 }
 
-/// Returns the service with an address and port, or with a `NodePort` at an address of a node. In that case,
-/// `key` becomes the key of the `NodePort`.
+/// Looks up the service for an address and port. If the address is a node IP and the port is a
+/// `NodePort`, `key` is changed to the key of that `NodePort`.
 ///
-/// The address that stands for all nodes in the map is no service address itself: a client that uses it means
-/// its own host.
+/// The wildcard address under which `NodePorts` are stored never matches directly, because a client
+/// that connects to that address means its own host.
 #[inline(always)]
 pub fn find_service(key: &mut ServiceKey) -> Option<*mut ServiceEntry> {
     match service(key) {
         None if is_in_node_port_range(key.port) && resolve_node_port(key) != 0 => service(key),
         Some(_) if key.is_node_port() => None,
-        found => found,
+        entry => entry,
     }
 }
 
@@ -249,7 +256,8 @@ pub extern "C" fn is_service(key: *mut ServiceKey) -> u64 {
     u64::from(is_in_node_port_range(key.port) && resolve_node_port(key) != 0)
 }
 
-/// Whether an address and port are a `NodePort` of a service; then `key` becomes its key.
+/// Returns 1 if `key` names a service's `NodePort` at a node IP. In either case, `key` is changed
+/// to the wildcard key under which `NodePorts` are stored.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn resolve_node_port(key: *mut ServiceKey) -> u64 {
@@ -258,6 +266,7 @@ pub extern "C" fn resolve_node_port(key: *mut ServiceKey) -> u64 {
     let Some(key) = (unsafe { key.as_mut() }) else {
         return 0;
     };
+
     let node = ServiceKey::node_address(key.address);
     *key = key.as_node_port();
     // Look up the port first, because most ports belong to no service and the address lookup is
@@ -265,19 +274,25 @@ pub extern "C" fn resolve_node_port(key: *mut ServiceKey) -> u64 {
     let Some(service) = SERVICES.get_ptr(*key) else {
         return 0;
     };
+
     // SAFETY: the kernel keeps the entry while the program runs.
     let is_for_this_node = |entry: *const ServiceEntry| unsafe { (*entry).is_for_this_node != 0 };
-    let is_marked = || {
-        let mark = SERVICES.get_ptr(node);
-        mark.is_some_and(|mark| !is_for_this_node(service) || is_for_this_node(mark))
+
+    // Internal clients may use the IP of any node in this cluster, each of which has a marker entry
+    // in the service map. With `externalTrafficPolicy: Local`, only this node qualifies.
+    let is_eligible_node = || {
+        let node_entry = SERVICES.get_ptr(node);
+        node_entry
+            .is_some_and(|node_entry| !is_for_this_node(service) || is_for_this_node(node_entry))
     };
     u64::from(
-        key.scope == ServiceKey::INTERNAL && is_marked()
+        key.scope == ServiceKey::INTERNAL && is_eligible_node()
             || ipcache_entry(&node.address).identity == identity::HOST,
     )
 }
 
-/// Whether a client may call the restricted service with this number (`loadBalancerSourceRanges`).
+/// Returns 1 if a client's address is in the `loadBalancerSourceRanges` of the service with this
+/// ID.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_allowed_source(service: u32, client: *const Address) -> u64 {
@@ -298,7 +313,7 @@ pub extern "C" fn is_allowed_source(service: u32, client: *const Address) -> u64
     )
 }
 
-/// Whether the proxy balances the requests of the pod with this tag to a port of a service.
+/// Whether a service port uses L7 load balancing for the client pod identified by `endpoint_tag`.
 #[inline(always)]
 pub fn is_per_request(service: &ServiceEntry, port: [u8; 2], endpoint_tag: u16) -> bool {
     let consumer = RouteConsumer {
@@ -312,8 +327,9 @@ pub fn is_per_request(service: &ServiceEntry, port: [u8; 2], endpoint_tag: u16) 
 
 const NONE: u64 = u64::MAX;
 
-/// Selects a backend of `service` for a new connection. `key` is the service's key, and `number` selects
-/// among backends.
+/// Selects a backend of `service` for a new connection. `key` is the service's key,
+/// `client_namespace` identifies the client for session affinity, and `number` is a random number
+/// or hash that picks among the backends.
 ///
 /// `is_message` is true for a single UDP message: all messages of a socket go to one backend, so round robin
 /// does not count them.
@@ -321,45 +337,53 @@ const NONE: u64 = u64::MAX;
 pub fn select_backend(
     key: &ServiceKey,
     service: *mut ServiceEntry,
-    client: u64,
+    client_namespace: u64,
     number: u32,
     is_message: bool,
 ) -> Option<&'static Backend> {
-    match select_backend_index(key, service, client, number, is_message) {
+    match select_backend_index(key, service, client_namespace, number, is_message) {
         NONE => None,
         index => BACKENDS.get(index as u32),
     }
 }
 
-/// Not inlined, so that it has a stack frame of its own.
+/// Returns the index in `BACKENDS` of the backend for a socket, or [`NONE`], and advances round
+/// robin for a new connection. See [`select_backend`] for the parameters.
+///
+/// This function is not inlined, so that it has its own stack frame.
 #[inline(never)]
 fn select_backend_index(
     key: &ServiceKey,
     service: *mut ServiceEntry,
-    client: u64,
+    client_namespace: u64,
     number: u32,
     is_message: bool,
 ) -> u64 {
     // SAFETY: the kernel keeps the entry while the program runs, and user space replaces entries whole.
     let entry = unsafe { &*service };
+
+    // A UDP message uses its socket's hash instead of the round-robin counter, so that all messages
+    // of the socket reach the same backend.
     let turn = if is_message {
         number
     } else {
         entry.round_robin
     };
+
     // SAFETY: the helper only reads the clock.
     let now = if entry.affinity_seconds > 0 {
         unsafe { bpf_ktime_get_ns() }
     } else {
         0
     };
-    let client = client_key(AffinityKey::of_namespace(client), key, entry);
+    let client = client_key(AffinityKey::of_namespace(client_namespace), key, entry);
     let request = Request {
         number,
         turn,
         position: None,
         now,
     };
+
     match select(&Maps, entry, &client, &request) {
         Some(selected) => {
             if selected.is_new && !is_message && entry.algorithm == Algorithm::RoundRobin as u8 {
@@ -371,7 +395,8 @@ fn select_backend_index(
     }
 }
 
-/// Moves round robin to the next backend. If two CPUs do so at once, both connections may get the same one.
+/// Advances a service's round-robin counter. If two CPUs do so at once, both connections may get
+/// the same backend.
 #[inline(always)]
 pub fn advance_turn(service: *mut ServiceEntry) {
     // SAFETY: the kernel keeps the service entry while the program runs, and only BPF programs

@@ -24,7 +24,8 @@ use crate::state::backends::{allowance, client_allowance, has_allowance, is_ejec
 use crate::state::handshakes::{is_of_external_client, new_handshake};
 use crate::state::tables::Maps;
 
-/// Returns the backend for a socket of the node: `first`, unless it is ejected.
+/// Returns the backend for one of the node's own sockets: the initially selected backend `first`,
+/// or a substitute if outlier detection has ejected that backend.
 #[inline(always)]
 pub fn for_node(
     service: *const ServiceEntry,
@@ -44,8 +45,8 @@ pub fn for_node(
 
 // The verifier checks each of the following global functions separately; see `state::tables`.
 
-/// Charges a new connection of the node to the allowance of a backend. Returns 0 if the allowance
-/// is used up.
+/// Counts a new connection of the node against the number of connections that outlier detection
+/// still allows to a backend. Returns 0 if no more connections are allowed.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn admit_node_global(
@@ -95,7 +96,9 @@ pub extern "C" fn is_ejected_for_node(
     is_ejected(&key.with_udp(true)).into()
 }
 
-/// Whether a datagram must not go to the backend that the socket of its pod has selected. `tag` is the pod's tag.
+/// Returns 1 if a pod's datagram must be moved away from the backend that its socket has selected,
+/// because of outlier detection. Otherwise starts sampling that backend's traffic. `tag` identifies
+/// the pod.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn must_leave_backend(
@@ -107,6 +110,8 @@ pub extern "C" fn must_leave_backend(
     let (Some(service), Some(flow)) = (unsafe { (service.as_ref(), flow.as_ref()) }) else {
         return 0;
     };
+
+    // Zero attempts means that the service has no outlier detection.
     if service.tries == 0 {
         return 0;
     }
@@ -118,6 +123,9 @@ pub extern "C" fn must_leave_backend(
         flow.destination_port,
     )
     .with_udp(true);
+
+    // An ejected backend loses all its flows. A backend on trial keeps existing flows, but accepts
+    // only a limited number of new flows.
     if has_allowance(&key)
         && (is_ejected(&key) || is_new_flow_global(flow, tag) != 0 && !allowance(&key, -1))
     {
@@ -139,7 +147,8 @@ pub extern "C" fn is_new_flow_global(flow: *const Flow, tag: u32) -> u64 {
     u64::from(!Maps.has_connection(&connection, to_nanoseconds(flow.time)))
 }
 
-/// Remembers the frontend of a new translated flow for [`avoid_ejected`], whose stack has no room for it.
+/// Saves the service key of a new flow in per-CPU scratch memory for [`avoid_ejected`], whose stack
+/// has no room for the key.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn remember_frontend(frontend: *const ServiceKey) -> u64 {
@@ -154,7 +163,8 @@ pub extern "C" fn remember_frontend(frontend: *const ServiceKey) -> u64 {
 /// backend selection: [`NEW`], 0 or a drop reason. Returns the updated outcome. `tag` is the pod's
 /// tag, or 0 for an external client.
 ///
-/// The search for a substitute takes the client from a handshake. This function fills one in, but never stores it.
+/// The search for a substitute backend reads the client from a [`Handshake`], so a temporary
+/// handshake is filled in but never stored.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn avoid_ejected(
@@ -169,6 +179,8 @@ pub extern "C" fn avoid_ejected(
         return outcome;
     };
 
+    // Only new UDP flows and SYNs with direct server return are handled here. Other TCP connections
+    // avoid ejected backends through connection retries.
     let is_udp = flow.policy_protocol == protocol::UDP;
     if outcome != NEW || !(is_udp || receiver.has_dsr() && is_whole_syn(flow)) {
         return outcome;
@@ -192,11 +204,13 @@ pub extern "C" fn avoid_ejected(
     }
 }
 
-/// The flow keeps the backend that was selected first.
+/// Result code for a flow that keeps its initially selected backend.
 const KEEP: u64 = u64::MAX;
 
-/// Returns [`KEEP`], or the [position](ServiceFlow::position) of a substitute. The substitute is then the first backend of the
-/// scratch handshake.
+/// Finds a substitute if outlier detection does not admit a new flow to the backend `first`.
+///
+/// Returns [`KEEP`], or the substitute's [position](ServiceFlow::position) among the service's
+/// backends. The substitute's address is left in `tried[0]` of the per-CPU scratch handshake.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn replace_backend_global(flow: *const Flow, first: *const ServiceFlow) -> u64 {
@@ -211,10 +225,14 @@ pub extern "C" fn replace_backend_global(flow: *const Flow, first: *const Servic
     let Some(service) = service(&scratch.frontend).map(|service| unsafe { &*service }) else {
         return KEEP;
     };
+
+    // Zero attempts means that the service has no outlier detection.
     if service.tries == 0 {
         return KEEP;
     }
 
+    // Describe the flow as a handshake that has skipped its first backend, which is the input that
+    // the search expects.
     scratch.client = flow.origin;
     scratch.service = service.service;
     scratch.state = State::new(1).after(Event::Skipped).0;
@@ -232,12 +250,16 @@ pub extern "C" fn replace_backend_global(flow: *const Flow, first: *const Servic
     };
     scratch.tried[0].address = substitute.address;
     scratch.tried[0].port = substitute.port;
+
+    // Count the flow against the substitute. The result is ignored, because the search found no
+    // better backend.
     admit_global(scratch);
     entry_of(service, index, substitute).position.into()
 }
 
-/// Takes a new flow from the allowances of the first backend of a handshake, and observes that backend. Returns 0 if an allowance is
-/// used up.
+/// Counts a new flow against the number of flows that outlier detection still allows to a
+/// handshake's first backend, and starts sampling that backend's traffic. Returns 0 if no more
+/// flows are allowed.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn admit_global(handshake: *const Handshake) -> u64 {
@@ -263,8 +285,8 @@ pub extern "C" fn admit_global(handshake: *const Handshake) -> u64 {
     is_admitted.into()
 }
 
-/// Observes a UDP backend of this node that another node has selected for direct server return. Only this node sees the replies, so
-/// the other node's agent asks for them.
+/// Starts counting the replies of a local UDP backend that another node has selected for direct
+/// server return. Only this node sees the replies, so the other node's agent requests the counts.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn observe_for_other_node(backend: *const TriedBackend) -> u64 {

@@ -42,7 +42,8 @@ use crate::state::owners::Slot;
 use crate::state::service_flows::forget_service_flow_global;
 use crate::state::tables::{Maps, sender_entry, to_result};
 
-/// The client of a service: a pod of this node, by its [tag](Endpoint::tag), or an external one with tag 0.
+/// Identifies the client of a service: a local pod by its [endpoint tag](Endpoint::tag), or an
+/// external client by the tag 0.
 #[derive(Clone, Copy)]
 pub struct Client(u32);
 
@@ -69,7 +70,7 @@ impl Client {
         (self.0 >> 16) as u8
     }
 
-    /// The key of the service that a packet would go to; it may not exist.
+    /// Returns the key with which to look up the service that this client's packet is addressed to.
     #[inline(always)]
     const fn service_key(self, flow_key: &ServiceFlowKey) -> ServiceKey {
         service_key(flow_key, self.scope())
@@ -83,8 +84,9 @@ pub fn is_for_service(flow: &mut Flow, client: Client) -> bool {
     is_for_service_global(flow, client.0) != 0
 }
 
-/// Whether a packet does not go to the backend that its socket has selected: the backend of a UDP socket has left the service or
-/// is ejected, or a TCP connection has tried another one. Fills in the ports of a fragment.
+/// Whether a packet must be diverted from the backend that its socket has selected. That happens if
+/// a UDP backend was removed or ejected, or if a TCP connection was retried on another backend.
+/// Fills in the ports of a fragment.
 #[inline(always)]
 pub fn has_lost_backend(ctx: &TcContext, flow: &mut Flow, sender: &Endpoint) -> bool {
     match flow.protocol {
@@ -98,8 +100,9 @@ pub fn has_lost_backend(ctx: &TcContext, flow: &mut Flow, sender: &Endpoint) -> 
     }
 }
 
-/// Returns the receiver of a pod's packet in `receiver`: the backend of a service, the sending pod itself, or the destination with
-/// an alias. False for other packets, and for an ICMP error about an unknown connection.
+/// Writes the translated destination of a pod's packet to `receiver`: a service backend, the
+/// sending pod itself, or the original destination with a replacement source port. Returns false if
+/// the packet needs no translation, or is an ICMP error about an unknown connection.
 ///
 /// # Errors
 /// The drop reason.
@@ -160,6 +163,9 @@ fn find_receiver(
 ) -> Result<bool, Reason> {
     // The outcome is `NEW`, `EXISTING`, a drop reason, or 0 if the packet is not for a service.
     let mut outcome = 0;
+
+    // A SYN is redirected if it is retried on another backend, or if the backend that was just
+    // selected is ejected or at its connection limit.
     let mut is_redirected = tries::is_redirected(ctx, flow);
     if !is_redirected {
         outcome = existing(flow, receiver);
@@ -170,6 +176,8 @@ fn find_receiver(
                 trace_translation(flow, receiver);
             }
         } else if outcome == 0 && client.is_pod() {
+            // A direct connection may still need another source port, to avoid colliding with a
+            // service connection to the same backend.
             outcome = find_alias_global(flow, client.0, receiver);
         }
     }
@@ -184,8 +192,8 @@ fn find_receiver(
     store_if_new(outcome, flow, client, receiver)
 }
 
-/// Accepts the backend that another node has selected for an external client, and returns its entry in `receiver`. False for
-/// an ICMP error about an unknown connection.
+/// Sets up NAT for the backend that another node has selected for an external client, and writes
+/// the NAT entry to `receiver`. Returns false for an ICMP error about an unknown connection.
 ///
 /// # Errors
 /// The drop reason.
@@ -206,7 +214,8 @@ pub fn accept_backend(
     }
 }
 
-/// Stores the entries of a [`NEW`] connection. `outcome` may also be [`EXISTING`], 0 or a drop reason.
+/// Stores the NAT entries of a connection if `outcome` is [`NEW`], and returns whether the packet
+/// must be translated. `outcome` may also be [`EXISTING`], 0 for no translation, or a drop reason.
 #[inline(always)]
 fn store_if_new(
     mut outcome: u64,
@@ -250,13 +259,15 @@ pub fn has_backends_elsewhere(flow: &Flow) -> bool {
     has_backends_elsewhere_global(flow) != 0
 }
 
-/// Sets the receiver of [`find_backend`] as the destination of a packet.
+/// Rewrites a packet's destination to the backend in `receiver`, and its source port if the
+/// connection uses a replacement port.
 ///
 /// # Errors
 /// [`Reason::WRITE_FAILED`] if the packet cannot be changed.
 #[inline(always)]
 pub fn dnat_to(ctx: &TcContext, flow: &mut Flow, receiver: &mut ServiceFlow) -> Result<(), Reason> {
-    // Later fragments arrive with the same addresses as this one, before translation.
+    // Remember the ports before the translation, because later fragments arrive with the
+    // untranslated addresses.
     Maps.remember_ports(flow);
     rewrite(
         ctx,
@@ -268,8 +279,8 @@ pub fn dnat_to(ctx: &TcContext, flow: &mut Flow, receiver: &mut ServiceFlow) -> 
     rewrite_client_port(ctx, flow, End::Source, receiver)
 }
 
-/// Replaces the client's port by its alias, or the reverse, if the connection has one. Overwrites the address in `entry`,
-/// because the stack has no room for a copy.
+/// Rewrites the client's port if the connection uses a replacement port to avoid a collision.
+/// Overwrites the address in `entry`, because the stack has no room for a copy.
 #[inline(always)]
 fn rewrite_client_port(
     ctx: &TcContext,
@@ -289,7 +300,7 @@ fn rewrite_client_port(
     rewrite(ctx, flow, client, &entry.address, entry.client_port)
 }
 
-/// Replaces the source of a reply, a backend, by the service that the pod called.
+/// Rewrites the source of a backend's reply to the service address that the client pod called.
 ///
 /// # Errors
 /// The drop reason.
@@ -322,7 +333,8 @@ pub fn reverse_dnat_external(
         return Ok(None);
     }
 
-    // Later fragments arrive with the same addresses as this one, before translation.
+    // Remember the ports before the translation, because later fragments arrive with the
+    // untranslated addresses.
     Maps.remember_ports(flow);
     let status = track_reply(flow);
     check_external_reply(ctx, flow, status)?;
@@ -332,10 +344,11 @@ pub fn reverse_dnat_external(
     Ok(Some(status))
 }
 
-/// Forgets that an external client called this node through a service, because it now calls the node
-/// directly.
+/// Deletes the reverse NAT entry of an external client that used to reach this node through a
+/// service and now connects to the node directly.
 ///
-/// Later fragments are ignored: their ports are unknown, and the first one was enough.
+/// Later fragments are ignored, because they carry no ports and the first fragment has already
+/// deleted the entry.
 #[inline(always)]
 pub fn forget_external_flow(flow: &Flow) {
     if flow.fragment == Fragment::LATER {
@@ -343,7 +356,9 @@ pub fn forget_external_flow(flow: &Flow) {
     }
 
     let reply_flow_key = direct_reply_key(flow, Client::EXTERNAL.tag());
-    // The lookup comes first, because it takes no lock. A removal does, even if there is no entry.
+
+    // Look the entry up before deleting it. A lookup takes no lock, whereas a deletion locks even
+    // if the entry does not exist.
     if Maps.service_flow(&reply_flow_key).is_some() {
         Maps.remove_service_flow(&reply_flow_key);
     }
@@ -363,7 +378,8 @@ pub fn hairpin_snat(ctx: &TcContext, flow: &mut Flow) -> Result<(), Reason> {
 
 // The verifier checks each of the following global functions separately; see `state::tables`.
 
-/// See [`is_for_service`].
+/// Returns 1 if a packet needs service NAT: it is addressed to a service, or is the reply of a pod
+/// that has reached itself through a service (hairpin). `client` is a packed [`Client`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_for_service_global(flow: *mut Flow, client: u32) -> u64 {
@@ -373,7 +389,9 @@ pub extern "C" fn is_for_service_global(flow: *mut Flow, client: u32) -> u64 {
     let Some(flow) = (unsafe { flow.as_mut() }) else {
         return 0;
     };
-    // Without its first fragment, the destination of a later one is unknown.
+
+    // A later fragment cannot be matched to a service unless its first fragment has supplied the
+    // ports.
     if Maps.fill_in_ports(flow).is_err() {
         return 0;
     }
@@ -397,6 +415,8 @@ pub extern "C" fn is_for_service_global(flow: *mut Flow, client: u32) -> u64 {
         return is_known.into();
     }
 
+    // A SYN starts a new connection. If it is left to kube-proxy, delete the NAT entry of any
+    // earlier connection with the same ports.
     let service_match = is_service(&mut client.service_key(&key));
     if service_match == 0 && is_known {
         Maps.remove_service_flow(&key);
@@ -409,7 +429,8 @@ fn may_belong_to_kube_proxy(flow: &Flow, client: Client) -> bool {
     is_beside_kube_proxy() && !client.is_pod() && flow.protocol == protocol::TCP
 }
 
-/// See [`has_lost_backend`].
+/// Returns 1 if a pod's UDP datagram must not go to the backend that its socket has selected,
+/// because the backend was removed or ejected, or the flow has already moved to another backend.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, tag: u32) -> u64 {
@@ -440,7 +461,8 @@ pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, 
     must_leave_backend(service, flow, tag)
 }
 
-/// Returns the service with a key, see [`find_service`], or else the one that the socket of a pod's packet has called.
+/// Looks up the service for `key`. If there is no such service, falls back to the service that the
+/// pod's sending UDP socket originally called.
 #[inline(always)]
 fn find_called_service(
     skb: Option<*mut __sk_buff>,
@@ -463,7 +485,8 @@ fn find_key_of_socket(skb: Option<*mut __sk_buff>, flow: &Flow, key: &mut Servic
         && skb.is_some_and(|skb| key_of_socket_global(skb, flow, key) != 0)
 }
 
-/// See [`find_key_of_socket`].
+/// Writes the key of the service that a datagram's socket has called to `key`. Returns 0 if the
+/// socket has called no service.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn key_of_socket_global(
@@ -483,9 +506,11 @@ pub extern "C" fn key_of_socket_global(
     1
 }
 
-/// See [`find_backend`]: for existing connections.
+/// Looks up the backend of a pod's existing service connection. See [`find_existing`] for the
+/// result.
 ///
-/// Each packet is checked against the allowed sources, so that a change of them ends running connections.
+/// Each packet is checked against the service's allowed source ranges, so that changing the ranges
+/// also ends established connections.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn find_backend_global(
@@ -525,6 +550,8 @@ fn find_existing(
         return 0;
     }
 
+    // A pod that has reached itself through a service replies to the hairpin address. Send the
+    // reply back to the pod.
     if client.is_pod() && is_hairpin_reply(flow) {
         *receiver = ServiceFlow {
             address: flow.source,
@@ -534,10 +561,13 @@ fn find_existing(
         return EXISTING;
     }
 
+    // `reloaded` keeps the compiler from copying the key's fields onto the stack a second time.
     let flow_key = request_key(flow, client.tag());
     let flow_key = reloaded(&flow_key);
     let mut key = client.service_key(flow_key);
     let Some(service) = find_called_service(skb, flow, &mut key) else {
+        // A connection that this datapath has translated keeps its backend after kube-proxy has
+        // taken over the service.
         if may_belong_to_kube_proxy(flow, client)
             && !is_syn(flow)
             && let Some(known_entry) = Maps.service_flow(flow_key)
@@ -546,7 +576,8 @@ fn find_existing(
             return EXISTING;
         }
 
-        // The socket is still connected to a backend of a deleted service, whose address another pod may have by now.
+        // Refuse the datagram if its socket is still connected to a backend of a deleted service,
+        // because another pod may have that address by now.
         if find_key_of_socket(skb, flow, &mut key) {
             return u64::from(Reason::NO_SERVICE_BACKEND.0);
         }
@@ -557,6 +588,8 @@ fn find_existing(
     let service_id = unsafe { (*service).service };
     // SAFETY: the kernel keeps the entry while the program runs.
     let is_restricted = unsafe { (*service).is_restricted };
+
+    // Enforce `loadBalancerSourceRanges`.
     if is_restricted != 0 && is_allowed_source(service_id, &flow_key.client) == 0 {
         return u64::from(Reason::FORBIDDEN_SOURCE.0);
     }
@@ -571,13 +604,14 @@ fn find_existing(
     if service_nat::existing_backend(&Maps, &backends, flow, flow_key, now, receiver) {
         EXISTING
     } else if flow.is_error() && client.is_pod() {
+        // A pod's ICMP error about an unknown connection must not select a backend.
         0
     } else {
         NEW
     }
 }
 
-/// See [`find_backend`]: for new connections.
+/// Selects the backend for a pod's new service connection. See [`assign`] for the result.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn assign_backend_global(
@@ -619,8 +653,9 @@ fn assign(
         return 0;
     };
 
-    // A router hashes an ICMP error by the error's own addresses, so the error can reach any node.
-    // Only consistent hashing lets that node select the same backend as the connection's node.
+    // Translate an external ICMP error about an unknown connection only if the service uses
+    // consistent hashing. Routers may send the error to any node, and only consistent hashing lets
+    // that node select the same backend as the connection's node.
     // SAFETY: the kernel keeps the entry while the program runs.
     if !client.is_pod()
         && flow.is_error()
@@ -642,6 +677,8 @@ fn assign(
             if is_new && unsafe { (*service).algorithm } == Algorithm::RoundRobin as u8 {
                 advance_turn(service);
             }
+
+            // Save the service key for the ejection check that follows.
             remember_frontend(&raw const key);
             NEW
         }
@@ -682,7 +719,7 @@ pub extern "C" fn check_dsr_global(
     }
 }
 
-/// See [`has_backends_elsewhere`].
+/// Returns 1 if the service that a packet is addressed to has backends for clients inside the mesh.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn has_backends_elsewhere_global(flow: *const Flow) -> u64 {
@@ -698,7 +735,11 @@ pub extern "C" fn has_backends_elsewhere_global(flow: *const Flow) -> u64 {
     u64::from(service.is_some_and(|service| unsafe { (*service).backend_count } > 0))
 }
 
-/// See [`find_backend`]: for direct connections of pods.
+/// Finds a replacement source port (an alias) for a pod's direct connection that would collide with
+/// a service connection to the same backend.
+///
+/// Writes the NAT entry to `receiver`. Returns [`EXISTING`], [`NEW`], 0 if no alias is needed, or a
+/// drop reason.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn find_alias_global(
@@ -725,6 +766,7 @@ pub extern "C" fn find_alias_global(
         return EXISTING;
     }
 
+    // The destination stays the same, and only the source port changes.
     receiver.address = flow_key.server;
     receiver.port = flow_key.server_port;
     receiver.position = 0;
@@ -732,7 +774,7 @@ pub extern "C" fn find_alias_global(
         .map_or_else(|reason| reason.0.into(), |()| NEW)
 }
 
-/// A service of the kernel's maps, and the connection that needs a backend.
+/// Supplies the candidate backends of a service for one connection, from the BPF maps.
 struct ServiceBackends<'a> {
     service: *mut ServiceEntry,
     key: &'a ServiceKey,
@@ -774,7 +816,8 @@ const NONE: u64 = u64::MAX;
 /// A flag above the backend index, set if the backend was newly selected.
 const NEWLY_SELECTED: u64 = 1 << 32;
 
-/// See [`service_nat::consistent_position`]. Returns the position, or [`NONE`].
+/// Returns the position in the service's backend list that consistent hashing selects for a
+/// connection, or [`NONE`] if the service does not use consistent hashing.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn consistent_position_global(
@@ -793,8 +836,10 @@ pub extern "C" fn consistent_position_global(
         .map_or(NONE, u64::from)
 }
 
-/// See [`Candidates::candidate`]. Returns the index of the backend, maybe with [`NEWLY_SELECTED`], or
-/// [`NONE`].
+/// Selects a candidate backend for a connection with the service's load balancing algorithm.
+/// `position` is the choice of consistent hashing, or [`NONE`].
+///
+/// Returns the index in `BACKENDS`, possibly with the [`NEWLY_SELECTED`] flag, or [`NONE`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn candidate_global(
@@ -829,7 +874,7 @@ pub extern "C" fn candidate_global(
     }
 }
 
-/// See [`Candidates::has`]. Returns 0 if the backend was removed.
+/// Returns 1 if the backend of a NAT entry still belongs to the service, and 0 if it was removed.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn has_backend_global(
@@ -864,10 +909,13 @@ pub extern "C" fn own_service_flow_global(
         )
     };
     if forget_service_flow_global(&connection()) != 0 {
-        // An earlier connection with the same ports has left an owner slot, which is reused.
+        // An earlier connection with the same ports had already reserved room in the NAT map, so
+        // reuse that reservation.
         return 1;
     }
 
+    // Take over a reservation that is no longer in use, and delete its previous owner's NAT
+    // entries.
     let Some(slot) = Slot::find(LruMap::ServiceFlows, flow.time) else {
         return 0;
     };
@@ -876,7 +924,8 @@ pub extern "C" fn own_service_flow_global(
     1
 }
 
-/// See [`service_nat::store_service_flow`]. Returns 0 if the map is full.
+/// Stores the NAT entries for the requests and replies of a new service connection. Returns 0 if
+/// the map is full.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn store_service_flow_global(
@@ -896,7 +945,8 @@ pub extern "C" fn store_service_flow_global(
     ))
 }
 
-/// See [`reverse_dnat`].
+/// Looks up the service address that a backend's reply must appear to come from, and writes it to
+/// `service`. Returns 0 on success, or a drop reason if the NAT entry has expired.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn reverse_dnat_global(
@@ -904,20 +954,20 @@ pub extern "C" fn reverse_dnat_global(
     client: u32,
     service: *mut ServiceFlow,
 ) -> u64 {
-    let forgotten = u64::from(Reason::SERVICE_FLOW_EXPIRED.0);
+    let expired_reason = u64::from(Reason::SERVICE_FLOW_EXPIRED.0);
     // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
     // lends the service exclusively.
-    let (Some(flow), Some(found)) = (unsafe { flow.as_ref() }, unsafe { service.as_mut() }) else {
-        return forgotten;
+    let (Some(flow), Some(result)) = (unsafe { flow.as_ref() }, unsafe { service.as_mut() }) else {
+        return expired_reason;
     };
 
     match Maps.service_flow(&reply_key(flow, flow.destination, Client(client).tag())) {
-        Some(service) => *found = service,
-        None => return forgotten,
+        Some(service) => *result = service,
+        None => return expired_reason,
     }
     #[cfg(feature = "trial")]
     if crate::trial::has_fault(landbridge_bpf_maps::InjectedFault::WrongReverseEntry) {
-        found.port[1] ^= 1;
+        result.port[1] ^= 1;
     }
     0
 }

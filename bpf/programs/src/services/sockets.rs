@@ -1,4 +1,5 @@
-//! The maps with the services that sockets have called, and their backends.
+//! The maps that record which service each socket has called, and which backend was selected for
+//! the socket.
 //!
 //! A UDP socket keeps its backend as long as the service has it and it is not ejected, like a flow whose packets are translated:
 //!
@@ -25,7 +26,8 @@ use crate::state::tables::endpoint;
 
 #[btf_map]
 static CONNECTED: Array<ConnectedSocket, { CONNECTED_LEN as usize }> = Array::new();
-// The loader sets the size.
+
+// The size of this map is a placeholder, which the loader overrides.
 #[btf_map]
 static SOCKET_SERVICE: LruHashMap<u64, SocketTranslation, { 1 << 17 }> = LruHashMap::new();
 #[btf_map]
@@ -43,30 +45,36 @@ pub fn store_connect(socket: u64, translation: &SocketTranslation) {
     }
 }
 
-/// Stores the translation of a connect in the socket's slot. Returns false if another socket has the slot.
+/// Stores the service and backend of a connected socket in the `CONNECTED` array. Returns false if
+/// another socket occupies the array entry for this socket's cookie.
 ///
-/// If two sockets take a slot at once, one loses its translation: getpeername then shows the backend.
+/// If two sockets claim an entry at once, one of them loses its translation, and `getpeername` then
+/// returns the backend address.
 #[inline(always)]
 fn store_in_slot(socket: u64, service: &SocketTranslation) -> bool {
     let Some(slot) = CONNECTED.get_ptr_mut(ConnectedSocket::index(socket)) else {
         return false;
     };
-    // SAFETY: the kernel keeps the memory. Readers compare the cookie, which is written last.
+
+    // SAFETY: the kernel keeps the array entry while the program runs. Readers check the socket
+    // cookie, which is written last.
     unsafe {
-        let holder = &raw mut (*slot).socket_cookie;
-        let before = holder.read_volatile();
-        if before != 0 && before != socket {
+        let cookie_ptr = &raw mut (*slot).socket_cookie;
+        let previous_cookie = cookie_ptr.read_volatile();
+        if previous_cookie != 0 && previous_cookie != socket {
             (*slot).overflow += 1;
             return false;
         }
-        holder.write_volatile(0);
+
+        cookie_ptr.write_volatile(0);
         (&raw mut (*slot).translation).write_volatile(*service);
-        holder.write_volatile(socket);
+        cookie_ptr.write_volatile(socket);
     }
     true
 }
 
-/// Removes the translation of a connect. For most sockets there is none, and one array lookup is enough.
+/// Deletes the service and backend recorded for a connected socket. Most sockets have no such
+/// record, and cost only one array lookup.
 #[inline(always)]
 pub fn forget_connect(socket: u64) {
     let Some(slot) = CONNECTED.get_ptr_mut(ConnectedSocket::index(socket)) else {
@@ -76,9 +84,9 @@ pub fn forget_connect(socket: u64) {
     // CPUs change the counter at once, an entry may stay in the hash map until it is evicted; its
     // cookie is never used again.
     unsafe {
-        let holder = &raw mut (*slot).socket_cookie;
-        if holder.read_volatile() == socket {
-            holder.write_volatile(0);
+        let cookie_ptr = &raw mut (*slot).socket_cookie;
+        if cookie_ptr.read_volatile() == socket {
+            cookie_ptr.write_volatile(0);
         }
         if (*slot).overflow > 0 && SOCKET_SERVICE.remove(socket).is_ok() {
             (*slot).overflow -= 1;
@@ -86,7 +94,7 @@ pub fn forget_connect(socket: u64) {
     }
 }
 
-/// Returns the translation of a connected socket.
+/// Returns the service that a connected socket has called, and the backend selected for it.
 #[inline(always)]
 pub fn connect_translation(socket: u64) -> Option<SocketTranslation> {
     match CONNECTED.get(ConnectedSocket::index(socket)) {
@@ -96,7 +104,8 @@ pub fn connect_translation(socket: u64) -> Option<SocketTranslation> {
     }
 }
 
-/// Returns the translation of the connected socket that has sent a packet to its backend.
+/// Returns the service and backend recorded for the connected socket that sent a packet, if the
+/// packet is addressed to that backend.
 #[inline(always)]
 pub fn translation_of_sender(
     skb: *mut __sk_buff,
@@ -108,17 +117,19 @@ pub fn translation_of_sender(
     let slot = CONNECTED
         .get(ConnectedSocket::index(socket))
         .filter(|_| socket != 0)?;
-    let found = match slot.socket_cookie == socket {
+
+    let translation = match slot.socket_cookie == socket {
         true => &slot.translation,
         // SAFETY: the kernel keeps the entry while the program runs.
         false if slot.overflow > 0 => unsafe { &*SOCKET_SERVICE.get_ptr(socket)? },
         false => return None,
     };
-    (found.backend == flow.destination && found.backend_port == flow.destination_port)
-        .then_some(found)
+    (translation.backend == flow.destination && translation.backend_port == flow.destination_port)
+        .then_some(translation)
 }
 
-/// Returns the translation of the UDP socket, connected or not, that has sent a datagram to its backend.
+/// Returns the service and backend recorded for the UDP socket, connected or not, that sent a
+/// datagram to a backend.
 #[inline(always)]
 pub fn translation_of_datagram(
     skb: *mut __sk_buff,
@@ -139,24 +150,29 @@ pub fn translation_of_datagram(
 #[inline(always)]
 pub fn may_be_own(caller: *mut bpf_sock_addr, translation: &SocketTranslation) -> bool {
     const CURRENT_NAMESPACE: u64 = u64::MAX;
+
     if endpoint(&translation.backend).is_none() {
         return false;
     }
+
+    // Look for a socket with the backend's address and port in the caller's network namespace.
     let words @ [.., last] = translation.backend.words();
     let port = u16::from_ne_bytes(translation.backend_port);
-    // SAFETY: the tuple has only integers, and is valid for both sizes. A socket that is found has to be released.
+    // SAFETY: the lookup tuple contains only integers, and is large enough for IPv4 and IPv6. The
+    // socket reference that the lookup returns is released.
     unsafe {
         let mut tuple: bpf_sock_tuple = core::mem::zeroed();
-        let both = &mut tuple.__bindgen_anon_1;
+        let tuple_union = &mut tuple.__bindgen_anon_1;
         let size = if translation.backend.is_ipv4() {
-            both.ipv4.daddr = last;
-            both.ipv4.dport = port;
-            size_of_val(&both.ipv4)
+            tuple_union.ipv4.daddr = last;
+            tuple_union.ipv4.dport = port;
+            size_of_val(&tuple_union.ipv4)
         } else {
-            both.ipv6.daddr = words;
-            both.ipv6.dport = port;
-            size_of_val(&both.ipv6)
+            tuple_union.ipv6.daddr = words;
+            tuple_union.ipv6.dport = port;
+            size_of_val(&tuple_union.ipv6)
         };
+
         let socket =
             bpf_sk_lookup_udp(caller.cast(), &mut tuple, size as u32, CURRENT_NAMESPACE, 0);
         if socket.is_null() {
@@ -204,30 +220,36 @@ pub fn store_udp_peer(key: &UdpPeerKey, translation: &SocketTranslation) -> bool
 
 #[inline(always)]
 pub fn forget_udp_peer(key: &UdpPeerKey) {
-    // The lookup comes first, because it takes no lock. A removal does, even if there is no entry.
+    // Look the entry up before deleting it. A lookup takes no lock, whereas a deletion locks even
+    // if the entry does not exist.
     if udp_peer(key).is_some() {
         let _ = UDP_PEERS.remove(key);
     }
 }
 
-/// Finds the session of a socket with the service in `translation`, and writes the session's
-/// backend there. Returns the session number, the next free number if there is no such session, or
-/// 0 if the socket has too many sessions.
+/// Looks up the backend that an unconnected UDP socket last used for the service in `translation`,
+/// and writes the backend there. Each such record of a socket is a numbered session.
+///
+/// Returns the session number, the next free number if there is no such session, or 0 if the socket
+/// has too many sessions.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn find_session(socket: u64, translation: *mut SocketTranslation) -> u64 {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
     // lends the translation exclusively.
-    let Some(wanted) = (unsafe { translation.as_mut() }) else {
+    let Some(translation) = (unsafe { translation.as_mut() }) else {
         return 0;
     };
+
     let mut number = 1;
     while number <= UdpPeerKey::SESSIONS {
-        let Some(found) = udp_peer(&UdpPeerKey::session(socket, number)) else {
+        let Some(session) = udp_peer(&UdpPeerKey::session(socket, number)) else {
             return number.into();
         };
-        if found.service == reloaded(wanted).service && found.service_port == wanted.service_port {
-            *wanted = *found;
+        if session.service == reloaded(translation).service
+            && session.service_port == translation.service_port
+        {
+            *translation = *session;
             return number.into();
         }
         number += 1;
@@ -235,7 +257,8 @@ pub extern "C" fn find_session(socket: u64, translation: *mut SocketTranslation)
     0
 }
 
-/// Deletes the sessions of a closed socket, so that they do not evict the sessions of idle sockets.
+/// Deletes the backend records (sessions) of a closed UDP socket, so that they do not evict the
+/// records of idle sockets from the LRU map.
 #[inline(always)]
 pub fn forget_sessions(socket: u64) {
     let mut number = 1;

@@ -34,8 +34,8 @@ pub const EXISTING: u64 = 256;
 /// Result code for a new connection, whose NAT entries are not stored yet.
 pub const NEW: u64 = 257;
 
-/// Whether a TCP packet of a pod has to be translated, although its socket is connected to a backend. Begins the handshake of
-/// such a socket.
+/// Whether a pod's TCP packet must go to a backend other than the backend that its socket is
+/// connected to. For a first SYN, this also starts tracking the handshake.
 #[inline(always)]
 pub fn has_other_backend(ctx: &TcContext, flow: &Flow, sender: &Endpoint) -> bool {
     let skb = ctx.skb.skb;
@@ -46,7 +46,8 @@ pub fn has_other_backend(ctx: &TcContext, flow: &Flow, sender: &Endpoint) -> boo
     } else if let Some(state) = repeated(ctx, flow) {
         state.wants_other_backend() || state.is_redirected()
     } else {
-        // An earlier connection may have had the same ports.
+        // This is a first SYN, so delete any redirection left by an earlier connection with the
+        // same ports.
         is_redirected_global(flow, tag, 1);
         prepare_for_socket_global(skb, flow) != 0 && begin_global(ctx.syn(flow).0, flow) != 0
     }
@@ -89,7 +90,7 @@ pub fn redirect(ctx: &impl ReadSyn, flow: &Flow, tag: u16, receiver: &mut Servic
     redirect_global(flow, tag.into(), backend, receiver)
 }
 
-/// Counts a connection that no backend can take.
+/// Counts a failed connection to a service for which no backend is available.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn count_failure(service: *const ServiceEntry) -> u64 {
@@ -114,7 +115,8 @@ fn repeated(ctx: &impl ReadSyn, flow: &Flow) -> Option<State> {
 
 // The verifier checks each of the following global functions separately; see `state::tables`.
 
-/// See [`repeated`].
+/// Records a retransmitted SYN in its handshake, and returns the packed handshake state. Returns
+/// `u64::MAX` if the packet belongs to no tracked handshake.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn repeated_global(syn: u64, flow: *const Flow) -> u64 {
@@ -126,7 +128,8 @@ pub extern "C" fn repeated_global(syn: u64, flow: *const Flow) -> u64 {
         return u64::MAX;
     };
 
-    // Some scanners use one sequence number for all connections.
+    // Handshakes are keyed by client and sequence number. Compare the ports and the destination
+    // too, because some scanners use one sequence number for all connections.
     let ports = (handshake.client_port, handshake.called_port);
     if ports != (flow.source_port, flow.destination_port) || handshake.called != flow.destination {
         return u64::MAX;
@@ -141,7 +144,8 @@ pub extern "C" fn repeated_global(syn: u64, flow: *const Flow) -> u64 {
     }
 }
 
-/// Whether a connection has left the backend that its socket is connected to. With `forget`, it deletes the entry.
+/// Returns 1 if a connection was retried on a backend other than the backend that its socket is
+/// connected to. If `forget` is nonzero, the NAT entry for that redirection is deleted.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_redirected_global(flow: *const Flow, tag: u32, forget: u32) -> u64 {
@@ -173,11 +177,13 @@ pub extern "C" fn prepare_for_socket_global(skb: *mut __sk_buff, flow: *const Fl
         return 0;
     };
 
-    let Some(new) = new_handshake() else { return 0 };
-    new.frontend = called_service(socket, protocol::TCP);
-    new.client = flow.source;
-    new.tried[0].address = flow.destination;
-    new.tried[0].port = flow.destination_port;
+    let Some(handshake) = new_handshake() else {
+        return 0;
+    };
+    handshake.frontend = called_service(socket, protocol::TCP);
+    handshake.client = flow.source;
+    handshake.tried[0].address = flow.destination;
+    handshake.tried[0].port = flow.destination_port;
     1
 }
 
@@ -195,15 +201,19 @@ pub extern "C" fn prepare_for_packet_global(
         return 0;
     };
 
-    let Some(new) = new_handshake() else { return 0 };
-    new.frontend = service_key(&request_key(flow, 0), scope as u8);
-    new.client = flow.source;
-    new.tried[0].address = backend.address;
-    new.tried[0].port = backend.port;
+    let Some(handshake) = new_handshake() else {
+        return 0;
+    };
+    handshake.frontend = service_key(&request_key(flow, 0), scope as u8);
+    handshake.client = flow.source;
+    handshake.tried[0].address = backend.address;
+    handshake.tried[0].port = backend.port;
     1
 }
 
-/// Completes and stores the new handshake. Returns 1 if its first backend is ejected or at its limit.
+/// Completes the handshake that was prepared in per-CPU scratch memory, and stores it so that the
+/// connection can be retried. `syn` is a packed [`Syn`]. Returns 1 if the first backend must be
+/// skipped because it is ejected or at its connection limit.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
@@ -211,37 +221,49 @@ pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
-    let Some(new) = new_handshake() else { return 0 };
-    // SAFETY: the kernel keeps the entry while the program runs.
-    let Some(service) = find_service(&mut new.frontend).map(|service| unsafe { &*service }) else {
+    let Some(handshake) = new_handshake() else {
         return 0;
     };
+    // SAFETY: the kernel keeps the entry while the program runs.
+    let Some(service) = find_service(&mut handshake.frontend).map(|service| unsafe { &*service })
+    else {
+        return 0;
+    };
+
+    // Zero attempts means that the service has neither retries nor outlier detection.
     if service.tries == 0 {
         return 0;
     }
 
-    new.service = service.service;
-    new.state = State::new(service.all_backends().min(service.tries.into())).0;
+    // A connection gets at most one attempt per backend.
+    handshake.service = service.service;
+    handshake.state = State::new(service.all_backends().min(service.tries.into())).0;
     // A SYN with data (TCP Fast Open) gets a single attempt, so that its data cannot reach two
     // backends.
     if Syn(syn).has_data() {
-        new.state = State::new(1).0;
+        handshake.state = State::new(1).0;
     }
-    if take_allowance_global(&raw const *new, service, &raw const new.tried[0]) == 0 {
-        new.state = State(new.state).after(Event::Skipped).0;
+    if take_allowance_global(
+        &raw const *handshake,
+        service,
+        &raw const handshake.tried[0],
+    ) == 0
+    {
+        handshake.state = State(handshake.state).after(Event::Skipped).0;
     }
 
-    new.called = flow.destination;
-    new.called_port = flow.destination_port;
-    new.client_port = flow.source_port;
-    new.tried[1] = TriedBackend::default();
-    new.tried[2] = TriedBackend::default();
-    new.sent_at = now();
+    // Overwrite the remaining fields, which still hold the values of the previous handshake.
+    handshake.called = flow.destination;
+    handshake.called_port = flow.destination_port;
+    handshake.client_port = flow.source_port;
+    handshake.tried[1] = TriedBackend::default();
+    handshake.tried[2] = TriedBackend::default();
+    handshake.sent_at = now();
 
     let is_stored = Syn(syn)
         .sequence()
-        .is_some_and(|sequence| insert_handshake(&flow.source, sequence, new));
-    u64::from(is_stored && State(new.state).is_skipped())
+        .is_some_and(|sequence| insert_handshake(&flow.source, sequence, handshake));
+    u64::from(is_stored && State(handshake.state).is_skipped())
 }
 
 #[unsafe(no_mangle)]
@@ -257,8 +279,8 @@ pub extern "C" fn remove_handshake_global(syn: u64, flow: *const Flow) -> u64 {
     0
 }
 
-/// Charges a new connection to the allowances of a backend. Returns 0 if the backend is ejected for
-/// the client, or at its connection limit.
+/// Counts a new connection against a backend's outlier detection quota and its connection limit.
+/// Returns 0 if the backend is ejected for the client, or at its connection limit.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn take_allowance_global(
@@ -283,13 +305,15 @@ pub extern "C" fn take_allowance_global(
         return 0;
     }
 
-    // The connection limit is shared by all clients and services of the backend.
+    // The connection limit is shared by all clients and services of the backend, so its key names
+    // neither.
     key.client = BackendKey::OUTSIDE;
     key.service = BackendKey::UNKNOWN_SERVICE;
     u64::from(service.has_limit == 0 || allowance(&key, -1))
 }
 
-/// Moves a handshake to the best other backend, if there is one. Returns 0 if all backends are at their limit.
+/// Moves a connection attempt to the best substitute backend, if there is one. Returns 0 if the
+/// connection must be refused because all backends are at their connection limit.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
@@ -299,6 +323,8 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
     };
 
     let state = state_of(handshake);
+
+    // Record the failed backend's cluster and node, so that the search prefers backends elsewhere.
     if let Some(failed) = tried(handshake, state.present()) {
         locate(failed);
     }
@@ -307,6 +333,8 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
     let service = service(&frontend).unwrap_or(core::ptr::null_mut());
     let substitute_index = find_substitute(service, handshake, Search::RANDOM);
     let Some(backend) = substitute_index.and_then(|index| ServiceMaps.backend(index)) else {
+        // There is no substitute. Keep trying the current backend, unless it was skipped without
+        // ever being sent a SYN.
         if state.is_skipped() {
             count_failure(service);
             return 0;
@@ -315,6 +343,7 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
         return 1;
     };
 
+    // A skipped backend has not used up an attempt, so the substitute takes its place.
     let handshake_ptr = &raw const *handshake;
     let Some(next_backend) = tried(handshake, state.present() + u32::from(!state.is_skipped()))
     else {
@@ -336,15 +365,18 @@ fn locate(backend: &mut TriedBackend) {
     backend.node = entry.node.0;
 }
 
-/// The parameters of a search for a substitute, in one word so that global functions can take them.
+/// The seed and protocol of a search for a substitute backend, packed into one integer so that
+/// global BPF functions can take them as one argument.
 #[derive(Clone, Copy)]
 pub struct Search(u64);
 
 impl Search {
-    /// A search with a random seed. The protocol is taken from the handshake.
+    /// Searches for a substitute backend with a random seed, and takes the protocol from the
+    /// handshake.
     pub const RANDOM: Self = Self(0);
 
-    /// A search for a socket of the node. The same `seed` finds the same substitute.
+    /// Returns the search parameters for one of the node's own sockets. The same `seed` finds the
+    /// same substitute backend.
     #[inline(always)]
     pub const fn for_node(seed: u32, is_udp: bool) -> Self {
         Self((is_udp as u64) << 32 | seed as u64)
@@ -373,7 +405,8 @@ pub fn find_substitute(
     (Rank((best >> 32) as u32) >= Rank::USABLE).then_some(best as u32)
 }
 
-/// See [`find_substitute`]. Returns the [`Rank`] in the upper half, and the index.
+/// Compares a fixed number of candidate backends to find the best substitute. Returns its [`Rank`]
+/// in the upper 32 bits, and its index in `BACKENDS` in the lower 32 bits.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn find_substitute_global(
@@ -389,7 +422,9 @@ pub extern "C" fn find_substitute_global(
     best
 }
 
-/// Returns a [`Search`] with its final seed. With session affinity, all connections of a client get the same substitute.
+/// Chooses the seed for a substitute backend search, and returns the updated [`Search`]. With
+/// session affinity, the seed depends only on the client, so all its connections get the same
+/// substitute.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn seed_global(
@@ -446,7 +481,8 @@ pub extern "C" fn better_global(
     }
 }
 
-/// Returns the [`Rank`] of the backend with an index.
+/// Rates the backend at `index` in `BACKENDS` as a substitute, and returns its [`Rank`]. Higher is
+/// better, and 0 means unusable. `handshake` is null for the node's own sockets.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn rank_global(
@@ -469,6 +505,8 @@ pub extern "C" fn rank_global(
     let mut key = BackendKey::limit(backend.address, backend.port);
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(handshake) = (unsafe { handshake.as_mut() }) else {
+        // The node's sockets have no earlier attempts. Only ejection and standby status (weight 0)
+        // lower the rank.
         key.client = BackendKey::NODE;
         key.service = service.service;
         key.is_udp = Search(search).is_udp().into();
@@ -477,11 +515,13 @@ pub extern "C" fn rank_global(
             .into();
     };
 
+    // A backend at its connection limit is unusable. A change of 0 only reads the remaining quota.
     key.is_udp = (handshake.frontend.protocol == protocol::UDP).into();
     if service.has_limit != 0 && !allowance(&key, 0) {
         return 0;
     }
 
+    // Ejected backends rank lower, and so do standby backends except for the last attempt.
     key.client = handshake.client;
     key.service = service.service;
     let is_ejected = !client_allowance(&mut key, is_of_external_client(handshake), 0);
@@ -491,13 +531,16 @@ pub extern "C" fn rank_global(
         backend.weight == 0,
         !state.is_skipped() && state.is_before_last(),
     );
+
+    // If the first backend was skipped, there is no failed attempt to take into account.
     if state.is_skipped() {
         return rank.0.into();
     }
 
     let lowered_rank = after_tries_global(handshake, backend, rank.0);
-    // With session affinity, a client gets the same substitute backend before and after its own
-    // backend is ejected.
+
+    // With session affinity, failed attempts only exclude backends and do not lower ranks, so that
+    // a client gets the same substitute before and after its own backend is ejected.
     if service.affinity_seconds > 0 && lowered_rank != 0 {
         rank.0.into()
     } else {
@@ -505,8 +548,8 @@ pub extern "C" fn rank_global(
     }
 }
 
-/// Lowers the rank of a backend according to the failed attempts of a handshake. See
-/// [`Rank::after`].
+/// Lowers the rank of a candidate backend that shares a cluster or node with a failed attempt of
+/// the handshake. Returns 0 if the candidate itself has already failed. See [`Rank::after`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn after_tries_global(
@@ -520,6 +563,7 @@ pub extern "C" fn after_tries_global(
         return 0;
     };
 
+    // With three attempts, at most two can have failed, so no loop is needed.
     const _: () = assert!(MAX_TRIES == 3);
     let mut candidate = TriedBackend {
         address: backend.address,
@@ -539,7 +583,8 @@ pub extern "C" fn after_tries_global(
     .into()
 }
 
-/// See [`redirect`].
+/// Writes the NAT entry that sends a connection to `backend` to `receiver`. Returns [`EXISTING`] if
+/// the entry is already stored, [`NEW`] if the caller must store it, or a drop reason.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn redirect_global(

@@ -1,5 +1,6 @@
-//! The maps about the health of backends: results of connections, allowances for new connections, and the backends whose
-//! datagrams are counted.
+//! The maps for outlier detection and connection limits: connection results, the number of new
+//! connections that each backend may still get (its allowance), and the backends whose traffic is
+//! sampled.
 
 use core::arch::asm;
 
@@ -22,7 +23,8 @@ static CONNECT_STATS: ByBackend<ConnectStats, { BACKEND_KEYS_LEN as usize }> = H
 static EXTERNAL_STATS: ByBackend<ConnectStats, { EXTERNAL_STATS_LEN as usize }> = HashMap::new();
 #[btf_map]
 static ALLOWANCES: ByBackend<Allowance, { BACKEND_KEYS_LEN as usize }> = HashMap::new();
-// The loader sets the size.
+
+// The size of this map is a placeholder, which the loader overrides.
 #[btf_map]
 static OBSERVED: LruHashMap<BackendKey, ObservedBackend, { OBSERVED_LEN as usize }> =
     LruHashMap::new();
@@ -30,7 +32,7 @@ static OBSERVED: LruHashMap<BackendKey, ObservedBackend, { OBSERVED_LEN as usize
 /// The initial value of a statistics entry. It is a static because the stack has no room for it.
 static NO_STATS: ConnectStats = ConnectStats([0; 7]);
 
-/// Adds to a word atomically.
+/// Atomically adds `amount` to the 64-bit integer that `word` points to.
 ///
 /// # Safety
 /// `word` has to be valid and aligned.
@@ -48,15 +50,16 @@ unsafe fn add(word: *mut i64, amount: i64) {
 pub struct Counts(*mut ConnectStats);
 
 impl Counts {
-    /// Returns the counts of a pod or of the node, or `None` if the map has no room for a new
-    /// entry. The agent empties the map twice a second.
+    /// Returns the connection result counters for a client that is a pod or the node, or `None` if
+    /// the map has no room for a new entry. The agent empties the map twice a second.
     #[inline(always)]
     pub fn of(key: &BackendKey) -> Option<Self> {
         Self::find_or_insert(&CONNECT_STATS, key)
     }
 
-    /// Returns the counts of an external client. If there are too many external clients, it changes `key` and returns the counts of
-    /// [`BackendKey::OUTSIDE`], so that a flood cannot hide successes and refusals.
+    /// Returns the connection result counters for an external client. If there are too many
+    /// external clients, `key` is changed to the shared client [`BackendKey::OUTSIDE`], so that a
+    /// flood cannot hide successes and refusals.
     #[inline(always)]
     pub fn of_external(key: &mut BackendKey) -> Option<Self> {
         Self::of_client(key, true)
@@ -89,7 +92,8 @@ impl Counts {
 
     #[inline(always)]
     pub fn add(self, result: ConnectResult, amount: i64) {
-        // SAFETY: the kernel keeps the entry while the program runs, and each result has a word.
+        // SAFETY: the kernel keeps the entry while the program runs, and the entry has one counter
+        // for each `ConnectResult`.
         unsafe { add(self.0.cast::<i64>().add(result as usize), amount) };
     }
 }
@@ -102,7 +106,8 @@ pub fn count_result(key: &BackendKey, result: ConnectResult) {
     }
 }
 
-/// Returns the entry of an observed backend. See [`ObservedBackend`] for the key.
+/// Returns the sampling state of a backend whose traffic is monitored for outlier detection. See
+/// [`ObservedBackend`] for the key.
 #[inline(always)]
 pub fn observed(key: &BackendKey) -> Option<&'static mut ObservedBackend> {
     // SAFETY: the kernel keeps the entry while the program runs. If two CPUs write it at once, a sample is counted twice.
@@ -111,7 +116,8 @@ pub fn observed(key: &BackendKey) -> Option<&'static mut ObservedBackend> {
         .map(|entry| unsafe { &mut *entry })
 }
 
-/// Counts the traffic of `key` for its service from now on. It changes the service in `key`.
+/// Starts sampling the traffic between the client and the backend in `key`, and attributes it to
+/// the service in `key`. The service ID in `key` is cleared as a side effect.
 #[inline(always)]
 pub fn observe(key: &mut BackendKey) {
     /// The initial value of an `OBSERVED` entry. It is a static because the stack has no room for
@@ -134,7 +140,8 @@ pub fn observe(key: &mut BackendKey) {
     }
 }
 
-/// Whether a backend is ejected or on trial for a client.
+/// Whether outlier detection limits a client's new connections to a backend, because the backend is
+/// ejected or is being tested after an ejection.
 #[inline(always)]
 pub fn has_allowance(key: &BackendKey) -> bool {
     ALLOWANCES.get_ptr(key).is_some()
@@ -150,7 +157,9 @@ pub fn is_ejected(key: &BackendKey) -> bool {
     })
 }
 
-/// Like [`allowance`]. An external client also needs the allowance of [`BackendKey::OUTSIDE`], which then is the client in `key`.
+/// Returns whether a client may open a connection to a backend, and adds `change` to the client's
+/// remaining quota. An external client must also pass the quota that all external clients share,
+/// for which `key` is changed to [`BackendKey::OUTSIDE`].
 #[inline(always)]
 pub fn client_allowance(key: &mut BackendKey, is_external: bool, change: i64) -> bool {
     if !allowance(key, change) {
@@ -163,8 +172,8 @@ pub fn client_allowance(key: &mut BackendKey, is_external: bool, change: i64) ->
     allowance(key, change)
 }
 
-/// Returns whether a backend may get a new connection, and adds `change` to its allowance. A change
-/// of -1 consumes one connection if the connection is allowed.
+/// Returns whether a backend may get a new connection, and adds `change` to the number of
+/// connections that it may still get. A change of -1 applies only if the connection is allowed.
 ///
 /// If two CPUs consume the last connection at once, both succeed.
 #[inline(always)]

@@ -1,4 +1,4 @@
-//! The maps of connections and fragments.
+//! The connection tracking table, and the map that remembers the ports of fragmented datagrams.
 
 use core::arch::asm;
 
@@ -24,7 +24,7 @@ use landbridge_bpf_verdict::{
 use crate::state::metrics::{count_no_room, is_written};
 use crate::state::tables::{Maps, to_result};
 
-// The loader sets the size.
+// The size of the connection table is a placeholder, which the loader overrides.
 #[btf_map]
 static CONNECTIONS: Array<Connection, { 1 << 18 }, { BPF_F_MMAPABLE as usize }> = Array::new();
 #[btf_map]
@@ -33,12 +33,13 @@ static CONNECTION_STATES: Array<ConnectionGroup, { (1 << 14) + 1 }, { BPF_F_MMAP
 #[btf_map]
 static FRAGMENTS: LruHashMap<FragmentKey, FragmentPorts, { 1 << 13 }> = LruHashMap::new();
 
-/// The number of groups in `CONNECTION_STATES`. One more element after the groups holds the hash
-/// secret.
+/// The number of hash buckets (groups) in `CONNECTION_STATES`. One more element after the buckets
+/// holds the hash secret.
 #[unsafe(no_mangle)]
 static CONNECTION_GROUPS: Global<u32> = Global::new(1 << 14);
 
-/// A group of `CONNECTION_STATES`.
+/// One hash bucket (group) of the connection table. Each of its slots holds the state of one
+/// connection.
 struct Slots {
     states: *mut u64,
     /// The index in `CONNECTIONS` of the first entry of this group (a bucket of the connection
@@ -58,11 +59,11 @@ impl Slots {
 
     #[inline(always)]
     fn pointer(&self, slot: usize) -> *mut u64 {
-        // SAFETY: `slot` is below the number of slots in a group.
+        // SAFETY: `slot` is less than the number of entries in a hash bucket.
         unsafe { self.states.add(slot) }
     }
 
-    /// Returns [`Connection::flags`].
+    /// Returns the `PROXIED` bit of [`Connection::flags`] for one connection of this hash bucket.
     #[inline(always)]
     fn flags(&self, slot: usize) -> u32 {
         CONNECTIONS
@@ -71,8 +72,8 @@ impl Slots {
     }
 }
 
-/// Masks a slot number so that the verifier knows its bounds. This uses assembly because the
-/// compiler would remove an ordinary mask as redundant.
+/// Masks an index within a hash bucket so that the verifier knows its bounds. This uses assembly
+/// because the compiler would remove an ordinary mask as redundant.
 #[inline(always)]
 fn bounded_slot(mut slot: usize) -> usize {
     const LAST: usize = CONNECTIONS_PER_GROUP - 1;
@@ -83,11 +84,12 @@ fn bounded_slot(mut slot: usize) -> usize {
     slot
 }
 
-/// Result of [`locate_connection`].
+/// The place in the connection table where [`locate_connection`] has found a connection, or where
+/// the connection would be stored.
 struct Found {
     group: u32,
     fingerprint: u32,
-    /// The slot with this fingerprint.
+    /// The index of the bucket entry whose fingerprint (a short hash of the key) matches, if any.
     slot: Option<usize>,
     /// Whether the table entry matches the full connection key, and not only the fingerprint (a
     /// short hash of the key).
@@ -97,8 +99,8 @@ struct Found {
 impl Found {
     const NOWHERE: u64 = u64::MAX;
 
-    /// Packs the result, from the lowest bits on: fingerprint (28 bits), slot (5), whether the key matches
-    /// (1), group.
+    /// Packs a lookup result into one integer. From the lowest bits: the fingerprint (28 bits), the
+    /// index within the bucket (5), whether the key matches (1), and the bucket number.
     #[inline(always)]
     const fn number(self) -> u64 {
         let slot = match self.slot {
@@ -115,10 +117,11 @@ impl Found {
     #[inline(always)]
     fn of(number: u64) -> Option<Self> {
         let slot = (number >> 28) as usize % (2 * CONNECTIONS_PER_GROUP);
-        // Bound the number even if there is no slot, so that a verifier that merges both branches
+
+        // Mask the index even if no entry was found, so that a verifier that merges both branches
         // does not see an unbounded value.
         let bounded = bounded_slot(slot);
-        let found = Self {
+        let location = Self {
             group: (number >> 34) as u32,
             fingerprint: number as u32 & FINGERPRINT,
             slot: if slot < CONNECTIONS_PER_GROUP {
@@ -132,11 +135,12 @@ impl Found {
         if number == Self::NOWHERE {
             None
         } else {
-            Some(found)
+            Some(location)
         }
     }
 
-    /// The slot of the connection within its group.
+    /// Returns the hash bucket of the connection and its index within the bucket, if the connection
+    /// exists.
     #[inline(always)]
     fn slot(&self) -> Option<(Slots, usize)> {
         if self.is_it {
@@ -147,7 +151,8 @@ impl Found {
     }
 }
 
-/// See [`side_hash`].
+/// Hashes the address and port of one end of a connection with the connection table's secret. See
+/// [`side_hash`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn hash_side(address: *const Address, port: u32) -> u64 {
@@ -193,15 +198,15 @@ pub extern "C" fn locate_connection(key: *const ConnectionKey) -> u64 {
     .number()
 }
 
-/// Length of a key in words of 8 bytes.
+/// The length of a connection key in 64-bit words.
 const KEY_WORDS: usize = size_of::<ConnectionKey>() / size_of::<u64>();
 
-/// A key as words, without a copy. The compiler must not know where the pointer comes from, or it would keep
-/// one pointer per word on the stack.
+/// Returns a pointer to a connection key as 64-bit words. The pointer's origin is hidden from the
+/// compiler, which would otherwise keep one pointer per word on the stack.
 #[inline(always)]
 fn words_of(key: &ConnectionKey) -> *const u64 {
     let mut words: *const u64 = core::ptr::from_ref(key).cast();
-    // SAFETY: the pointer does not change.
+    // SAFETY: the assembly only assigns a register to itself.
     unsafe { asm!("{words} = {words}", words = inout(reg) words, options(pure, nomem, nostack)) };
     words
 }
@@ -209,19 +214,21 @@ fn words_of(key: &ConnectionKey) -> *const u64 {
 impl Group for Slots {
     #[inline(always)]
     fn state(&self, slot: usize) -> u64 {
-        // SAFETY: the slot is within the group. Other CPUs may write it, but only whole words.
+        // SAFETY: the index is within the hash bucket. Other CPUs may write the connection state,
+        // but only as a whole word.
         unsafe { self.pointer(slot).read_volatile() }
     }
 
     #[inline(always)]
     fn set_state(&self, slot: usize, state: u64) {
-        // SAFETY: the slot is within the group, and all CPUs write the state as a whole word.
+        // SAFETY: the index is within the hash bucket, and all CPUs write the connection state as a
+        // whole word.
         unsafe { self.pointer(slot).write_volatile(state) }
     }
 
     #[inline(always)]
     fn compare_exchange(&self, slot: usize, old: u64, new: u64) -> bool {
-        // SAFETY: the slot is within the group, so the pointer refers to a map value.
+        // SAFETY: the index is within the hash bucket, so the pointer refers to a map value.
         unsafe { compare_exchange(self.pointer(slot), old, new) }
     }
 
@@ -235,8 +242,8 @@ impl Group for Slots {
         let key_words = words_of(key);
         let mut word = 0;
         while word < KEY_WORDS {
-            // SAFETY: a connection starts with its key. A slot that is being rewritten has another
-            // fingerprint by now.
+            // SAFETY: a connection entry starts with its key. An entry that another CPU is
+            // rewriting already has a different fingerprint.
             if unsafe {
                 stored_words.add(word).read_volatile() != key_words.add(word).read_volatile()
             } {
@@ -257,13 +264,13 @@ impl Group for Slots {
         let key_words = words_of(key);
         let mut word = 0;
         while word < KEY_WORDS {
-            // SAFETY: a connection starts with its key, and only the CPU that locked the slot
-            // writes to it.
+            // SAFETY: a connection entry starts with its key, and only the CPU that locked the
+            // entry writes to it.
             unsafe { stored_words.add(word).write_volatile(*key_words.add(word)) };
             word += 1;
         }
 
-        // SAFETY: `connection` points to a map value, and this CPU has locked its slot.
+        // SAFETY: `connection` points to a map value, and this CPU has locked that entry.
         unsafe {
             (&raw mut (*connection).peer).write_volatile(peer);
             (&raw mut (*connection).flags).write_volatile(0);
@@ -306,7 +313,7 @@ impl Group for Slots {
     }
 }
 
-/// Adds 1. Assembly, so that the compiler does not unroll the loops that use it.
+/// Increments a loop counter in assembly, so that the compiler does not unroll the loop.
 #[inline(always)]
 fn opaque_increment(mut number: usize) -> usize {
     // SAFETY: the assembly only does arithmetic on a register.
@@ -314,7 +321,8 @@ fn opaque_increment(mut number: usize) -> usize {
     number
 }
 
-/// See [`Group::slot_to_reuse`].
+/// Returns the index of the entry in a hash bucket that a new connection may overwrite: a free or
+/// expired entry, or else the entry that expires first.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn slot_to_reuse_global(group: u32, now: u64) -> u64 {
@@ -328,7 +336,9 @@ impl Connections for Maps {
     fn create_connection(&self, key: &ConnectionKey, peer: u32, flags: u32, now: u64) -> bool {
         let create =
             || create_connection_global(key, locate_connection(key), peer, flags, now) != 0;
-        // The first attempt fails if another CPU writes the slot at the same time.
+
+        // Try the insertion twice, because it fails if another CPU writes the same table entry at
+        // the same time.
         let is_kept = create() || create();
         is_written(LruMap::Connections, if is_kept { Ok(()) } else { Err(0) })
     }
@@ -385,7 +395,7 @@ pub unsafe fn compare_exchange(word: *mut u64, old: u64, new: u64) -> bool {
 impl Fragments for Maps {
     #[inline(always)]
     fn fragment_ports(&self, key: &FragmentKey) -> Option<FragmentPorts> {
-        // SAFETY: entries are replaced as a whole, and copied at once.
+        // SAFETY: map entries are only replaced as a whole, and the value is copied immediately.
         unsafe { FRAGMENTS.get(key) }.copied()
     }
 
@@ -414,7 +424,8 @@ impl Fragments for Maps {
 
 // The verifier checks each of the following global functions separately; see `state::tables`.
 
-/// See [`Fragments::fill_in_ports`].
+/// Copies the ports of a datagram's first fragment into the flow of a later fragment. Returns 0 on
+/// success, or a drop reason.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn fill_in_ports_global(flow: *mut Flow) -> u64 {
@@ -427,7 +438,7 @@ pub extern "C" fn fill_in_ports_global(flow: *mut Flow) -> u64 {
     }
 }
 
-/// See [`Fragments::remember_ports`].
+/// Stores the ports of a first IP fragment for the later fragments of its datagram.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn remember_ports_global(flow: *const Flow) -> u64 {
@@ -438,7 +449,8 @@ pub extern "C" fn remember_ports_global(flow: *const Flow) -> u64 {
     0
 }
 
-/// See [`Connections::connection_flags`].
+/// Returns the flags of the connection that [`locate_connection`] has found at `location`, or
+/// [`UNKNOWN`] if the connection is missing or has expired.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn connection_flags_global(location: u64, now: u64) -> u64 {
@@ -457,7 +469,9 @@ pub extern "C" fn connection_flags_global(location: u64, now: u64) -> u64 {
     }
 }
 
-/// See [`Connections::create_connection`]. Returns 0 if there is no room.
+/// Inserts a connection into the connection table, at the `location` that [`locate_connection`] has
+/// returned for `key`. `peer` is the identity of the other side, and `now` is in nanoseconds.
+/// Returns 0 if the connection could not be stored.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn create_connection_global(
@@ -491,6 +505,7 @@ pub extern "C" fn create_connection_global(
         return 0;
     };
 
+    // Evicting a live connection counts as a table overflow in the metrics.
     if connection_table::has_evicted(previous_state, fingerprint, now) {
         count_no_room(LruMap::Connections);
     }
@@ -503,7 +518,8 @@ pub fn remaining_lifetime(key: &ConnectionKey, now: u64) -> u32 {
     (expiry_global(locate_connection(key)) as u32).saturating_sub(coarse_time(now))
 }
 
-/// Returns when a connection expires; 0 if there is none.
+/// Returns the expiry time of the connection at `location` in the unit of [`coarse_time`], or 0 if
+/// the connection does not exist.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn expiry_global(location: u64) -> u64 {
@@ -517,7 +533,8 @@ pub extern "C" fn expiry_global(location: u64) -> u64 {
         .map_or(0, |entry| entry.expires_at.into())
 }
 
-/// See [`Connections::update_connection`].
+/// Updates the flags and lifetime of the connection at `location` for a packet. Returns the
+/// [`ConntrackStatus`], or [`UNKNOWN`] if the connection does not exist.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn update_connection_global(
@@ -540,7 +557,8 @@ pub extern "C" fn update_connection_global(
     }
 }
 
-/// See [`service_nat::track_request`]. Returns the drop reason, or the [`ConntrackStatus`] in the second byte.
+/// Tracks an external client's packet to a backend with the identity `backend`. Returns a drop
+/// reason, or the [`ConntrackStatus`] in the second byte.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn track_request_global(flow: *const Flow, backend: u32, has_dsr: u32) -> u64 {
@@ -580,7 +598,8 @@ pub fn is_reply(flow: &Flow, sender: &Endpoint) -> bool {
     Maps.has_connection(&replied, to_nanoseconds(flow.time))
 }
 
-/// Returns the [peer](ConnectionEntry::peer) of the connection that a pod has opened with a packet, or 0.
+/// Returns the [peer identity](ConnectionEntry::peer) stored for the connection of a pod's outgoing
+/// packet, or 0 if the connection is not tracked.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn peer_of_connection(flow: *const Flow, tag: u32) -> u64 {
@@ -602,7 +621,8 @@ pub extern "C" fn peer_of_connection(flow: *const Flow, tag: u32) -> u64 {
         .map_or(0, |connection| connection.peer.into())
 }
 
-/// Returns the index in `CONNECTIONS` of the connection that an external client has opened with a packet, or an invalid index.
+/// Returns the index in `CONNECTIONS` of the connection that an external client's packet belongs
+/// to, or `u32::MAX` if the connection is not tracked.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn index_of_external(flow: *const Flow) -> u64 {
@@ -618,7 +638,8 @@ pub extern "C" fn index_of_external(flow: *const Flow) -> u64 {
     }
 }
 
-/// Returns the progress of the connection with an [index](index_of_external).
+/// Returns the TCP progress record, used for outlier detection, of the connection at this
+/// [index](index_of_external) in the connection table.
 #[inline(always)]
 pub fn progress_at(index: u32) -> Option<&'static mut Progress> {
     // SAFETY: the kernel keeps the entry while the program runs. The packets of one client arrive on one CPU.
@@ -654,7 +675,8 @@ pub extern "C" fn set_confirmed_peer(
     set_flags(flow, tag, direction, flags)
 }
 
-/// Returns what [`set_confirmed_peer`] has stored, or 0.
+/// Returns the peer identity that the proxy has confirmed for a connection, or 0 if it has
+/// confirmed none.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn confirmed_peer(flow: *const Flow, tag: u32, direction: u32) -> u64 {
@@ -675,7 +697,8 @@ fn set_flags(flow: *const Flow, tag: u32, direction: u32, flags: u32) -> u64 {
     0
 }
 
-/// Finds the connection of a packet from its client, at the pod with this tag.
+/// Returns the connection table entry for a client-to-server packet, as tracked at the pod
+/// identified by `tag`.
 #[inline(always)]
 fn connection_at_pod(flow: *const Flow, tag: u32, direction: u32) -> Option<*mut Connection> {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.

@@ -1,4 +1,5 @@
-//! The maps of the prefilter, and of the addresses where tunnels start.
+//! The maps for external traffic: blocked source CIDRs (the prefilter), nodes that may forward for
+//! direct server return, external service addresses, and tunnel source addresses for XDP.
 
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,

@@ -1,4 +1,5 @@
-//! The maps that keep a pod with a reused address apart from nodes with outdated records.
+//! The maps that isolate (fence) a pod with a reused IP from nodes that may still attribute the IP
+//! to a deleted pod.
 //!
 //! A fence applies to both directions. The other node would give the pod's packets the identity of the previous pod, and the pod
 //! could make the traffic for the previous pod look like replies.
@@ -22,7 +23,9 @@ static STALE_NODES: HashMap<
     { BPF_F_NO_PREALLOC as usize },
 > = HashMap::new();
 
-/// Returns 1 if the pod at `interface` must not send or receive a packet. `peer` is the identity of the other side.
+/// Returns 1 if a packet must be dropped because the pod at `interface` reuses an IP, and the
+/// peer's node may not know yet that the previous pod is gone. `peer` is the identity of the other
+/// side.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_fenced(interface: u32, is_ingress: u32, flow: *const Flow, peer: u32) -> u64 {
@@ -30,39 +33,43 @@ pub extern "C" fn is_fenced(interface: u32, is_ingress: u32, flow: *const Flow, 
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
     };
-    let Some(required) = required_epoch(interface) else {
+    let Some(minimum_epoch) = required_epoch(interface) else {
         return 0;
     };
-    if required == NOT_WITHDRAWN {
-        // The probes of the kubelet have to pass.
+    if minimum_epoch == NOT_WITHDRAWN {
+        // The IP is still published for the previous pod. Allow only the local node, so that
+        // kubelet probes pass.
         return u64::from(peer != identity::HOST);
     }
 
-    // An address without a node may itself be the underlay address of a node.
+    // Find the IP of the peer's node. If the ipcache names no node, use the peer's address, which
+    // may itself be a node IP.
     let mut address = if is_ingress != 0 {
         flow.source
     } else {
         flow.destination
     };
-    let number = ipcache_entry(&address).node;
-    if number != NodeNumber::NONE
-        && let Some(node) = Maps.node(number)
+    let node_number = ipcache_entry(&address).node;
+    if node_number != NodeNumber::NONE
+        && let Some(node) = Maps.node(node_number)
     {
         address = node.underlay;
     }
-    u64::from(confirmed_epoch(&address) < required)
+    u64::from(confirmed_epoch(&address) < minimum_epoch)
 }
 
-/// Returns the epoch that nodes must have confirmed to reach the pod at `interface`, if that pod has a fence.
+/// Returns the epoch (a counter of address withdrawals) that other nodes must have confirmed to
+/// reach the pod at `interface`, or `None` if all nodes may reach the pod.
 #[inline(always)]
 pub fn required_epoch(interface: u32) -> Option<u64> {
-    // SAFETY: the value is copied at once.
+    // SAFETY: the map value is a single integer, which is copied immediately.
     unsafe { FENCES.get(interface) }.copied()
 }
 
-/// Returns the epoch that the node with this underlay address has confirmed, or the largest number if it is not behind.
+/// Returns the latest epoch (a counter of address withdrawals) that the node with this IP has
+/// confirmed, or `u64::MAX` if the node is up to date.
 #[inline(always)]
 pub fn confirmed_epoch(node: &Address) -> u64 {
-    // SAFETY: the value is copied at once.
+    // SAFETY: the map value is a single integer, which is copied immediately.
     unsafe { STALE_NODES.get(node) }.map_or(u64::MAX, |epoch| *epoch)
 }

@@ -1,5 +1,5 @@
-//! The map of open TCP handshakes with services, and the answers of backends. See
-//! [`handshake`](landbridge_bpf_verdict::handshake) for the rules.
+//! The map of unfinished TCP handshakes with services, which records how each attempted backend has
+//! answered. See [`handshake`](landbridge_bpf_verdict::handshake) for the rules.
 
 use aya_ebpf::{
     btf_maps::{LruHashMap, PerCpuArray},
@@ -18,11 +18,12 @@ use crate::state::connections::compare_exchange;
 #[btf_map]
 static HANDSHAKES: LruHashMap<HandshakeKey, Handshake, { HANDSHAKES_LEN as usize }> =
     LruHashMap::new();
-/// Where a new handshake is prepared, because the stack has no room for it.
+/// Per-CPU scratch memory in which a new handshake is prepared, because the BPF stack has no room
+/// for it.
 #[btf_map]
 static NEW_HANDSHAKE: PerCpuArray<Handshake, 1> = PerCpuArray::new();
 
-/// The time in the unit of [`Handshake::sent_at`].
+/// Returns the current time of the coarse monotonic clock, in the unit of [`Handshake::sent_at`].
 #[inline(always)]
 pub fn now() -> u32 {
     // SAFETY: the helper only reads a clock.
@@ -81,25 +82,28 @@ pub const fn is_of_external_client(handshake: &Handshake) -> bool {
 
 #[inline(always)]
 pub fn state_of(handshake: &Handshake) -> State {
-    // SAFETY: a reference is valid.
+    // SAFETY: the pointer is derived from a reference, so it is valid and aligned.
     State(unsafe { (&raw const handshake.state).read_volatile() })
 }
 
+/// Returns the backend of a handshake's attempt with this zero-based number.
 #[inline(always)]
 pub fn tried(handshake: &mut Handshake, number: u32) -> Option<&mut TriedBackend> {
-    // The black box keeps the bounds check, which the compiler would remove and the verifier needs.
+    // `black_box` keeps the bounds check, which the compiler would remove but the verifier needs.
     handshake
         .tried
         .get_mut(core::hint::black_box(number as usize))
 }
 
-/// Applies an event to a handshake, and counts what changes. Returns the new state.
+/// Applies an event to a handshake, updates the result counters of the attempted backends, and
+/// returns the new handshake state.
 #[inline(always)]
 pub fn apply(handshake: &mut Handshake, event: Event) -> State {
     State(apply_global(handshake, event.pack()))
 }
 
-/// See [`apply`].
+/// Atomically applies a packed [`Event`] to a handshake, updates the result counters of its
+/// backends, and returns the resulting state.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn apply_global(handshake: *mut Handshake, event: u32) -> u64 {
@@ -107,49 +111,54 @@ pub extern "C" fn apply_global(handshake: *mut Handshake, event: u32) -> u64 {
     let Some(handshake) = (unsafe { handshake.as_mut() }) else {
         return 0;
     };
-    // A handshake has few events, so that at most one other gets in between.
+
+    // Retry the compare-and-swap only once. A handshake has so few events that at most one other
+    // event can interfere.
     for _ in 0..2 {
-        let before = state_of(handshake).0;
-        let after = next_state_global(before, event);
-        // SAFETY: the word is valid and aligned.
-        if unsafe { compare_exchange(&raw mut handshake.state, before, after) } {
-            for number in 0..MAX_TRIES.into() {
-                count_changes_global(handshake, before, after, number);
+        let old_state = state_of(handshake).0;
+        let new_state = next_state_global(old_state, event);
+        // SAFETY: the handshake state is an aligned 64-bit field of a map value.
+        if unsafe { compare_exchange(&raw mut handshake.state, old_state, new_state) } {
+            for attempt in 0..MAX_TRIES.into() {
+                count_changes_global(handshake, old_state, new_state, attempt);
             }
-            return after;
+            return new_state;
         }
     }
     state_of(handshake).0
 }
 
-/// See [`State::after`].
+/// Returns the packed handshake state that results from a packed event. See [`State::after`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn next_state_global(state: u64, event: u32) -> u64 {
     State(state).after(Event::unpack(event)).0
 }
 
-/// Counts the results of one attempt that differ between two states.
+/// Updates the result counters of the backend of one connection attempt, by the difference between
+/// the old and the new handshake state. Always returns 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn count_changes_global(
     handshake: *mut Handshake,
-    before: u64,
-    after: u64,
-    number: u32,
+    old_state: u64,
+    new_state: u64,
+    attempt: u32,
 ) -> u64 {
     use ConnectResult::{Accepted, Failed, Late, Refused, Unanswered};
+
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(handshake) = (unsafe { handshake.as_mut() }) else {
         return 0;
     };
-    if !State(after).differs(State(before), number) {
+    if !State(new_state).differs(State(old_state), attempt) {
         return 0;
     }
+
     let client = handshake.client;
     let service = handshake.service;
     let is_external = is_of_external_client(handshake);
-    let Some(backend) = tried(handshake, number) else {
+    let Some(backend) = tried(handshake, attempt) else {
         return 0;
     };
     let mut key = BackendKey::new(client, service, backend.address, backend.port);
@@ -157,10 +166,13 @@ pub extern "C" fn count_changes_global(
         return 0;
     };
 
-    let change = |result| State(after).change(State(before), result, number);
+    let change = |result| State(new_state).change(State(old_state), result, attempt);
     for result in [Accepted, Refused, Failed] {
         counts.add(result, change(result));
     }
+
+    // An attempt that is no longer unanswered counts as late, instead of lowering the unanswered
+    // counter.
     match change(Unanswered) {
         -1 => counts.add(Late, 1),
         change => counts.add(Unanswered, change),

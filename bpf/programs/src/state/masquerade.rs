@@ -24,21 +24,21 @@ const BPF_ANY: u64 = 0;
 const BPF_NOEXIST: u64 = 1;
 const EEXIST: i32 = -17;
 
-// The loader sets the size.
+// The size of this map is a placeholder, which the loader overrides.
 #[btf_map]
 static MASQUERADE: LruHashMap<MasqueradeKey, MasqueradeEntry, { 1 << 17 }> = LruHashMap::new();
 
 impl MasqueradeMappings for Maps {
     #[inline(always)]
     fn mapping(&self, key: &MasqueradeKey) -> Option<MasqueradeEntry> {
-        // SAFETY: entries are replaced as a whole, and copied at once.
+        // SAFETY: map entries are only replaced as a whole, and the value is copied immediately.
         unsafe { MASQUERADE.get(key) }.copied()
     }
 
     #[inline(always)]
     fn claim_mapping(&self, key: &MasqueradeKey, entry: &MasqueradeEntry) -> bool {
         match MASQUERADE.insert(key, entry, BPF_NOEXIST) {
-            // Another CPU took the port first.
+            // Another CPU claimed the port first, which does not count as a failed map write.
             Err(EEXIST) => false,
             outcome => is_written(LruMap::Masquerade, outcome),
         }
@@ -65,7 +65,8 @@ impl MasqueradeMappings for Maps {
     }
 }
 
-/// New address and port for one end of a packet.
+/// The result of a masquerading lookup: the new address and port for a packet's source or
+/// destination, if any.
 pub enum Translation {
     None,
     To(MasqueradeEntry),
@@ -82,8 +83,8 @@ const NEW: u64 = 257;
 pub struct MasqueradeClient(u32);
 
 impl MasqueradeClient {
-    /// An external client whose backend is a pod of another node. Other nodes know this node by its router
-    /// address.
+    /// An external client whose backend is a pod on another node. Its packets are masqueraded to
+    /// the router address, by which other nodes know this node.
     pub const EXTERNAL_TO_POD: Self = Self(1 << 31);
 
     /// An external client whose packets leave through this uplink.
@@ -102,7 +103,7 @@ impl MasqueradeClient {
         self.0 as u16
     }
 
-    /// The node's address for this client and IP version.
+    /// Returns the node address that replaces this client's source address, for an IP version.
     #[inline(always)]
     pub fn address(self, version: u8) -> Address {
         let is_to_pod = self.0 == Self::EXTERNAL_TO_POD.0;
@@ -114,7 +115,8 @@ impl MasqueradeClient {
     }
 }
 
-/// Returns the new source of a packet that leaves the node.
+/// Returns the node address and port to which an outgoing packet is masqueraded, and allocates a
+/// port for a new connection.
 ///
 /// # Errors
 /// The drop reason.
@@ -165,7 +167,8 @@ fn is_masquerade_port(port: [u8; 2]) -> bool {
     (first..=last).contains(&u16::from_be_bytes(port))
 }
 
-/// Returns the client, a pod or an external one, that a reply to the node belongs to.
+/// Returns the original address and port of the pod or external client whose masqueraded connection
+/// a reply belongs to.
 #[inline(always)]
 pub fn reverse_masquerade(flow: &mut Flow) -> Translation {
     let mut owner = MasqueradeEntry::default();
@@ -193,15 +196,16 @@ pub extern "C" fn find_mapping_global(
         return 0;
     };
 
-    let node = client.address(flow.version);
-    if node.is_none() {
+    // Without a node address of this IP version, the packet cannot be masqueraded.
+    let node_address = client.address(flow.version);
+    if node_address.is_none() {
         return 0;
     }
     if let Err(reason) = Maps.fill_in_ports(flow) {
         return u64::from(reason.0);
     }
 
-    match masquerade::existing_mapping(&Maps, flow, client.tag(), &node) {
+    match masquerade::existing_mapping(&Maps, flow, client.tag(), &node_address) {
         Some(source) => {
             *result = source;
             TRANSLATED
@@ -211,7 +215,8 @@ pub extern "C" fn find_mapping_global(
     }
 }
 
-/// Makes room for the entries of a new connection. Returns 0, or a drop reason.
+/// Reserves room in the masquerading map for a new connection, and deletes the entries of the
+/// connection that held the reservation before. Returns 0, or a drop reason.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn own_mapping_global(flow: *const Flow, client: u32) -> u64 {
@@ -231,7 +236,7 @@ pub extern "C" fn own_mapping_global(flow: *const Flow, client: u32) -> u64 {
     0
 }
 
-/// See [`masquerade::forget_mapping`].
+/// Deletes the masquerading entries of a connection, unless another connection has taken them over.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn forget_mapping_global(connection: *const ConnectionKey) -> u64 {
@@ -242,7 +247,8 @@ pub extern "C" fn forget_mapping_global(connection: *const ConnectionKey) -> u64
     0
 }
 
-/// See [`masquerade_source`]: for new connections.
+/// Allocates a local port for a new masqueraded connection, and writes the new source address and
+/// port to `result`. Returns [`TRANSLATED`] or a drop reason.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn create_mapping_global(
@@ -274,7 +280,8 @@ pub extern "C" fn create_mapping_global(
     }
 }
 
-/// See [`MasqueradeMappings::take_port`]. Returns 0 if the port is in use.
+/// Claims the port in `source` for a masqueraded connection. Returns 0 if the port is in use. See
+/// [`masquerade::take_port`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn take_port_global(
@@ -296,7 +303,8 @@ pub extern "C" fn take_port_global(
     ))
 }
 
-/// See [`MasqueradeMappings::store_mapping`]. Returns 0 if the map is full.
+/// Stores the masqueraded source for the outgoing packets of a connection. Returns 0 if the map is
+/// full.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn store_mapping_global(flow: *const Flow, source: *const MasqueradeEntry) -> u64 {
@@ -307,7 +315,8 @@ pub extern "C" fn store_mapping_global(flow: *const Flow, source: *const Masquer
     u64::from(masquerade::store_mapping(&Maps, flow, &source))
 }
 
-/// See [`reverse_masquerade`].
+/// Writes the original client of a reply on a masqueraded connection to `result`, and returns
+/// [`TRANSLATED`]. Returns 0 for all other packets.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn reverse_masquerade_global(flow: *mut Flow, result: *mut MasqueradeEntry) -> u64 {
@@ -319,7 +328,9 @@ pub extern "C" fn reverse_masquerade_global(flow: *mut Flow, result: *mut Masque
     if !is_masquerade_address(flow) {
         return 0;
     }
-    // Fragments of the node's own packets are left to the kernel.
+
+    // A fragment with unknown ports may belong to the node's own traffic, so it is left to the
+    // kernel.
     if Maps.fill_in_ports(flow).is_err() {
         return 0;
     }
@@ -328,7 +339,8 @@ pub extern "C" fn reverse_masquerade_global(flow: *mut Flow, result: *mut Masque
         return 0;
     };
 
-    // Later fragments arrive with the same addresses as this one, before translation.
+    // Remember the ports before the translation, because later fragments arrive with the
+    // untranslated addresses.
     Maps.remember_ports(flow);
     *result = owner;
     TRANSLATED

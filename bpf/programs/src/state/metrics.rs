@@ -10,12 +10,13 @@ static METRICS: PerCpuArray<TrafficCount, { METRICS_LEN as usize }> = PerCpuArra
 #[btf_map]
 static UNWRITTEN: PerCpuArray<u64, { UNWRITTEN_LEN as usize }> = PerCpuArray::new();
 
-/// Counts one packet of `len` bytes.
+/// Adds one packet of `len` bytes to the traffic metrics for a reason and direction.
 #[inline(always)]
 pub fn count(reason: Reason, direction: Direction, len: u32) {
     if let Some(count) = METRICS.get_ptr_mut(metrics_index(reason, direction)) {
-        // SAFETY: a per-CPU value. Packet programs do not interrupt each other on a CPU. Socket programs may
-        // be interrupted; they count refused connections only, and may miss one of two simultaneous ones.
+        // SAFETY: the counters are per CPU, and packet programs do not interrupt each other. Socket
+        // programs can be interrupted, but they count only refused connections, and at worst miss
+        // one of two simultaneous refusals.
         unsafe {
             (*count).packets += 1;
             (*count).bytes += u64::from(len);
@@ -23,7 +24,7 @@ pub fn count(reason: Reason, direction: Direction, len: u32) {
     }
 }
 
-/// Returns whether an entry was written; counts a failure.
+/// Returns whether a map insertion succeeded, and counts a failed insertion in the metrics.
 #[inline(always)]
 pub fn is_written(map: LruMap, outcome: Result<(), i32>) -> bool {
     if outcome.is_err() {
@@ -32,7 +33,8 @@ pub fn is_written(map: LruMap, outcome: Result<(), i32>) -> bool {
     outcome.is_ok()
 }
 
-/// Counts an entry that a map had no room for: a new one, or an evicted one that was in use.
+/// Counts a map overflow: either a new entry did not fit, or an entry that was still in use was
+/// evicted.
 #[inline(always)]
 pub fn count_no_room(map: LruMap) {
     if let Some(count) = UNWRITTEN.get_ptr_mut(map as u32) {

@@ -9,14 +9,14 @@ use landbridge_bpf_verdict::{conntrack::to_nanoseconds, owners};
 use crate::state::connections::remaining_lifetime;
 use crate::state::metrics::count_no_room;
 
-// The loader sets the sizes.
+// The sizes of these arrays are placeholders, which the loader overrides.
 #[btf_map]
 static MASQUERADE_OWNERS: Array<Owner, 2> = Array::new();
 #[btf_map]
 static FLOW_OWNERS: Array<Owner, 2> = Array::new();
 
-/// The number of slots in `MASQUERADE_OWNERS` and `FLOW_OWNERS`. Each array has one more element
-/// after its slots, which counts translations.
+/// The number of owner records in `MASQUERADE_OWNERS` and `FLOW_OWNERS`. Each array has one more
+/// element at its end, which counts the NAT translations created so far.
 #[unsafe(no_mangle)]
 static MASQUERADE_SLOTS: Global<u32> = Global::new(1);
 #[unsafe(no_mangle)]
@@ -25,13 +25,14 @@ static FLOW_SLOTS: Global<u32> = Global::new(1);
 const MASQUERADE: u32 = LruMap::Masquerade as u32;
 const NONE: u64 = u64::MAX;
 
-/// The slot of a new translation.
+/// An array element that reserves room for one NAT translation, and records the connection that
+/// owns the translation.
 pub struct Slot(*mut Owner);
 
 impl Slot {
-    /// Finds a slot for a translation in `map`, which is `MASQUERADE` or `SERVICE_FLOWS`. Counts a
-    /// failed insertion if no slot is available. `time` is the timestamp of a
-    /// [`Flow`](landbridge_bpf_verdict::Flow).
+    /// Finds an unused reservation for a NAT translation in `map`, which is `MASQUERADE` or
+    /// `SERVICE_FLOWS`. Counts a failed insertion if none is available. `time` is the timestamp of
+    /// a [`Flow`](landbridge_bpf_verdict::Flow).
     #[inline(always)]
     pub fn find(map: LruMap, time: u32) -> Option<Self> {
         match owner_slot_global(map as u32, time) {
@@ -43,15 +44,16 @@ impl Slot {
         }
     }
 
-    /// Returns the previous owner of the slot, whose translation the caller has to delete.
+    /// Returns the connection that last held this reservation. The caller must delete that
+    /// connection's NAT entries.
     #[inline(always)]
     pub fn connection(&self) -> *const ConnectionKey {
-        // SAFETY: the kernel keeps the memory.
+        // SAFETY: the pointer refers to an element of an array map, which the kernel keeps.
         unsafe { &raw const (*self.0).connection }
     }
 
-    /// Makes `connection` the owner of the slot. If two CPUs take a slot at once, one translation
-    /// is left without an owner, and the LRU map eventually evicts that translation.
+    /// Assigns this NAT reservation to `connection`. If two CPUs take a reservation at once, one
+    /// translation is left without an owner, and the LRU map eventually evicts that translation.
     #[inline(always)]
     pub fn take(self, connection: ConnectionKey, time: u32) {
         // SAFETY: the pointer refers to an element of an array map, which the kernel keeps.
@@ -74,7 +76,8 @@ fn owner(map: u32, slot: u32) -> Option<*mut Owner> {
     }
 }
 
-/// See [`owners::slot_to_reuse`]. Returns the slot, or [`NONE`].
+/// Returns the index of an owner record that a new NAT translation can use, or [`NONE`] if all
+/// probed records are in use. See [`owners::slot_to_reuse`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn owner_slot_global(map: u32, time: u32) -> u64 {
@@ -100,8 +103,8 @@ pub extern "C" fn next_turn_global(map: u32, slots: u32) -> u64 {
     };
 
     let mut turn: u64 = 1;
-    // SAFETY: the element begins with an aligned word. Assembly, because the compiler has no atomic operations for this
-    // target.
+    // SAFETY: the array element begins with an aligned 64-bit word. Assembly is needed because the
+    // compiler has no atomic operations for this target.
     unsafe {
         asm!(
             "{turn} = atomic_fetch_add((u64 *)({counter} + 0), {turn})",
@@ -113,7 +116,8 @@ pub extern "C" fn next_turn_global(map: u32, slots: u32) -> u64 {
     turn
 }
 
-/// See [`owners::remaining_lifetime`].
+/// Returns how long the owner record of a NAT translation stays in use without further packets. See
+/// [`owners::remaining_lifetime`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn owner_lifetime_global(map: u32, slot: u32, time: u32) -> u64 {
@@ -121,7 +125,8 @@ pub extern "C" fn owner_lifetime_global(map: u32, slot: u32, time: u32) -> u64 {
         return u32::MAX.into();
     };
 
-    // SAFETY: the kernel keeps the memory. A slot that another CPU is writing names no connection.
+    // SAFETY: the kernel keeps the array element. A record that another CPU is writing matches no
+    // connection, so a torn read is harmless.
     let owner = unsafe { &*owner };
     let now = to_nanoseconds(time);
     owners::remaining_lifetime(owner, now, || remaining_lifetime(&owner.connection, now)).into()
