@@ -1,17 +1,20 @@
-//! Revokes the keys of clients. The store, the flow relay and the agents then refuse them, also on open connections.
+//! Revokes client keys. The store, the flow relay and the agents reject a revoked key, even on
+//! connections that are already open.
 //!
 //! ```text
 //! connect ─► landbridge/config/issued-keys/ ── disconnect ──┐
 //!                              landbridge-apiserver revoke ─┴─► landbridge/local/revoked-keys/
 //! ```
 //!
-//! A cluster that is connected again has the same user as before. Its earlier certificates must not become valid again.
+//! A cluster that reconnects gets the same user name as before. Disconnecting a cluster therefore
+//! revokes its keys, so that its earlier certificates do not become valid again.
 
 use landbridge_kvstore_client::{ClientError, KvClient, Write};
 use landbridge_kvstore_schema::ClientKey;
 use landbridge_pki::user::User;
 
-/// Revokes a key of `user` for good. For an agent, also all keys that it has requested a certificate for.
+/// Permanently revokes a key of `user`. If the user is an agent, this also revokes every key for
+/// which the agent has requested a certificate.
 ///
 /// # Errors
 /// If the store fails.
@@ -19,6 +22,7 @@ pub async fn revoke(store: &KvClient, user: &User, key: &ClientKey) -> Result<()
     store
         .put(&key.key(&ClientKey::revoked()), Vec::new(), None)
         .await?;
+
     if matches!(user, User::Agent(_)) {
         revoke_issued(store, &key.user).await
     } else {
@@ -26,7 +30,7 @@ pub async fn revoke(store: &KvClient, user: &User, key: &ClientKey) -> Result<()
     }
 }
 
-/// Remembers that a connected cluster or an agent has a certificate for `key`.
+/// Records in the store that a certificate for `key` was issued to a connected cluster or an agent.
 pub(crate) async fn add_issued(store: &KvClient, key: &ClientKey) -> Result<(), ClientError> {
     store
         .put(&key.key(&ClientKey::issued()), Vec::new(), None)
@@ -34,24 +38,26 @@ pub(crate) async fn add_issued(store: &KvClient, key: &ClientKey) -> Result<(), 
         .map(drop)
 }
 
-/// Like [`add_issued`], unless the user has `max_keys` other keys. Returns whether the key has a record now.
+/// Records that a certificate was issued for `key`, unless the user already has `max_keys` other
+/// keys. Returns whether the key is now recorded.
 pub(crate) async fn add_issued_within(
     store: &KvClient,
     key: &ClientKey,
     max_keys: usize,
 ) -> Result<bool, ClientError> {
-    let issued = issued(store, &key.user).await?;
-    if issued.contains(key) {
+    let issued_keys = issued(store, &key.user).await?;
+    if issued_keys.contains(key) {
         return Ok(true);
     }
-    let has_room = issued.len() < max_keys;
+
+    let has_room = issued_keys.len() < max_keys;
     if has_room {
         add_issued(store, key).await?;
     }
     Ok(has_room)
 }
 
-/// Returns the keys of a user that [`add_issued`] has recorded.
+/// Returns the keys for which certificates have been issued to `user`.
 async fn issued(store: &KvClient, user: &str) -> Result<Vec<ClientKey>, ClientError> {
     let prefix = ClientKey::issued();
     let records = store.list(&format!("{prefix}{user}/")).await?.key_values;
@@ -61,19 +67,18 @@ async fn issued(store: &KvClient, user: &str) -> Result<Vec<ClientKey>, ClientEr
         .collect())
 }
 
-/// Revokes all [`issued`] keys of a user.
+/// Revokes all keys for which certificates have been issued to `user`.
 pub(crate) async fn revoke_issued(store: &KvClient, user: &str) -> Result<(), ClientError> {
-    let moves = issued(store, user).await?.into_iter().flat_map(|key| {
-        let revoked = Write::Put {
+    let mut writes = Vec::new();
+    for key in issued(store, user).await? {
+        writes.push(Write::Put {
             key: key.key(&ClientKey::revoked()),
             value: Vec::new(),
-        };
-        [
-            revoked,
-            Write::Delete {
-                key: key.key(&ClientKey::issued()),
-            },
-        ]
-    });
-    store.apply(moves.collect()).await.map(drop)
+        });
+        writes.push(Write::Delete {
+            key: key.key(&ClientKey::issued()),
+        });
+    }
+
+    store.apply(writes).await.map(drop)
 }

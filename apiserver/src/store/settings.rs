@@ -1,4 +1,4 @@
-//! The flags of the store, and the validated settings that follow from them.
+//! The store's command-line flags, and the validated settings that are derived from them.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -92,30 +92,36 @@ pub struct StoreArgs {
 pub struct StoreSettings {
     pub data_dir: PathBuf,
     pub listen: SocketAddr,
-    /// URLs of the store, `https://<host>:<port>`.
+    /// The URLs that the store advertises to its clients, in the form `https://<host>:<port>`.
     pub advertise: Vec<String>,
     /// The store URLs for other clusters, if they differ from the URLs that agents use.
     pub public_urls: Vec<String>,
     /// The list of apiserver replicas, or `None` if this is the only replica.
     pub replicas: Option<Replicas>,
-    /// Whether Kubernetes places the replicas. If so, `replicas` only lists this replica until the other
-    /// replicas are discovered at startup.
+    /// Whether Kubernetes schedules the replicas. If so, `replicas` lists only this replica until
+    /// the other replicas are discovered at startup.
     pub is_placed: bool,
     /// The settings of the external etcd, or `None` if the store is embedded.
     pub etcd: Option<EtcdOptions>,
-    /// Removes the other replicas from the store's cluster.
+    /// Whether to remove the other replicas from the Raft cluster and continue as a single replica.
     pub force_new_cluster: bool,
 }
 
 impl StoreSettings {
+    /// Validates the store's flags, and fills in the replica list and the advertised URL where the
+    /// flags leave them out.
     pub(crate) fn new(mut args: StoreArgs) -> anyhow::Result<Self> {
+        // If Kubernetes schedules the replicas, the replica list starts with only this replica.
         if let Some((address, name)) = args.node_address.zip(args.name.as_ref()) {
-            let port = args
+            let raft_port = args
                 .listen
                 .port()
                 .checked_add(1)
                 .context("--listen: Raft needs the next port")?;
-            args.replicas = vec![format!("{name}=https://{}", SocketAddr::new(address, port))];
+            args.replicas = vec![format!(
+                "{name}=https://{}",
+                SocketAddr::new(address, raft_port)
+            )];
         }
         let replicas = Replicas::parse(&args.replicas, args.name.as_deref())?;
 
@@ -165,14 +171,12 @@ impl StoreSettings {
             .collect()
     }
 
-    /// Hosts that the store's certificate must be valid for.
+    /// Returns the host names and IP addresses for which the store's certificate must be valid.
     pub fn hosts(&self) -> Vec<String> {
-        let replica = self.replicas.as_ref().map(|replicas| &replicas.own().url);
-        let advertised = self.advertise.iter().chain(replica);
-        let advertised = advertised
-            .filter_map(|url| url_host(url))
-            .map(str::to_owned);
-        advertised.chain([self.listen.ip().to_string()]).collect()
+        let raft_url = self.replicas.as_ref().map(|replicas| &replicas.own().url);
+        let urls = self.advertise.iter().chain(raft_url);
+        let hosts = urls.filter_map(|url| url_host(url)).map(str::to_owned);
+        hosts.chain([self.listen.ip().to_string()]).collect()
     }
 }
 
@@ -222,6 +226,7 @@ struct EtcdArgs {
 }
 
 impl EtcdArgs {
+    /// Validates the flags for an external etcd. Returns `None` if no etcd is configured.
     fn options(self) -> anyhow::Result<Option<EtcdOptions>> {
         let endpoints = self.kvstore_endpoints;
         if endpoints.is_empty() {

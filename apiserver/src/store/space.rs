@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! always              the history of the last minutes is kept, for watches that reconnect
-//! from 80 % in use    all history is deleted, and the status has a problem if that does not help
-//! space is free       the alarm NOSPACE is cleared, so that writes go on
+//! above 80% usage     all history is compacted, and a problem is reported if that is not enough
+//! space is free       the NOSPACE alarm is cleared, so that the store accepts writes again
 //! ```
 
 use std::time::Duration;
@@ -16,8 +16,8 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
-/// How much history the store keeps. A peer or agent that was disconnected for longer lists all
-/// records again.
+/// How much revision history the store keeps. A remote cluster or agent that was disconnected for
+/// longer cannot resume its watches, and has to list all keys again.
 pub(super) const HISTORY: CompactionMode = CompactionMode::Periodic(Duration::from_mins(5));
 
 pub(super) const ETCD_IS_FULL: &str =
@@ -25,16 +25,17 @@ pub(super) const ETCD_IS_FULL: &str =
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Above this usage, the history is compacted and a problem is reported.
+/// When the store exceeds this percentage of its size limit, its history is compacted and a problem
+/// is reported.
 const NEARLY_FULL_PERCENT: u64 = 80;
-/// Above this usage, the `NOSPACE` alarm is not cleared.
+/// While the store exceeds this percentage of its size limit, the `NOSPACE` alarm stays raised.
 const KEEP_ALARM_PERCENT: u64 = 90;
 
-/// Size of the store with its history, in bytes.
+/// The store's current size, including its revision history, and its size limit, both in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreSpace {
     pub used: u64,
-    /// At this size, the store refuses writes.
+    /// The size in bytes at which the store starts to reject writes.
     pub limit: u64,
     /// Whether an external etcd is full. Its size and limit are unknown.
     pub is_etcd_full: bool,
@@ -51,6 +52,7 @@ impl StoreSpace {
         if is_etcd_full {
             return Some(Problem::new(&checks::STORE_SPACE, ETCD_IS_FULL));
         }
+
         self.uses_more_than(NEARLY_FULL_PERCENT).then(|| {
             let text = format!(
                 "the store has {} of {} MiB, and refuses writes when it is full; delete objects that are no \
@@ -79,12 +81,12 @@ impl StoreSpace {
 pub(super) async fn keep_space(engine: Engine, space: watch::Sender<StoreSpace>) {
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut freed_to = 0;
+    let mut compacted_size = 0;
     let mut is_failing = false;
 
     loop {
         ticks.tick().await;
-        let result = free_space(&engine, &mut freed_to).await;
+        let result = free_space(&engine, &mut compacted_size).await;
         if let Err(error) = &result
             && !is_failing
         {
@@ -95,30 +97,35 @@ pub(super) async fn keep_space(engine: Engine, space: watch::Sender<StoreSpace>)
     }
 }
 
-/// Deletes the history if the store is nearly full, and clears the alarm if it has space.
+/// Compacts the store's history if the store is nearly full, and clears the `NOSPACE` alarm once
+/// enough space is free.
 ///
-/// `freed_to` is the size in bytes after the last compaction. The next compaction waits until the
-/// store has grown by 5% of its limit, because readers have to start over after each compaction.
-async fn free_space(engine: &Engine, freed_to: &mut u64) -> Result<(), ProposeError> {
+/// `compacted_size` is the store's size in bytes after the last compaction. The next compaction
+/// waits until the store has grown by 5% of its limit, because readers have to start over after
+/// each compaction.
+async fn free_space(engine: &Engine, compacted_size: &mut u64) -> Result<(), ProposeError> {
     let space = StoreSpace::of(engine);
-    *freed_to = space.used.min(*freed_to);
+    // If the store has shrunk since the last compaction, measure growth from the smaller size.
+    *compacted_size = space.used.min(*compacted_size);
     let alarms: Vec<_> = engine
         .alarms()
         .into_iter()
         .filter(|alarm| alarm.kind == AlarmKind::NoSpace)
         .collect();
 
-    // A store that refuses writes does not grow, but deleted records become history.
-    let is_worth_it = !alarms.is_empty() || space.used > freed_to.saturating_add(space.limit / 20);
+    // While the alarm is raised, the store cannot grow, but deleted keys still become history that
+    // can be freed. So do not wait for growth in that case.
+    let has_grown = space.used > compacted_size.saturating_add(space.limit / 20);
+    let is_compaction_due =
+        space.uses_more_than(NEARLY_FULL_PERCENT) && (has_grown || !alarms.is_empty());
+
     let revision = engine.read(Store::revision);
-    if space.uses_more_than(NEARLY_FULL_PERCENT)
-        && is_worth_it
-        && engine.read(Store::compacted_revision) < revision
-    {
+    if is_compaction_due && engine.read(Store::compacted_revision) < revision {
         engine.propose(Command::Compact { revision }).await?;
         engine.compaction_finished().await;
+
         let StoreSpace { used, limit, .. } = StoreSpace::of(engine);
-        *freed_to = used;
+        *compacted_size = used;
         warn!(
             before = space.used,
             used, limit, "the store was nearly full, deleted its history"

@@ -24,15 +24,18 @@ use super::{
 /// How often the cluster's certificates are checked for renewal.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
-/// The channels between the task that tracks where Kubernetes runs the replicas and the store,
-/// which starts later.
+/// The channels that connect the store to the replica placement task, which tracks the nodes on
+/// which Kubernetes runs the replicas. The task starts before the store does.
 pub(crate) struct PlacementChannels {
-    /// Receives the store's members once the store is running.
+    /// Passes the store's Raft members to the placement task once the store is running.
     pub(crate) running_store: watch::Sender<Option<StoreMembers>>,
     pub(crate) current_replicas: watch::Receiver<Vec<Replica>>,
 }
 
-/// Discovers the other replicas if Kubernetes places them, and otherwise uses the configured list.
+/// Determines which apiserver replicas exist, and returns a channel with the current list.
+///
+/// If Kubernetes schedules the replicas, this discovers them, updates `settings.replicas`, and
+/// spawns a task that keeps the list up to date. Otherwise the configured list never changes.
 pub(crate) async fn place_replicas(
     settings: &mut StoreSettings,
     kubernetes: Option<&kube::Client>,
@@ -51,7 +54,9 @@ pub(crate) async fn place_replicas(
                 replicas.own().clone(),
                 settings.advertise.clone(),
             );
+
             if settings.etcd.is_some() {
+                // With an external etcd, the replicas store no data themselves.
                 *replicas = Box::pin(placement.prepare_without_data()).await;
                 tasks.spawn_cancellable(
                     "placement of the replicas",
@@ -65,7 +70,9 @@ pub(crate) async fn place_replicas(
                 );
             }
         }
+        // The replicas were configured with `--replicas`, so publish that list once.
         (Some(replicas), ..) => drop(replicas_sender.send_replace(replicas.all().to_vec())),
+        // A single apiserver has no replica list to publish.
         _ => {}
     }
 
@@ -85,31 +92,36 @@ pub(crate) async fn start(
 ) -> anyhow::Result<LocalStore> {
     let options = store_options(settings, cluster, data_dir, pki, current_replicas)?;
 
-    if options
+    // A forced new cluster gets a new data ID, which marks the other replicas' data as outdated.
+    let forces_new_cluster = options
         .replica
         .as_ref()
-        .is_some_and(|replica| replica.force_new)
-    {
+        .is_some_and(|replica| replica.force_new);
+    if forces_new_cluster {
         data_dir.renew_id()?;
     }
 
-    let started = match &settings.etcd {
+    let start_result = match &settings.etcd {
         Some(etcd) => {
             let store = LocalStore::start_external(options, etcd.clone()).await?;
-            // A later start without an external etcd then restores the records from the backup.
+            // Move the embedded store's data aside, so that a later start without an external etcd
+            // restores the backup instead of using outdated data.
             data_dir.put_store_aside()?;
             Ok(store)
         }
         None => LocalStore::start(options).await,
     };
-    let store = match started {
+
+    let store = match start_result {
+        // The other replicas have removed this replica from the Raft cluster. Move its data aside,
+        // so that it joins again at the next start.
         Err(error) if error.is::<Removed>() => {
             data_dir.put_store_aside()?;
             return Err(error.context(
-                "start this replica again, then it joins them; its store is in store.outdated",
+                "restart this replica to rejoin the cluster; its old data is in store.outdated",
             ));
         }
-        started => started?,
+        start_result => start_result?,
     };
 
     data_dir.store_started(settings.force_new_cluster)?;
@@ -126,6 +138,8 @@ fn store_options(
 ) -> anyhow::Result<StoreOptions> {
     let now = SystemTime::now();
     let replica_options = |replicas: &Replicas| {
+        // Only the first replica bootstraps the Raft cluster, and only if the cluster is new or
+        // has no other replicas.
         anyhow::Ok(ReplicaOptions {
             replicas: replicas.clone(),
             current: current_replicas,
@@ -136,6 +150,7 @@ fn store_options(
         })
     };
 
+    // A single apiserver needs no certificate for Raft, so delete any that is left over.
     if settings.replicas.is_none() {
         pki.remove_replica()?;
     }
@@ -155,8 +170,8 @@ fn store_options(
     })
 }
 
-/// Watches the records that configure the apiserver. Returns once the records have been read and
-/// the store has access rules for its users.
+/// Starts watching the store keys that configure the apiserver. Returns once those keys have been
+/// read and the store has access rules for its users.
 pub(crate) async fn read_records(
     origin: &Origin,
     store: &LocalStore,
@@ -174,7 +189,7 @@ pub(crate) async fn read_records(
     Ok(records)
 }
 
-/// Starts the tasks that renew the cluster's certificates and follow a CA replacement.
+/// Starts the tasks that renew the cluster's certificates and watch for a replacement of the CA.
 pub(crate) fn start_certificate_renewal(
     settings: &StoreSettings,
     pki: &Arc<Pki>,
@@ -195,8 +210,8 @@ pub(crate) fn start_certificate_renewal(
     });
 }
 
-/// Renews the cluster's certificates when they are due, or the CA is replaced. Servers and clients read the files for each
-/// connection.
+/// Renews the replica, server and admin certificates when they are due or when the CA is replaced.
+/// Servers and clients need no restart, because they read the files for each connection.
 async fn renew_certificates(
     pki: Arc<Pki>,
     hosts: Vec<String>,
@@ -205,6 +220,7 @@ async fn renew_certificates(
     let mut ticks = interval(RENEWAL_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut authority = pki.authority();
+
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
@@ -213,7 +229,8 @@ async fn renew_certificates(
 
         let pki = Arc::clone(&pki);
         let hosts = hosts.clone();
-        let renewed = tokio::task::spawn_blocking(move || {
+        // Each of these calls returns a valid certificate, and renews its files only if necessary.
+        let renewal = tokio::task::spawn_blocking(move || {
             let now = SystemTime::now();
             if has_replicas {
                 pki.replica(&hosts, now)?;
@@ -222,7 +239,8 @@ async fn renew_certificates(
                 .and_then(|_| pki.admin(now))
                 .map(drop)
         });
-        if let Err(error) = renewed.await.context("certificate renewal panicked")? {
+
+        if let Err(error) = renewal.await.context("certificate renewal panicked")? {
             error!(
                 error = chain(&error),
                 "cannot renew the cluster's certificates"

@@ -9,13 +9,14 @@
 //! hubble-<cluster> Hubble Relay                       never: it reads flows from agents
 //! ```
 //!
-//! - The user is the common name of a client certificate. The store accepts certificates of this cluster's
-//!   CA only, and none with a revoked key (`revocation`).
-//! - Only `admin-<cluster>` can read or write `landbridge/config/` and `landbridge/lock/`. Of all other
-//!   users, only agents can write, and only for their own node: its report, epochs, public keys, addresses of Gateways, and
-//!   requests for the certificates of its pods.
-//! - After its data was lost, the store admits users step by step ([`Admission`]).
-//! - This module is pure.
+//! - The user name is the common name of the client certificate. The store accepts only
+//!   certificates from this cluster's CA whose key has not been revoked (see `revocation`).
+//! - Only `admin-<cluster>` can read or write `landbridge/config/` and `landbridge/lock/`.
+//! - Agents are the only other users that can write, and only to the keys of their own node: its
+//!   status report, the cluster state versions (epochs) that it has confirmed, its public keys, its
+//!   Gateway addresses, and the certificate requests for its pods.
+//! - After a data loss, the store admits users in stages ([`Admission`]).
+//! - This module performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -28,18 +29,22 @@ use landbridge_kvstore_server::{AccessRules, Grant};
 use landbridge_kvstore_store::KeyRange;
 use landbridge_pki::user::User;
 
-/// Which users the store admits. A reader that lists an incomplete store would delete what is missing.
+/// Which users may connect to the store. Access is restricted while the store is incomplete,
+/// because a client that lists it would treat the missing keys as deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Admission {
-    /// Only administrators may connect, because the cluster has not published all of its own
-    /// records yet.
+    /// Only administrators may connect, because the cluster has not finished publishing its own
+    /// state to the store.
     Administrators,
-    /// Connected clusters are admitted too, because they read only this cluster's own records.
+    /// Connected clusters may connect too, because they read only this cluster's own state.
     Peers,
     Everyone,
 }
 
-/// Returns the access rules of the store of `cluster`, with these nodes, readers and revoked keys.
+/// Returns the store's access rules, with one grant for each user that `admission` allows.
+///
+/// Each of the `nodes` has an agent user, and `readers` are the remote clusters that may read this
+/// store. Each grant lists its user's `revoked` keys, which the store rejects.
 pub fn access_rules<'a>(
     cluster: &ClusterName,
     admission: Admission,
@@ -64,14 +69,15 @@ pub fn access_rules<'a>(
         users.extend(readers.into_iter().cloned().map(User::Remote));
     }
 
-    let grants = users.iter().map(|user| grant(cluster, user)).map(|grant| {
-        let revoked = revoked_by_user
-            .get(grant.user.as_str())
-            .cloned()
-            .unwrap_or_default();
-        Grant { revoked, ..grant }
-    });
-    AccessRules::ByUser(grants.collect())
+    let mut grants = Vec::new();
+    for user in &users {
+        let mut user_grant = grant(cluster, user);
+        if let Some(fingerprints) = revoked_by_user.get(user_grant.user.as_str()) {
+            user_grant.revoked.clone_from(fingerprints);
+        }
+        grants.push(user_grant);
+    }
+    AccessRules::ByUser(grants)
 }
 
 /// Returns rules that admit only the apiserver itself. No other client can be trusted until the
@@ -83,12 +89,13 @@ pub fn rules_at_start(cluster: &ClusterName, apiserver_key: &ClientKey) -> Acces
     }])
 }
 
+/// Returns the key ranges that `user` may read and write in the store of `cluster`.
 fn grant(cluster: &ClusterName, user: &User) -> Grant {
     let state = || prefix("cilium/state/");
     let cache = || prefix("cilium/cache/");
     let heartbeat = || range(&heartbeat_prefix());
     let configs = || prefix(CLUSTER_CONFIG_PREFIX);
-    let canaries = || prefix("cilium/synced/");
+    let sync_markers = || prefix("cilium/synced/");
     let area = |area: Area| range(&area.prefix());
 
     let mut read = Vec::new();
@@ -96,9 +103,11 @@ fn grant(cluster: &ClusterName, user: &User) -> Grant {
     match user {
         // The administrator is root and needs no key ranges. Hubble has no access to the store.
         User::Admin | User::Hubble => {}
-        User::Local => read.extend([heartbeat(), cache(), configs(), canaries()]),
+        // Cilium agents read the cached state of remote clusters.
+        User::Local => read.extend([heartbeat(), cache(), configs(), sync_markers()]),
+        // A Landbridge agent reads the state of the whole mesh, but writes only its own node's keys.
         User::Agent(node) => {
-            read.extend([heartbeat(), state(), cache(), configs(), canaries()]);
+            read.extend([heartbeat(), state(), cache(), configs(), sync_markers()]);
             read.extend([Area::Shared, Area::Local, Area::Health, Area::Epochs].map(area));
             read.push(prefix(&WorkloadCertificates::key(node).to_string()));
 
@@ -112,6 +121,7 @@ fn grant(cluster: &ClusterName, user: &User) -> Grant {
             ];
             write.extend(node_keys.map(|key| single(&key.to_string())));
         }
+        // A remote cluster reads only the state that this cluster publishes about itself.
         User::Remote(_) => read.extend([
             heartbeat(),
             state(),
