@@ -1,10 +1,11 @@
 //! Compiles `bpf/programs` to the object file that the crate embeds.
 //!
-//! It needs bpf-linker, and a compiler with library sources, because `core` has to be compiled for BPF, too.
-//! It finds both where `cargo xtask setup` installs them. These variables select others:
+//! The build needs bpf-linker and a Rust compiler with the standard library sources, because `core`
+//! must be compiled for BPF too. By default, it uses the tools that `cargo xtask setup` installs.
+//! These environment variables override the defaults:
 //!
-//! - `LANDBRIDGE_BPF_OBJECT`: a compiled object file, which is used as it is, also for tests.
-//! - `LANDBRIDGE_BPF_RUSTC`, `LANDBRIDGE_BPF_CARGO`, `LANDBRIDGE_BPF_LINKER`: the tools.
+//! - `LANDBRIDGE_BPF_OBJECT`: a precompiled object file to use instead, including for tests.
+//! - `LANDBRIDGE_BPF_RUSTC`, `LANDBRIDGE_BPF_CARGO`, `LANDBRIDGE_BPF_LINKER`: the tool paths.
 
 use std::env;
 use std::ffi::OsString;
@@ -51,6 +52,7 @@ fn build_objects() -> Result<(), String> {
     if env::var_os("CARGO_FEATURE_TRIAL").is_some() {
         objects.push(("landbridge-trial.o", Some(TRIAL)));
     }
+
     for (name, feature) in objects {
         let object = match path_from("LANDBRIDGE_BPF_OBJECT") {
             Some(object) => {
@@ -66,14 +68,15 @@ fn build_objects() -> Result<(), String> {
     Ok(())
 }
 
-/// Renames the fields of tuple structs from `__0` to `raw`, as users see them in `bpftool map dump`.
+/// Renames tuple struct fields from `__0` to `raw`, because `bpftool map dump` shows these names.
 ///
 /// Both names have the same length, so that no offset in the object file changes.
 fn with_readable_names(mut object: Vec<u8>) -> Vec<u8> {
     const OLD: &[u8] = b"\0__0\0";
     const NEW: &[u8] = b"\0raw\0";
-    while let Some(at) = object.windows(OLD.len()).position(|name| name == OLD) {
-        object[at..at + OLD.len()].copy_from_slice(NEW);
+
+    while let Some(offset) = object.windows(OLD.len()).position(|name| name == OLD) {
+        object[offset..offset + OLD.len()].copy_from_slice(NEW);
     }
     object
 }
@@ -92,7 +95,7 @@ impl Toolchain {
         let rustc = rustc.ok_or_else(|| missing("a rustc with library sources"))?;
         let linker = path_from("LANDBRIDGE_BPF_LINKER").or_else(bpf_linker);
         let linker = linker.ok_or_else(|| missing("bpf-linker"))?;
-        // cargo is in the same directory as rustc, both in a distribution and in a toolchain of rustup.
+        // Look for cargo next to rustc, where both Linux distributions and rustup install it.
         let cargo =
             path_from("LANDBRIDGE_BPF_CARGO").unwrap_or_else(|| rustc.with_file_name("cargo"));
         Ok(Self {
@@ -102,9 +105,10 @@ impl Toolchain {
         })
     }
 
+    /// Compiles `bpf/programs` with an optional Cargo feature, and returns the object file's path.
     fn compile(&self, out: &Path, feature: Option<&str>) -> Result<PathBuf, String> {
-        // `out` is `target/debug/build/<crate>/out`, and differs for lints and for each set of features. They share this
-        // folder, because `core` takes a minute to build.
+        // `out` is `target/debug/build/<crate>/out`, which differs for Clippy and for each feature
+        // set. Use one target directory for all builds, because `core` takes a minute to compile.
         let target = out.ancestors().nth(3).unwrap_or(out).join("bpf");
         let architecture = required("CARGO_CFG_TARGET_ARCH")?;
         let flags = [
@@ -117,11 +121,12 @@ impl Toolchain {
             "-Clink-arg=--btf".to_owned(),
             format!("-Clinker={}", self.linker.display()),
         ];
+
         let mut command = with_clean_environment(&self.cargo);
         command
             .current_dir("../programs")
             .env("RUSTC", &self.rustc)
-            // Lets a stable compiler build `core`.
+            // Enable unstable features, so that a stable compiler can build `core`.
             .env("RUSTC_BOOTSTRAP", "1")
             .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"))
             .args([
@@ -136,9 +141,10 @@ impl Toolchain {
             ])
             .arg(&target)
             .args(feature.map(|feature| format!("--features={feature}")))
-            // Writes zeros to small values directly. By default, the linker calls a function that loops over
-            // the bytes.
+            // Make the linker zero small values with direct stores. By default, it calls a function
+            // that loops over the bytes.
             .args(["--", "-Clink-arg=--disable-expand-memcpy-in-order"]);
+
         let status = command
             .status()
             .map_err(|error| format!("cannot start {}: {error}", self.cargo.display()))?;
@@ -149,10 +155,10 @@ impl Toolchain {
     }
 }
 
-/// Removes the variables of the cargo that runs this script, because they are for another compiler and
-/// target.
+/// Creates a command that does not inherit the Cargo and Rust environment variables of this build,
+/// because those are meant for a different compiler and target.
 ///
-/// Variables for the access to registries stay.
+/// The variables that configure access to package registries are kept.
 fn with_clean_environment(program: &Path) -> Command {
     const KEPT: [&str; 6] = [
         "CARGO_HOME",
@@ -162,14 +168,16 @@ fn with_clean_environment(program: &Path) -> Command {
         "CARGO_SOURCE_",
         "CARGO_TERM_",
     ];
+
     let mut command = Command::new(program);
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
-        let of_cargo = text.starts_with("CARGO") && !KEPT.iter().any(|kept| text.starts_with(kept));
-        let of_rust = ["RUSTC", "RUSTDOC", "RUSTFLAGS", "RUSTUP_TOOLCHAIN"]
+        let is_cargo_setting =
+            text.starts_with("CARGO") && !KEPT.iter().any(|kept| text.starts_with(kept));
+        let is_rust_setting = ["RUSTC", "RUSTDOC", "RUSTFLAGS", "RUSTUP_TOOLCHAIN"]
             .iter()
             .any(|name| text.starts_with(name));
-        if of_cargo || of_rust {
+        if is_cargo_setting || is_rust_setting {
             command.env_remove(&name);
         }
     }
@@ -193,7 +201,8 @@ fn on_path(program: &str) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Finds a compiler with library sources: on the PATH, in `/usr/bin`, or in a toolchain of rustup.
+/// Finds a Rust compiler that has the standard library sources. Searches `PATH`, `/usr/bin` and the
+/// rustup toolchains.
 fn rustc_with_sources() -> Option<PathBuf> {
     let mut candidates = on_path("rustc");
     candidates.push("/usr/bin/rustc".into());
@@ -209,7 +218,8 @@ fn rustc_with_sources() -> Option<PathBuf> {
     candidates.iter().find_map(|rustc| real_compiler(rustc))
 }
 
-/// Returns the compiler itself if `rustc` is a proxy of rustup; `None` if it has no library sources.
+/// Resolves `rustc`, which may be a rustup proxy, to the actual compiler. Returns `None` if that
+/// compiler lacks the standard library sources.
 fn real_compiler(rustc: &Path) -> Option<PathBuf> {
     let output = with_clean_environment(rustc)
         .args(["--print", "sysroot"])

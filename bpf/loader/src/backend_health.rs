@@ -22,7 +22,10 @@ use crate::map_specs::{ALLOWANCES, CONNECT_STATS, EXTERNAL_STATS};
 use crate::map_usage::now;
 use crate::typed_map::{Entries as _, KernelMap};
 
-/// The maps `CONNECT_STATS`, `EXTERNAL_STATS` and `ALLOWANCES`. The flow cache depends on none of them.
+/// Reads connection statistics for service backends, and limits new connections to backends.
+///
+/// This uses the `CONNECT_STATS`, `EXTERNAL_STATS` and `ALLOWANCES` maps. Writing to them does not
+/// require invalidating the flow cache.
 pub struct BackendHealth {
     stats: HashMap<MapData, BackendKey, ConnectStats>,
     external_stats: HashMap<MapData, BackendKey, ConnectStats>,
@@ -68,7 +71,8 @@ impl BackendHealth {
     /// A UDP backend with an allowance of 0 also loses its existing flows.
     ///
     /// # Errors
-    /// [`MapError::Full`] if there are more than [`BACKEND_KEYS_LEN`]; [`MapError::Kernel`].
+    /// [`MapError::Full`] if there are more than [`BACKEND_KEYS_LEN`] allowances, or
+    /// [`MapError::Kernel`] if the kernel refuses access to the map.
     pub fn set_allowances(
         &mut self,
         allowances: &BTreeMap<BackendKey, u32>,
@@ -86,11 +90,11 @@ impl BackendHealth {
 
         let expires_at =
             now().saturating_add(u64::try_from(lifetime.as_nanos()).unwrap_or(u64::MAX));
-        let entries = allowances.iter().map(|(key, allowed)| {
-            let connections = if key.is_udp != 0 && *allowed == 0 {
+        let entries = allowances.iter().map(|(key, allowed_connections)| {
+            let connections = if key.is_udp != 0 && *allowed_connections == 0 {
                 Allowance::EJECTED
             } else {
-                (*allowed).into()
+                (*allowed_connections).into()
             };
             let allowance = Allowance {
                 connections,
@@ -108,8 +112,8 @@ impl BackendHealth {
     /// Counts, by server address and port, the TCP connections that the server has not closed. The
     /// clients are this node's pods and external clients.
     ///
-    /// It reads the whole connection table. `has_client` says whether the pod with an address and a
-    /// [tag](landbridge_bpf_maps::Endpoint::tag) still exists.
+    /// This reads the whole connection table. Connections of deleted pods are skipped: `has_client`
+    /// reports whether the pod with an address and [tag](landbridge_bpf_maps::Endpoint::tag) exists.
     pub fn open_connections(
         &self,
         has_client: impl Fn(&Address, u16) -> bool,

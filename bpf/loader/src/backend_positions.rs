@@ -12,11 +12,11 @@ use landbridge_bpf_verdict::selection::MAX_POSITIONS_PER_BACKEND;
 /// of the largest table.
 const MAX_POSITIONS: usize = 65_521;
 
-/// Assigns positions to `backends`. A backend that is in `old_positions` keeps its position, unless
-/// `old_positions` has become too sparse or too long.
+/// Lays out a service's `backends` for the `BACKENDS` array. Each backend keeps the index that it
+/// has in the previous layout, `old_positions`, unless that layout is too sparse or too long.
 ///
-/// New backends fill the free positions first, and the rest are appended. A position that stays
-/// free has no address.
+/// New backends fill the gaps left by removed backends first, and the rest are appended. A gap that
+/// remains is an entry without an address.
 pub(crate) fn keep_positions(old_positions: &[Backend], backends: &[Backend]) -> Vec<Backend> {
     let mut unplaced_backends: BTreeMap<(Address, [u8; 2]), Backend> = backends
         .iter()
@@ -48,9 +48,9 @@ pub(crate) fn keep_positions(old_positions: &[Backend], backends: &[Backend]) ->
     positions
 }
 
-/// Builds the Maglev lookup table for the backends in `positions`. Returns an empty table if the
-/// programs can select a backend without a table. Free positions and backends with a weight of 0
-/// get no slots.
+/// Builds the Maglev lookup table, whose entries are indexes into the backend list `positions`.
+/// Gaps in the list and backends with a weight of 0 are left out. Returns an empty table if the BPF
+/// programs can select a backend without a table.
 pub(crate) fn lookup_table(algorithm: Algorithm, positions: &[Backend]) -> Vec<u16> {
     if positions.len() < 2 || positions.len() > MAX_POSITIONS {
         return Vec::new();

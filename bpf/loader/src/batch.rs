@@ -22,7 +22,7 @@ const COUNT_AND_MAP_FD: usize = 4;
 /// The number of entries to read per system call. The buffer grows if a hash bucket is larger.
 const BATCH_LEN: usize = 1024;
 
-/// A batch that the kernel processed only in part.
+/// The error for a batch of map writes or deletions that the kernel processed only in part.
 #[derive(Debug)]
 pub(crate) struct PartialBatch {
     /// The number of entries at the start of the batch that were written or deleted.
@@ -48,6 +48,8 @@ pub(crate) fn drain<K: Pod + Default, V: Pod + Default>(
     read_batches(BPF_MAP_LOOKUP_AND_DELETE_BATCH, map, visit)
 }
 
+/// Repeats the batch lookup `command` until the whole map has been read, and passes each key and
+/// value to `visit`.
 fn read_batches<K: Pod + Default, V: Pod + Default>(
     command: libc::c_long,
     map: BorrowedFd<'_>,
@@ -56,16 +58,21 @@ fn read_batches<K: Pod + Default, V: Pod + Default>(
     let mut keys = vec![K::default(); BATCH_LEN];
     let mut values = vec![V::default(); BATCH_LEN];
 
-    // The kernel's cursor is a bucket number for a hash map and a key for a trie.
+    // The kernel returns a cursor from which the next call continues. Make room for both kinds of
+    // cursor: a bucket number for a hash map, and a key for a trie.
     let cursor_len = size_of::<K>().max(size_of::<u64>());
     let mut cursor = vec![0u8; cursor_len];
     let mut next_cursor = vec![0u8; cursor_len];
-    let mut has_begun = false;
+    let mut has_cursor = false;
 
     loop {
         let count = i32::try_from(keys.len()).map_err(io::Error::other)?;
         let mut attributes: Attributes = [0; 16];
-        attributes[IN_BATCH] = if has_begun { cursor.as_ptr() as u64 } else { 0 };
+        attributes[IN_BATCH] = if has_cursor {
+            cursor.as_ptr() as u64
+        } else {
+            0
+        };
         attributes[OUT_BATCH] = next_cursor.as_mut_ptr() as u64;
         attributes[KEYS] = keys.as_mut_ptr() as u64;
         attributes[VALUES] = values.as_mut_ptr() as u64;
@@ -73,8 +80,9 @@ fn read_batches<K: Pod + Default, V: Pod + Default>(
 
         let is_last = match bpf(command, &mut attributes) {
             Ok(_) => false,
+            // `ENOENT` marks the end of the map, but the call may still have returned entries.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => true,
-            // The next bucket of the hash does not fit into the buffer.
+            // The next hash bucket does not fit into the buffers, so retry with larger buffers.
             Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
                 keys.resize(keys.len() * 2, K::default());
                 values.resize(values.len() * 2, V::default());
@@ -91,11 +99,11 @@ fn read_batches<K: Pod + Default, V: Pod + Default>(
         }
 
         std::mem::swap(&mut cursor, &mut next_cursor);
-        has_begun = true;
+        has_cursor = true;
     }
 }
 
-/// Number of entries that the kernel has read or written.
+/// Returns the number of map entries that the kernel processed in a batch call.
 fn processed(attributes: &Attributes) -> usize {
     let [a, b, c, d, ..] = attributes[COUNT_AND_MAP_FD].to_ne_bytes();
     usize::try_from(u32::from_ne_bytes([a, b, c, d])).unwrap_or_default()
@@ -115,16 +123,18 @@ pub(crate) fn update<K: Pod, V: Pod>(
     )
 }
 
-/// Deletes entries in order, and stops with an error at the first key that does not exist.
+/// Deletes map entries in order, and stops with an error at the first key that does not exist.
 pub(crate) fn delete<K: Pod>(map: BorrowedFd<'_>, keys: &[K]) -> Result<(), PartialBatch> {
     write_batch(BPF_MAP_DELETE_BATCH, map, keys, 0)
 }
 
+/// Runs a batch update or delete `command` on `keys`. `values_address` points to one value per key
+/// for an update, and is 0 for a delete.
 fn write_batch<K: Pod>(
     command: libc::c_long,
     map: BorrowedFd<'_>,
     keys: &[K],
-    values: u64,
+    values_address: u64,
 ) -> Result<(), PartialBatch> {
     if keys.is_empty() {
         return Ok(());
@@ -136,7 +146,7 @@ fn write_batch<K: Pod>(
         .map_err(nothing_written)?;
     let mut attributes: Attributes = [0; 16];
     attributes[KEYS] = keys.as_ptr() as u64;
-    attributes[VALUES] = values;
+    attributes[VALUES] = values_address;
     attributes[COUNT_AND_MAP_FD] = pair(count, map.as_raw_fd()).map_err(nothing_written)?;
 
     match bpf(command, &mut attributes) {

@@ -1,4 +1,4 @@
-//! A small map whose writer always knows its complete content.
+//! A wrapper for small BPF maps whose content is always replaced as a whole.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -10,7 +10,8 @@ use crate::error::{DatapathError, MapError};
 use crate::generation::Generation;
 use crate::typed_map::{Entries as _, KernelMap};
 
-/// A map with a copy of its entries, so that unchanged content costs no system call.
+/// A BPF map with a userspace copy of its entries, so that writing unchanged content needs no
+/// system call.
 pub(crate) struct CachedMap<K, V> {
     map: KernelMap<K, V>,
     /// The cached content of the map, or `None` before the first write and after an error.
@@ -22,7 +23,7 @@ where
     K: Pod + Ord + Default + Debug + Send,
     V: Pod + PartialEq + Default + Debug + Send,
 {
-    /// Takes the map out of a loaded object.
+    /// Takes ownership of the BPF map `name` from a loaded object file.
     pub(crate) fn take(
         object: &mut Ebpf,
         name: &'static str,
@@ -34,40 +35,40 @@ where
         })
     }
 
-    /// Makes the BPF map equal to `desired`, writing only the entries that differ.
+    /// Makes the BPF map equal to `new_entries`, writing only the entries that differ.
     pub(crate) fn replace(
         &mut self,
-        desired: BTreeMap<K, V>,
+        new_entries: BTreeMap<K, V>,
         generation: &mut Generation,
     ) -> Result<(), MapError> {
         let mut map = self.map.borrow(generation);
-        let actual = match self.entries.take() {
+        let current_entries = match self.entries.take() {
             Some(entries) => entries,
             None => map.entries()?,
         };
 
-        for key in actual.keys() {
-            if !desired.contains_key(key) {
+        for key in current_entries.keys() {
+            if !new_entries.contains_key(key) {
                 map.remove(key)?;
             }
         }
-        for (key, value) in &desired {
-            if actual.get(key) != Some(value) {
+        for (key, value) in &new_entries {
+            if current_entries.get(key) != Some(value) {
                 map.upsert(key, value)?;
             }
         }
 
-        self.entries = Some(desired);
+        self.entries = Some(new_entries);
         Ok(())
     }
 
-    /// Like [`Self::replace`], for a map whose values have no meaning.
+    /// Replaces the content of a BPF map that is used as a set, and whose values are therefore unused.
     pub(crate) fn replace_keys(
         &mut self,
         keys: &BTreeSet<K>,
         generation: &mut Generation,
     ) -> Result<(), MapError> {
-        let desired = keys.iter().map(|key| (*key, V::default())).collect();
-        self.replace(desired, generation)
+        let new_entries = keys.iter().map(|key| (*key, V::default())).collect();
+        self.replace(new_entries, generation)
     }
 }

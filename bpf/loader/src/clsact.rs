@@ -1,7 +1,8 @@
 //! Attaches programs to interfaces as filters of a `clsact` qdisc, for kernels without tcx links.
 //!
-//! A filter stays until it or its interface is deleted, and needs no pin. A pin of its program, in the
-//! directory where the link would be, marks that the filter exists.
+//! A filter needs no pin, because it stays until the filter or its interface is deleted. To record
+//! that a filter exists, the loader pins its program in the interface's link directory. That pin is
+//! called the marker.
 
 use std::path::{Path, PathBuf};
 
@@ -26,16 +27,16 @@ const HANDLE: TcHandle = TcHandle::new(0, 1);
 /// The name suffix of a program pin that marks an attached filter.
 pub(crate) const MARKER: &str = "_filter";
 
-/// Path of the pin that marks the filter of a program.
+/// Returns the path of the pin which records that a program is attached as a tc filter.
 pub(crate) fn marker(directory: &Path, program: &str) -> PathBuf {
     directory.join(format!("{program}{MARKER}"))
 }
 
-/// Attaches a program as a filter, or atomically replaces the program of the existing filter.
-/// Returns true if the filter is new.
+/// Attaches a program as a tc filter, or atomically replaces the program of the existing filter.
+/// A marker pin in `directory` records the filter. Returns true if the filter is new.
 ///
 /// # Errors
-/// If the kernel has no clsact filters or refuses this one, or the marker cannot be pinned.
+/// If the kernel does not support clsact filters or rejects the filter, or if pinning fails.
 pub(crate) fn attach(
     program: &mut SchedClassifier,
     placement: InterfaceProgram,
@@ -44,6 +45,7 @@ pub(crate) fn attach(
 ) -> Result<bool, DatapathError> {
     let InterfaceProgram { name, hook } = placement;
     let attach_error = |source| match source {
+        // `ENOENT` means that the kernel lacks a module that clsact filters need.
         ProgramError::TcError(error) if errno(&error) == Some(libc::ENOENT) => {
             DatapathError::NoClsact {
                 program: name,
@@ -57,14 +59,15 @@ pub(crate) fn attach(
         },
     };
 
-    let priority = priority(placement);
-    match tc::qdisc_add_clsact(interface) {
-        Err(error) if errno(&error) != Some(libc::EEXIST) => {
-            return Err(attach_error(error.into()));
-        }
-        _ => {}
+    // Filters need a clsact qdisc, so add the qdisc unless the interface already has it.
+    if let Err(error) = tc::qdisc_add_clsact(interface)
+        && errno(&error) != Some(libc::EEXIST)
+    {
+        return Err(attach_error(error.into()));
     }
 
+    // Try to replace the program of an existing filter, and create the filter if there is none.
+    let priority = priority(placement);
     let existing_filter = SchedClassifierLink::attached(interface, hook, priority, HANDLE, None);
     let existing_filter =
         existing_filter.map_err(|error| attach_error(TcError::IoError(error).into()))?;
@@ -84,7 +87,7 @@ pub(crate) fn attach(
         replaced => (replaced.map_err(attach_error)?, false),
     };
 
-    // Dropping the link would delete the filter.
+    // Leak the link handle, because dropping it would delete the filter.
     std::mem::forget(program.take_link(id).map_err(attach_error)?);
 
     let path = marker(directory, name);
@@ -119,7 +122,8 @@ pub(crate) fn detach_unknown(directory: &Path) {
     }
 }
 
-/// Deletes the filter of a program and its marker. Does nothing without a marker.
+/// Deletes a program's tc filter and the marker pin that records the filter. Does nothing if the
+/// marker pin does not exist.
 ///
 /// # Errors
 /// [`DatapathError::Detach`], or [`DatapathError::Directory`] for the marker.
@@ -130,7 +134,7 @@ pub(crate) fn detach(program: InterfaceProgram, directory: &Path) -> Result<(), 
         return Ok(());
     }
 
-    // The kernel deletes filters together with their interface.
+    // If the interface is gone, the kernel has already deleted the filter along with it.
     if let Some(interface) = existing_interface(directory) {
         let detach_error = |source: ProgramError| DatapathError::Detach {
             program: name,

@@ -1,4 +1,5 @@
-//! Access to the connection table of the programs, see `landbridge_bpf_verdict::connection_table`.
+//! Userspace access to the connection tracking table of the BPF programs. The algorithm is in
+//! `landbridge_bpf_verdict::connection_table`.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -19,7 +20,7 @@ use crate::map_usage::now;
 use crate::mmap_array::MmapArray;
 use crate::typed_map::Entries;
 
-/// The maps `CONNECTION_STATES` and `CONNECTIONS`.
+/// The connection tracking table, which consists of the `CONNECTION_STATES` and `CONNECTIONS` maps.
 #[derive(Debug)]
 pub(crate) struct Connections {
     /// The state of each slot of the connection table, by hash bucket (group). An extra entry at
@@ -146,7 +147,7 @@ impl Slots<'_> {
         self.table.slots.get(self.index(slot))
     }
 
-    /// The connection in a slot; `None` if the slot is free.
+    /// Returns the connection at index `slot` of this hash bucket, or `None` if that index is unused.
     fn entry(&self, slot: usize) -> Option<(ConnectionKey, ConnectionEntry)> {
         let state = self.state(slot);
         if !is_occupied(state) {

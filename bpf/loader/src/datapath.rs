@@ -53,7 +53,8 @@ const PACING: &str = "pacing";
 const XDP: &str = "xdp";
 const PROXY: &str = "proxy/namespace";
 
-/// The link directories and their tc programs, in the order in which the programs are attached.
+/// Each directory of pinned links, with the tc programs whose links it holds. The order is the
+/// order in which the programs are attached.
 const CLASSIFIERS: [(&str, &[InterfaceProgram]); 10] = [
     (RAW_IP, &RAW_IP_PROGRAMS),
     (GUARDS, &GUARD_PROGRAMS),
@@ -70,10 +71,11 @@ const CLASSIFIERS: [(&str, &[InterfaceProgram]); 10] = [
 /// Settings of a [`Datapath`]. Interface names refer to the calling thread's network namespace.
 #[derive(Clone, Debug)]
 pub struct DatapathOptions {
-    /// Directory on a bpf filesystem for the pins. The datapath uses a subdirectory for each version of the
-    /// map layout.
+    /// The directory on a bpf filesystem in which BPF maps and links are pinned. Each version of
+    /// the map layout has its own subdirectory.
     pub pins: PathBuf,
-    /// Directory of the cgroup v2 whose sockets can call services: the root cgroup on a real node.
+    /// The cgroup v2 directory to which the socket programs are attached. On a real node, this is
+    /// the root cgroup.
     pub cgroup: PathBuf,
     /// The tunnel interface, a VXLAN device with the option `external`.
     pub overlay_interface: String,
@@ -82,11 +84,12 @@ pub struct DatapathOptions {
     ///
     /// If the list is empty, masquerading and direct routing are disabled regardless of `config`.
     pub uplink_interfaces: Vec<String>,
-    /// Constants of the programs. The datapath sets the indexes of the interfaces, `HZ`, and the cookie of the network
-    /// namespace.
+    /// The load-time constants of the BPF programs. The datapath itself fills in the interface
+    /// indexes, the kernel's `HZ` and the network namespace cookie.
     pub config: NodeConfig,
     pub sizes: MapSizes,
-    /// How to attach programs to interfaces; `None` for the newest way that the kernel supports.
+    /// Whether to attach programs with tcx links or with clsact filters. `None` selects tcx links if
+    /// the kernel supports them.
     pub attachment: Option<Attachment>,
 }
 
@@ -103,7 +106,7 @@ pub struct Datapath {
     kernel: Kernel,
     attachment: Attachment,
     options: DatapathOptions,
-    /// The older versions whose programs are still attached.
+    /// The previous Landbridge versions whose BPF programs are still attached.
     older: Vec<PinnedVersion>,
     /// The reason why the kernel rejected the fault injection programs, if it did.
     rejected_faults: Option<String>,
@@ -113,8 +116,8 @@ pub struct Datapath {
     /// The current map sizes. The maps can grow up to `options.sizes`.
     reserved: MapSizes,
     socket_map: SocketMap,
-    /// The map growth in progress, from when the entries are copied until all new programs are
-    /// attached.
+    /// The map resize in progress. It is set from when the entries have been copied to the larger
+    /// maps until all programs that use those maps are attached.
     growth: Option<Growth>,
     /// Whether the host firewall programs are attached to all interfaces (`true`) or to none
     /// (`false`). `None` means that the state is unknown.
@@ -126,8 +129,8 @@ pub struct Datapath {
     xdp: XdpInterfaces,
 }
 
-/// The maps that have a separate owner. Each is `None` once its owner has claimed it with a method
-/// such as [`Datapath::take_events`].
+/// The handles of BPF maps that are meant to be owned by other tasks. A handle becomes `None` once
+/// a task has claimed it with a method such as [`Datapath::take_events`].
 struct UnclaimedMaps {
     events: Option<Events>,
     sockets: Option<ConnectedSockets>,
@@ -151,7 +154,8 @@ pub struct PlannedGrowth {
     has_faults: bool,
 }
 
-/// Empty larger maps, and programs that use them, for [`Datapath::complete_growth`].
+/// Newly created larger BPF maps that are still empty, and reloaded programs that use them. Pass
+/// this value to [`Datapath::complete_growth`].
 #[derive(Debug)]
 pub struct LargerMaps {
     object: Ebpf,
@@ -205,9 +209,9 @@ struct Growth {
 impl Datapath {
     /// Loads the programs and attaches them to the cgroup and to the interfaces.
     ///
-    /// Pinned maps of an earlier process are used as they are, and its programs are replaced one by one,
-    /// including those of endpoints. If the maps have another layout or other sizes, the old programs keep
-    /// working with the old maps until [`Datapath::take_over`].
+    /// The maps that an earlier agent process has pinned are reused, and its programs are replaced
+    /// one by one, including on pod interfaces. If the pinned maps have a different layout or size,
+    /// the old programs keep running with the old maps until [`Datapath::take_over`].
     ///
     /// # Errors
     /// [`DatapathError`]. Programs are attached only after all of them have been loaded.
@@ -215,7 +219,8 @@ impl Datapath {
         Self::open_with(options, Build::Released, options.sizes)
     }
 
-    /// Like [`Datapath::open`], but large maps start small. Call [`Datapath::grow`] before they are full.
+    /// Loads and attaches the programs like [`Datapath::open`], but creates the large maps with a
+    /// small initial size. Call [`Datapath::grow`] before they fill up.
     ///
     /// # Errors
     /// See [`Datapath::open`].
@@ -237,6 +242,8 @@ impl Datapath {
         Self::open_with(options, build, options.sizes)
     }
 
+    /// Loads the programs of `build` with maps of the `reserved` sizes. The programs are attached
+    /// immediately, unless a previous version has to keep running until [`Datapath::take_over`].
     fn open_with(
         options: &DatapathOptions,
         build: Build,
@@ -250,15 +257,8 @@ impl Datapath {
         };
         let config = node_config(options, &kernel)?;
 
-        // Adopt the pins that an earlier process left behind.
         let pins = upgrade::directory(&options.pins);
-        growth::remove_unfinished(&pins.join(MAPS))?;
-        upgrade::set_aside_resized(&options.pins, &reserved)?;
-        upgrade::describe(&pins)?;
-        let older = upgrade::older(&options.pins)?;
-        for version in &older {
-            upgrade::move_pins(version, &pins, &reserved)?;
-        }
+        let older = adopt_pins(&options.pins, &reserved)?;
 
         let mut object = load_pinned(build, &pins.join(MAPS), config, &reserved)?;
         hooks::load_programs(&mut object, &config)?;
@@ -267,6 +267,8 @@ impl Datapath {
             .err()
             .map(|error| error.to_string());
 
+        // Move the maps out of the loaded object into typed handles. The handles for map usage and
+        // backend health must be created before `DatapathMaps`.
         let usage = MapUsage::take(&mut object, &config, &options.sizes)?;
         let socket_map = usage.sockets.clone();
         let backend_health = Some(BackendHealth::take(&mut object, &reserved)?);
@@ -315,14 +317,14 @@ impl Datapath {
         if datapath.older.is_empty() {
             datapath.attach()?;
         } else {
-            // The encryption guards and the host firewall may be attached before the takeover,
-            // and they depend on the raw IP programs.
+            // The previous version's programs stay attached for now. Attach only the raw IP programs,
+            // because the encryption checks and the host firewall need them and may be enabled early.
             datapath.attach_raw_ip()?;
         }
         Ok(datapath)
     }
 
-    /// Sizes up to which the maps can grow.
+    /// Returns the maximum sizes to which the BPF maps can grow.
     pub fn sizes(&self) -> &MapSizes {
         &self.options.sizes
     }
@@ -332,7 +334,7 @@ impl Datapath {
         &self.reserved
     }
 
-    /// Number of entries in the map `sockets`, which the programs fill.
+    /// Returns the number of sockets that the BPF programs have stored in the `SOCKET_SERVICE` map.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
@@ -368,7 +370,7 @@ impl Datapath {
 
         let mut sizes = growth::next_sizes(self.reserved, *needed, self.options.sizes);
         if self.is_preparing() {
-            // The socket map cannot grow while the older version's programs still write to it.
+            // Keep the socket map's size, because the previous version's programs still write to it.
             sizes.sockets = self.reserved.sockets;
         }
 
@@ -466,14 +468,17 @@ impl Datapath {
     }
 
     fn attach(&mut self) -> Result<(), DatapathError> {
-        // Remove the fault injection programs of an earlier process. Its drill has to start again.
+        // Remove any fault injection programs that an earlier agent process left attached. A drill
+        // that was in progress has to be started again.
         self.detach_faults()?;
         self.replace_programs()?;
         upgrade::detach_unknown(&self.pins, |name| self.object.program(name).is_some())
     }
 
-    /// Puts the loaded programs on all hooks, replacing any programs that are attached there.
+    /// Attaches the loaded programs to all hooks, replacing any programs that are attached there.
     fn replace_programs(&mut self) -> Result<(), DatapathError> {
+        // The other programs depend on the tail call targets and on the raw IP programs, so install
+        // those first.
         tail_calls::set_all(&mut self.object)?;
         let raw_ip_uplinks = self.attach_raw_ip()?;
         let options = self.options.clone();
@@ -489,6 +494,7 @@ impl Datapath {
         self.set_guards(needs_guards)?;
 
         let overlay = std::slice::from_ref(&options.overlay_interface);
+        // When Landbridge is chained behind another CNI, the uplinks get no programs.
         let is_chained = options.config.flags & NodeConfig::CHAINED != 0;
         let uplinks = if is_chained {
             &[]
@@ -498,10 +504,12 @@ impl Datapath {
         self.attach_only_to(OVERLAY, overlay, &OVERLAY_PROGRAMS)?;
         self.attach_only_to(UPLINK, uplinks, &UPLINK_PROGRAMS)?;
 
+        // Forget the cached state, so that attached host firewall programs are replaced too.
         self.has_host_programs = None;
         let has_host_policy = self.maps.find_endpoint(&Endpoint::HOST_KEY)?.is_some();
         self.set_host_programs(has_host_policy)?;
 
+        // Detach the raw IP programs from former uplinks only after their other programs are gone.
         hooks::remove_others(&self.pins.join(RAW_IP), &raw_ip_uplinks, &RAW_IP_PROGRAMS)?;
         hooks::attach_cgroup(&mut self.object, &self.pins.join("cgroup"), &options.cgroup)?;
         self.attach_xdp()
@@ -540,9 +548,10 @@ impl Datapath {
         hooks::remove_others(&links, &directories, programs)
     }
 
-    /// Attaches [`RAW_IP_PROGRAMS`] to the uplinks that need them, and returns the directories of their links.
+    /// Attaches [`RAW_IP_PROGRAMS`] to the uplinks whose packets have no Ethernet header, and
+    /// returns the directories in which the links are pinned.
     ///
-    /// Such an uplink gets these programs before all others, and loses them last.
+    /// These programs must be attached before, and detached after, all other programs of an uplink.
     fn attach_raw_ip(&mut self) -> Result<Vec<PathBuf>, DatapathError> {
         let links = self.pins.join(RAW_IP);
         let mut directories = Vec::new();
@@ -590,7 +599,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Whether each uplink has the XDP program. Empty without [`NodeConfig::XDP`], and before [`Datapath::take_over`].
+    /// Returns, for each uplink, whether the XDP program could be attached. The list is empty if
+    /// [`NodeConfig::XDP`] is off or an upgrade is still waiting for [`Datapath::take_over`].
     pub fn xdp(&self) -> &XdpInterfaces {
         &self.xdp
     }
@@ -637,6 +647,8 @@ impl Datapath {
         if self.has_host_programs == Some(are_needed) {
             return Ok(());
         }
+
+        // Mark the state as unknown, so that the next call starts over if this call fails.
         self.has_host_programs = None;
 
         let links = self.pins.join(HOST);
@@ -653,13 +665,14 @@ impl Datapath {
                     &HOST_PROGRAMS,
                     self.attachment,
                 ) {
-                    // The pod was deleted after the interfaces were listed.
+                    // Skip the interface of a pod that was deleted after the listing.
                     Err(DatapathError::NoInterface { .. }) => {}
                     attached => directories.push(attached?),
                 }
             }
         }
 
+        // Detach the programs from all other interfaces, or everywhere if they are not needed.
         hooks::remove_others(&links, &directories, &HOST_PROGRAMS)?;
         self.has_host_programs = Some(are_needed);
         Ok(())
@@ -674,6 +687,8 @@ impl Datapath {
         if self.has_guards == Some(are_needed) {
             return Ok(());
         }
+
+        // Mark the state as unknown, so that the next call starts over if this call fails.
         self.has_guards = None;
 
         let links = self.pins.join(GUARDS);
@@ -699,6 +714,7 @@ impl Datapath {
             )?);
         }
 
+        // Detach the programs from all other interfaces, or everywhere if they are not needed.
         hooks::remove_others(&links, &directories, &GUARD_PROGRAMS)?;
         self.has_guards = Some(are_needed);
         Ok(())
@@ -713,7 +729,8 @@ impl Datapath {
         self.attach_only_to(WIREGUARD, &[interface], &WIREGUARD_PROGRAMS)
     }
 
-    /// Lets a listening socket accept the TCP connections to all addresses and ports in the network namespace of the proxy.
+    /// Steers all TCP connections in the proxy's network namespace to `listener`, whatever their
+    /// destination address and port.
     ///
     /// # Errors
     /// [`DatapathError`] if the kernel refuses the socket or the program.
@@ -732,7 +749,8 @@ impl Datapath {
 
     /// Attaches the endpoint programs to `interface`, the node's end of a pod's veth pair.
     ///
-    /// Does nothing if they are attached, even if they are of an older version that is not replaced yet.
+    /// During an upgrade, an interface that already has the previous version's programs is left
+    /// unchanged. While the host firewall is active, its programs are attached too.
     ///
     /// # Errors
     /// [`DatapathError`], for example [`DatapathError::NoInterface`]. No program stays attached then.
@@ -795,7 +813,7 @@ impl Datapath {
         Ok(())
     }
 
-    /// Names of the existing interfaces with endpoint programs.
+    /// Returns the sorted names of the pod interfaces to which the endpoint programs are attached.
     ///
     /// # Errors
     /// [`DatapathError::Directory`] if the directory of pins cannot be read.
@@ -814,9 +832,11 @@ impl Datapath {
         Ok(names)
     }
 
-    /// Returns the interfaces that need clsact filters, by index. Unlike tcx links, filters can be deleted by any program that uses `tc`.
+    /// Returns the names of the interfaces that use clsact filters, by interface index. Unlike tcx
+    /// links, these filters can be deleted by any software that uses `tc`.
     ///
-    /// There are none before [`Datapath::take_over`], because the programs of an older version cannot be attached again.
+    /// The result is empty during an upgrade until [`Datapath::take_over`], because the previous
+    /// version's programs cannot be reattached.
     ///
     /// # Errors
     /// [`DatapathError::Directory`] if a directory of pins cannot be read.
@@ -836,11 +856,11 @@ impl Datapath {
         Ok(interfaces)
     }
 
-    /// Reattaches all programs of a [filtered interface](Self::filtered_interfaces). Filters that
-    /// still exist are replaced without losing packets.
+    /// Reattaches all programs of an [interface that uses clsact filters](Self::filtered_interfaces).
+    /// Filters that still exist are replaced without losing packets.
     ///
     /// # Errors
-    /// [`DatapathError`] if the kernel refuses a filter. An interface that is gone is no error.
+    /// [`DatapathError`] if the kernel rejects a filter. A deleted interface is not an error.
     pub fn restore_filters(&mut self, interface: &str, index: u32) -> Result<(), DatapathError> {
         for (links, programs) in CLASSIFIERS {
             let directory = self
@@ -854,7 +874,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Attaches the programs that inject the faults in the `FAULTS` map, to the interfaces to other nodes.
+    /// Attaches the fault injection programs to the tunnel interface and the uplinks. The programs
+    /// apply the faults in the `FAULTS` map.
     ///
     /// The programs add a cost to every packet, so [detach](Self::detach_faults) them when there
     /// are no faults to inject.
@@ -923,32 +944,37 @@ impl Datapath {
         self.unclaimed.events.take()
     }
 
-    /// Takes the reader of map usage, which another task may own. `None` after the first call.
+    /// Takes the handle that measures how full the BPF maps are, so that another task can own it.
+    /// Returns `None` after the first call.
     pub fn take_usage(&mut self) -> Option<MapUsage> {
         self.unclaimed.usage.take()
     }
 
-    /// Takes the maps about the health of backends, which another task may own. `None` after the first call.
+    /// Takes the BPF maps for backend health, so that another task can own them. Returns `None`
+    /// after the first call.
     pub fn take_backend_health(&mut self) -> Option<BackendHealth> {
         self.unclaimed.backend_health.take()
     }
 
-    /// Takes the maps that the proxy writes. `None` after the first call.
+    /// Takes the BPF maps that the proxy writes. Returns `None` after the first call.
     pub fn take_proxy_maps(&mut self) -> Option<ProxyMaps> {
         self.unclaimed.proxy_maps.take()
     }
 
-    /// Takes the map of the prefilter, which another task may own. `None` after the first call.
+    /// Takes the BPF map of blocked source CIDRs, so that another task can own it. Returns `None`
+    /// after the first call.
     pub fn take_prefilter(&mut self) -> Option<PrefilterMap> {
         self.unclaimed.prefilter.take()
     }
 
-    /// Takes the map of the Gateways' addresses, which another task may own. `None` after the first call.
+    /// Takes the BPF map of Gateway addresses, so that another task can own it. Returns `None` after
+    /// the first call.
     pub fn take_gateway_addresses(&mut self) -> Option<GatewayAddressMap> {
         self.unclaimed.gateway_addresses.take()
     }
 
-    /// Number of instructions that the verifier processed for each loaded program. Its limit is a million.
+    /// Returns how many instructions the verifier processed for each loaded program. The verifier's
+    /// limit is one million.
     ///
     /// # Errors
     /// [`DatapathError::Load`] if the kernel does not return the number.
@@ -1021,7 +1047,7 @@ impl DerefMut for Datapath {
     }
 }
 
-// The datapath belongs to a task, which may move between threads.
+// Assert that `Datapath` is `Send`, because the task that owns it may move between threads.
 const _: () = {
     const fn is_send<T: Send>() {}
     is_send::<Datapath>();
@@ -1033,6 +1059,21 @@ impl fmt::Debug for Datapath {
             .field("pins", &self.pins)
             .finish_non_exhaustive()
     }
+}
+
+/// Moves the links and reusable maps that earlier agent processes have pinned below `root` into
+/// this version's directory. Returns the previous versions that still have pins.
+fn adopt_pins(root: &Path, sizes: &MapSizes) -> Result<Vec<PinnedVersion>, DatapathError> {
+    let current_directory = upgrade::directory(root);
+    growth::remove_unfinished(&current_directory.join(MAPS))?;
+    upgrade::set_aside_resized(root, sizes)?;
+    upgrade::describe(&current_directory)?;
+
+    let older_versions = upgrade::older(root)?;
+    for version in &older_versions {
+        upgrade::move_pins(version, &current_directory, sizes)?;
+    }
+    Ok(older_versions)
 }
 
 /// Completes the programs' constants in `options` with values from the running system.
@@ -1076,13 +1117,15 @@ fn load_pinned(
         .collect();
     let object = load(build, &paths, config, sizes)?;
 
-    // Checks the maps that were just created from the declarations in the object file.
+    // Check the pins again, to verify that the maps just created from the object file have the
+    // types and sizes that the loader expects.
     pins.iter()
         .try_for_each(|(name, path, spec)| map_specs::check_pinned(name, path, *spec))?;
     Ok(object)
 }
 
-/// Loads the object file and its maps. Maps in `pins` are opened at this path, or created and pinned there.
+/// Loads the object file with the given constants and map sizes, without loading its programs into
+/// the kernel. Each map listed in `pins` is opened at its path, or created and pinned there.
 pub(crate) fn load(
     build: Build,
     pins: &[(&str, &Path)],
@@ -1095,6 +1138,7 @@ pub(crate) fn load(
     let masquerade_slots = map_specs::owner_slots(sizes.masquerade);
     let flow_slots = map_specs::owner_slots(sizes.service_flows);
 
+    // Set the programs' global constants. Passing `true` makes a missing constant an error.
     let mut loader = EbpfLoader::new();
     loader
         .override_global(CONFIG, &config[..], true)

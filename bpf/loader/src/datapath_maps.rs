@@ -32,7 +32,7 @@ use crate::nodes::Nodes;
 use crate::services::{ServiceMaps, Services, UsedEntries};
 use crate::typed_map::{Entries as _, KernelMap, TypedMap};
 
-/// The maps that the agent reads and writes, with a method for each.
+/// The BPF maps that the agent reads and writes. Each map has an accessor method.
 pub struct DatapathMaps {
     pub(crate) ipcache: Ipcache,
     pub(crate) cidrs: KernelMap<CidrKey, IpcacheEntry>,
@@ -74,12 +74,13 @@ pub struct TrafficCounter {
 }
 
 impl DatapathMaps {
-    /// Takes the maps out of a loaded object. Returns `None` if the entries of services are inconsistent.
+    /// Moves the BPF maps out of a loaded object file into typed handles. Returns `None` if the
+    /// `SERVICES` map is corrupt, for example because two services claim the same backend range.
     pub(crate) fn take(object: &mut Ebpf, sizes: &MapSizes) -> Result<Option<Self>, DatapathError> {
         let services = KernelMap::new(SERVICES, sizes.services, take(object, SERVICES)?)?;
         let backends = MmapArray::new(BACKENDS, sizes.backends, &take(object, BACKENDS)?)?;
-        let slots = MmapArray::new(MAGLEV, sizes.tables, &take(object, MAGLEV)?)?;
-        let Some(services) = ServiceMaps::new(services, backends, slots)? else {
+        let maglev_tables = MmapArray::new(MAGLEV, sizes.tables, &take(object, MAGLEV)?)?;
+        let Some(services) = ServiceMaps::new(services, backends, maglev_tables)? else {
             return Ok(None);
         };
 
@@ -136,18 +137,18 @@ impl DatapathMaps {
         }))
     }
 
-    /// Runs `write` as one change, which invalidates the flow cache of the programs once and not with every
-    /// write.
+    /// Runs `write` as a single map update, so that the flow cache is invalidated once instead of
+    /// after every write.
     ///
-    /// Until `write` returns, the programs do not use the flow cache.
+    /// The BPF programs bypass the flow cache until `write` returns.
     ///
     /// # Errors
     /// [`MapError::Kernel`]. `write` is not called then.
     pub fn change<T>(&mut self, write: impl FnOnce(&mut Self) -> T) -> Result<T, MapError> {
         self.generation.begin()?;
-        let written = write(self);
+        let result = write(self);
         self.generation.end();
-        Ok(written)
+        Ok(result)
     }
 
     /// Returns the counter that invalidates the flow cache (`GENERATION`). It is twice the number
@@ -197,7 +198,7 @@ impl DatapathMaps {
         self.exemptions.borrow(&mut self.generation)
     }
 
-    /// The addresses of other nodes with a host policy.
+    /// Returns the map of the addresses of other nodes that have a host firewall policy.
     pub fn node_addresses(&mut self) -> TypedMap<'_, Address, NodeAddress> {
         self.node_addresses.borrow(&mut self.generation)
     }
@@ -212,7 +213,7 @@ impl DatapathMaps {
         self.sources.borrow(&mut self.generation)
     }
 
-    /// The connection table. The programs write to it at any time.
+    /// Returns the connection tracking table. The BPF programs write to it concurrently.
     pub fn connections(&mut self) -> TypedMap<'_, ConnectionKey, ConnectionEntry> {
         self.connections.borrow(&mut self.generation)
     }
@@ -233,7 +234,7 @@ impl DatapathMaps {
         self.masquerade.borrow(&mut self.generation)
     }
 
-    /// The faults that drills inject, by fault number.
+    /// Returns the map of the network faults that failure drills inject, keyed by fault number.
     pub fn faults(&mut self) -> TypedMap<'_, u32, Fault> {
         self.faults.borrow(&mut self.generation)
     }
@@ -243,7 +244,8 @@ impl DatapathMaps {
         self.fault_targets.borrow(&mut self.generation)
     }
 
-    /// Sets the underlay addresses of the nodes that may forward clients for direct server return.
+    /// Sets the underlay addresses of the nodes that may forward client packets to this node for
+    /// direct server return.
     ///
     /// # Errors
     /// [`MapError`] if the map is full or the kernel refuses a write. The next call repairs the map.
@@ -265,7 +267,8 @@ impl DatapathMaps {
         Ok(())
     }
 
-    /// Sets the addresses that routers may send to this node for services. See [`EXTERNAL_RANGES_LEN`].
+    /// Sets the load balancer and external service addresses whose traffic routers may send to this
+    /// node. See [`EXTERNAL_RANGES_LEN`].
     ///
     /// # Errors
     /// [`MapError`] if the map is full or the kernel refuses a write. The next call repairs the map.
@@ -284,7 +287,8 @@ impl DatapathMaps {
         self.fences.replace(entries, &mut self.generation)
     }
 
-    /// Sets the nodes that have outdated records of this cluster. See [`STALE_NODES_LEN`].
+    /// Sets the nodes that may not know yet that a pod IP was reused. Each value is the last version
+    /// (epoch) of this cluster's state that the node has confirmed. See [`STALE_NODES_LEN`].
     ///
     /// # Errors
     /// [`MapError`] if the map is full or the kernel refuses a write. The next call repairs the map.
@@ -308,7 +312,8 @@ impl DatapathMaps {
         self.pod_namespaces.replace(cookies, &mut self.generation)
     }
 
-    /// Sets the pods that have routes for the services of other namespaces. See [`ROUTE_CONSUMERS_LEN`].
+    /// Sets the pods whose namespace defines a Gateway API route for a service in another namespace.
+    /// See [`RouteConsumer`].
     ///
     /// # Errors
     /// [`MapError`] if the map is full or the kernel refuses a write. The next call repairs the map.
@@ -391,7 +396,7 @@ impl fmt::Debug for DatapathMaps {
     }
 }
 
-/// Takes a map out of a loaded object.
+/// Takes ownership of the BPF map `name` from a loaded object file.
 pub(crate) fn take(object: &mut Ebpf, name: &'static str) -> Result<Map, DatapathError> {
     object.take_map(name).ok_or(DatapathError::Missing(name))
 }

@@ -17,19 +17,23 @@ use crate::verifier::Rejection;
 pub enum DatapathError {
     #[error("cannot create the maps of the datapath")]
     Object(#[source] EbpfError),
-    /// Loader and object file were built from different sources.
+    /// The object file lacks a program or map, because it was built from different sources than the
+    /// loader.
     #[error("the embedded object has no {0}: build it again from bpf/programs of this source tree")]
     Missing(&'static str),
     #[error(
-        "the pinned map {path} is a {found}, but this version needs a {wanted}: configure the size that it has, or delete the pins, which interrupts the pods until the agent has filled new maps"
+        "the pinned map {path} is a {found}, but this version needs a {wanted}: configure the map's existing size, or delete the pins, which interrupts pod traffic until the agent has filled new maps"
     )]
     MapMismatch {
         path: PathBuf,
         found: MapSpec,
         wanted: MapSpec,
     },
-    /// Two services share backends, or point to backends outside of the map.
-    #[error("the pinned map SERVICES is damaged: delete the pins {0}, the agent fills new maps")]
+    /// The `SERVICES` map is corrupt: the backend ranges of two services overlap, or a range lies
+    /// outside of the `BACKENDS` array.
+    #[error(
+        "the pinned map SERVICES is damaged: delete the pins in {0}, and the agent will fill new maps"
+    )]
     DamagedServices(PathBuf),
     #[error(transparent)]
     Rejected(Rejection),
@@ -62,7 +66,7 @@ pub enum DatapathError {
     },
     #[error(
         "this process may not use BPF: run it in the user namespace of the host, with the capability BPF, and with a seccomp \
-         profile that allows the call bpf"
+         profile that allows the bpf system call"
     )]
     NotPermitted,
     #[error(
@@ -130,7 +134,7 @@ pub enum MapError {
 }
 
 impl MapError {
-    /// Converts the error of a write. A full map becomes [`MapError::Full`].
+    /// Converts the error of a failed map write. A full map becomes [`MapError::Full`].
     pub(crate) fn writing(map: &'static str, size: u32, source: aya::maps::MapError) -> Self {
         match errno(&source) {
             // A full hash map returns `E2BIG`, and a full trie returns `ENOSPC`.
@@ -145,7 +149,7 @@ impl MapError {
     }
 }
 
-/// The error number of the kernel, if there is one.
+/// Returns the `errno` of a failed map operation, if the error came from the kernel.
 pub(crate) fn errno(error: &aya::maps::MapError) -> Option<i32> {
     match error {
         aya::maps::MapError::SyscallError(error) => error.io_error.raw_os_error(),

@@ -16,9 +16,9 @@ use crate::error::{DatapathError, MapError};
 use crate::map_specs::{EVENT_BUDGET, EVENT_CONTROL, EVENTS};
 use crate::map_usage::monotonic;
 
-/// The only reader of the events of a datapath.
+/// Reads packet and socket events from the BPF ring buffer. A datapath has only one such reader.
 ///
-/// The programs stop reporting when it is dropped, or when its subscription expires.
+/// The BPF programs stop reporting events when the reader is dropped or its subscription expires.
 pub struct Events {
     ring: RingBuf<MapData>,
     control: Array<MapData, EventControl>,
@@ -29,7 +29,7 @@ pub struct Events {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subscription<'a> {
     pub kinds: &'a [EventKind],
-    /// Also report every packet and message that arrives, see [`EventControl::ARRIVALS`].
+    /// Whether to also report arriving packets and socket messages. See [`EventControl::ARRIVALS`].
     pub arrivals: bool,
     /// The maximum number of events per second on each CPU. This is also the burst size after a
     /// second without events.
@@ -38,7 +38,7 @@ pub struct Subscription<'a> {
     pub lease: Duration,
 }
 
-/// Number of lost events of all CPUs since the maps were created.
+/// The number of events lost since the BPF maps were created, summed over all CPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LostEvents {
     /// The number of events that were dropped by the rate limit.
@@ -58,14 +58,14 @@ const SOCKET_EVENT: usize = size_of::<SocketEvent>();
 const PACKET_EVENT: usize = size_of::<Event>();
 const _: () = assert!(SOCKET_EVENT != PACKET_EVENT);
 
-/// Converts a record of the ring buffer; `None` if it is too short.
+/// Decodes a ring buffer record as a `T`. Returns `None` if the record is too short.
 fn parse_record<T: Pod>(record: &[u8]) -> Option<T> {
     let bytes = record.get(..size_of::<T>())?;
     #[expect(
         unsafe_code,
         reason = "no safe conversion from bytes exists for this type"
     )]
-    // SAFETY: the length is right, and all bytes are valid for a `Pod`.
+    // SAFETY: the slice has exactly the size of `T`, and any bit pattern is valid for a `Pod`.
     Some(unsafe { bytes.as_ptr().cast::<T>().read_unaligned() })
 }
 
@@ -122,8 +122,8 @@ impl Events {
 
     /// Waits up to `timeout` for the ring buffer to fill up. Returns whether events are ready.
     ///
-    /// The programs do not wake the reader for a few events. Call [`Events::read`] about ten times a second
-    /// in any case.
+    /// The BPF programs do not wake the reader while only a few events are pending, so call
+    /// [`Events::read`] about ten times a second regardless of the result.
     ///
     /// # Errors
     /// [`MapError::Wait`] if polling the ring buffer fails.
@@ -164,7 +164,7 @@ impl Events {
 
 impl Drop for Events {
     fn drop(&mut self) {
-        // If this fails, the subscription expires by itself.
+        // Ignore a failure to cancel the subscription, because it also expires by itself.
         let _ = self.control.set(0, EventControl::default(), 0);
     }
 }

@@ -24,7 +24,7 @@ impl GatewayAddressMap {
         )?))
     }
 
-    /// Replaces the content of the map.
+    /// Replaces the Gateway addresses in the BPF map with `addresses`.
     ///
     /// # Errors
     /// [`MapError::Full`] or [`MapError::Kernel`]. The map may be partially updated after an error.

@@ -7,7 +7,8 @@ use aya::maps::{Array, MapData};
 use crate::error::MapError;
 use crate::map_specs::GENERATION;
 
-/// The `GENERATION` map. [`GENERATION_LEN`](landbridge_bpf_maps::GENERATION_LEN) explains its counter.
+/// The counter that invalidates the flow cache when BPF maps change. See
+/// [`GENERATION_LEN`](landbridge_bpf_maps::GENERATION_LEN) for how the programs use it.
 pub(crate) struct Generation {
     map: Array<MapData, u64>,
     /// The current value of the counter in the `GENERATION` map.
@@ -56,7 +57,8 @@ impl Generation {
     pub(crate) fn end(&mut self) {
         self.depth = self.depth.saturating_sub(1);
         if self.depth == 0 {
-            // If this fails, the counter stays odd and the flow cache stays off until the next change.
+            // A failed write is safe to ignore: the counter stays odd, which keeps the flow cache
+            // off until the next map update.
             let _ = self.set(self.number + 1);
         }
     }

@@ -1,13 +1,14 @@
 //! Maps that start small and grow up to their size in [`MapSizes`].
 //!
-//! The kernel reserves memory by the maximum number of entries, and cannot resize a map. So larger maps replace the old ones:
+//! The kernel reserves memory for a map's full capacity and cannot resize a map. A map therefore
+//! grows by being replaced with a larger copy:
 //!
 //! ```text
 //! create NAME-next, load programs that use it ─► copy the entries ─► rename it to NAME ─► replace the programs
 //! ```
 //!
-//! Old and new programs see the same entries, and share all other maps. After a crash at any step, the next process finds
-//! complete maps under their names.
+//! The old and new programs see the same entries, and share all maps that do not grow. After a
+//! crash at any step, the next agent process finds complete maps under their regular names.
 
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
@@ -89,7 +90,8 @@ pub(crate) fn first_sizes(pins: &Path, limits: &MapSizes) -> Result<MapSizes, Da
     Ok(sizes)
 }
 
-/// Returns the sizes that have room for `needed`, as far as `limits` allow. No map shrinks.
+/// Increases each map size in `sizes` until it reaches the `needed` size or its limit. No map
+/// shrinks.
 pub(crate) fn next_sizes(
     mut sizes: MapSizes,
     mut needed: MapSizes,

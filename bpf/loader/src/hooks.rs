@@ -1,9 +1,9 @@
 //! Attaches programs to interfaces and to the cgroup, and pins their links.
 //!
-//! If a link is already pinned, it gets the new program atomically. A new link is created only if there is
-//! none, or if the interface or cgroup of the old one no longer exists. So a hook always has exactly one
-//! program. The only exception is a change between links and [`clsact`](crate::clsact) filters, where both
-//! are attached for a moment.
+//! If a link is already pinned, its program is replaced atomically. A new link is created only if
+//! none is pinned, or if the pinned link's interface or cgroup no longer exists. A hook therefore
+//! always runs exactly one version of a program, except for a moment during a switch between tcx
+//! links and [`clsact`](crate::clsact) filters.
 
 use std::fs::{self, File};
 use std::io;
@@ -28,7 +28,7 @@ use crate::link::{self, replace_program};
 use crate::verifier::Rejection;
 use crate::xdp;
 
-/// Programs for the cgroup of the node.
+/// The socket programs, which are attached to the node's root cgroup.
 pub(crate) const SOCKET_PROGRAMS: [&str; 12] = [
     "bind4",
     "bind6",
@@ -43,17 +43,18 @@ pub(crate) const SOCKET_PROGRAMS: [&str; 12] = [
     "sock_release",
     "tcp_events",
 ];
-/// Programs for the tunnel interface.
+/// The tc programs that are attached to the tunnel interface.
 pub(crate) const OVERLAY_PROGRAMS: [InterfaceProgram; 2] = [
     InterfaceProgram::ingress("from_overlay"),
     InterfaceProgram::egress("to_overlay"),
 ];
-/// Programs for the interfaces to other nodes and to the world.
+/// The tc programs that are attached to the uplinks, which lead to other nodes and external hosts.
 pub(crate) const UPLINK_PROGRAMS: [InterfaceProgram; 2] = [
     InterfaceProgram::ingress("from_uplink"),
     InterfaceProgram::egress("to_uplink"),
 ];
-/// Programs that give the packets of a [raw IP](is_raw_ip) uplink an Ethernet header while the other programs run.
+/// The programs for [uplinks without Ethernet headers](is_raw_ip). They add a temporary Ethernet
+/// header to each packet, which the other programs expect.
 ///
 /// No packet may leave with that header, so the programs are attached in this order and detached in
 /// reverse order.
@@ -62,7 +63,7 @@ pub(crate) const RAW_IP_PROGRAMS: [InterfaceProgram; 3] = [
     InterfaceProgram::egress("raw_ip_out"),
     InterfaceProgram::ingress("raw_ip_in"),
 ];
-/// Programs for the node's end of a pod's veth pair.
+/// The tc programs that are attached to the node's end of each pod's veth pair.
 pub(crate) const ENDPOINT_PROGRAMS: [InterfaceProgram; 2] = [
     InterfaceProgram::ingress("from_pod"),
     InterfaceProgram::egress("to_pod"),
@@ -78,13 +79,13 @@ pub(crate) const HOST_PROGRAMS: [InterfaceProgram; 2] = [
     InterfaceProgram::ingress("to_host"),
 ];
 
-/// Programs for the WireGuard interface.
+/// The tc programs that are attached to the WireGuard interface.
 pub(crate) const WIREGUARD_PROGRAMS: [InterfaceProgram; 2] = [
     InterfaceProgram::ingress("from_wireguard"),
     InterfaceProgram::egress("stop_loop"),
 ];
-/// The encryption guards, which are attached while traffic with any node must be encrypted. The
-/// first two are for the tunnel interface, and the last two are for the uplinks.
+/// The programs that drop unencrypted packets. They are attached while traffic with any node must
+/// be encrypted. The first two are for the tunnel interface, and the last two are for the uplinks.
 pub(crate) const GUARD_PROGRAMS: [InterfaceProgram; 4] = [
     InterfaceProgram::ingress("require_decrypted"),
     WIREGUARD_PROGRAMS[1],
@@ -101,7 +102,8 @@ pub(crate) const FAULT_PROGRAMS: [InterfaceProgram; 2] = [
     InterfaceProgram::egress("fault_out"),
 ];
 
-/// Program for the interface through which the agent returns delayed packets.
+/// The program for the interface through which the agent reinjects the packets that fault injection
+/// has delayed.
 pub(crate) const DELAY_PROGRAMS: [InterfaceProgram; 1] =
     [InterfaceProgram::ingress("fault_release")];
 
@@ -135,9 +137,9 @@ impl InterfaceProgram {
 /// How programs are attached to interfaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attachment {
-    /// With tcx links (Linux 6.6 and newer).
+    /// Programs are attached with tcx links, which require Linux 6.6 or newer.
     Tcx,
-    /// As filters of a clsact qdisc, for older kernels.
+    /// Programs are attached as filters of a clsact qdisc, for kernels without tcx links.
     Clsact,
 }
 
@@ -149,6 +151,7 @@ pub(crate) fn load_programs(object: &mut Ebpf, config: &NodeConfig) -> Result<()
         ENDPOINT_PROGRAMS,
         HOST_PROGRAMS,
     ];
+    // Add only the first WireGuard program, because the second is also in `GUARD_PROGRAMS`.
     let encryption_programs = GUARD_PROGRAMS.into_iter().chain([WIREGUARD_PROGRAMS[0]]);
     let interface_programs = interface_programs
         .into_iter()
@@ -157,14 +160,14 @@ pub(crate) fn load_programs(object: &mut Ebpf, config: &NodeConfig) -> Result<()
         .chain(PACING_PROGRAMS)
         .chain(RAW_IP_PROGRAMS)
         .map(|program| program.name);
-    let steps = Step::ALL.map(Step::program);
+    let tail_call_targets = Step::ALL.map(Step::program);
 
     load(
         object,
         SOCKET_PROGRAMS
             .into_iter()
             .chain(interface_programs)
-            .chain(steps)
+            .chain(tail_call_targets)
             .chain([LISTENER_PROGRAM]),
     )?;
 
@@ -237,11 +240,11 @@ pub(crate) fn attach_cgroup(
     };
     let file = File::open(cgroup).map_err(cgroup_error)?;
 
-    // The inode number of a cgroup's directory is the cgroup ID.
-    let id = rustix::fs::fstat(&file)
+    // Name the link directory after the cgroup ID, which is the cgroup directory's inode number.
+    let cgroup_id = rustix::fs::fstat(&file)
         .map_err(|error| cgroup_error(error.into()))?
         .st_ino;
-    let directory = links.join(id.to_string());
+    let directory = links.join(cgroup_id.to_string());
     create_directory(&directory)?;
 
     for name in SOCKET_PROGRAMS {
@@ -254,48 +257,53 @@ pub(crate) fn attach_cgroup(
         let program = object
             .program_mut(name)
             .ok_or(DatapathError::Missing(name))?;
-        if replace_pinned(&path, name, program.fd().map_err(attach_failure)?)? {
-            continue;
-        }
 
-        let link_error = |source| DatapathError::Link {
-            program: name,
-            source,
-        };
-        // The kernel accepts only this mode for links. Despite the name, a link always allows
-        // other programs on the same cgroup.
-        let mode = CgroupAttachMode::Single;
-        let link = match program {
-            Program::CgroupSockAddr(program) => {
-                let id = program.attach(&file, mode).map_err(attach_failure)?;
-                program
-                    .take_link(id)
-                    .map_err(attach_failure)?
-                    .try_into()
-                    .map_err(link_error)?
-            }
-            Program::CgroupSock(program) => {
-                let id = program.attach(&file, mode).map_err(attach_failure)?;
-                program
-                    .take_link(id)
-                    .map_err(attach_failure)?
-                    .try_into()
-                    .map_err(link_error)?
-            }
-            Program::SockOps(program) => {
-                let id = program.attach(&file, mode).map_err(attach_failure)?;
-                program
-                    .take_link(id)
-                    .map_err(attach_failure)?
-                    .try_into()
-                    .map_err(link_error)?
-            }
-            _ => return Err(DatapathError::Missing(name)),
-        };
-        pin(link, path)?;
+        let was_replaced = replace_pinned(&path, name, program.fd().map_err(attach_failure)?)?;
+        if !was_replaced {
+            pin(create_cgroup_link(program, name, &file, cgroup)?, path)?;
+        }
     }
 
     remove_others(links, &[directory], &[])
+}
+
+/// Attaches a socket program to the open `cgroup` directory, and returns the new link. `name` and
+/// `cgroup_path` are used only in errors.
+fn create_cgroup_link(
+    program: &mut Program,
+    name: &'static str,
+    cgroup: &File,
+    cgroup_path: &Path,
+) -> Result<FdLink, DatapathError> {
+    let attach_failure = attach_error(name, cgroup_path);
+    let link_error = |source| DatapathError::Link {
+        program: name,
+        source,
+    };
+
+    // The kernel accepts only the `Single` attach mode for links. Despite that name, a link always
+    // allows other programs on the same cgroup.
+    let mode = CgroupAttachMode::Single;
+
+    // The steps are the same for every program type, but aya has no common trait for them.
+    match program {
+        Program::CgroupSockAddr(program) => {
+            let link_id = program.attach(cgroup, mode).map_err(&attach_failure)?;
+            let link = program.take_link(link_id).map_err(&attach_failure)?;
+            link.try_into().map_err(link_error)
+        }
+        Program::CgroupSock(program) => {
+            let link_id = program.attach(cgroup, mode).map_err(&attach_failure)?;
+            let link = program.take_link(link_id).map_err(&attach_failure)?;
+            link.try_into().map_err(link_error)
+        }
+        Program::SockOps(program) => {
+            let link_id = program.attach(cgroup, mode).map_err(&attach_failure)?;
+            let link = program.take_link(link_id).map_err(&attach_failure)?;
+            link.try_into().map_err(link_error)
+        }
+        _ => Err(DatapathError::Missing(name)),
+    }
 }
 
 /// Makes `listener` accept all TCP connections in a network namespace. The link is pinned in
@@ -353,8 +361,8 @@ pub(crate) fn attach_interface(
     Ok(directory)
 }
 
-/// Replaces the programs of all interfaces below `links`. Deletes the directories of interfaces that no
-/// longer exist.
+/// Replaces `programs` on every interface that has a link directory below `links`. Deletes the
+/// directories of interfaces that no longer exist.
 pub(crate) fn refresh(
     object: &mut Ebpf,
     links: &Path,
@@ -434,7 +442,7 @@ fn attach_classifier(
     directory: &Path,
     attachment: Attachment,
 ) -> Result<bool, DatapathError> {
-    let InterfaceProgram { name, hook } = program;
+    let name = program.name;
     let link = directory.join(name);
     let relative_places = relative_places(object, program)?;
     let loaded_program = classifier(object, name)?;
@@ -448,33 +456,48 @@ fn attach_classifier(
     let attach_failure = attach_error(name, Path::new(interface));
     let is_new = !replace_pinned(&link, name, loaded_program.fd().map_err(&attach_failure)?)?;
     if is_new {
-        let mut attach = |order| {
-            loaded_program.attach_with_options(interface, hook, TcAttachOptions::TcxOrder(order))
-        };
-        // No program of other software may come between the raw IP programs, where packets have an Ethernet header.
-        let comes_first = position(program) < 0 || RAW_IP_PROGRAMS.contains(&program);
-
-        // The kernel refuses to insert a link relative to a program that is not attached to the
-        // interface.
-        let id = match relative_places
-            .into_iter()
-            .find_map(|place| attach(place).ok())
-        {
-            Some(id) => id,
-            None if comes_first => attach(LinkOrder::first()).map_err(&attach_failure)?,
-            None => attach(LinkOrder::last()).map_err(&attach_failure)?,
-        };
-
-        let new_link = loaded_program.take_link(id).map_err(&attach_failure)?;
-        let fd_link: FdLink = new_link.try_into().map_err(|source| DatapathError::Link {
-            program: name,
-            source,
-        })?;
-        pin(fd_link, link)?;
+        let new_link = create_tcx_link(loaded_program, program, interface, relative_places)?;
+        pin(new_link, link)?;
     }
 
     clsact::detach(program, directory)?;
     Ok(is_new)
+}
+
+/// Attaches a program to an interface with a new tcx link, and returns the link.
+///
+/// The link is inserted at the first of `relative_places` that the kernel accepts. The kernel
+/// rejects a place next to a program that is not attached to the interface. If it rejects all
+/// places, the link goes to the start or the end of the hook.
+fn create_tcx_link(
+    loaded_program: &mut SchedClassifier,
+    program: InterfaceProgram,
+    interface: &str,
+    relative_places: Vec<LinkOrder>,
+) -> Result<FdLink, DatapathError> {
+    let InterfaceProgram { name, hook } = program;
+    let attach_failure = attach_error(name, Path::new(interface));
+    let mut attach = |order| {
+        loaded_program.attach_with_options(interface, hook, TcAttachOptions::TcxOrder(order))
+    };
+
+    // All raw IP programs are inserted at the start of the hook, so that no third-party program
+    // runs between them and sees their temporary Ethernet header.
+    let comes_first = position(program) < 0 || RAW_IP_PROGRAMS.contains(&program);
+    let link_id = match relative_places
+        .into_iter()
+        .find_map(|place| attach(place).ok())
+    {
+        Some(link_id) => link_id,
+        None if comes_first => attach(LinkOrder::first()).map_err(&attach_failure)?,
+        None => attach(LinkOrder::last()).map_err(&attach_failure)?,
+    };
+
+    let link = loaded_program.take_link(link_id).map_err(&attach_failure)?;
+    link.try_into().map_err(|source| DatapathError::Link {
+        program: name,
+        source,
+    })
 }
 
 /// Returns where to insert a program's tcx link relative to other programs, in order of preference.
@@ -509,8 +532,9 @@ fn relative_places(
     Ok(places)
 }
 
-/// All values that [`position`] returns. A new program must get a new position, because a rollback
-/// finds the filters to delete by their unknown positions.
+/// The range of the numbers that order the programs at a tc hook (see [`position`]). A new program
+/// must use a number outside of the current range, because after a rollback the older version
+/// deletes only the clsact filters whose numbers it does not know.
 pub(crate) const POSITIONS: std::ops::RangeInclusive<i16> = -5..=2;
 
 /// Returns the position of a program at its hook. Programs with lower positions run first.
@@ -529,16 +553,16 @@ pub(crate) fn position(program: InterfaceProgram) -> i16 {
     }
 }
 
-/// Detaches a program, both as filter and as link.
+/// Detaches a tc program, whether it is attached as a clsact filter or with a tcx link.
 fn detach_classifier(program: InterfaceProgram, directory: &Path) -> Result<(), DatapathError> {
     clsact::detach(program, directory)?;
     let link = directory.join(program.name);
-    // If this fails, the program is detached when its pin is deleted.
+    // Ignore a failure to detach the link, because deleting its pin detaches the program too.
     let _ = link::detach(&link);
     remove_pin(&link)
 }
 
-/// Replaces the program of a pinned link. Returns false if there is none.
+/// Replaces the program of the link that is pinned at `path`. Returns false if no link is pinned.
 ///
 /// A link whose interface or cgroup no longer exists is deleted.
 pub(crate) fn replace_pinned(
@@ -591,7 +615,7 @@ fn query_interface<T>(
 /// Whether the packets of an interface begin with their IP header. That is the case for WireGuard and TUN devices.
 #[expect(unsafe_code, reason = "rustix has no SIOCGIFHWADDR")]
 pub(crate) fn is_raw_ip(interface: &str) -> Result<bool, DatapathError> {
-    /// `struct ifreq` with a hardware address.
+    /// The kernel's `struct ifreq`, in the variant that holds an interface's hardware address.
     #[derive(Default)]
     #[repr(C)]
     struct Request {
@@ -619,7 +643,7 @@ pub(crate) fn interface_directory(links: &Path, interface: &str) -> Result<PathB
     create_directory(&directory).map(|()| directory)
 }
 
-/// Name of the directory with the links of an interface.
+/// Returns the name of the directory in which an interface's links are pinned.
 ///
 /// A bpf filesystem does not allow dots in names. Dots are replaced with colons, which cannot occur
 /// in interface names.
@@ -627,7 +651,7 @@ pub(crate) fn directory_name(interface: &str, index: u32) -> String {
     format!("{}@{index}", interface.replace('.', ":"))
 }
 
-/// Name and index of the interface that a directory belongs to.
+/// Parses the interface name and index from the name of a directory of pinned links.
 pub(crate) fn interface_of(directory: &Path) -> Option<(String, u32)> {
     let (name, index) = directory.file_name()?.to_str()?.rsplit_once('@')?;
     Some((name.replace(':', "."), index.parse().ok()?))
@@ -671,7 +695,7 @@ pub(crate) fn is_attached(program: InterfaceProgram, directory: &Path) -> bool {
     directory.join(program.name).exists() || clsact::marker(directory, program.name).exists()
 }
 
-/// Detaches the programs of an interface, the last one first, and deletes its directory.
+/// Detaches an interface's programs in reverse order, and deletes its directory of pinned links.
 pub(crate) fn remove_interface(
     directory: &Path,
     programs: &[InterfaceProgram],

@@ -1,6 +1,7 @@
-//! Access to the ipcache: an array of buckets, and a hash for addresses that find no free slot there.
+//! Access to the ipcache, which maps IP addresses to identities and nodes. It consists of an array
+//! of hash buckets, and an overflow hash map for the addresses whose bucket is full.
 //!
-//! [`landbridge_bpf_verdict::ipcache`] decides what is written where, and in which order.
+//! [`landbridge_bpf_verdict::ipcache`] defines the bucket layout and the order of writes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,7 +15,7 @@ use crate::map_specs::{self, IPCACHE};
 use crate::mmap_array::MmapArray;
 use crate::typed_map::{Entries, KernelMap};
 
-/// The maps `IPCACHE` and `IPCACHE_REST`.
+/// The ipcache, which consists of the bucket array `IPCACHE` and the overflow map `IPCACHE_REST`.
 #[derive(Debug)]
 pub(crate) struct Ipcache {
     lines: MmapArray<IpcacheLine>,

@@ -30,7 +30,8 @@ pub enum Feature {
 impl Feature {
     pub const ALL: [Self; 3] = [Self::TcxLinks, Self::SocketErrors, Self::RingBuffer];
 
-    /// What happens without the feature; `None` if the datapath cannot work without it.
+    /// Describes how the datapath behaves on a kernel without this feature. Returns `None` if the
+    /// feature is required.
     pub const fn fallback(self) -> Option<&'static str> {
         match self {
             Self::TcxLinks => Some("programs are attached as filters of a clsact qdisc"),
@@ -55,9 +56,9 @@ impl fmt::Display for Feature {
 /// Release and features of the running kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kernel {
-    /// The output of `uname -r`.
+    /// The kernel release, as printed by `uname -r`.
     pub release: String,
-    /// Missing features, each with a [fallback](Feature::fallback).
+    /// The features that the kernel lacks. The datapath has a [fallback](Feature::fallback) for each.
     pub missing: Vec<Feature>,
 }
 
@@ -65,8 +66,8 @@ impl Kernel {
     /// Detects the features of the running kernel.
     ///
     /// # Errors
-    /// [`DatapathError::MissingFeature`] if it lacks a feature without a fallback, and [`DatapathError::NotPermitted`] if this
-    /// process may not use BPF at all.
+    /// [`DatapathError::MissingFeature`] if the kernel lacks a required feature, and
+    /// [`DatapathError::NotPermitted`] if this process may not use BPF at all.
     pub fn probe() -> Result<Self, DatapathError> {
         if is_map_supported(MapType::RingBuf)
             .is_err_and(|error| error.io_error.kind() == ErrorKind::PermissionDenied)
@@ -102,7 +103,7 @@ impl Kernel {
         is_older_than_tested(&self.release)
     }
 
-    /// The [`NodeConfig::flags`] that select the fallbacks in the programs.
+    /// Returns the [`NodeConfig::flags`] that make the BPF programs work around missing features.
     pub(crate) fn node_flags(&self) -> u32 {
         if self.has(Feature::SocketErrors) {
             0
@@ -112,7 +113,7 @@ impl Kernel {
     }
 }
 
-/// The output of `uname -r`.
+/// Returns the release of the running kernel, as printed by `uname -r`.
 pub(crate) fn release() -> String {
     rustix::system::uname()
         .release()
@@ -136,7 +137,7 @@ fn is_supported(feature: Feature) -> bool {
     }
 }
 
-/// Major and minor version of a release.
+/// Parses the major and minor version from a kernel release string.
 fn version(release: &str) -> Option<(u32, u32)> {
     let mut numbers = release
         .split(|character: char| !character.is_ascii_digit())

@@ -26,11 +26,12 @@
 //! Invariants:
 //! - Everything is pinned. The programs keep working when a [`Datapath`] is dropped or its process ends.
 //! - A new process replaces the programs of existing links, so that a hook never lacks its program.
-//! - Maps with an older layout or other sizes stay in use until the new maps are filled
-//!   ([`Datapath::take_over`]). Pins with a newer layout are an error.
-//! - A pinned map is used only if its type and sizes are as expected, because the kernel does not check that.
-//! - The directory of a link has the index of its interface or the ID of its cgroup. So a new interface with
-//!   an old name gets new links.
+//! - Maps with a different layout or size stay in use until the new maps are filled
+//!   ([`Datapath::take_over`]). This applies to both upgrades and rollbacks.
+//! - A pinned map is used only if its type and sizes are as expected, because the kernel does not
+//!   check them.
+//! - The name of a link directory includes the interface index or cgroup ID, so an interface that
+//!   is recreated under the same name gets new links.
 //!
 //! Interfaces are looked up in the network namespace of the calling thread, so open the datapath
 //! in the node's network namespace.

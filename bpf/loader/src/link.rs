@@ -31,8 +31,8 @@ pub(crate) fn replace_program(path: &Path, program: BorrowedFd<'_>) -> io::Resul
     bpf(BPF_LINK_UPDATE, &mut update).map(drop)
 }
 
-/// Detaches the program of the link that is pinned at `path`. Without this call, the kernel does it a moment after the pin is
-/// deleted, and until then refuses to attach the program again.
+/// Immediately detaches the program of the link that is pinned at `path`. Deleting the pin also
+/// detaches the program, but only after a delay during which it cannot be attached again.
 ///
 /// # Errors
 /// The error of the kernel.

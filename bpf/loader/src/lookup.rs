@@ -18,7 +18,7 @@ use crate::map_specs::NODES;
 use crate::map_usage::now;
 use crate::typed_map::Entries as _;
 
-/// A single address as the key of a trie.
+/// Returns the LPM trie key that covers exactly one address.
 const fn host_prefix(address: &Address) -> CidrKey {
     CidrKey {
         prefix_len: 128,
@@ -51,8 +51,8 @@ impl DatapathMaps {
         self.cidrs.find(&host_prefix(address))
     }
 
-    /// Returns the entry of the longest prefix in a rule set that contains the address. A router
-    /// address is looked up as its node IP.
+    /// Looks up the most specific CIDR of a policy rule set that contains the address. A node's
+    /// router address (the gateway of its pods) is looked up as the node IP.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.

@@ -11,15 +11,15 @@ use crate::map_specs::{self, MapSpec};
 /// If the pinned maps have other sizes, new maps replace them once they are filled, see
 /// [`Datapath::take_over`](crate::Datapath::take_over).
 ///
-/// `cidrs`, `endpoints`, `policy`, `services` and `sources` take memory as they fill. All others take it at
-/// once. With [`Datapath::open_growing`](crate::Datapath::open_growing), `ipcache`, `policy`, `services`, `backends`, `tables`,
-/// `affinity` and `sockets` start smaller.
+/// The maps `cidrs`, `endpoints`, `policy`, `services` and `sources` allocate memory as they fill.
+/// All other maps are preallocated. With [`Datapath::open_growing`](crate::Datapath::open_growing),
+/// `ipcache`, `policy`, `services`, `backends`, `tables`, `affinity` and `sockets` start smaller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MapSizes {
     /// The maximum number of pod and node addresses in the mesh. Each entry takes 64 bytes.
     pub ipcache: u32,
-    /// The maximum number of cluster CIDRs and policy CIDRs. The CIDRs of pods with different rules
-    /// count separately.
+    /// The maximum number of cluster CIDRs and policy CIDRs. A policy CIDR counts once for each
+    /// distinct rule set that uses it.
     pub cidrs: u32,
     /// The maximum number of pods on this node.
     pub endpoints: u32,
@@ -32,10 +32,10 @@ pub struct MapSizes {
     /// The maximum number of backends of all services, including the free entries between them.
     /// Each entry takes 24 bytes.
     pub backends: u32,
-    /// The maximum number of parts of Maglev lookup tables. Each part holds 32 table slots and
-    /// takes 64 bytes.
+    /// The capacity for Maglev lookup tables, in 64-byte chunks of 32 table entries each.
     ///
-    /// Services with weights or with session affinity need a lookup table. With 3 backends it has 16 parts.
+    /// Services with weights or session affinity need a lookup table. The table for a service with
+    /// 3 backends takes 16 chunks.
     pub tables: u32,
     /// The maximum number of client CIDRs of services (`loadBalancerSourceRanges`).
     pub sources: u32,
@@ -45,7 +45,7 @@ pub struct MapSizes {
     /// The maximum number of connections of this node's pods and of external clients of services.
     /// Each entry takes 72 bytes.
     ///
-    /// Connections are hashed into groups of sixteen slots. A full group evicts the connection that
+    /// Connections are hashed into buckets of sixteen. A full bucket evicts the connection that
     /// expires first, which favors evicting closed and unanswered connections.
     pub connections: u32,
     /// The maximum number of fragmented datagrams in transit. A full map evicts the oldest
@@ -150,7 +150,7 @@ impl MapSizes {
         ]
     }
 
-    /// Returns name and size of a map.
+    /// Returns a map's name as used in `--map-size`, and its configured size.
     pub const fn of(&self, map: LruMap) -> (&'static str, u32) {
         match map {
             LruMap::Affinity => ("affinity", self.affinity),
@@ -184,7 +184,8 @@ impl MapSizes {
         Ok(())
     }
 
-    /// Number of entries of the `IPCACHE` map. It is even: IPv4 and IPv6 have half of them each.
+    /// Returns the number of buckets in the `IPCACHE` map. The number is even, because IPv4 and IPv6
+    /// each use half of the buckets.
     pub(crate) const fn ipcache_lines(&self) -> u32 {
         self.ipcache.next_multiple_of(2)
     }
@@ -204,10 +205,11 @@ impl MapSizes {
         self.connection_groups() * SLOTS_PER_CONNECTION_GROUP
     }
 
-    /// Number of entries of the `IPCACHE_REST` map, for addresses that find no free slot in `IPCACHE`.
+    /// Returns the capacity of `IPCACHE_REST`, the overflow map for addresses whose ipcache bucket
+    /// is full.
     ///
     /// A quarter of the addresses overflow if all are IPv6, and a twentieth if both families are
-    /// equally frequent. With few addresses, the share can be higher by chance.
+    /// equally frequent. With few addresses, the fraction can be higher by chance.
     pub(crate) const fn ipcache_rest(&self) -> u32 {
         self.ipcache / 2 + 64
     }
@@ -228,6 +230,7 @@ impl MapSizes {
 /// Estimates the memory of a map from the kernel's data structures
 /// (`kernel/bpf/{hashtab,lpm_trie,arraymap}.c`).
 fn memory_of(spec: &MapSpec, cpus: u64) -> MapMemory {
+    // The kernel's overhead in bytes for each hash entry, hash bucket and trie node.
     const HASH_ENTRY: u64 = 48;
     const HASH_BUCKET: u64 = 16;
     const TRIE_NODE: u64 = 40;
@@ -249,7 +252,7 @@ fn memory_of(spec: &MapSpec, cpus: u64) -> MapMemory {
             full: full_hash_bytes,
         },
         MapType::LruHash => preallocated(full_hash_bytes),
-        // Each branch of the trie needs an inner node.
+        // Count two trie nodes per entry, because each branch needs an inner node.
         MapType::LpmTrie => MapMemory {
             empty: 0,
             full: 2 * entries * (TRIE_NODE + key_bytes + value_bytes),

@@ -151,7 +151,7 @@ impl fmt::Display for MapSpec {
 #[expect(clippy::cast_possible_truncation, reason = "there are a few steps")]
 const STEPS_LEN: u32 = Step::ALL.len() as u32;
 
-/// Number of possible CPUs; 1 if the kernel does not say.
+/// Returns the number of possible CPUs, or 1 if the number cannot be read.
 fn cpus() -> u32 {
     aya::util::nr_cpus()
         .ok()
@@ -159,7 +159,8 @@ fn cpus() -> u32 {
         .unwrap_or(1)
 }
 
-/// Each CPU takes this many free entries of an LRU map at a time (`LOCAL_FREE_TARGET` in `kernel/bpf/bpf_lru_list.c`).
+/// The number of free entries that each CPU reserves at a time in an LRU map (`LOCAL_FREE_TARGET`
+/// in `kernel/bpf/bpf_lru_list.c`).
 const LOCAL_FREE: u32 = 128;
 
 /// Returns the number of connections that fit into a NAT map with `size` entries.
@@ -171,7 +172,7 @@ pub(crate) fn owner_slots(size: u32) -> u32 {
     (size - free) / 2
 }
 
-/// Names and specifications of all maps.
+/// Returns the name, type, key size, value size and capacity of every pinned BPF map.
 pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 60] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
@@ -230,7 +231,7 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 60] {
             AFFINITY,
             MapSpec::new::<AffinityKey, AffinityEntry>(LruHash, sizes.affinity),
         ),
-        // The extra entry holds the secret hash key.
+        // One extra entry after the connection table's buckets holds the secret hash key.
         (
             CONNECTION_STATES,
             MapSpec::new::<u32, ConnectionGroup>(Array, sizes.connection_groups() + 1),
@@ -264,7 +265,8 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 60] {
             SERVICE_FLOWS,
             MapSpec::new::<ServiceFlowKey, ServiceFlow>(LruHash, sizes.service_flows),
         ),
-        // The extra entry of each owner array holds a counter.
+        // These arrays list the connections that own NAT entries. One extra entry in each array
+        // counts the translations that were created.
         (
             MASQUERADE_OWNERS,
             MapSpec::new::<u32, Owner>(Array, owner_slots(sizes.masquerade) + 1),
@@ -387,10 +389,11 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 60] {
     ]
 }
 
-/// Maps that an upgrade keeps, because the programs or the proxy write them. The agent fills all others again.
+/// The maps that survive an upgrade, because the BPF programs or the proxy write them. The agent
+/// refills all other maps.
 ///
-/// With each map comes the first [`SCHEMA`](landbridge_bpf_maps::SCHEMA) in which its entries have their
-/// present meaning.
+/// Each name is paired with the map layout version ([`SCHEMA`](landbridge_bpf_maps::SCHEMA)) in
+/// which the meaning of the map's entries last changed.
 pub(crate) const KEPT_ON_UPGRADE: [(&str, u32); 14] = [
     // The agent does refill the prefilter, but the map is kept because that takes seconds.
     (PREFILTER, 15),
@@ -436,9 +439,9 @@ pub(crate) fn read(name: &'static str, path: &Path) -> Result<MapSpec, MapError>
         .map_err(MapError::reading(name))
 }
 
-/// Checks that the map pinned at `path` has the wanted specification. A missing pin is fine.
+/// Checks that the map pinned at `path` has the expected type and sizes. A missing pin is accepted.
 ///
-/// The kernel does not check this: a program would read the entries of another map as its own.
+/// The kernel does not check this, so a program would misinterpret a map with a different layout.
 ///
 /// # Errors
 /// [`DatapathError::MapMismatch`] if the specifications differ.

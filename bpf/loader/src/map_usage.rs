@@ -35,10 +35,18 @@ pub struct MapUsage {
 pub struct InUse {
     pub map: LruMap,
     pub entries: u32,
-    /// Maximum number of entries.
+    /// The maximum number of live entries that the map can hold.
     pub size: u32,
-    /// Whether the full map evicts entries in use. Otherwise it refuses new ones.
+    /// Whether the map evicts live entries when it is full. Otherwise it rejects new entries.
     pub evicts: bool,
+}
+
+/// The number of live connections that occupy each connection tracking or NAT map.
+#[derive(Default)]
+struct ConnectionCounts {
+    tracked: u32,
+    to_services: u32,
+    masqueraded: u32,
 }
 
 impl MapUsage {
@@ -69,48 +77,54 @@ impl MapUsage {
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
     pub fn in_use(&self) -> Result<[InUse; 4], MapError> {
-        let now = now();
-        let mut connections = 0u32;
-        let mut service_connections = 0u32;
-        let mut masqueraded_connections = 0u32;
-        let mut local_backend_connections = 0u32;
+        let counts = self.count_live_connections();
 
-        self.connections
-            .each(|key: ConnectionKey, entry: ConnectionEntry| {
-                if !is_alive(&entry, now)
-                    || entry.flags & ConnectionEntry::CLOSED == ConnectionEntry::CLOSED
-                {
-                    return;
-                }
-                connections += 1;
-
-                let is_translated = entry.flags & ConnectionEntry::TRANSLATED != 0;
-                if key.direction != Direction::Egress as u8 {
-                    // A connection from an external client to a pod of this node: it has a second entry at the
-                    // pod, and is not masqueraded.
-                    local_backend_connections += u32::from(is_translated);
-                    return;
-                }
-                service_connections += u32::from(is_translated);
-
-                let is_external_client = key.endpoint_tag == 0;
-                let is_masqueraded = if is_external_client {
-                    entry.peer != identity::HOST
-                } else {
-                    self.is_masquerading && is_world(entry.peer)
-                };
-                masqueraded_connections += u32::from(is_masqueraded);
-            });
-        let masqueraded_connections =
-            masqueraded_connections.saturating_sub(local_backend_connections);
-
-        // Each translated connection has an entry for each direction.
+        // A connection takes two entries in a NAT map, one for each direction.
         Ok([
-            self.usage(LruMap::Connections, connections),
-            self.usage(LruMap::ServiceFlows, 2 * service_connections),
-            self.usage(LruMap::Masquerade, 2 * masqueraded_connections),
+            self.usage(LruMap::Connections, counts.tracked),
+            self.usage(LruMap::ServiceFlows, 2 * counts.to_services),
+            self.usage(LruMap::Masquerade, 2 * counts.masqueraded),
             self.usage(LruMap::Sockets, self.sockets.count()?),
         ])
+    }
+
+    /// Scans the connection table, and counts the connections that are neither closed nor expired.
+    fn count_live_connections(&self) -> ConnectionCounts {
+        let now = now();
+        let mut counts = ConnectionCounts::default();
+        let mut local_backend_connections = 0u32;
+
+        self.connections.each(|key, entry| {
+            let is_closed = entry.flags & ConnectionEntry::CLOSED == ConnectionEntry::CLOSED;
+            if is_closed || !is_alive(&entry, now) {
+                return;
+            }
+            counts.tracked += 1;
+
+            let is_to_service = entry.flags & ConnectionEntry::TRANSLATED != 0;
+            if key.direction == Direction::Egress as u8 {
+                counts.to_services += u32::from(is_to_service);
+                counts.masqueraded += u32::from(self.may_be_masqueraded(&key, entry.peer));
+            } else if is_to_service {
+                local_backend_connections += 1;
+            }
+        });
+
+        // An external client whose backend is a local pod is not masqueraded. Only the connection's
+        // additional ingress entry reveals that case, so subtract those entries.
+        counts.masqueraded = counts.masqueraded.saturating_sub(local_backend_connections);
+        counts
+    }
+
+    /// Returns whether an egress connection to `peer_identity` may be masqueraded. That applies to
+    /// pod traffic that leaves the mesh, and to external clients whose backend is not this node.
+    const fn may_be_masqueraded(&self, key: &ConnectionKey, peer_identity: u32) -> bool {
+        let is_external_client = key.endpoint_tag == 0;
+        if is_external_client {
+            peer_identity != identity::HOST
+        } else {
+            self.is_masquerading && is_world(peer_identity)
+        }
     }
 
     /// Combines the number of live entries in a map with the map's usable capacity.
@@ -165,7 +179,7 @@ pub(crate) fn ticks_per_second() -> u32 {
         .unwrap_or_default()
 }
 
-/// The kernel's monotonic clock.
+/// Returns the current time of the kernel's monotonic clock.
 pub(crate) fn monotonic() -> Duration {
     let Timespec { tv_sec, tv_nsec } = clock_gettime(ClockId::Monotonic);
     let part = |value: i64| u64::try_from(value).unwrap_or_default();

@@ -89,7 +89,7 @@ impl<V: Pod> MmapArray<V> {
         self.len
     }
 
-    /// Reads an entry; `None` if the index is too large.
+    /// Reads an array entry. Returns `None` if the index is out of range.
     pub(crate) fn get(&self, index: u32) -> Option<V> {
         let index = (index < self.len).then_some(index as usize)?;
         #[expect(
@@ -124,12 +124,14 @@ impl<V: Pod> MmapArray<V> {
         })
     }
 
-    /// Reads a word with acquire ordering; `None` if there is no such word.
+    /// Reads a 64-bit word of an array entry with acquire ordering. Returns `None` if an index is
+    /// out of range.
     pub(crate) fn word(&self, index: u32, word: usize) -> Option<u64> {
         Some(self.atomic(index, word)?.load(Ordering::Acquire))
     }
 
-    /// Writes a word atomically with release ordering. Returns false if there is no such word.
+    /// Atomically writes a 64-bit word of an array entry with release ordering. Returns false if an
+    /// index is out of range.
     #[must_use]
     pub(crate) fn write_word(&self, index: u32, word: usize, value: u64) -> bool {
         self.atomic(index, word)
@@ -137,7 +139,8 @@ impl<V: Pod> MmapArray<V> {
             .is_some()
     }
 
-    /// Replaces a word atomically if its value is `old`. Returns whether the word was replaced.
+    /// Atomically replaces a 64-bit word of an array entry if its value is `old`. Returns whether
+    /// the word was replaced.
     pub(crate) fn replace_word(&self, index: u32, word: usize, old: u64, new: u64) -> bool {
         self.atomic(index, word).is_some_and(|word| {
             word.compare_exchange(old, new, Ordering::AcqRel, Ordering::Acquire)
@@ -145,7 +148,7 @@ impl<V: Pod> MmapArray<V> {
         })
     }
 
-    /// Writes consecutive entries from `first`. Returns false if the array is too short.
+    /// Writes `values` to the array, starting at index `first`. Returns false if they do not fit.
     #[must_use]
     pub(crate) fn write(&mut self, first: u32, values: &[V]) -> bool {
         let Ok(count) = u32::try_from(values.len()) else {

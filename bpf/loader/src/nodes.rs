@@ -1,4 +1,4 @@
-//! Access to the `NODES` map.
+//! Access to the `NODES` map, which holds the tunnel endpoints of the other nodes in the mesh.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ impl Nodes<'_> {
         self.set(number, NodeEntry::default())
     }
 
-    /// Returns all nodes.
+    /// Returns all nodes in the `NODES` map, keyed by node number.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.

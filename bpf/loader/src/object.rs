@@ -11,7 +11,7 @@ pub(crate) static RELEASED: &[u8] =
 #[cfg(feature = "trial")]
 static TRIAL: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/landbridge-trial.o"));
 
-/// Global constant of the programs: 0, or the number of an [`InjectedFault`].
+/// The name of the BPF global constant that selects an [`InjectedFault`]. A value of 0 selects none.
 #[cfg(feature = "trial")]
 const INJECTED_FAULT: &str = "INJECTED_FAULT";
 // The loader borrows the value of a global constant, so the value must be static.
@@ -25,9 +25,9 @@ static FAULT_NUMBERS: [u32; 7] = [0, 1, 2, 3, 4, 5, 6];
     expect(unreachable_pub, reason = "only tests can choose")
 )]
 pub enum Build {
-    /// The programs that nodes run.
+    /// The production build of the BPF programs.
     Released,
-    /// The programs for tests, with simulated tunnel headers and an optional fault.
+    /// The test build of the BPF programs, with simulated tunnel headers and an optional injected bug.
     #[cfg(feature = "trial")]
     Trial(Option<InjectedFault>),
 }

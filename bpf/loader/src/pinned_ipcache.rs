@@ -31,7 +31,7 @@ impl PinnedIpcache {
         Ipcache::open(&maps.join(IPCACHE), &maps.join(IPCACHE_REST)).map(Self)
     }
 
-    /// Returns the current entry of an address.
+    /// Returns the identity and node that the ipcache currently holds for an address.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
@@ -40,7 +40,8 @@ impl PinnedIpcache {
     }
 }
 
-/// Returns a line for each entry of the maps that depend on other clusters: addresses, CIDRs, policies and services.
+/// Dumps the pinned BPF maps whose content depends on other clusters (addresses, CIDRs, policies
+/// and services), with one line of text per map entry.
 ///
 /// # Errors
 /// [`MapError`] if a map cannot be read.
@@ -56,6 +57,7 @@ pub fn pinned_entries(pins: &Path) -> Result<BTreeSet<String>, MapError> {
     let len = |name| Ok::<_, MapError>(map_specs::read(name, &folder.join(name))?.max_entries);
     let open = |name| MapData::from_pin(folder.join(name)).map_err(MapError::reading(name));
 
+    // The hash maps and tries are opened with a capacity of 0, which only write errors would use.
     let services = ServiceMaps::new(
         KernelMap::new(SERVICES, 0, Map::HashMap(open(SERVICES)?))?,
         MmapArray::new(BACKENDS, len(BACKENDS)?, &Map::Array(open(BACKENDS)?))?,

@@ -1,4 +1,5 @@
-//! The prefilter map. Because the map can be large, a separate task may own it.
+//! The prefilter map, which lists blocked source CIDRs. It can be large, so a separate task may own
+//! it.
 
 use aya::Ebpf;
 use landbridge_bpf_maps::{PREFILTER_LEN, PrefilterKey};
@@ -8,7 +9,8 @@ use crate::error::{DatapathError, MapError};
 use crate::map_specs::PREFILTER;
 use crate::typed_map::{Entries as _, KernelMap};
 
-/// The sources that are dropped at the uplinks. Without XDP, a cached flow may pass for another second.
+/// The BPF map of source CIDRs whose packets the uplinks drop. Without XDP, a flow that is already
+/// in the flow cache may continue for up to a second after its source is added.
 #[derive(Debug)]
 pub struct PrefilterMap(KernelMap<PrefilterKey, u8>);
 

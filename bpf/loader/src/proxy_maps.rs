@@ -1,4 +1,5 @@
-//! The maps that the proxy writes. It gets them as file descriptors, and needs no access to the pins.
+//! The BPF maps that the proxy writes. The proxy receives them as file descriptors, so it needs no
+//! access to the bpf filesystem.
 
 use std::fmt;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
@@ -14,7 +15,8 @@ use crate::error::{DatapathError, MapError};
 use crate::map_specs::{NAMED_ADDRESSES, PROXY};
 use crate::map_usage::now;
 
-/// The maps `PROXY` and `NAMED_ADDRESSES`. The flow cache depends on neither.
+/// The BPF maps for the proxy's liveness (`PROXY`) and for the addresses that DNS policies allow
+/// (`NAMED_ADDRESSES`). Writing to them does not require invalidating the flow cache.
 ///
 /// All methods fail with [`MapError::Kernel`] if the kernel refuses the access.
 pub struct ProxyMaps {
@@ -70,14 +72,14 @@ impl ProxyMaps {
         self.proxy.get(&0, 0).map_err(MapError::reading(PROXY))
     }
 
-    /// Whether the programs send packets to the proxy.
+    /// Returns whether the BPF programs consider the proxy alive, and therefore send packets to it.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         self.proxy()
             .is_ok_and(|proxy| Self::now() < proxy.alive_until)
     }
 
-    /// Lets the programs send packets to the proxy for the next two seconds.
+    /// Marks the proxy as alive for the next two seconds, so that the BPF programs send packets to it.
     pub fn keep_alive(&mut self) -> Result<(), MapError> {
         self.set_proxy(Proxy {
             alive_until: Self::now() + Self::time(2),

@@ -28,7 +28,7 @@ pub(crate) struct RangeAllocator {
 }
 
 impl RangeAllocator {
-    /// An allocator for `len` free entries.
+    /// Creates an allocator for an array of `len` entries, all of which are free.
     pub(crate) fn new(len: u32) -> Self {
         let mut ranges = Self {
             free: BTreeMap::new(),
@@ -75,7 +75,8 @@ impl RangeAllocator {
         true
     }
 
-    /// Allocates `len` consecutive entries and returns the first one; `None` if no free range is long enough.
+    /// Allocates `len` consecutive array entries and returns the first index. Returns `None` if no
+    /// free range is long enough.
     pub(crate) fn allocate(&mut self, len: u32) -> Option<u32> {
         if len == 0 {
             return Some(0);
@@ -90,7 +91,7 @@ impl RangeAllocator {
                 return Some(first);
             }
 
-            // No free range is long enough, so end the quarantine of the oldest released range.
+            // No free range is long enough, so reuse the oldest released range early and try again.
             let (first, len) = self.quarantine.pop_front()?;
             self.free(first, len);
         }

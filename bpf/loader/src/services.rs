@@ -5,8 +5,9 @@
 //!                         └─► MAGLEV:    … │ its lookup table, if any │ …
 //! ```
 //!
-//! A change writes backends and lookup table to free ranges of the arrays, then points the entry there, and
-//! then releases the old ranges. So a program never sees a mixture of old and new backends.
+//! An update writes the new backends and lookup table to free array ranges, points the service
+//! entry at them, and only then releases the old ranges. A BPF program therefore never sees a mix
+//! of old and new backends.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +35,7 @@ pub struct UsedEntries {
     pub tables: u32,
 }
 
-/// The maps of services and the allocators for their arrays.
+/// The BPF maps that store services, and the allocators for the backend and Maglev arrays.
 pub(crate) struct ServiceMaps {
     services: KernelMap<ServiceKey, ServiceEntry>,
     /// Whether the `SERVICES` map may have entries. If it is known to be empty, lookups are
@@ -92,7 +93,8 @@ impl ServiceMaps {
         }
     }
 
-    /// Writes backends and lookup tables to free ranges, for all `services` or for none.
+    /// Writes the backends and lookup tables of `services` to free array ranges, and returns the
+    /// service entries that point to them. After an error, all new ranges are released again.
     fn prepare<'a>(
         &mut self,
         services: impl Iterator<Item = (ServiceKey, ServiceSettings, &'a [Backend])>,
@@ -107,8 +109,8 @@ impl ServiceMaps {
         Ok(prepared)
     }
 
-    /// Writes the backends and the lookup table of one service to free ranges, and appends the
-    /// service's new entry to `prepared`.
+    /// Writes one service's backends and Maglev lookup table to free array ranges, and appends a
+    /// service entry that points to them to `prepared`. The BPF programs do not see the change yet.
     fn add(
         &mut self,
         prepared: &mut Prepared,
@@ -132,20 +134,23 @@ impl ServiceMaps {
         } else {
             Vec::new()
         };
+
+        // Standby backends are only used for failover, so they stay out of the lookup table.
         let (mut standby_backends, backends): (Vec<_>, Vec<_>) =
             backends.iter().partition(|backend| backend.is_standby != 0);
         standby_backends.truncate(Backend::MAX_STANDBY);
         let standby_count = u8::try_from(standby_backends.len()).unwrap_or_default();
 
-        let mut positions = keep_positions(&old_positions, &backends);
-        let Ok(backend_count) = u32::try_from(positions.len()) else {
+        let mut backend_list = keep_positions(&old_positions, &backends);
+        let Ok(backend_count) = u32::try_from(backend_list.len()) else {
             return Err(backends_full);
         };
-        let table = lookup_table(settings.algorithm, &positions);
+        let table = lookup_table(settings.algorithm, &backend_list);
         let maglev_len = u32::try_from(table.len()).unwrap_or_default();
 
-        // Standby backends follow the active backends, and are not in the lookup table.
-        positions.append(&mut standby_backends);
+        // Allocate one range for the active backends followed by the standby backends, and one range
+        // for the lookup table.
+        backend_list.append(&mut standby_backends);
         let range_len = backend_count.saturating_add(standby_count.into());
         let Some(first_backend) = self.backend_ranges.allocate(range_len) else {
             return Err(backends_full);
@@ -155,41 +160,21 @@ impl ServiceMaps {
             return Err(tables_full);
         };
 
-        let ServiceSettings {
-            service,
-            algorithm,
-            affinity_seconds,
-            is_restricted,
-            is_for_this_node,
-            tries,
-            timeout_shift,
-            has_limit,
-            is_per_request,
-        } = settings;
         prepared.keys.push(key);
         prepared.entries.push(ServiceEntry {
             first_backend,
             backend_count,
-            service,
-            affinity_seconds,
+            standby_count,
             maglev_group,
             maglev_len,
-            round_robin: 0,
-            algorithm: algorithm as u8,
-            is_restricted: is_restricted.into(),
-            is_for_this_node: is_for_this_node.into(),
-            standby_count,
-            tries,
-            timeout_shift,
-            has_limit: has_limit.into(),
-            is_per_request: is_per_request.into(),
+            ..entry_without_backends(settings)
         });
 
         let groups: Vec<SlotGroup> = table
             .chunks(SLOTS_PER_GROUP as usize)
             .map(group_of)
             .collect();
-        let written = self.backends.write(first_backend, &positions)
+        let written = self.backends.write(first_backend, &backend_list)
             && self.tables.write(maglev_group, &groups);
         debug_assert!(written, "allocated ranges are within the arrays");
         Ok(())
@@ -248,7 +233,8 @@ impl ServiceMaps {
             Err((written, error)) => (written, Err(error)),
         };
 
-        // Release the old ranges of the written services and the new ranges of all other services.
+        // Release the array ranges that no service points to: the old ranges of the services that
+        // were updated, and the new ranges of the services whose update failed.
         let replaced_entries: Vec<ServiceEntry> =
             old_entries.into_iter().take(written).flatten().collect();
         self.release(&replaced_entries);
@@ -273,6 +259,34 @@ impl ServiceMaps {
             replaced.push(old_entry);
         }
         Ok(())
+    }
+}
+
+/// Encodes a service's settings as an entry of the `SERVICES` map that has no backends yet.
+fn entry_without_backends(settings: ServiceSettings) -> ServiceEntry {
+    let ServiceSettings {
+        service,
+        algorithm,
+        affinity_seconds,
+        is_restricted,
+        is_for_this_node,
+        tries,
+        timeout_shift,
+        has_limit,
+        is_per_request,
+    } = settings;
+
+    ServiceEntry {
+        service,
+        affinity_seconds,
+        algorithm: algorithm as u8,
+        is_restricted: is_restricted.into(),
+        is_for_this_node: is_for_this_node.into(),
+        tries,
+        timeout_shift,
+        has_limit: has_limit.into(),
+        is_per_request: is_per_request.into(),
+        ..ServiceEntry::default()
     }
 }
 
@@ -304,7 +318,8 @@ impl Services<'_> {
         self.maps.write(prepared)
     }
 
-    /// Like [`Services::set`] for many services, with few system calls. Services change one after the other.
+    /// Sets the settings and backends of many services with batched system calls. Each service
+    /// changes atomically, but the batch as a whole does not.
     ///
     /// # Errors
     /// See [`Services::set`]. Some services may have changed already.

@@ -52,7 +52,8 @@ pub fn namespace_cookie() -> io::Result<u64> {
 
 type Translations = HashMap<MapData, u64, SocketTranslation>;
 
-/// The `SOCKET_SERVICE` map. Its readers share it, because a larger map may replace it.
+/// A shared handle to the `SOCKET_SERVICE` map. When a larger map replaces that map, all clones of
+/// the handle switch to the new map together.
 #[derive(Clone)]
 pub(crate) struct SocketMap(Arc<RwLock<Translations>>);
 
@@ -92,10 +93,10 @@ impl SocketMap {
     }
 }
 
-/// Looks up the service that a connected socket has called.
+/// Looks up the service address to which a socket originally connected, and the selected backend.
 pub struct ConnectedSockets {
     connected: Array<MapData, ConnectedSocket>,
-    /// The overflow map for sockets whose slot in the `connected` array was taken.
+    /// The overflow map for sockets whose index in the `connected` array is used by another socket.
     rest: SocketMap,
     service_flows: MapData,
 }
@@ -163,7 +164,7 @@ impl ConnectedSockets {
         Ok(translations)
     }
 
-    /// Returns the service that the socket with this cookie has called, and its backend.
+    /// Returns the service to which the socket with this cookie connected, and the selected backend.
     ///
     /// The socket may have been closed or connected again since.
     ///

@@ -36,7 +36,7 @@ pub(crate) fn bpf(command: libc::c_long, attributes: &mut Attributes) -> io::Res
     }
 }
 
-/// Owns the file descriptor that [`bpf`] has returned.
+/// Takes ownership of a file descriptor that the [`bpf`] system call has returned.
 #[expect(unsafe_code, reason = "the kernel returns the descriptor as a number")]
 pub(crate) fn owned(descriptor: libc::c_long) -> io::Result<OwnedFd> {
     let descriptor = i32::try_from(descriptor).map_err(io::Error::other)?;

@@ -26,7 +26,7 @@ use crate::object::Build;
 use crate::prefilter::PrefilterMap;
 use crate::tail_calls;
 
-/// The loaded programs and their maps.
+/// BPF programs and maps that are loaded for test runs, without being attached or pinned.
 pub struct Trial {
     object: Ebpf,
     pub maps: DatapathMaps,
@@ -46,7 +46,7 @@ pub struct TrialPacket<'a> {
     /// Index of the interface where the frame arrived, which need not exist; 0 for a frame of the node
     /// itself.
     pub arrival_interface: u32,
-    /// The packet mark.
+    /// The packet's firewall mark (`skb->mark`).
     pub mark: u32,
     /// Identity and remote address from the tunnel header. Only [`Build::Trial`] reads it.
     pub tunnel: Option<(u32, Address)>,
@@ -87,15 +87,15 @@ impl<'a> TrialPacket<'a> {
 #[derive(Clone, Debug)]
 pub struct TrialResult {
     pub action: TrialAction,
-    /// The frame after the run.
+    /// The frame as the BPF program has left it.
     pub frame: Vec<u8>,
-    /// The packet mark after the run.
+    /// The packet's firewall mark (`skb->mark`) after the BPF program has run.
     pub mark: u32,
-    /// Mean duration of a run.
+    /// The mean duration of one run of the BPF program.
     pub duration: Duration,
 }
 
-/// Return value of a program.
+/// The tc action that a BPF program returned in a test run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrialAction {
     /// Continue with the next program or the network stack.
@@ -103,7 +103,7 @@ pub enum TrialAction {
     Drop,
     /// Send the frame to another interface.
     Redirect,
-    /// A value that these programs never return.
+    /// An unexpected return value, which Landbridge's programs never use.
     Other(i32),
 }
 
@@ -112,9 +112,9 @@ mod field {
     pub(super) const MARK: usize = 2;
     pub(super) const ARRIVAL_INTERFACE: usize = 9;
     pub(super) const INTERFACE: usize = 10;
-    /// First of the five words of the control block, where [`Build::Trial`] expects the tunnel header.
+    /// The first of the five words of `skb->cb`, where the test build expects the tunnel header.
     pub(super) const TUNNEL_IDENTITY: usize = 12;
-    /// Number of words up to the end of the control block.
+    /// The number of 32-bit words in `struct __sk_buff` up to the end of `cb`.
     pub(super) const COUNT: usize = 17;
 }
 /// Additional programs of [`Build::Trial`], for benchmarks.
@@ -141,6 +141,7 @@ impl Trial {
         Self::from_object(datapath::load(build, &[], config, sizes)?, &config, sizes)
     }
 
+    /// Loads the programs of `object` into the kernel, and moves its maps into typed handles.
     fn from_object(
         mut object: Ebpf,
         config: &NodeConfig,
@@ -175,10 +176,10 @@ impl Trial {
         })
     }
 
-    /// Loads the released programs, but replaces an LRU map by a hash with room for `entries`, which can
-    /// become full.
+    /// Loads the production programs, but replaces one LRU map with a plain hash map of capacity
+    /// `entries`. Unlike an LRU map, the hash map can fill up, so tests can make insertions fail.
     ///
-    /// The hash is pinned in `directory`, on a bpf filesystem, until the programs are loaded.
+    /// The hash map is pinned in `directory`, on a bpf filesystem, until the programs are loaded.
     ///
     /// # Errors
     /// [`DatapathError`] if the kernel refuses a program or a map.
@@ -218,10 +219,11 @@ impl Trial {
         hooks::attach_cgroup(&mut self.object, directory, cgroup)
     }
 
-    /// Attaches a program that needs no maps to the driver of an interface, until this value is dropped: `xdp_paused` passes all
-    /// packets, and `xdp_bounce` of [`Build::Trial`] sends all back.
+    /// Attaches a simple XDP program to an interface until this value is dropped. `xdp_paused`
+    /// passes all packets, and `xdp_bounce` of [`Build::Trial`] sends all packets back.
     ///
-    /// A veth interface gets the packets that its other end sends back only if it has a program, too.
+    /// A veth interface receives the packets that XDP on its peer sends back only if it has an XDP
+    /// program too.
     ///
     /// # Errors
     /// [`DatapathError`] if the kernel or the driver refuses the program.

@@ -1,4 +1,4 @@
-//! Typed access to maps with keys: hashes, tries and the tables made of arrays.
+//! Typed key-value access to BPF hash maps, LPM tries, and hash tables that are built from arrays.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,17 +11,16 @@ use crate::batch::{self, PartialBatch};
 use crate::error::{MapError, errno};
 use crate::generation::{Change, Generation};
 
-/// Reads and writes the entries of a map.
+/// Reads and writes the entries of a BPF map. Every write invalidates the flow cache.
 ///
-/// The methods of [`DatapathMaps`](crate::DatapathMaps) return it. Every write invalidates the flow cache of
-/// the programs.
+/// The accessor methods of [`DatapathMaps`](crate::DatapathMaps) return this type.
 #[derive(Debug)]
 pub struct TypedMap<'a, K, V> {
     map: &'a mut dyn Entries<K, V>,
     generation: &'a mut Generation,
 }
 
-/// The implementation behind a [`TypedMap`].
+/// The key-value operations that each kind of BPF map implements for [`TypedMap`].
 pub(crate) trait Entries<K, V>: fmt::Debug + Send {
     fn borrow<'a>(&'a mut self, generation: &'a mut Generation) -> TypedMap<'a, K, V>
     where
@@ -35,7 +34,7 @@ pub(crate) trait Entries<K, V>: fmt::Debug + Send {
 
     fn upsert(&mut self, key: &K, value: &V) -> Result<(), MapError>;
 
-    /// Writes entries in their order. The error includes the number of written entries.
+    /// Writes map entries in the given order. An error includes the number of entries written.
     fn upsert_all(&mut self, keys: &[K], values: &[V]) -> Result<(), (usize, MapError)> {
         for (index, (key, value)) in keys.iter().zip(values).enumerate() {
             self.upsert(key, value).map_err(|error| (index, error))?;
@@ -43,11 +42,11 @@ pub(crate) trait Entries<K, V>: fmt::Debug + Send {
         Ok(())
     }
 
-    /// Removes an entry. Returns whether it existed.
+    /// Removes a key from the map, and returns whether the key existed.
     fn remove(&mut self, key: &K) -> Result<bool, MapError>;
 
-    /// Removes entries in their order and skips missing ones. The error includes the number of processed
-    /// keys.
+    /// Removes keys from the map in the given order, skipping missing keys. An error includes the
+    /// number of keys processed.
     fn remove_all(&mut self, keys: &[K]) -> Result<(), (usize, MapError)> {
         for (index, key) in keys.iter().enumerate() {
             self.remove(key).map_err(|error| (index, error))?;
@@ -74,7 +73,8 @@ pub(crate) struct KernelMap<K, V> {
 impl<K: Pod + Ord + Default, V: Pod + Default> KernelMap<K, V> {
     pub(crate) fn new(name: &'static str, size: u32, map: Map) -> Result<Self, MapError> {
         let is_trie = matches!(map, Map::LpmTrie(_));
-        // Tries and hash maps use the same system calls. A trie key includes the prefix length.
+        // Treat a trie as a hash map. Both use the same system calls, and the key types for tries
+        // already include the prefix length.
         let map = if let Map::LpmTrie(data) = map {
             Map::HashMap(data)
         } else {
@@ -138,7 +138,7 @@ where
             if source.raw_os_error() != Some(libc::ENOENT) {
                 return Err((processed_count, MapError::reading(self.name)(source.into())));
             }
-            // Skip the key that does not exist.
+            // The batch stopped at a key that does not exist, so continue after that key.
             processed_count += 1;
         }
         Ok(())
@@ -171,7 +171,7 @@ impl<K: Pod + Ord + Default, V: Pod + Default> TypedMap<'_, K, V> {
         self.map.upsert(key, value)
     }
 
-    /// Removes an entry. Returns whether it existed.
+    /// Removes a key from the map, and returns whether the key existed.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses the call.
@@ -180,20 +180,20 @@ impl<K: Pod + Ord + Default, V: Pod + Default> TypedMap<'_, K, V> {
         self.map.remove(key)
     }
 
-    /// Inserts or replaces entries in their order, with one system call.
+    /// Inserts or replaces map entries in the given order, with one system call.
     ///
     /// # Errors
-    /// The number of entries that were written, from the first one, and the error as in [`TypedMap::upsert`].
+    /// The same errors as [`TypedMap::upsert`], with the number of entries written before the error.
     pub fn upsert_all(&mut self, entries: &[(K, V)]) -> Result<(), (usize, MapError)> {
         let _change = Change::of(self.generation).map_err(|error| (0, error))?;
         let (keys, values): (Vec<K>, Vec<V>) = entries.iter().copied().unzip();
         self.map.upsert_all(&keys, &values)
     }
 
-    /// Removes entries in their order, with few system calls. Skips missing ones.
+    /// Removes keys from the map in the given order with batched system calls, skipping missing keys.
     ///
     /// # Errors
-    /// The number of keys that were processed, from the first one, and the error as in [`TypedMap::remove`].
+    /// The same errors as [`TypedMap::remove`], with the number of keys processed before the error.
     pub fn remove_all(&mut self, keys: &[K]) -> Result<(), (usize, MapError)> {
         let _change = Change::of(self.generation).map_err(|error| (0, error))?;
         self.map.remove_all(keys)
@@ -209,7 +209,7 @@ impl<K: Pod + Ord + Default, V: Pod + Default> TypedMap<'_, K, V> {
         self.map.get(key)
     }
 
-    /// Returns all entries. Each system call reads about a thousand entries.
+    /// Returns all entries of the BPF map. Each system call reads about a thousand entries.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses the call.

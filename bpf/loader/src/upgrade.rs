@@ -1,4 +1,5 @@
-//! Upgrades and rollbacks without interruption: takes over pins with another map layout or other map sizes.
+//! Upgrades and rolls back the datapath without interrupting traffic, when the pinned BPF maps have
+//! a different layout or size.
 //!
 //! ```text
 //! open        v1/maps/CONNECTIONS … ─► v2/maps   maps that the programs write, if their layout is the same
@@ -33,10 +34,10 @@ pub(crate) const MAPS: &str = "maps";
 /// The directory that lists the maps that upgrades keep, as empty subdirectories such as
 /// `CONNECTIONS-9`. All directories of a version other than `kept` and `maps` contain links.
 const KEPT: &str = "kept";
-/// Suffix of the directory with the old maps after a change of sizes.
+/// The name suffix of the directory that holds the old BPF maps after map sizes have changed.
 const RESIZED: &str = "-resized";
 
-/// The pins of a version that ran before this process.
+/// The directory of BPF maps and links that a previously running Landbridge version has pinned.
 pub(crate) struct PinnedVersion {
     /// The version number of the map layout.
     schema: u32,
@@ -48,7 +49,8 @@ pub(crate) fn directory(pins: &Path) -> PathBuf {
     pins.join(format!("v{SCHEMA}"))
 }
 
-/// Moves the maps of this version to `v<schema>-resized` if one of them does not have the wanted size.
+/// Moves this version's pinned maps to `v<schema>-resized` if the configured size of any map has
+/// changed. The moved maps are then replaced in the same way as the maps of an older version.
 ///
 /// # Errors
 /// [`DatapathError::Directory`] or [`DatapathError::Map`] if a pin cannot be read or moved.
@@ -56,6 +58,27 @@ pub(crate) fn set_aside_resized(pins: &Path, sizes: &MapSizes) -> Result<(), Dat
     let maps = directory(pins).join(MAPS);
     let resized_maps = pins.join(format!("v{SCHEMA}{RESIZED}")).join(MAPS);
 
+    if !has_resized_map(&maps, sizes)? {
+        return Ok(());
+    }
+
+    create_directory(&resized_maps)?;
+    for (name, _) in map_specs::all(sizes) {
+        let pin = maps.join(name);
+        let destination = resized_maps.join(name);
+        if destination.exists() {
+            // An interrupted resize has already moved the original map. The map at `pin` is its
+            // replacement, which was never filled, so delete it.
+            remove(&pin)?;
+        } else {
+            rename(&pin, &destination)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether any map pinned in `maps` differs from its specification in capacity only.
+fn has_resized_map(maps: &Path, sizes: &MapSizes) -> Result<bool, DatapathError> {
     let mut is_resized = false;
     for (name, expected_spec) in map_specs::all(sizes) {
         let pin = maps.join(name);
@@ -68,25 +91,10 @@ pub(crate) fn set_aside_resized(pins: &Path, sizes: &MapSizes) -> Result<(), Dat
             is_resized |= pinned_spec != expected_spec && resized_spec == expected_spec;
         }
     }
-    if !is_resized {
-        return Ok(());
-    }
-
-    create_directory(&resized_maps)?;
-    for (name, _) in map_specs::all(sizes) {
-        let pin = maps.join(name);
-        let destination = resized_maps.join(name);
-        if destination.exists() {
-            // An earlier process created this map to replace the old one, but never filled it.
-            remove(&pin)?;
-        } else {
-            rename(&pin, &destination)?;
-        }
-    }
-    Ok(())
+    Ok(is_resized)
 }
 
-/// Lists the earlier versions that still have pins.
+/// Lists the previously running Landbridge versions that still have pinned maps or links.
 ///
 /// # Errors
 /// [`DatapathError::Directory`] if the pins cannot be listed.
@@ -119,7 +127,8 @@ pub(crate) fn describe(current: &Path) -> Result<(), DatapathError> {
     })
 }
 
-/// Whether the entries of a map mean the same in another version and in this one.
+/// Returns whether a map that another Landbridge version has pinned can be reused, because its
+/// entries have the same meaning in both versions.
 pub(crate) fn keeps(version: &PinnedVersion, map: &str) -> bool {
     let Some((name, since)) = KEPT_ON_UPGRADE.into_iter().find(|(name, _)| *name == map) else {
         return false;
@@ -170,7 +179,8 @@ pub(crate) fn detach_unknown(
     Ok(())
 }
 
-/// Moves links, and maps that can be kept, from an older version to this one.
+/// Moves a previous version's pinned links and reusable maps into this version's directory,
+/// `current`. Pins that already exist in `current` are not overwritten.
 ///
 /// # Errors
 /// [`DatapathError::Directory`] or [`DatapathError::Map`] if a pin cannot be read or moved.
@@ -182,6 +192,8 @@ pub(crate) fn move_pins(
     let old_directory = &version.directory;
     let maps = current.join(MAPS);
     create_directory(&maps)?;
+
+    // Reuse a map only if its meaning, type and sizes are all unchanged.
     for (name, expected_spec) in map_specs::all(sizes) {
         let pin = old_directory.join(MAPS).join(name);
         if !keeps(version, name) || !pin.exists() || maps.join(name).exists() {
@@ -192,6 +204,8 @@ pub(crate) fn move_pins(
         }
     }
 
+    // Move the link directory of each interface or cgroup, such as `uplink/eth0@2`. The links keep
+    // running the previous version's programs.
     for links in link_groups(old_directory)? {
         for directory in directories(&links)? {
             let destination = current.join(links.strip_prefix(old_directory).unwrap_or(&links));

@@ -10,7 +10,8 @@ use crate::map_sizes::MapSizes;
 use crate::object::Build;
 use crate::{datapath, hooks};
 
-/// How much of the end of the verifier's log a rejection shows. Kubernetes keeps 2,048 bytes of a failed container's output.
+/// The number of final verifier log lines that an error message shows. It is small because
+/// Kubernetes keeps only 2,048 bytes of a failed container's output.
 const LOG_LINES: usize = 8;
 const LINE_CHARS: usize = 120;
 /// The prefixes of the statistics lines that follow the rejection reason in the verifier log.
@@ -22,11 +23,12 @@ const STATISTICS: [&str; 4] = [
     "subprog ",
 ];
 
-/// A program that the verifier has rejected. The first line of the message can stand alone.
+/// The error that the kernel's verifier rejected a BPF program. The first line of the error message
+/// is a complete summary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejection {
     pub program: &'static str,
-    /// The output of `uname -r`.
+    /// The kernel release, as printed by `uname -r`.
     pub kernel: String,
     /// The last lines of the verifier's log, without its statistics. Never empty.
     log: Vec<String>,
@@ -59,6 +61,7 @@ impl Rejection {
 }
 
 impl fmt::Display for Rejection {
+    /// Writes the verifier's reason, advice for the user, and the end of the verifier log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             program,
@@ -71,6 +74,7 @@ impl fmt::Display for Rejection {
             self.reason()
         )?;
 
+        // A disabled JIT compiler is a configuration problem, so omit the request for a bug report.
         if self.reason().contains("non-JITed") {
             return write!(
                 f,
@@ -100,7 +104,8 @@ impl fmt::Display for Rejection {
 
 impl std::error::Error for Rejection {}
 
-/// Loads the programs with these constants and small maps, and unloads them again. Attaches and pins nothing.
+/// Checks that the kernel's verifier accepts the BPF programs with the constants in `config`. The
+/// programs are loaded with small maps and unloaded again, without attaching or pinning anything.
 ///
 /// The fault injection programs are skipped, because the datapath works without them.
 ///
@@ -108,7 +113,7 @@ impl std::error::Error for Rejection {}
 /// [`DatapathError::Rejected`] if the verifier rejects a program, or another [`DatapathError`] if the kernel lacks a kind of map
 /// or program, or the process lacks the permission.
 pub fn verify_programs(kernel: &Kernel, config: NodeConfig) -> Result<(), DatapathError> {
-    /// A ring buffer has at least one page, which has up to 64 KiB.
+    /// The size of the event ring buffer. It must be at least one page, which can be up to 64 KiB.
     const EVENTS: u32 = 1 << 16;
     const SMALL_MAP_SIZE: u32 = 64;
 

@@ -12,10 +12,11 @@ use crate::link;
 
 /// The name of the XDP program, and of the pin of its link.
 pub(crate) const ACTIVE: &str = "xdp_uplink";
-/// The program that replaces [`ACTIVE`] while the tc programs must see all packets.
+/// The pass-through XDP program that replaces [`ACTIVE`] during fault injection, so that the tc
+/// programs see all packets.
 pub(crate) const PAUSED: &str = "xdp_paused";
 
-/// Why an interface has no XDP program of the datapath.
+/// The reason why the datapath's XDP program could not be attached to an interface.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum XdpRefusal {
     #[error("another XDP program is attached")]
@@ -29,8 +30,8 @@ pub enum XdpRefusal {
 /// The name of each uplink, with the result of attaching the XDP program to it.
 pub type XdpInterfaces = Vec<(String, Result<(), XdpRefusal>)>;
 
-/// Attaches `program` to `interfaces`, or replaces the program there, and detaches it from all others. Pins the links below
-/// `links`. An interface that refuses stays as it is.
+/// Attaches the XDP `program` to `interfaces`, and detaches it from all other interfaces. The links
+/// are pinned below `links`. An interface that rejects the program is left unchanged.
 pub(crate) fn attach_all(
     object: &mut Ebpf,
     program: &'static str,
@@ -61,7 +62,7 @@ pub(crate) fn detach_others(
         .into_iter()
         .filter(|directory| !kept_directories.contains(directory))
     {
-        // If this fails, the program is detached when its pin is deleted.
+        // Ignore a failure to detach the link, because deleting its pin detaches the program too.
         let _ = link::detach(&directory.join(ACTIVE));
     }
     remove_others(links, kept_directories, &[])
@@ -91,7 +92,8 @@ fn attach(
     let id = match program.attach(interface, XdpMode::Driver) {
         Ok(id) => id,
         Err(ProgramError::SyscallError(error)) => return Ok(Err(refusal(&error.io_error))),
-        // After `EINVAL`, aya asks again through netlink, where the driver gives its reason.
+        // After `EINVAL`, aya retries through netlink, whose error includes the driver's reason.
+        // Pass that reason on.
         Err(ProgramError::XdpError(aya::programs::XdpError::NetlinkError(error))) => {
             return Ok(Err(XdpRefusal::Settings(error.to_string())));
         }
