@@ -1,13 +1,13 @@
-//! IP addresses in maps.
+//! The representation of IP addresses in BPF maps.
 
 use core::fmt;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// An IPv6 address, or an IPv4 address mapped into `::ffff:0:0/96`. Network byte order.
 ///
-/// One form for both families saves a second map, lookup and program.
+/// Using one representation for both IP families avoids duplicating maps, lookups and programs.
 ///
-/// Aligned to 4 bytes, because BPF programs read unaligned memory byte by byte.
+/// The type is aligned to 4 bytes, because BPF programs read unaligned memory byte by byte.
 #[repr(C, align(4))]
 #[derive(Clone, Copy, Default, Eq, PartialOrd, Ord, Hash)]
 #[expect(
@@ -31,7 +31,7 @@ impl PartialEq for Address {
 pub const IPV4_PREFIX_BITS: u32 = 96;
 
 impl Address {
-    /// The first three words of a mapped IPv4 address.
+    /// The first three 32-bit words of an IPv4-mapped IPv6 address.
     pub const IPV4_PREFIX: [u32; 3] = [0, 0, u32::from_ne_bytes([0, 0, 0xff, 0xff])];
 
     /// Makes an address from the bytes of an IPv4 address in network order.
@@ -41,9 +41,9 @@ impl Address {
         Self::from_words([a, b, c, u32::from_ne_bytes(bytes)])
     }
 
-    /// Makes an address from four words as a program reads them from a packet.
+    /// Creates an address from four 32-bit words, as a BPF program reads them from a packet.
     ///
-    /// With a conversion through bytes, the compiler would move every byte on its own.
+    /// This avoids a conversion through bytes, for which the compiler would copy each byte separately.
     #[inline]
     #[expect(
         unsafe_code,
@@ -93,7 +93,7 @@ impl Address {
         }
     }
 
-    /// Whether it is `::`, which means "none" in fields with an optional address.
+    /// Returns whether the address is `::`, which optional address fields use to mean "not set".
     #[inline]
     pub const fn is_none(self) -> bool {
         let [a, b, c, d] = self.words();

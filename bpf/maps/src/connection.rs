@@ -1,7 +1,8 @@
-//! Connection tracking: connections that a policy allowed, so that their replies pass.
+//! Connection tracking, which records the connections that a policy allowed so that their replies
+//! are allowed too.
 //!
-//! The connection table is a hash table in two arrays. Its lookups need no helper call and mostly read one
-//! cache line; `landbridge_bpf_verdict::connection_table` has the algorithm.
+//! The connection table is a hash table built from two BPF arrays. A lookup needs no helper call and
+//! usually reads one cache line. The algorithm is in `landbridge_bpf_verdict::connection_table`.
 
 use crate::Address;
 
@@ -9,10 +10,10 @@ use crate::Address;
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionKey {
-    /// The side that opened the connection.
+    /// The IP address of the side that opened the connection.
     pub source: Address,
     pub destination: Address,
-    /// Network byte order. An ICMP echo has its identifier in both ports.
+    /// The source port in network byte order. For an ICMP echo, both ports hold the echo identifier.
     pub source_port: [u8; 2],
     pub destination_port: [u8; 2],
     /// IP protocol number.
@@ -21,8 +22,8 @@ pub struct ConnectionKey {
     ///
     /// A connection between two pods of one node has an entry for each pod: both policies have to allow it.
     pub direction: u8,
-    /// [`Endpoint::tag`](crate::Endpoint::tag), so that a new pod does not inherit the connections of an
-    /// earlier one with the same address.
+    /// The pod's [tag](crate::Endpoint::tag), which keeps a new pod from inheriting the connections
+    /// of an earlier pod with the same IP address.
     pub endpoint_tag: u16,
 }
 
@@ -48,72 +49,76 @@ pub struct ConnectionEntry {
     ///
     /// Eighths of a second of the monotonic clock, see `landbridge_bpf_verdict::conntrack::coarse_time`.
     pub expires_at: u32,
-    /// Security identity of the other side.
+    /// The security identity of the endpoint's peer in this connection.
     pub peer: u32,
-    /// [`ConnectionEntry::REPLIED`] and the other flags, four bits.
+    /// Four bits of connection state flags, such as [`ConnectionEntry::REPLIED`].
     pub flags: u32,
 }
 
 impl ConnectionEntry {
-    /// The destination has replied.
+    /// Set once the destination of the connection has sent a reply.
     pub const REPLIED: u32 = 1;
     /// The source has sent a TCP FIN or RST.
     pub const CLOSED_BY_SOURCE: u32 = 1 << 1;
     /// The destination has sent a TCP FIN or RST.
     pub const CLOSED_BY_DESTINATION: u32 = 1 << 2;
     pub const CLOSED: u32 = Self::CLOSED_BY_SOURCE | Self::CLOSED_BY_DESTINATION;
-    /// The client connected to a service address, and replies get this address back here, see
-    /// [`ServiceFlow`](crate::ServiceFlow).
+    /// Set if the client connected to a service address, which this node must restore as the source
+    /// of replies. See [`ServiceFlow`](crate::ServiceFlow).
     pub const TRANSLATED: u32 = 1 << 3;
     /// The connection goes through the proxy. This flag is stored in [`Connection::flags`], not in
     /// the four flag bits of the connection state.
     pub const PROXIED: u32 = 1 << 5;
 }
 
-/// Number of slots in a group of the connection table. The hash of a connection selects its group.
+/// The number of connections that fit into one hash bucket (group) of the connection table.
 pub const CONNECTIONS_PER_GROUP: usize = 16;
 
-/// States of the connections in a group. Value of the `CONNECTION_STATES` map, a `BPF_MAP_TYPE_ARRAY`.
+/// The states of the connections in one hash bucket (group) of the connection table. Value of the
+/// `CONNECTION_STATES` map, a `BPF_MAP_TYPE_ARRAY`.
 ///
-/// The last entry of the map is not a group but the secret key of the hash. An attacker who knew it could
-/// fill a group and evict the connections of others.
+/// The map's last entry holds the secret hash key instead of a bucket. An attacker who knew the key
+/// could fill a bucket and evict other clients' connections.
 #[repr(C, align(64))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConnectionGroup(pub [ConnectionState; CONNECTIONS_PER_GROUP]);
 
-/// The part of a connection that changes. It is read and written as one word.
+/// The mutable state of a tracked connection, which is read and written as a single 64-bit word.
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConnectionState {
-    /// 28 bits of the connection's hash, which mostly differ within a group, and [`ConnectionEntry::flags`]
-    /// above them.
+    /// The low 28 bits are part of the connection's hash, which usually suffices to tell apart the
+    /// connections in a bucket. The high 4 bits are [`ConnectionEntry::flags`].
     pub hash_and_flags: u32,
-    /// [`ConnectionEntry::expires_at`]; 0 in a slot that was never used, the largest number while a slot is
-    /// being filled.
+    /// When the connection [expires](ConnectionEntry::expires_at). The value is 0 if this table entry
+    /// was never used, and `u32::MAX` while a connection is being written to it.
     pub expires_at: u32,
 }
 
-/// The part of a connection that lookups do not change. Value of the `CONNECTIONS` map, a `BPF_MAP_TYPE_ARRAY`.
+/// The part of a tracked connection that lookups do not modify. Value of the `CONNECTIONS` map, a
+/// `BPF_MAP_TYPE_ARRAY`.
 ///
-/// The map has the slots of all groups in a row. A value is one cache line of the CPU.
+/// The map stores the connections of each hash bucket consecutively. A value fills one cache line.
 #[repr(C, align(64))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Connection {
     pub key: ConnectionKey,
-    /// [`ConnectionEntry::peer`].
+    /// The security identity of the endpoint's peer in this connection.
     pub peer: u32,
-    /// [`ConnectionEntry::PROXIED`] if the first packet has set it. The bits from
-    /// [`Connection::CONFIRMED_PEER_SHIFT`] upwards have the identity of the peer as the proxy knows it.
+    /// Contains [`ConnectionEntry::PROXIED`] if the connection's first packet went to the proxy. The
+    /// bits from [`Connection::CONFIRMED_PEER_SHIFT`] upwards hold the peer's security identity as
+    /// known to the proxy.
     pub flags: u32,
     pub progress: Progress,
 }
 
-/// How far the TCP connection of an external client has come, as the client's packets show it. See
-/// `landbridge_bpf_verdict::progress`.
+/// The progress of an external client's TCP connection, inferred from the client's packets in order
+/// to judge the backend's health. See `landbridge_bpf_verdict::progress`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// [`ServiceSettings::service`](crate::ServiceSettings::service). 0 if the connection is not observed, or has its result.
+    /// The ID of the service that the client connected to. It is 0 if the connection is not being
+    /// monitored, or if its outcome has already been counted.
     pub service: u32,
     /// When the client acknowledged the SYN-ACK, in units of 2^20 ns; 0 before that.
     pub established_at: u32,
@@ -124,7 +129,7 @@ pub struct Progress {
 }
 
 impl Connection {
-    /// See [`Connection::flags`].
+    /// The bit offset in [`Connection::flags`] at which the peer identity known to the proxy starts.
     pub const CONFIRMED_PEER_SHIFT: u32 = 7;
 
     /// Returns the bytes of this value as 64-bit words.

@@ -1,23 +1,25 @@
-//! Maps for traffic with the outside: the prefilter, direct server return, and pacing.
+//! BPF map types for external traffic: blocked source CIDRs (the prefilter), direct server return,
+//! and bandwidth limits (pacing).
 
 use crate::{Address, CidrKey};
 
-/// Size of the `PREFILTER` map.
+/// The capacity of the `PREFILTER` map, which holds the source CIDRs that the uplinks drop.
 pub const PREFILTER_LEN: u32 = 1 << 20;
-/// Size of the `DSR_SENDERS` map, a `BPF_MAP_TYPE_HASH`. Its keys are the underlay addresses of the nodes that may forward
-/// clients for direct server return. Its values have no meaning.
+/// The capacity of the `DSR_SENDERS` hash map. Its keys are the underlay addresses of the nodes that
+/// may forward client packets for direct server return. Its values are unused.
 pub const DSR_SENDERS_LEN: u32 = 1 << 14;
-/// Size of the `TUNNEL_SOURCES` map, a `BPF_MAP_TYPE_ARRAY`: the IPv4 and the IPv6 address where other nodes expect the
-/// tunnels of this one to start, or `::`.
+/// The size of the `TUNNEL_SOURCES` array. It holds the IPv4 and IPv6 source addresses that other
+/// nodes expect in this node's tunnel packets, or `::` for a family without such an address.
 pub const TUNNEL_SOURCES_LEN: u32 = 2;
-/// Size of the `PACING` map.
+/// The capacity of the `PACING` map, which holds the egress bandwidth limits of pods.
 pub const PACING_LEN: u32 = 1 << 12;
 
-/// A source address with its IP version, so that `::/8` contains no IPv4 address.
+/// A source address prefixed with its IP version, so that an IPv6 CIDR such as `::/8` does not match
+/// IPv4-mapped addresses.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VersionedAddress {
-    /// 4 or 6.
+    /// The IP version, either 4 or 6.
     pub version: u32,
     pub address: Address,
 }
@@ -28,13 +30,13 @@ pub struct VersionedAddress {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PrefilterKey {
-    /// Prefix length of `source`, including [`PrefilterKey::VERSION_BITS`].
+    /// The trie prefix length: the CIDR's prefix length plus the bits of the IP version field.
     pub prefix_len: u32,
     pub source: VersionedAddress,
 }
 
 impl PrefilterKey {
-    /// Number of bits before the address.
+    /// The number of key bits that the IP version occupies in front of the address.
     pub const VERSION_BITS: u32 = 32;
 
     #[must_use]
@@ -51,7 +53,8 @@ impl PrefilterKey {
     }
 }
 
-/// The rate of a pod. Value of the `PACING` map, a `BPF_MAP_TYPE_HASH`. The key is the pod's interface index.
+/// The egress bandwidth limit of a pod. Value of the `PACING` map, a `BPF_MAP_TYPE_HASH` keyed by
+/// the pod's interface index.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pacing {

@@ -1,4 +1,4 @@
-//! What the programs need to know about WireGuard.
+//! The WireGuard constants that the BPF programs share with the agent.
 
 /// Size of the `ENCRYPTED` map, a `BPF_MAP_TYPE_LPM_TRIE` with a [`CidrKey`](crate::CidrKey).
 ///
@@ -9,8 +9,9 @@ pub const ENCRYPTED_LEN: u32 = 1 << 17;
 
 /// UDP port of WireGuard.
 pub const WIREGUARD_PORT: u16 = 51_871;
-/// UDP port where agents confirm that they know the next key of another node. It is used inside of tunnels only.
+/// The UDP port on which an agent confirms that it knows another node's next WireGuard key. The port
+/// is used only inside WireGuard tunnels.
 pub const KEY_CHECK_PORT: u16 = 51_872;
 
-/// Mark of the packets that WireGuard sends.
+/// The firewall mark (`skb->mark`) of the encrypted packets that WireGuard sends.
 pub const WIREGUARD_MARK: u32 = 0x4c42_0006;

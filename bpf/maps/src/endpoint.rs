@@ -24,20 +24,22 @@ pub struct Endpoint {
     pub host_mac: [u8; 6],
     /// Endpoint ID, unique on this node.
     pub id: u16,
-    /// Lengths of the port prefixes in both rule sets: bit `n` stands for
-    /// [`port_prefix_len`](crate::PolicyKey::port_prefix_len) `n`, from 1 to 15. Each costs a lookup per
-    /// packet.
+    /// A bit set of the port range sizes that the pod's policy rules use. Bit `n`, from 1 to 15, is
+    /// set if a rule has the [port prefix length](crate::PolicyKey::port_prefix_len) `n`. Each set
+    /// bit costs an additional map lookup per packet.
     pub port_prefixes: u16,
-    /// Key forms that no rule of `ingress` has. The programs skip their lookups.
+    /// The combinations of peer kind and port match that none of the pod's ingress rules uses. The
+    /// BPF programs skip the policy lookups for these combinations.
     pub ingress_unused_forms: KeyForms,
-    /// Key forms that no rule of `egress` has.
+    /// The combinations of peer kind and port match that none of the pod's egress rules uses.
     pub egress_unused_forms: KeyForms,
-    /// [`Endpoint::AUDIT`] and the other flags.
+    /// A bit set of endpoint options, such as [`Endpoint::AUDIT`].
     pub flags: u32,
 }
 
 impl Endpoint {
-    /// The key of the node itself, while a host policy selects it: `::1`, which no valid packet on a link has.
+    /// The key under which the node itself is stored in `ENDPOINTS` while a host policy selects it.
+    /// The key is `::1`, which never appears in a valid packet on the network.
     pub const HOST_KEY: Address = Address::from_words([0, 0, 0, 1u32.to_be()]);
     /// The interface index of the host endpoint. It is the loopback interface, so that no pod has
     /// the same [tag](Self::tag).
@@ -45,14 +47,15 @@ impl Endpoint {
 
     /// Audit mode: reports traffic that policies would deny, but lets it through.
     pub const AUDIT: u32 = 1;
-    /// The node's end of the veth pair has a queueing discipline, which packets to the pod have to pass.
+    /// Set if the pod has a rate limit. Packets to the pod must then go through the queueing
+    /// discipline on the node's end of its veth pair.
     pub const RATE_LIMITED: u32 = 2;
 
     /// Enables audit mode only for connections from the `world` identity. That includes the pods of
     /// another CNI if that CNI masquerades their traffic.
     pub const AUDIT_WORLD: u32 = 4;
 
-    /// Distinguishes this pod from earlier pods with the same address.
+    /// Returns the pod's tag, a number that distinguishes it from earlier pods with the same IP.
     ///
     /// The tag is the lower half of the interface index, which the kernel increments for each new
     /// interface. `id` is unsuitable because the next pod may get the same ID.
@@ -61,7 +64,7 @@ impl Endpoint {
         Self::tag_of(self.interface)
     }
 
-    /// Returns the [tag](Self::tag) of the pod with this interface index.
+    /// Returns the [tag](Self::tag) that identifies a pod: the low 16 bits of its interface index.
     #[must_use]
     pub const fn tag_of(interface: u32) -> u16 {
         let [.., a, b] = interface.to_be_bytes();
@@ -69,8 +72,8 @@ impl Endpoint {
     }
 }
 
-/// Size of the `SOCKET_BYPASS` map, a `BPF_MAP_TYPE_HASH`. Its keys are the network namespace cookies of the pods whose sockets keep
-/// the addresses of services. Their packets are translated instead.
+/// The capacity of the `SOCKET_BYPASS` hash map. Its keys are the network namespace cookies of the
+/// pods that bypass socket-level load balancing. Their packets are translated instead.
 pub const SOCKET_BYPASS_LEN: u32 = 1 << 12;
 
 /// Size of the `POD_NAMESPACES` map, a `BPF_MAP_TYPE_HASH` from each pod IP of this node to the cookie of the pod's network namespace.

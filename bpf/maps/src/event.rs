@@ -1,4 +1,4 @@
-//! Events that the programs report: drops, traces, policy verdicts and calls of services.
+//! The events that the BPF programs report: drops, traces, policy verdicts and service translations.
 
 use crate::{Address, SocketTranslation};
 
@@ -6,7 +6,7 @@ use crate::{Address, SocketTranslation};
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Event {
-    /// Nanoseconds of the kernel's monotonic clock.
+    /// When the event occurred, in nanoseconds of the kernel's monotonic clock.
     pub time: u64,
     /// Source address in the packet; `::` if the header could not be read.
     pub source: Address,
@@ -17,23 +17,23 @@ pub struct Event {
     pub destination_identity: u32,
     /// Index of the interface where the program runs, 0 for a socket program.
     pub interface: u32,
-    /// Network byte order. The identifier of an ICMP echo.
+    /// The source port in network byte order, or the identifier of an ICMP echo.
     pub source_port: [u8; 2],
-    /// Network byte order. The type of an ICMP message.
+    /// The destination port in network byte order, or the type of an ICMP message.
     pub destination_port: [u8; 2],
     /// Length of the frame in bytes, at most 65,535.
     pub len: u16,
-    /// An [`EventKind`].
+    /// The type of the event, as the number of an [`EventKind`].
     pub kind: u8,
     /// A [`Reason`](crate::Reason) for drops and policy verdicts, a [`TracePoint`] for traces.
     pub sub_type: u8,
     /// IP protocol number.
     pub protocol: u8,
-    /// Flags of the TCP header, otherwise 0.
+    /// The flags of the TCP header, or 0 if the packet is not TCP.
     pub tcp_flags: u8,
-    /// A [`Direction`](crate::Direction).
+    /// Whether the packet is ingress or egress, as the number of a [`Direction`](crate::Direction).
     pub direction: u8,
-    /// [`Event::OPENS`] and the other flags.
+    /// A bit set that describes the packet's role in its connection, such as [`Event::OPENS`].
     pub flags: u8,
 }
 
@@ -44,19 +44,20 @@ impl Event {
     pub const REPLY: u8 = 2;
     /// The packet closes the connection or one direction of it.
     pub const CLOSES: u8 = 4;
-    /// The connection is in the connection table. Without this flag, a missing [`Event::REPLY`] says nothing.
+    /// The packet belongs to a tracked connection. For an untracked packet, the absence of
+    /// [`Event::REPLY`] does not mean that the packet is a request.
     pub const TRACKED: u8 = 8;
-    /// The packet passes because of [audit mode](crate::Endpoint::AUDIT) only.
+    /// A policy denies the packet, but [audit mode](crate::Endpoint::AUDIT) lets it through.
     pub const AUDITED: u8 = 16;
 }
 
-/// An event about a socket that calls a service, or about a packet that does. Record of the `EVENTS` map.
+/// An event about the translation of a service address, for either a socket or a packet.
 ///
-/// Readers distinguish it from an [`Event`] by its length.
+/// It shares the `EVENTS` ring buffer with [`Event`], and readers tell the two apart by length.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SocketEvent {
-    /// Nanoseconds of the kernel's monotonic clock.
+    /// When the event occurred, in nanoseconds of the kernel's monotonic clock.
     pub time: u64,
     /// The socket cookie. For an event about a packet, the socket cookie, the namespace cookie and
     /// the cgroup ID are 0.
@@ -65,15 +66,15 @@ pub struct SocketEvent {
     pub namespace: u64,
     /// ID of the application's cgroup.
     pub cgroup: u64,
-    /// The backend is `::` if the service has none.
+    /// The service and the selected backend. The backend address is `::` if the service has none.
     pub translation: SocketTranslation,
-    /// A [`SocketPoint`].
+    /// The result of the address translation, as the number of a [`SocketPoint`].
     pub point: u8,
     /// IP protocol number.
     pub protocol: u8,
-    /// Source port of a packet in network byte order; 0 for a socket.
+    /// The client's source port in network byte order, or 0 if the event is about a socket.
     pub client_port: [u8; 2],
-    /// Source of a packet; `::` for a socket.
+    /// The client's source address, or `::` if the event is about a socket.
     pub client: Address,
 }
 
@@ -87,9 +88,10 @@ pub enum EventKind {
     Trace = 4,
     /// A policy allowed or denied a new connection.
     PolicyVerdict = 5,
-    /// A socket or a packet called a service and got a new backend, or a socket asked for the address of its peer.
+    /// A backend was selected for a socket or packet addressed to a service, or an application
+    /// called `getpeername` on such a socket.
     ///
-    /// With [`EventControl::ARRIVALS`] also for each message that the socket receives from a backend.
+    /// With [`EventControl::ARRIVALS`], each message received from a backend is reported too.
     Socket = 7,
 }
 
@@ -110,15 +112,16 @@ pub enum TracePoint {
     ToEndpoint = 0,
     /// The packet is going to this node itself.
     ToHost = 2,
-    /// From a pod to the node's network stack, on the way to this node or the world.
+    /// The packet is going from a pod to the node's network stack, bound for this node or an
+    /// external host.
     ToStack = 3,
     /// The packet is entering the overlay tunnel.
     ToOverlay = 4,
     /// The packet came from a pod.
     FromEndpoint = 5,
-    /// From this node itself to a pod.
+    /// The packet came from this node itself and is going to a pod.
     FromHost = 7,
-    /// From another host to a pod, through the node's network stack.
+    /// The packet came from another host through the node's network stack, and is going to a pod.
     FromStack = 8,
     /// The packet arrived through the overlay tunnel.
     FromOverlay = 9,
@@ -151,7 +154,7 @@ impl TracePoint {
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SocketPoint {
-    /// The call was refused, because the service has no backend.
+    /// The connection or message was refused, because the service has no backend.
     BeforeForward = 1,
     /// The service address was replaced by a backend.
     AfterForward = 2,
@@ -167,15 +170,16 @@ pub struct EventControl {
     /// The programs stop reporting at this time unless the reader extends it, in nanoseconds of the monotonic
     /// clock.
     pub expires_at: u64,
-    /// [`EventKind::bit`] of each kind to report, and [`EventControl::ARRIVALS`].
+    /// A bit set of the events to report: the [`EventKind::bit`] of each kind, and optionally
+    /// [`EventControl::ARRIVALS`].
     pub kinds: u32,
-    /// Rate limit: what an event costs in the token bucket of [`EventBudget`].
+    /// The number of tokens that each event takes from the rate limiter's bucket ([`EventBudget`]).
     pub tokens_per_event: u32,
 }
 
 impl EventControl {
-    /// Also report every packet that arrives (except those of known flows), and every message that a socket
-    /// receives.
+    /// Makes the BPF programs also report every arriving packet that misses the flow cache, and
+    /// every message that a socket receives.
     pub const ARRIVALS: u32 = 1 << 31;
 }
 

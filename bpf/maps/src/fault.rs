@@ -1,40 +1,41 @@
-//! Faults that drills inject into the traffic with other nodes.
+//! BPF map types for the network faults that failure drills inject into traffic with other nodes.
 
 use crate::{Address, Direction};
 
 /// Maximum number of injected faults that a node can have at once. Each fault is identified by a
 /// number below this limit.
 pub const FAULTS_LEN: u32 = 8;
-/// Largest number of clusters, nodes and backends with faults.
+/// The maximum number of clusters, nodes and backends that injected faults can target at once.
 pub const FAULT_TARGETS_LEN: u32 = 1 << 12;
 
-/// An effect on packets, until a deadline. Value of the `FAULTS` map, a `BPF_MAP_TYPE_HASH` with the number of the fault as
-/// key.
+/// An injected fault that drops, delays or refuses packets until a deadline. Value of the `FAULTS`
+/// map, a `BPF_MAP_TYPE_HASH` keyed by fault number.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Fault {
-    /// Nanoseconds since the machine was started (`CLOCK_BOOTTIME`). The programs ignore the fault from then on, even if
-    /// nothing deletes the entry.
+    /// When the fault ends, in nanoseconds since boot (`CLOCK_BOOTTIME`). The BPF programs ignore
+    /// the fault from then on, even if its map entry is never deleted.
     pub deadline: u64,
-    /// Share of packets to lose, in thousandths.
+    /// The fraction of packets to drop, in thousandths.
     pub loss: u32,
-    /// [`Fault::TO`] and the other flags.
+    /// A bit set that selects the fault's directions and behavior, such as [`Fault::TO`].
     pub flags: u32,
-    /// Additional time on each way that the fault acts on. The node holds its own packets for all of it.
+    /// The delay in milliseconds for each direction that the fault affects. The node applies the
+    /// sum of both directions to its outgoing packets.
     pub delay_millis: u32,
-    /// Index of the interface to the agent, which holds delayed packets.
+    /// The index of the interface through which packets go to the agent in order to be delayed.
     pub hold_interface: u32,
 }
 
 impl Fault {
-    /// Acts on packets to the target.
+    /// The fault affects packets sent to the targeted cluster, node or backend.
     pub const TO: u32 = 1;
-    /// Acts on packets from the target.
+    /// The fault affects packets received from the targeted cluster, node or backend.
     pub const FROM: u32 = 2;
-    /// Refuses new TCP connections to the target.
+    /// The fault refuses new TCP connections to its target.
     pub const REFUSE: u32 = 4;
 
-    /// The value of [`Fault::loss`] that loses all packets.
+    /// The value of [`Fault::loss`] for 100% packet loss.
     pub const ALL: u32 = 1000;
 
     /// Whether the fault acts on packets in this direction, as the node sees it.
@@ -48,14 +49,15 @@ impl Fault {
     }
 }
 
-/// What the BPF programs have to know about a packet that the agent holds. It replaces the link-layer addresses, the first 12
-/// bytes of the frame.
+/// The metadata that the BPF programs need to forward a packet after the agent has delayed it. The
+/// metadata overwrites the MAC addresses in the first 12 bytes of the frame.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HeldPacket {
-    /// Identity of the sender, below [`HeldPacket::MARK`].
+    /// The sender's security identity in the low 24 bits, and a fixed marker byte in the high 8 bits.
     marked_identity: u32,
-    /// Number of the node behind a tunnel; with direct routing, the index of the uplink.
+    /// Where to send the packet after the delay: the destination's node number for a tunnel, or the
+    /// uplink's index with direct routing.
     pub way: u32,
     pub millis: u32,
 }
@@ -64,7 +66,8 @@ impl HeldPacket {
     /// Marks a frame whose MAC addresses have been replaced with the metadata of a delayed packet.
     const MARK: u32 = 0x4c << 24;
 
-    /// `identity` has 24 bits, as in a tunnel header.
+    /// Creates the metadata of a delayed packet. Only the low 24 bits of `identity` are kept, as in
+    /// a tunnel header.
     #[must_use]
     pub const fn new(identity: u32, way: u32, millis: u32) -> Self {
         Self {
@@ -84,7 +87,8 @@ impl HeldPacket {
         self.marked_identity & 0xff_ffff
     }
 
-    /// Reads the beginning of a frame. `None` if the programs did not write it.
+    /// Parses the metadata at the start of a delayed frame. Returns `None` if the BPF programs did
+    /// not write any there.
     #[must_use]
     pub fn of(frame: &[u8]) -> Option<Self> {
         let (words, _) = frame
@@ -100,26 +104,27 @@ impl HeldPacket {
     }
 }
 
-/// A cluster, a node, or a port of a backend. Key of the `FAULT_TARGETS` map, a `BPF_MAP_TYPE_HASH`.
+/// The cluster, node or backend port that an injected fault targets. Key of the `FAULT_TARGETS` map,
+/// a `BPF_MAP_TYPE_HASH`.
 ///
-/// The value is a bit set with the numbers of its faults.
+/// The map's value is a bit set of the fault numbers that apply to the target.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FaultTarget {
     /// Address of a backend, or underlay address of a node; `::` for a cluster.
     pub address: Address,
-    /// ID of a cluster, otherwise 0.
+    /// The ID of the targeted cluster, or 0 if the target is a node or backend.
     pub cluster: u32,
-    /// Port of a backend in network byte order, otherwise 0.
+    /// The targeted backend port in network byte order, or 0 if the target is a cluster or node.
     pub port: [u8; 2],
-    /// IP protocol number of a backend's port, otherwise 0.
+    /// The IP protocol of the targeted backend port, or 0 if the target is a cluster or node.
     pub protocol: u8,
     /// Reserved, always 0.
     pub reserved: u8,
 }
 
 impl FaultTarget {
-    /// All nodes of a cluster.
+    /// Returns the fault target that covers all nodes of a cluster.
     #[must_use]
     pub const fn cluster(id: u32) -> Self {
         Self {
@@ -131,7 +136,7 @@ impl FaultTarget {
         }
     }
 
-    /// The node with an underlay address.
+    /// Returns the fault target for the node with this underlay address.
     #[must_use]
     pub const fn node(underlay: Address) -> Self {
         Self {

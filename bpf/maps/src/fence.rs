@@ -1,16 +1,21 @@
-//! Fences keep a pod with a reused address apart from the nodes that may still take it for the previous pod.
+//! A fence blocks traffic between a pod that reuses an IP address and the nodes that may still
+//! associate that address with the previous pod.
 //!
-//! Both maps have epochs of this node's cluster as values. `docs/decisions/0013-fences.md` explains them.
+//! The values of the `FENCES` and `STALE_NODES` maps are epochs, which are version numbers of this
+//! cluster's published state. See `docs/decisions/0013-fences.md`.
 
 use crate::NODES_LEN;
 
-/// Size of the `FENCES` map, a `BPF_MAP_TYPE_HASH`. For the interface index of a pod, it has the epoch that another node must have
-/// confirmed before it exchanges packets with that pod.
+/// The capacity of the `FENCES` hash map, which lists by interface index the pods that reuse an IP
+/// address. Each value is the version (epoch) of this cluster's state that another node must confirm
+/// before it may exchange packets with the pod.
 pub const FENCES_LEN: u32 = 1 << 12;
 
-/// The value in `FENCES` while the cluster still publishes the address for the previous pod. Only the pod's own node reaches it.
+/// The value in the `FENCES` map while the cluster still publishes a reused IP address as belonging
+/// to the previous pod. During that time, only the new pod's own node can reach the pod.
 pub const NOT_WITHDRAWN: u64 = u64::MAX;
 
-/// Size of the `STALE_NODES` map, a `BPF_MAP_TYPE_HASH`. For each underlay address of a node that is behind a fence, it has the last
-/// epoch that the node has confirmed.
+/// The capacity of the `STALE_NODES` hash map, which lists by underlay address the nodes that may
+/// not know yet that a pod IP was reused. Each value is the last version (epoch) of this cluster's
+/// state that the node has confirmed.
 pub const STALE_NODES_LEN: u32 = NODES_LEN;

@@ -1,4 +1,4 @@
-//! IP fragments: only the first fragment of a datagram has the ports.
+//! BPF map types for tracking IP fragments, because only a datagram's first fragment has the ports.
 
 use crate::Address;
 
@@ -22,7 +22,7 @@ pub struct FragmentKey {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FragmentPorts {
-    /// Network byte order. An ICMP echo has its identifier in both ports.
+    /// The source port in network byte order. For an ICMP echo, both ports hold the echo identifier.
     pub source_port: [u8; 2],
     pub destination_port: [u8; 2],
     /// The port that policy rules are compared with: the destination port, or the ICMP type.
@@ -31,24 +31,27 @@ pub struct FragmentPorts {
     pub reserved: [u8; 2],
 }
 
-/// Number of fragments that each hook holds until their first fragment arrives. A new one replaces the oldest.
+/// The number of out-of-order fragments that each BPF hook can buffer until the first fragment of
+/// their datagram arrives. When the buffer is full, a new fragment replaces the oldest.
 pub const HELD_FRAGMENTS_PER_HOOK: u32 = 128;
 /// Number of hooks that buffer out-of-order fragments: `from_pod`, `from_overlay` and
 /// `from_uplink`. A flood at one hook does not evict the fragments of another hook.
 pub const HOLDING_HOOKS: u32 = 3;
-/// Largest frame that is held: a jumbo frame.
+/// The size in bytes of the largest out-of-order fragment that can be buffered: a jumbo frame.
 pub const MAX_HELD_LEN: usize = 9216;
 
-/// The slots of a hook in `HELD_FRAGMENTS`. Value of the `HELD_SLOTS` map, a `BPF_MAP_TYPE_ARRAY`.
+/// Tracks which of a BPF hook's buffers for out-of-order fragments (`HELD_FRAGMENTS`) are in use.
+/// Value of the `HELD_SLOTS` map, a `BPF_MAP_TYPE_ARRAY`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
 pub struct HeldSlots {
-    /// Counts the fragments that were held.
+    /// The number of out-of-order fragments that have been buffered so far.
     pub next: u32,
-    /// When the last one arrived, in the unit of [`ConnectionEntry::expires_at`](crate::ConnectionEntry::expires_at).
+    /// When the last fragment was buffered, in the unit of
+    /// [`ConnectionEntry::expires_at`](crate::ConnectionEntry::expires_at).
     pub last_time: u32,
-    /// The state of each slot: a hash of the datagram in the upper half, and a timestamp in the
-    /// lower half. 0 marks a free slot, and 1 a slot whose fragment is being copied.
+    /// The state of each fragment buffer: a hash of the datagram in the upper half, and a timestamp
+    /// in the lower half. 0 means that the buffer is free, and 1 that its fragment is being copied.
     pub states: [u64; HELD_FRAGMENTS_PER_HOOK as usize],
 }
 

@@ -8,22 +8,26 @@
 
 use crate::{Address, ServiceKey};
 
-/// Largest number of backends that one connection tries.
+/// The maximum number of backends that a connection attempts, including retries.
 pub const MAX_TRIES: u8 = 3;
-/// Number of entries of the `HANDSHAKES` map. Most entries stay for one round trip.
+/// The capacity of the `HANDSHAKES` map, which tracks TCP handshakes with service backends. Most
+/// handshakes stay in the map for only one round trip.
 pub const HANDSHAKES_LEN: u32 = 1 << 13;
-/// Number of entries of the `CONNECT_STATS` and `ALLOWANCES` maps.
+/// The capacity of the maps for per-backend connection statistics (`CONNECT_STATS`) and connection
+/// limits (`ALLOWANCES`).
 pub const BACKEND_KEYS_LEN: u32 = 1 << 14;
-/// Number of entries of the `EXTERNAL_STATS` map.
+/// The capacity of the `EXTERNAL_STATS` map, which holds connection statistics for external clients.
 pub const EXTERNAL_STATS_LEN: u32 = 1 << 12;
-/// Number of entries of the `OBSERVED` map.
+/// The capacity of the `OBSERVED` map, which records through which service a client reached a backend.
 pub const OBSERVED_LEN: u32 = 1 << 13;
-/// Number of entries of the `CALLS` map, a power of two.
+/// The size of the `CALLS` array, which tracks TCP sockets that connected to a service. It is a
+/// power of two.
 pub const CALLS_LEN: u32 = 1 << 14;
 
-/// Identifies a handshake. Key of the `HANDSHAKES` map, a `BPF_MAP_TYPE_LRU_HASH`.
+/// Identifies a TCP handshake. Key of the `HANDSHAKES` map, a `BPF_MAP_TYPE_LRU_HASH`.
 ///
-/// Each answer repeats the sequence number, whichever backend sends it, and however ports are translated.
+/// The key uses the SYN's sequence number instead of ports, because every reply acknowledges that
+/// number, whichever backend sends it and however the ports are translated.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HandshakeKey {
@@ -32,17 +36,17 @@ pub struct HandshakeKey {
     pub sequence: u32,
 }
 
-/// A backend that has got the SYN of a connection.
+/// A backend to which a connection's SYN has been sent.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TriedBackend {
     pub address: Address,
-    /// Network byte order.
+    /// The backend port, in network byte order.
     pub port: [u8; 2],
-    /// The cluster bits of the backend's identity. Like `node`, this field is filled in when the
-    /// connection leaves the backend.
+    /// The cluster ID from the backend's security identity. Like `node`, this field is only filled
+    /// in when the connection is retried on another backend.
     pub cluster: u16,
-    /// A [`NodeNumber`](crate::NodeNumber).
+    /// The [number](crate::NodeNumber) of the node on which the backend runs.
     pub node: u32,
 }
 
@@ -50,21 +54,22 @@ pub struct TriedBackend {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Handshake {
-    /// See `landbridge_bpf_verdict::handshake::State`. It changes by compare-and-exchange.
+    /// The packed state of the handshake, which is updated with compare-and-exchange. See
+    /// `landbridge_bpf_verdict::handshake::State`.
     pub state: u64,
     pub tried: [TriedBackend; MAX_TRIES as usize],
     pub frontend: ServiceKey,
-    /// [`BackendKey::client`].
+    /// The client address under which the connection's outcome is counted ([`BackendKey::client`]).
     pub client: Address,
     /// The destination in the client's packets: the service, or the backend that its socket is connected to.
     pub called: Address,
-    /// Network byte order.
+    /// The destination port in the client's packets, in network byte order.
     pub called_port: [u8; 2],
-    /// Network byte order.
+    /// The client's source port, in network byte order.
     pub client_port: [u8; 2],
-    /// [`ServiceSettings::service`](crate::ServiceSettings::service).
+    /// The ID of the service that the client is connecting to.
     pub service: u32,
-    /// When the present backend got the first SYN, in units of 2^20 ns.
+    /// When the first SYN was sent to the backend of the current attempt, in units of 2^20 ns.
     pub sent_at: u32,
 }
 
@@ -73,13 +78,14 @@ pub struct Handshake {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BackendKey {
-    /// The address of a pod or of an external client, [`BackendKey::NODE`] or [`BackendKey::OUTSIDE`].
+    /// The client's IP address, or a placeholder for the node's own sockets ([`BackendKey::NODE`]) or
+    /// for all external clients ([`BackendKey::OUTSIDE`]).
     pub client: Address,
-    /// [`ServiceSettings::service`](crate::ServiceSettings::service).
+    /// The ID of the service through which the client reaches the backend.
     pub service: u32,
-    /// `::` for counts that belong to no backend.
+    /// The backend's IP address, or `::` for connection statistics that concern no single backend.
     pub address: Address,
-    /// Network byte order.
+    /// The backend port, in network byte order.
     pub port: [u8; 2],
     /// 1 for a UDP port, 0 for a TCP port.
     pub is_udp: u8,
@@ -88,14 +94,14 @@ pub struct BackendKey {
 }
 
 impl BackendKey {
-    /// Stands for all sockets in the network namespace of the node.
+    /// The placeholder client address for all sockets in the host network namespace.
     pub const NODE: Address = Address([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
-    /// Stands for all clients that call the node from elsewhere.
+    /// The placeholder client address for all external clients.
     pub const OUTSIDE: Address = Address([0; 16]);
     /// The service ID in keys that belong to no particular service. No service has this ID.
     pub const UNKNOWN_SERVICE: u32 = 0;
 
-    /// Returns the key of a TCP backend.
+    /// Returns the map key for a client's TCP connections to one backend of a service.
     #[inline]
     #[must_use]
     pub const fn new(client: Address, service: u32, address: Address, port: [u8; 2]) -> Self {
@@ -109,7 +115,7 @@ impl BackendKey {
         }
     }
 
-    /// Returns the same key for the UDP port or the TCP port of the backend.
+    /// Returns this backend key with its protocol set to UDP if `is_udp`, and to TCP otherwise.
     #[inline]
     #[must_use]
     pub const fn with_udp(mut self, is_udp: bool) -> Self {
@@ -117,14 +123,14 @@ impl BackendKey {
         self
     }
 
-    /// The key for counts that belong to no backend.
+    /// Returns the map key for a service's connection statistics that concern no single backend.
     #[inline]
     #[must_use]
     pub const fn without_backend(client: Address, service: u32) -> Self {
         Self::new(client, service, Address([0; 16]), [0; 2])
     }
 
-    /// The key for the limit of open connections, which all clients of a backend share.
+    /// Returns the map key for a backend's limit on open connections, which applies to all clients.
     #[inline]
     #[must_use]
     pub const fn limit(address: Address, port: [u8; 2]) -> Self {
@@ -134,16 +140,18 @@ impl BackendKey {
 
 /// The outcome of a connection or of one connection attempt. It is an index into [`ConnectStats`].
 ///
-/// For UDP, the programs count samples: a datagram to the backend as `Unanswered`, a reply as `Responded`, and an ICMP error as
-/// `Refused`. The agent decides which datagrams have stayed without a reply.
+/// For UDP, the BPF programs sample packets. A datagram to the backend counts as `Unanswered`, a
+/// reply as `Responded`, and an ICMP error as `Refused`. The agent then works out which datagrams
+/// never received a reply.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectResult {
-    /// The backend has accepted the connection, and the client has got its answer.
+    /// The backend accepted the connection, and its SYN-ACK was delivered to the client.
     Accepted = 0,
     /// The backend has sent a RST, or an ICMP error has arrived.
     Refused = 1,
-    /// The client has repeated its SYN. With direct server return, every SYN counts until the client's next packet shows an answer.
+    /// The client retransmitted its SYN because the backend did not reply. With direct server return,
+    /// every SYN counts as unanswered until the client's next packet shows that a reply arrived.
     Unanswered = 2,
     /// The client has sent data, has waited for half a second, and has closed without any response.
     Stalled = 3,
@@ -152,15 +160,16 @@ pub enum ConnectResult {
     /// The connection used up all its attempts, or the service had no backend. A late reply from a
     /// backend decrements this count.
     Failed = 5,
-    /// An attempt that was counted as unanswered has received an answer after all.
+    /// The backend replied to a connection attempt that had already been counted as unanswered.
     Late = 6,
 }
 
-/// Counts since the agent has last read them. Value of the `CONNECT_STATS` and `EXTERNAL_STATS` maps, both a
-/// `BPF_MAP_TYPE_HASH`. External clients have their own map, so that they cannot displace the counts of pods.
+/// The number of connections with each [`ConnectResult`] since the agent last read the statistics.
+/// Value of the `CONNECT_STATS` and `EXTERNAL_STATS` hash maps. External clients have a separate
+/// map, so that they cannot crowd out the statistics of pods.
 ///
-/// The count of [`ConnectResult::Failed`] is negative if late answers cancel failures that the
-/// agent has already read.
+/// The count of [`ConnectResult::Failed`] is negative if late replies from backends cancel failures
+/// that the agent has already read.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConnectStats(pub [i64; 7]);
@@ -177,7 +186,7 @@ impl ConnectStats {
         self
     }
 
-    /// Adds `count` to the count of `result`.
+    /// Records `count` more connections with the outcome `result`.
     pub const fn record(&mut self, result: ConnectResult, count: i64) {
         self.0[result as usize] += count;
     }
@@ -197,33 +206,34 @@ impl core::ops::AddAssign for ConnectStats {
 pub struct Allowance {
     /// The number of connections still allowed, which the BPF programs decrement.
     pub connections: i64,
-    /// When the entry expires, in nanoseconds of the monotonic clock. Expiry keeps an entry from
-    /// outliving its agent for long.
+    /// When the connection limit expires, in nanoseconds of the monotonic clock. The expiry lifts
+    /// the limit soon after the agent stops.
     pub expires_at: u64,
 }
 
 impl Allowance {
-    /// The value of [`Allowance::connections`] for an ejected UDP backend, which also loses the flows that it has. A backend on trial
-    /// keeps its flows when its allowance is used up.
+    /// The value of [`Allowance::connections`] for an ejected UDP backend, which loses its existing
+    /// flows too. A backend that has merely used up its allowed new connections keeps its flows.
     pub const EJECTED: i64 = i64::MIN;
 }
 
 /// The service through which a client has last reached a backend, for traffic without a [`Handshake`]: UDP, and TCP with direct
 /// server return. Value of the `OBSERVED` map, a `BPF_MAP_TYPE_LRU_HASH`.
 ///
-/// The keys have [`BackendKey::UNKNOWN_SERVICE`], and [`BackendKey::OUTSIDE`] for all external clients.
+/// The map's keys use [`BackendKey::UNKNOWN_SERVICE`] as the service ID, and all external clients
+/// share the client address [`BackendKey::OUTSIDE`].
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ObservedBackend {
-    /// [`ServiceSettings::service`](crate::ServiceSettings::service).
+    /// The ID of the service through which the client last reached the backend.
     pub service: u32,
     /// When a datagram to the backend was last counted, in the unit of [`ConnectionEntry::expires_at`](crate::ConnectionEntry).
     pub request_at: u32,
-    /// When a reply was last counted, in the same unit.
+    /// When a reply from the backend was last counted, in eighths of a second of the monotonic clock.
     pub reply_at: u32,
 }
 
-/// A TCP socket that has called a service. Value of the `CALLS` map, a `BPF_MAP_TYPE_ARRAY`.
+/// A TCP socket that has connected to a service. Value of the `CALLS` map, a `BPF_MAP_TYPE_ARRAY`.
 ///
 /// The index is the low bits of the socket cookie. A newer socket replaces an older socket with the
 /// same index, whose final result is then not counted.
@@ -231,8 +241,8 @@ pub struct ObservedBackend {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Call {
     pub socket_cookie: u64,
-    /// [`ServiceSettings::service`](crate::ServiceSettings::service).
+    /// The ID of the service that the socket connected to.
     pub service: u32,
-    /// When the socket called the service, in units of 2^20 ns.
+    /// When the socket started connecting to the service, in units of 2^20 ns.
     pub started_at: u32,
 }

@@ -3,18 +3,20 @@
 
 use crate::{Address, NodeNumber};
 
-/// Size of the `EXEMPTIONS` map.
+/// The capacity of the `EXEMPTIONS` map, which holds the ports that the host firewall never blocks.
 pub const EXEMPTIONS_LEN: u32 = 1 << 10;
-/// Size of the `NODE_ADDRESSES` map: room for the 5,000 nodes that Kubernetes supports, and their successors.
+/// The capacity of the `NODE_ADDRESSES` map. It has room for the 5,000 nodes that Kubernetes
+/// supports, and for the nodes that replace them.
 pub const NODE_ADDRESSES_LEN: u32 = 1 << 14;
 
-/// A TCP and UDP port that no host policy closes. Key of the `EXEMPTIONS` map, a `BPF_MAP_TYPE_HASH`.
+/// A TCP and UDP port that the host firewall never blocks. Key of the `EXEMPTIONS` map, a
+/// `BPF_MAP_TYPE_HASH`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Exemption {
     /// The address of the server that the node may connect to, or `::` for any server.
     pub address: Address,
-    /// Network byte order.
+    /// The port that is exempt from the host firewall, in network byte order.
     pub port: [u8; 2],
     /// 1 if the exemption covers connections between nodes, in both directions. Such an exemption
     /// has no address.

@@ -1,6 +1,7 @@
 //! Faults that tests inject into the programs.
 
-/// A bug that tests have to find, or an error that the programs have to handle.
+/// A deliberate fault in the test build of the BPF programs: either a bug that the tests must
+/// detect, or an error that the programs must handle.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum InjectedFault {

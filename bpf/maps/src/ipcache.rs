@@ -4,10 +4,10 @@ use crate::Address;
 
 /// Reserved security identities, with Cilium's numbers (`pkg/identity/numericidentity.go`).
 ///
-/// Other identities have 24 bits: the cluster ID in the upper bits, and below it a number from 256 that the
-/// apiserver of the cluster allocates. [`NodeConfig::cluster_shift`](crate::NodeConfig) says how many bits
-/// are below the cluster ID. If these bits are 0, the address is in a pod CIDR of the cluster, but its record
-/// has not arrived yet.
+/// All other identities have 24 bits. The upper bits are the cluster ID, and the lower
+/// [`NodeConfig::cluster_shift`](crate::NodeConfig) bits are a number of at least 256 that the
+/// cluster's apiserver allocates. If the lower bits are 0, the address is in one of the cluster's
+/// pod CIDRs, but this node has not learned the pod's identity yet.
 pub mod identity {
     /// In the ipcache, this identity marks the addresses of a service CIDR. Only the services in
     /// `SERVICES` use such addresses.
@@ -16,7 +16,7 @@ pub mod identity {
     pub const HOST: u32 = 1;
     /// The security identity of all addresses outside of the mesh.
     pub const WORLD: u32 = 2;
-    /// The address of a node that answers health probes.
+    /// The security identity of the address at which a node answers health probes.
     pub const HEALTH: u32 = 4;
     /// The security identity of every other node, in any cluster.
     pub const REMOTE_NODE: u32 = 6;
@@ -30,16 +30,18 @@ pub mod identity {
     /// The first node-local identity. A node assigns such identities to the CIDRs in its policies,
     /// and other nodes do not know them. In a rule, this value matches all node-local identities.
     pub const FIRST_LOCAL: u32 = 1 << 24;
-    /// The first number in `IP_BLOCKS`, see [`BlockEntry`](crate::BlockEntry).
+    /// The first of the pseudo-identities by which policy rules refer to the CIDRs in the
+    /// `IP_BLOCKS` map. See [`BlockEntry`](crate::BlockEntry).
     pub const FIRST_BLOCK: u32 = 2 << 24;
     /// In a policy rule, this value plus a cluster ID matches the pods of that cluster whose
     /// identity is not [known](crate::PolicyKey::known).
     pub const FIRST_UNKNOWN_POD: u32 = 3 << 24;
-    /// The first number of a `toFQDNs` selector, see [`NameEntry`](crate::NameEntry). The lower bits are a hash of the selector.
+    /// The first of the pseudo-identities by which policy rules refer to `toFQDNs` selectors. The
+    /// lower bits are a hash of the selector. See [`NameEntry`](crate::NameEntry).
     pub const FIRST_NAME: u32 = 1 << 31;
 }
 
-/// Index in the `NODES` array; 0 stands for no node.
+/// Identifies another node by its index in the `NODES` array. The value 0 means no node.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeNumber(pub u32);
@@ -55,7 +57,7 @@ impl NodeNumber {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct IpcacheEntry {
-    /// Security identity.
+    /// The security identity of the address or CIDR.
     pub identity: u32,
     /// The node that traffic to the address is sent to.
     pub node: NodeNumber,
@@ -64,16 +66,17 @@ pub struct IpcacheEntry {
 /// A bucket for four IPv4 or two IPv6 addresses. Value of the `IPCACHE` map.
 ///
 /// The map is a `BPF_MAP_TYPE_ARRAY` that the agent writes through mmap. The index is a hash of the address.
-/// Addresses that find no free slot are in `IPCACHE_REST`.
+/// Addresses whose bucket is full are stored in the overflow map `IPCACHE_REST`.
 ///
-/// A bucket is one cache line of the CPU. With half a million addresses, a lookup waits for memory once; a
-/// hash of the kernel waits three times and a trie a dozen times. `landbridge_bpf_verdict::ipcache` reads and
-/// writes buckets.
+/// A bucket fills one CPU cache line. With half a million addresses, a lookup costs one cache miss,
+/// compared with three for a BPF hash map and a dozen for a trie. `landbridge_bpf_verdict::ipcache`
+/// reads and writes the buckets.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IpcacheLine(pub [IpcacheSlot; 4]);
 
-/// A slot of an [`IpcacheLine`].
+/// A slot in an ipcache hash bucket ([`IpcacheLine`]), which stores one address with its identity
+/// and node.
 ///
 /// An IPv6 address takes two slots: the second one holds the first twelve bytes of the address, and then four
 /// zeros.
@@ -82,7 +85,8 @@ pub struct IpcacheLine(pub [IpcacheSlot; 4]);
 pub struct IpcacheSlot {
     /// The last four bytes of the address.
     pub address_suffix: [u8; 4],
-    /// Counts up when the slot is filled and when it is cleared. While it is even, the slot is empty.
+    /// A counter that is incremented whenever an address is stored in or removed from this part of
+    /// the ipcache bucket. An even value means that no address is stored.
     pub sequence: u16,
     /// The number of addresses in this bucket that overflowed into `IPCACHE_REST`. Only the first
     /// slot uses this field. Once the count reaches 65,535, it no longer changes.
@@ -113,23 +117,24 @@ pub struct CidrKey {
     /// Prefix length; for IPv4 it includes the [`IPV4_PREFIX_BITS`](crate::IPV4_PREFIX_BITS) of a mapped
     /// address.
     pub prefix_len: u32,
-    /// The bits after the prefix are 0.
+    /// The network address of the CIDR, with all bits after the prefix set to 0.
     pub address: Address,
 }
 
-/// Number of entries of the `NODES` map.
+/// The size of the `NODES` array, which limits the number of nodes in the mesh.
 pub const NODES_LEN: u32 = 65_536;
 
 /// Another node of the mesh. Value of the `NODES` map, a `BPF_MAP_TYPE_ARRAY`.
 ///
-/// The index is the [`NodeNumber`] in ipcache entries, so that a new address of a node needs one write only.
+/// Ipcache entries refer to the node by its array index ([`NodeNumber`]), so changing a node's
+/// address takes only one write.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeEntry {
-    /// Address of the node in the underlay, where tunnels to it end; `::` if the entry is free.
+    /// The node's underlay address, to which tunnel packets are sent, or `::` if the entry is unused.
     pub underlay: Address,
     /// ID of the node's cluster. Packets from this node may have identities of this cluster only.
     pub cluster: u32,
-    /// Largest packet in a tunnel to the node, if probes have found that the path limits it. Otherwise 0.
+    /// The tunnel MTU to the node if health probes have discovered a smaller path MTU, and otherwise 0.
     pub mtu: u32,
 }

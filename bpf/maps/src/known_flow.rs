@@ -8,7 +8,7 @@ use crate::Address;
 pub struct FlowKey {
     pub source: Address,
     pub destination: Address,
-    /// Network byte order.
+    /// The source port, in network byte order.
     pub source_port: [u8; 2],
     pub destination_port: [u8; 2],
     /// Index of the interface that the packets arrived through, 0 for packets of the node itself.
@@ -18,7 +18,7 @@ pub struct FlowKey {
     pub interface: u32,
     /// IP protocol number.
     pub protocol: u8,
-    /// A [`Hook`].
+    /// The BPF program that handles the flow, as the number of a [`Hook`].
     pub hook: u8,
     /// IP version, 4 or 6. An IPv6 packet with a mapped IPv4 address is not part of the IPv4 flow, and is
     /// dropped.
@@ -48,7 +48,7 @@ impl PartialEq for FlowKey {
         self.words()
             .into_iter()
             .zip(others)
-            .fold(0, |differs, (a, b)| differs | (a ^ b))
+            .fold(0, |differing_bits, (a, b)| differing_bits | (a ^ b))
             == 0
     }
 }
@@ -67,14 +67,14 @@ pub enum Hook {
     ToUplink = 4,
 }
 
-/// Number of entries that each CPU has in the `KNOWN_FLOWS` map, a power of two.
+/// The number of flows that each CPU can store in the flow cache (`KNOWN_FLOWS`), a power of two.
 pub const KNOWN_FLOWS_LEN: u32 = 1 << 13;
 
-/// A cached decision for a flow. Value of the `KNOWN_FLOWS` map, a `BPF_MAP_TYPE_ARRAY`.
+/// A cached forwarding decision for a flow. Value of the `KNOWN_FLOWS` map, a `BPF_MAP_TYPE_ARRAY`.
 ///
-/// The map has the entries of all CPUs in a row, so that CPUs do not write to each other's cache lines. The
-/// hash of a flow selects its entry, and a new flow replaces the old one. It is an array because the kernel
-/// inlines array lookups.
+/// Each CPU uses its own section of the array, so that CPUs do not write to each other's cache
+/// lines. A flow's hash selects its entry, and on a collision the new flow replaces the old flow.
+/// The map is an array because the kernel inlines array lookups.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CachedFlow {
@@ -82,11 +82,12 @@ pub struct CachedFlow {
     /// The value of the `GENERATION` counter when the decision was cached. The agent increments the
     /// counter when it changes the maps, which invalidates the cached decision.
     pub generation: u32,
-    /// When the next packet needs a full lookup again, which keeps the connection alive. In jiffies.
+    /// When the cached decision expires, in jiffies. The next packet then takes the slow path, which
+    /// keeps the connection tracking entry alive.
     pub expires_at: u64,
-    /// A [`ForwardTo`].
+    /// Where the flow's packets are forwarded, as the number of a [`ForwardTo`].
     pub forward_to: u16,
-    /// Largest packet for the tunnel; 0 for no limit.
+    /// The size in bytes of the largest packet that fits into the tunnel, or 0 for no limit.
     pub mtu: u16,
     /// Interface index of the uplink, or of the node's end of the receiving pod's veth pair.
     pub interface: u32,
@@ -109,7 +110,7 @@ pub enum ForwardTo {
     Uplink = 3,
     /// The packets are passed to the network stack of this node.
     Stack = 4,
-    /// Neither from nor to a pod: the packet passes unchanged and is not counted.
+    /// The packets are neither from nor to a pod, so they pass unchanged and are not counted.
     PassThrough = 5,
 }
 

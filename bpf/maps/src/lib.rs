@@ -15,23 +15,23 @@
 //!    ├─► IPCACHE, CIDRS               security identity and node of an address
 //!    ├─► FENCES, STALE_NODES          the other node may not know that the pod's address was reused
 //!    ├─► POLICY, CONNECTIONS          allowed by a policy, or part of an allowed connection
-//!    │     ├─► IP_BLOCKS, ROUTERS     CIDR of a policy around an address
-//!    │     ├─► NAMED_ADDRESSES        DNS names of a policy that have an address
-//!    │     └─► PROXY, PROXY_BUDGETS, HELD_BUDGETS   the way to the proxy, for rules of layer 7
+//!    │     ├─► IP_BLOCKS, ROUTERS     the policy CIDR that contains an address
+//!    │     ├─► NAMED_ADDRESSES        addresses that DNS policies allow
+//!    │     └─► PROXY, PROXY_BUDGETS, HELD_BUDGETS   redirection to the proxy, for L7 policies
 //!    ├─► MASQUERADE                   address and port of the node for traffic that leaves the cluster
 //!    └─► NODES                        tunnel endpoint of another node
 //!
-//! EXEMPTIONS, NODE_ADDRESSES   ports that no host policy closes; nodes that have such a policy
-//! ENCRYPTED                    nodes and pod CIDRs that get no plain packets
+//! EXEMPTIONS, NODE_ADDRESSES   ports exempt from the host firewall; nodes with a host policy
+//! ENCRYPTED                    nodes and pod CIDRs whose traffic must be encrypted
 //! PREFILTER                    sources that are dropped at the uplinks
-//! DSR_SENDERS, TUNNEL_SOURCES  nodes that may ask for direct server return; where the tunnels of XDP start
+//! DSR_SENDERS, TUNNEL_SOURCES  nodes that may request direct server return; XDP's tunnel source IPs
 //! EXTERNAL_RANGES              load balancer addresses, whose other ports are refused
-//! SOCKET_BYPASS                pods whose sockets keep the addresses of services
+//! SOCKET_BYPASS                pods that bypass socket-level load balancing
 //! POD_NAMESPACES               the network namespace of each pod, for session affinity
 //! ROUTE_CONSUMERS              pods with routes of their own for a service
 //! GATEWAY_ADDRESSES            addresses that are announced only while the proxy runs
-//! PACING                       rates of pods, and when their next packet may leave
-//! FAULT_TARGETS, FAULTS        faults of drills, at the interfaces to other nodes
+//! PACING                       bandwidth limits of pods, and when their next packet may leave
+//! FAULT_TARGETS, FAULTS        faults that drills inject into the traffic with other nodes
 //!
 //! METRICS     packets and bytes by drop reason and direction
 //! UNWRITTEN   entries that found no room in a full map
@@ -126,10 +126,10 @@ pub use service::{
 pub use service_flow::{ServiceFlow, ServiceFlowKey};
 pub use step::Step;
 
-/// Version of the map layout, part of the folder with the pins: `<bpffs>/landbridge/v<schema>/`.
+/// The version of the BPF map layout. It is part of the pin path, `<bpffs>/landbridge/v<schema>/`.
 ///
-/// Increase it when the size, the layout or the meaning of a type changes. A new name of a field needs no new
-/// version: neither the kernel nor the loader compares names.
+/// Increase the version when the size, layout or meaning of a map type changes. Renaming a field
+/// needs no new version, because neither the kernel nor the loader compares field names.
 pub const SCHEMA: u32 = 15;
 
 /// Asserts the size of each type and implements `aya::Pod` for it.

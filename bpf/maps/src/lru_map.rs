@@ -5,8 +5,8 @@
 /// All but `CONNECTIONS` are a `BPF_MAP_TYPE_LRU_HASH`. `MASQUERADE` and `SERVICE_FLOWS` never get full, because each
 /// new translation deletes an old one, see [`Owner`](crate::Owner).
 ///
-/// The number is the index in the `UNWRITTEN` map, a `BPF_MAP_TYPE_PERCPU_ARRAY`. It counts entries that
-/// found no room, and established connections that were evicted.
+/// The discriminant is an index into the per-CPU array `UNWRITTEN`, which counts each map's failed
+/// insertions and evictions of established connections.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LruMap {
@@ -20,9 +20,9 @@ pub enum LruMap {
     Masquerade = 3,
     /// The `SERVICE_FLOWS` map, which stores the backend of each service connection.
     ServiceFlows = 4,
-    /// `SOCKET_SERVICE`.
+    /// The `SOCKET_SERVICE` map, which stores the service and backend of connected sockets.
     Sockets = 5,
-    /// `UDP_PEERS`.
+    /// The `UDP_PEERS` map, which stores the services and backends of unconnected UDP sockets.
     UdpPeers = 6,
 }
 
@@ -39,6 +39,6 @@ impl LruMap {
     ];
 }
 
-/// Number of entries of the `UNWRITTEN` map.
+/// The size of the `UNWRITTEN` array, which has one counter of lost entries for each [`LruMap`].
 pub const UNWRITTEN_LEN: u32 = 7;
 const _: () = assert!(LruMap::ALL.len() == UNWRITTEN_LEN as usize);

@@ -33,15 +33,15 @@ pub struct MasqueradeKey {
     pub reserved: [u8; 3],
 }
 
-/// The new address and port of the local side. Value of the `MASQUERADE` map.
+/// The address and port to which masquerading rewrites a packet. Value of the `MASQUERADE` map.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MasqueradeEntry {
-    /// The node's address for outgoing packets, the pod's for replies.
+    /// The translated address: the node IP for outgoing packets, and the pod IP for replies.
     pub address: Address,
     /// The translated port in network byte order, or the translated identifier of an ICMP echo.
     pub port: [u8; 2],
-    /// [`Endpoint::tag`](crate::Endpoint::tag) of the pod, 0 for an external client. It leads to the entry in
-    /// the connection table, and the translation is valid as long as that entry is.
+    /// The [tag](crate::Endpoint::tag) that identifies the pod, or 0 for an external client. It is
+    /// needed to find the connection tracking entry, whose lifetime the translation shares.
     pub endpoint_tag: u16,
 }

@@ -11,7 +11,7 @@ pub enum Direction {
 }
 
 impl Direction {
-    /// The direction of a reply.
+    /// Returns the opposite direction, in which replies travel.
     #[must_use]
     pub const fn opposite(self) -> Self {
         match self {
@@ -21,7 +21,7 @@ impl Direction {
     }
 }
 
-/// Counters of one CPU. Value of the `METRICS` map, a `BPF_MAP_TYPE_PERCPU_ARRAY`.
+/// The packet and byte counters of one CPU. Value of the `METRICS` map, a `BPF_MAP_TYPE_PERCPU_ARRAY`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TrafficCount {
@@ -32,7 +32,8 @@ pub struct TrafficCount {
 
 /// Number of entries of the `METRICS` map: 256 reasons in 4 directions.
 pub const METRICS_LEN: u32 = 256 * DIRECTIONS;
-/// A power of two above the largest [`Direction`], so that an index is a shift and an addition.
+/// The number of counters reserved per drop reason. It is a power of two above the largest
+/// [`Direction`], so that computing an index takes only a shift and an addition.
 const DIRECTIONS: u32 = 4;
 
 /// Index of a counter in the `METRICS` map, always below [`METRICS_LEN`].

@@ -1,21 +1,21 @@
-//! Constants of the BPF programs.
+//! The node settings that the loader passes to the BPF programs as constants.
 
 use crate::{Address, MASQUERADE_PORTS};
 
 /// Number of uplinks that a node can have.
 pub const MAX_UPLINKS: usize = 4;
 
-/// An interface to other nodes or to the world.
+/// An uplink, which is a network interface that leads to other nodes or to external hosts.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Uplink {
-    /// New source of IPv4 packets that leave pods through this uplink; `::` to keep the source. Needs
-    /// [`NodeConfig::MASQUERADE`].
+    /// The source address for masqueraded IPv4 packets on this uplink, or `::` to keep the pod's
+    /// address. Requires [`NodeConfig::MASQUERADE`].
     pub masquerade: Address,
     /// The source address for masqueraded IPv6 packets on this uplink, or `::` to keep the pod's
     /// address.
     pub masquerade6: Address,
-    /// Index of the interface; 0 for no uplink.
+    /// The interface index of the uplink, or 0 if this list entry is unused.
     pub interface: u32,
 }
 
@@ -59,25 +59,24 @@ pub struct NodeConfig {
     /// The IPv6 address that answers health probes, taken from the IPv6 pod CIDR in the same way as
     /// `health`.
     pub health6: Address,
-    /// The interfaces to other nodes and to the world, without gaps. The first one gets packets for which no
-    /// route leads through an uplink.
+    /// The interfaces to other nodes and external hosts, with unused entries at the end. The first
+    /// uplink is the fallback for packets whose route does not lead through any uplink.
     pub uplinks: [Uplink; MAX_UPLINKS],
     /// Index of the tunnel interface.
     pub overlay_interface: u32,
-    /// Size in bytes of the largest packet that fits into a tunnel over IPv4; 0 switches the check off.
-    ///
-    /// Over IPv6, 20 bytes less fit.
+    /// The size in bytes of the largest packet that fits into a tunnel over IPv4, or 0 to disable
+    /// the MTU check. For a tunnel over IPv6, the limit is 20 bytes lower.
     pub overlay_mtu: u32,
-    /// UDP port of tunnels, which pods may not send to; 0 switches the check off.
+    /// The UDP port of the overlay tunnel, to which pods may not send. 0 lifts that restriction.
     pub overlay_port: u32,
     /// ID of the node's cluster.
     pub cluster: u32,
     /// Number of identity bits below the cluster ID: 16 in a mesh of up to 255 clusters, 15 in one of up to
     /// 511.
     pub cluster_shift: u32,
-    /// [`NodeConfig::DIRECT`] and the other flags.
+    /// A bit set of datapath options, such as [`NodeConfig::DIRECT`].
     pub flags: u32,
-    /// First and last port for masquerading; zeros for [`MASQUERADE_PORTS`].
+    /// The first and last source port for masquerading. Zeros select the default, [`MASQUERADE_PORTS`].
     pub masquerade_ports: [u16; 2],
     /// The first and last port of the `NodePort` range. Zeros select the Kubernetes default range.
     pub node_ports: [u16; 2],
@@ -109,12 +108,14 @@ impl NodeConfig {
     pub const CHAINED: u32 = 32;
     /// The XDP programs are loaded. They run on each uplink that supports native XDP.
     pub const XDP: u32 = 64;
-    /// The tunnel interface speaks Geneve, not VXLAN. Only XDP has to know.
+    /// The tunnel interface uses Geneve instead of VXLAN. Only the XDP program needs this flag.
     pub const GENEVE: u32 = 128;
-    /// The kernel lets socket programs refuse a call with `EPERM` only (before Linux 5.18).
+    /// The kernel is older than Linux 5.18, so a socket program can only fail a system call with
+    /// `EPERM` and cannot choose the error code.
     pub const EPERM_ONLY: u32 = 1 << 31;
 
-    /// Whether a port, in network byte order, is in a value of [`NodeConfig::node_ports`].
+    /// Returns whether `port`, in network byte order, is in the `NodePort` `range`. A range of zeros
+    /// selects the Kubernetes default.
     #[inline]
     #[must_use]
     pub const fn is_node_port(range: [u16; 2], port: [u8; 2]) -> bool {
@@ -127,7 +128,8 @@ impl NodeConfig {
         first <= port && port <= last
     }
 
-    /// Returns the first and the last port for a value of [`NodeConfig::masquerade_ports`].
+    /// Returns the first and last source port for masquerading: `ports`, or the default range if
+    /// `ports` is all zeros.
     #[must_use]
     pub const fn ports_of(ports: [u16; 2]) -> [u16; 2] {
         match ports {

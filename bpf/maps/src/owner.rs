@@ -1,18 +1,20 @@
-//! The connections that own the entries of `MASQUERADE` and `SERVICE_FLOWS`.
+//! Records which connection owns each entry of the NAT maps `MASQUERADE` and `SERVICE_FLOWS`, so
+//! that the entries of closed connections can be reclaimed.
 //!
-//! `landbridge_bpf_verdict::owners` has the algorithm.
+//! The algorithm is in `landbridge_bpf_verdict::owners`.
 
 use crate::ConnectionKey;
 
-/// A connection with a translation. Value of `MASQUERADE_OWNERS` and `FLOW_OWNERS`, both a `BPF_MAP_TYPE_ARRAY`.
+/// A connection that owns a NAT translation. Value of the `MASQUERADE_OWNERS` and `FLOW_OWNERS`
+/// arrays.
 ///
-/// The last entry of each map is no owner. Its first word counts the translations that were created.
+/// The last entry of each array is not a connection. Its first word counts the translations created.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Owner {
     pub connection: ConnectionKey,
     /// When the translation was created, in the unit of [`ConnectionEntry::expires_at`](crate::ConnectionEntry::expires_at).
-    /// 0 in a slot that was never used.
+    /// The value is 0 if this array entry was never used.
     pub created_at: u32,
     /// Reserved, always 0.
     pub reserved: u32,

@@ -1,4 +1,4 @@
-//! Policy rules.
+//! BPF map types for network policy rules.
 
 use crate::{Address, CidrKey, identity};
 
@@ -13,17 +13,17 @@ pub struct PolicySet(pub u32);
 impl PolicySet {
     /// No policy selects the endpoint in this direction, so everything is allowed.
     pub const NOT_ENFORCED: Self = Self(0);
-    /// The set without rules, so that everything is denied.
+    /// The empty policy rule set, which denies all traffic.
     pub const DENY_ALL: Self = Self(u32::MAX);
 }
 
-/// Meaning of [`PolicyKey::peer`].
+/// How a policy rule selects its peers, which determines the meaning of [`PolicyKey::peer`].
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PeerKind {
-    /// A security identity.
+    /// The rule matches one security identity, which is stored in `peer`.
     Identity = 0,
-    /// A cluster ID, for all pods of the cluster.
+    /// The rule matches all pods of one cluster, whose ID is stored in `peer`.
     Cluster = 1,
     /// The rule matches all pods of all clusters, and `peer` is 0.
     Mesh = 2,
@@ -36,13 +36,13 @@ pub enum PeerKind {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PolicyKey {
     pub set: PolicySet,
-    /// The other side of the connection; `kind` says what the number means.
+    /// The peer that the rule matches: a security identity, a cluster ID or 0, depending on `kind`.
     pub peer: u32,
     /// Destination port in network byte order, or the ICMP type. The bits after the prefix are 0.
     pub port: [u8; 2],
     /// IP protocol number; 0 for all protocols and ports.
     pub protocol: u8,
-    /// A [`PeerKind`].
+    /// How the rule selects its peers, as the number of a [`PeerKind`].
     pub kind: u8,
     /// Prefix length of `port`: [`ONE_PORT`](Self::ONE_PORT) for one port, 0 for all ports, `n` for a range
     /// of 2^(16-n) ports.
@@ -54,12 +54,14 @@ pub struct PolicyKey {
 }
 
 impl PolicyKey {
-    /// The [`port_prefix_len`](Self::port_prefix_len) of a single port.
+    /// The [port prefix length](Self::port_prefix_len) of a rule that matches exactly one port.
     pub const ONE_PORT: u8 = 16;
 
-    /// The key that says that the rules were computed with the labels of this identity. It belongs to no rule set.
+    /// Returns the `POLICY` key that marks an identity as known, meaning that its labels were taken
+    /// into account when the rules were computed. The key belongs to no rule set.
     ///
-    /// The map has such keys only for the clusters of [`identity::FIRST_UNKNOWN_POD`] in a rule.
+    /// Such keys exist only for clusters for which some rule matches pods with an unknown identity
+    /// ([`identity::FIRST_UNKNOWN_POD`]).
     #[inline]
     #[must_use]
     pub const fn known(identity: u32) -> Self {
@@ -77,13 +79,13 @@ impl PolicyKey {
     }
 }
 
-/// A CIDR in the rules of a set. Key of the `IP_BLOCKS` map, a `BPF_MAP_TYPE_LPM_TRIE`.
+/// A CIDR that a policy rule set refers to. Key of the `IP_BLOCKS` map, a `BPF_MAP_TYPE_LPM_TRIE`.
 ///
-/// Each set has only its own CIDRs, so that its size does not depend on the policies of others.
+/// CIDRs are stored per rule set, so that a rule set's size does not depend on other pods' policies.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockKey {
-    /// Prefix length, including [`SET_BITS`](Self::SET_BITS).
+    /// The trie prefix length: the CIDR's prefix length plus the bits of the rule set ID.
     pub prefix_len: u32,
     pub set: PolicySet,
     pub address: Address,
@@ -124,44 +126,45 @@ impl BlockKey {
     }
 }
 
-/// The [`PolicyKey::peer`] of the rules for the addresses in a CIDR, or 0. Value of the `IP_BLOCKS` map.
+/// The pseudo-identities under which the policy rules for a CIDR are stored ([`PolicyKey::peer`]),
+/// or 0 if there are no such rules. Value of the `IP_BLOCKS` map.
 ///
-/// CIDRs with the same rules have the same number, from [`identity::FIRST_BLOCK`].
+/// The values start at [`identity::FIRST_BLOCK`], and CIDRs with the same rules share a value.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BlockEntry {
-    /// The block number that applies to addresses outside of the mesh.
+    /// The pseudo-identity for policy lookups if the address in the CIDR is outside of the mesh.
     pub outside: u32,
-    /// The block number that applies to pods and nodes, which only the CIDRs of Kubernetes policies
-    /// select.
+    /// The pseudo-identity for policy lookups if the address in the CIDR belongs to a pod or node.
+    /// Only the CIDRs of Kubernetes policies select such addresses.
     pub mesh: u32,
 }
 
-/// A set of key forms: a bit for each combination of [`PeerKind`] with one port, one protocol or all
-/// protocols.
+/// A bit set of the forms that policy keys can take. A form combines a [`PeerKind`] with a port
+/// match: one port, all ports of a protocol, or all protocols.
 ///
-/// A packet needs one lookup for each form, and most policies use one or two of the twelve. Port ranges are
-/// not part of it, see [`Endpoint::port_prefixes`](crate::Endpoint::port_prefixes).
+/// A packet needs one map lookup for each form in use, and most policies use only one or two of the
+/// twelve. Port ranges are tracked in [`Endpoint::port_prefixes`](crate::Endpoint::port_prefixes).
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyForms(pub u16);
 
 impl KeyForms {
     pub const ALL: Self = Self(u16::MAX);
-    /// Set if a policy set has keys with a number from `IP_BLOCKS`. Other policy sets skip the
-    /// lookup in that map.
+    /// The bit for policy rules that match a CIDR. Rule sets without such rules skip the lookup in
+    /// the `IP_BLOCKS` map.
     pub const BLOCKS: Self = Self(1 << 15);
-    /// Set if a policy set has keys with [`identity::FIRST_UNKNOWN_POD`].
+    /// The bit for policy rules that match pods whose identity is not known yet.
     pub const UNKNOWN_PODS: Self = Self(1 << 14);
-    /// Set if a policy set has keys with [`identity::FIRST_NAME`].
+    /// The bit for policy rules that match DNS names (`toFQDNs`).
     pub const NAMES: Self = Self(1 << 13);
-    /// Set if a policy set has entries with [`PolicyEntry::PROXY`] or
-    /// [`PolicyEntry::AUTHENTICATION`].
+    /// The bit for policy rules that redirect to the proxy or require mTLS.
     pub const PROXY: Self = Self(1 << 12);
-    /// Number of forms for each [`PeerKind`].
+    /// The number of bits per [`PeerKind`]: one each for a single port, a protocol, and all protocols.
     const PER_PEER: u8 = 3;
 
-    /// The form of a key; without a bit for the ports if they are a range.
+    /// Returns the bits that describe how a policy key matches peers and ports. A key with a port
+    /// range sets none of the twelve bits for port matches.
     #[inline]
     #[must_use]
     pub const fn of(key: &PolicyKey) -> Self {
@@ -180,37 +183,36 @@ impl KeyForms {
         }
     }
 
-    /// The form of keys with this [`PeerKind`] and one port.
+    /// Returns the bit for policy rules that match this [`PeerKind`] and a single port.
     #[inline]
     #[must_use]
     pub const fn of_port(kind: u8) -> Self {
         Self(1 << (kind * Self::PER_PEER))
     }
 
-    /// The form of keys with this [`PeerKind`] and all ports of a protocol.
+    /// Returns the bit for policy rules that match this [`PeerKind`] and all ports of a protocol.
     #[inline]
     #[must_use]
     pub const fn of_protocol(kind: u8) -> Self {
         Self(Self::of_port(kind).0 << 1)
     }
 
-    /// The form of keys with this [`PeerKind`] and all protocols.
+    /// Returns the bit for policy rules that match this [`PeerKind`] and all protocols.
     #[inline]
     #[must_use]
     pub const fn of_all(kind: u8) -> Self {
         Self(Self::of_port(kind).0 << 2)
     }
 
-    /// The forms that none of `keys` has.
+    /// Returns the combinations of peer kind and port match that none of the policy `keys` uses.
     #[must_use]
     pub fn unused_by<'a>(keys: impl IntoIterator<Item = &'a PolicyKey>) -> Self {
-        Self(
-            keys.into_iter()
-                .fold(Self::ALL.0, |lacked, key| lacked & !Self::of(key).0),
-        )
+        Self(keys.into_iter().fold(Self::ALL.0, |unused_bits, key| {
+            unused_bits & !Self::of(key).0
+        }))
     }
 
-    /// Whether the two sets have a form in common.
+    /// Returns whether this bit set and `other` have any bit in common.
     #[inline]
     #[must_use]
     pub const fn has(self, other: Self) -> bool {
@@ -218,29 +220,31 @@ impl KeyForms {
     }
 }
 
-/// Effect of a rule.
+/// Whether a policy rule allows or denies the traffic that it matches.
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PolicyVerdict {
     Allow = 1,
-    /// Takes precedence over all rules that allow the packet.
+    /// Denies the packet, even if other rules allow it.
     Deny = 2,
 }
 
-/// Value of the `POLICY` map.
+/// The action of a policy rule. Value of the `POLICY` map.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyEntry {
-    /// A [`PolicyVerdict`], and the bits below. The bits of all matching rules are combined.
+    /// A [`PolicyVerdict`], plus the flags [`PolicyEntry::PROXY`] and [`PolicyEntry::AUTHENTICATION`].
+    /// The bits of all rules that match a packet are combined.
     pub verdict: u8,
-    /// 0; for later use.
+    /// Reserved for later use, always 0.
     pub reserved: [u8; 3],
 }
 
 impl PolicyEntry {
-    /// The packets go through the proxy. With [`PolicyVerdict::Allow`] it allows everything, and new connections also work
-    /// without it.
+    /// Redirects matching packets to the proxy. If [`PolicyVerdict::Allow`] is set too, the proxy
+    /// allows all requests, and new connections also work while the proxy is not running.
     pub const PROXY: u8 = 4;
-    /// The connections must have mTLS between the proxies of both ends. By itself, it neither allows nor denies.
+    /// Requires mTLS between the client's proxy and the server's proxy. By itself, this flag neither
+    /// allows nor denies a connection.
     pub const AUTHENTICATION: u8 = 8;
 }

@@ -8,9 +8,10 @@
 
 use crate::{Address, Direction, identity};
 
-/// Number of entries of the `NAMED_ADDRESSES` map.
+/// The capacity of the `NAMED_ADDRESSES` map, which holds the addresses that DNS policies allow.
 pub const NAMED_ADDRESSES_LEN: u32 = 1 << 18;
-/// Number of entries of the maps `PROXY_BUDGETS` and `HELD_BUDGETS`, a power of two.
+/// The size of the arrays that rate-limit traffic to the proxy, `PROXY_BUDGETS` and `HELD_BUDGETS`.
+/// It is a power of two.
 pub const PROXY_BUDGETS_LEN: u32 = 1 << 12;
 /// Size of the `GATEWAY_ADDRESSES` map, a `BPF_MAP_TYPE_HASH` with [`Address`] as key: the load balancer addresses for which
 /// the node answers ARP and NDP only while its proxy runs. A cluster has at most 64 Gateways, with two addresses each.
@@ -21,7 +22,7 @@ pub const GATEWAY_ADDRESSES_LEN: u32 = 256;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Proxy {
-    /// Index of the node's end of the veth pair to the proxy's network namespace; 0 without one.
+    /// The interface index of the node's end of the veth pair to the proxy, or 0 if none exists.
     pub interface: u32,
     /// The time after which the proxy is considered stopped, in the unit of
     /// [`ConnectionEntry::expires_at`](crate::ConnectionEntry).
@@ -29,31 +30,36 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// MAC address of the proxy's end of the pair.
+    /// The MAC address of the proxy's end of its veth pair.
     pub const MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 1];
     /// MAC address of the node's end of the veth pair to the proxy.
     pub const HOST_MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 2];
     /// The destination MAC address that the proxy uses when it acts on behalf of the server of a
     /// connection.
     pub const INGRESS_MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 3];
-    /// The proxy sends a held packet back to this address, so that it reaches the proxy's socket.
+    /// The destination MAC address with which the proxy reinjects a packet that it has held back, so
+    /// that the packet is then delivered to the proxy's socket.
     pub const RELEASE_MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 4];
     /// The EtherType of a packet that is held until the proxy releases it: a SYN, or the first packet
     /// with a new identity. Only a packet socket receives it. IEEE 802 has assigned this number for
     /// local use.
     pub const HELD_ETHER_TYPE: u16 = 0x88b5;
-    /// The bit in the mark of packets and sockets, if the proxy enforces the egress rules of the client.
+    /// The firewall mark bit on packets and sockets for which the proxy enforces the client's egress
+    /// policy.
     pub const EGRESS: u32 = 1 << 25;
-    /// The mark bit that is set if the proxy enforces the ingress rules of the server.
+    /// The firewall mark bit on packets and sockets for which the proxy enforces the server's
+    /// ingress policy.
     pub const INGRESS: u32 = 1 << 26;
-    /// The bit beside [`Proxy::EGRESS`] if the destination is a service that is balanced per request. In place of an identity,
-    /// the mark has the [tag](crate::Endpoint::tag) of the client.
+    /// The firewall mark bit that is set in addition to [`Proxy::EGRESS`] if the destination service
+    /// uses L7 load balancing. The mark then carries the [tag](crate::Endpoint::tag) that identifies
+    /// the client pod instead of a security identity.
     pub const BALANCED: u32 = 1 << 27;
     /// The lowest source port that the proxy uses. It is above the ephemeral ports that Linux
     /// selects for pods.
     pub const FIRST_PORT: u16 = 61_000;
 
-    /// Returns the mark of a packet to the proxy: the direction of the rules, and the identity of the other side.
+    /// Returns the firewall mark for a packet to the proxy, which encodes the policy direction and
+    /// the peer's security identity.
     #[inline]
     #[must_use]
     pub const fn mark(direction: Direction, peer: u32) -> u32 {
@@ -69,8 +75,8 @@ impl Proxy {
         }
     }
 
-    /// Returns the source address of a held or released packet. It carries the mark, which would not
-    /// survive the way through the interface.
+    /// Encodes a firewall mark as the source MAC address of a packet that the proxy holds back or
+    /// reinjects. The mark itself would be lost when the packet crosses the interface.
     #[inline]
     #[must_use]
     pub const fn mac_with_mark(mark: u32) -> [u8; 6] {
@@ -78,14 +84,15 @@ impl Proxy {
         [2, 0x4c, first, second, third, fourth]
     }
 
-    /// The reverse of [`Proxy::mac_with_mark`].
+    /// Extracts the firewall mark that [`Proxy::mac_with_mark`] has encoded in a MAC address.
     #[inline]
     #[must_use]
     pub const fn mark_of_mac(mac: [u8; 6]) -> u32 {
         u32::from_ne_bytes([mac[2], mac[3], mac[4], mac[5]])
     }
 
-    /// The reverse of [`Proxy::mark`].
+    /// Decodes the policy direction and the peer's security identity from a firewall mark. Returns
+    /// `None` if [`Proxy::mark`] did not produce the mark.
     #[must_use]
     pub const fn read_mark(mark: u32) -> Option<(Direction, u32)> {
         let peer = mark % Self::EGRESS;
@@ -97,8 +104,9 @@ impl Proxy {
     }
 }
 
-/// The datagrams that a pod has sent to the proxy in the present eighth of a second. Value of the `PROXY_BUDGETS` map, a
-/// `BPF_MAP_TYPE_ARRAY` whose index is the end of [`Endpoint::id`](crate::Endpoint::id).
+/// Counts the datagrams that a pod has sent to the proxy in the current eighth of a second, for rate
+/// limiting. Value of the `PROXY_BUDGETS` array, which is indexed by the low bits of
+/// [`Endpoint::id`](crate::Endpoint::id).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProxyBudget {
@@ -110,14 +118,15 @@ impl ProxyBudget {
     /// The limit on datagrams from one pod to the proxy, equal to about 3,800 per second. All pods
     /// share the receive queue of the proxy's socket, which has room for several times this limit.
     pub const DATAGRAMS: u32 = 512;
-    /// The limit in the `HELD_BUDGETS` map, which counts the packets that are held for the proxy. It
-    /// allows a client about 7,600 new connections a second.
+    /// The rate limit for a client's packets that must wait for the proxy to release them, such as
+    /// SYNs. It allows about 7,600 new connections a second, and is tracked in `HELD_BUDGETS`.
     pub const HELD_PACKETS: u32 = 1024;
-    /// The index in `HELD_BUDGETS` for all clients that are not pods, and so can choose their address.
+    /// The index of the rate limit counter in `HELD_BUDGETS` that all clients other than pods share,
+    /// because those clients can spoof their source address.
     pub const EXTERNAL_CLIENTS: u32 = 0;
 
-    /// Returns the index in `HELD_BUDGETS` for a client pod. A pod never gets the index that
-    /// external clients use.
+    /// Returns the index of a client pod's rate limit counter in `HELD_BUDGETS`. The result is never
+    /// the index that external clients use.
     #[inline]
     #[must_use]
     pub const fn index_of_pod(address: Address) -> u32 {
@@ -133,12 +142,13 @@ impl ProxyBudget {
     }
 }
 
-/// An address that a pod has learned. Key of the `NAMED_ADDRESSES` map, a `BPF_MAP_TYPE_HASH`.
+/// An IP address that a pod has received in a DNS response. Key of the `NAMED_ADDRESSES` map, a
+/// `BPF_MAP_TYPE_HASH`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NameKey {
     pub address: Address,
-    /// [`Endpoint::tag`](crate::Endpoint::tag) of the pod.
+    /// The [tag](crate::Endpoint::tag) that identifies the pod that sent the DNS query.
     pub endpoint_tag: u32,
 }
 
@@ -146,10 +156,11 @@ pub struct NameKey {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NameEntry {
-    /// New connections are allowed until then; the programs extend it while there are packets. In the unit of
-    /// [`Proxy::alive_until`].
+    /// The time until which new connections to the address are allowed, in the unit of
+    /// [`Proxy::alive_until`]. The BPF programs extend this time while packets flow.
     pub expires_at: u32,
-    /// Numbers from [`identity::FIRST_NAME`](crate::identity::FIRST_NAME), one for each different list of ports. Then zeros.
+    /// The pseudo-identities of the matching `toFQDNs` selectors, one for each distinct list of ports
+    /// (see [`identity::FIRST_NAME`]). Unused elements at the end are 0.
     pub selectors: [u32; Self::SELECTORS],
 }
 
@@ -160,7 +171,8 @@ impl NameEntry {
     pub const GRACE: u32 = 448;
 }
 
-/// Size of the `ROUTE_CONSUMERS` map.
+/// The capacity of the `ROUTE_CONSUMERS` map, which lists the pods whose namespace defines a route
+/// for a service in another namespace.
 pub const ROUTE_CONSUMERS_LEN: u32 = 1 << 15;
 
 /// A pod whose namespace has a route for a port of another namespace's service. Its connections to that port go to the proxy.
@@ -169,10 +181,10 @@ pub const ROUTE_CONSUMERS_LEN: u32 = 1 << 15;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteConsumer {
-    /// See [`ServiceSettings::service`](crate::ServiceSettings::service).
+    /// The ID of the service to which the route applies.
     pub service: u32,
-    /// Network byte order.
+    /// The service port, in network byte order.
     pub port: [u8; 2],
-    /// See [`Endpoint::tag`](crate::Endpoint::tag).
+    /// The [tag](crate::Endpoint::tag) that identifies the client pod.
     pub endpoint_tag: u16,
 }

@@ -1,4 +1,4 @@
-//! Drop reasons.
+//! The reasons for which the datapath drops packets.
 
 /// Why a packet was dropped; 0 for a forwarded packet.
 ///
@@ -50,13 +50,15 @@ reasons! {
     FRAGMENTATION_NEEDED = 136, "Fragmentation needed";
     /// The protocol is not TCP, UDP, SCTP or ICMP, so replies could not be recognised.
     UNKNOWN_TRANSPORT = 137, "CT: Unknown L4 protocol";
-    /// The pod could not tell this connection from another one of the client, which it reached through a service.
+    /// The pod could not distinguish this connection from one that the same client opened through
+    /// a service.
     ///
-    /// It happens if a client elsewhere calls a `NodePort` and then the pod's own address, from the same port.
+    /// This happens if a remote client connects to a `NodePort` and then to the pod IP from the
+    /// same source port.
     CONNECTION_CONFLICT = 138, "CT: Can't create entry from packet";
     /// The packet is not IPv4, IPv6 or ARP.
     UNSUPPORTED_PROTOCOL = 139, "Unsupported L3 protocol";
-    /// The next program is missing in the `STEPS` map.
+    /// A tail call failed, because its target program is missing from the `STEPS` map.
     MISSED_TAIL_CALL = 140, "Missed tail call";
     /// The kernel refused to change the packet.
     WRITE_FAILED = 141, "Error writing to packet";
@@ -64,28 +66,30 @@ reasons! {
     INVALID_TUNNEL_KEY = 147, "Error retrieving tunnel key";
     /// The destination is not on this node.
     UNKNOWN_TARGET = 150, "Unknown L3 target address";
-    /// A map has no room for the connection, so that replies would be dropped. `UNWRITTEN` counts by map.
+    /// A BPF map has no room to track the connection, so its replies would be dropped. The
+    /// `UNWRITTEN` counters show which map is full.
     CONNECTION_NOT_TRACKED = 155, "CT: Map insertion failed";
     /// Too many extension headers, or a routing header that sends the packet on to another destination.
     INVALID_EXTENSION_HEADER = 156, "Invalid IPv6 extension header";
-    /// The service has no backend, or no service has this address of a service CIDR.
+    /// The service has no backend, or the destination is an unused address in a service CIDR.
     NO_SERVICE_BACKEND = 158, "Service backend not found";
     /// The node of the destination has no underlay address.
     NO_TUNNEL_ENDPOINT = 160, "No tunnel/encapsulation endpoint (datapath BUG!)";
-    /// A pod sends faster than its rate, so that the packet would have to wait too long.
+    /// A pod exceeds its bandwidth limit by so much that the packet would be queued for too long.
     PACING_HORIZON = 162, "Reached EDT rate-limiting drop horizon";
-    /// A reply from a backend, but the entry with its service has expired. The next packet of the client
-    /// renews it.
+    /// A backend's reply cannot be translated back to the service address, because the NAT entry
+    /// has expired. The client's next packet renews the entry.
     SERVICE_FLOW_EXPIRED = 163, "Unknown connection tracking state";
     /// All ports for masquerading are in use.
     NO_MASQUERADE_PORT = 167, "No mapping for NAT masquerade";
-    /// A reply could not be mapped back: the packet has no identifier, or the fixed ports of SCTP.
+    /// The packet cannot be masqueraded, because its replies could not be translated back. It has
+    /// no port or identifier, or it is SCTP, whose ports cannot be rewritten.
     MASQUERADE_UNSUPPORTED = 168, "Unsupported protocol for NAT masquerade";
     /// A pod sends tunnel packets, which only nodes may do.
     ENCAPSULATION_PROHIBITED = 170, "Encapsulation traffic is prohibited";
     /// The sender may not use the identity in the tunnel header.
     INVALID_IDENTITY = 171, "Invalid identity";
-    /// The tunnel does not start at the node of the sender.
+    /// The tunnel packet did not come from the node on which its sender runs.
     UNKNOWN_SENDER = 172, "Unknown sender";
     /// The packet is a later fragment of a datagram whose first fragment, which carries the ports,
     /// was not seen.
@@ -98,7 +102,8 @@ reasons! {
     POLICY_DENIED_BY_DENYLIST = 181, "Policy denied by denylist";
     /// A rule requires mTLS, and the connection has none.
     AUTHENTICATION_REQUIRED = 189, "Authentication required";
-    /// A plain packet from or to a node whose traffic has to be encrypted, or to an unknown pod of its cluster.
+    /// The packet is unencrypted, but is from or to a node that requires encryption, or to an
+    /// unknown pod in such a node's cluster.
     UNENCRYPTED = 195, "Traffic is unencrypted";
     /// The time to live or hop limit has run out.
     TTL_EXCEEDED = 196, "TTL exceeded";
@@ -116,7 +121,7 @@ reasons! {
     /// A backend's refusal or late reply is withheld from the client, because the connection is
     /// retried on another backend.
     TRIED_ELSEWHERE = 254, "Connection goes to another backend";
-    /// Not a problem of the network: `clusterctl drill` loses the packet on purpose.
+    /// The packet was dropped on purpose by a failure drill (`clusterctl drill`).
     INJECTED_BY_DRILL = 255, "Injected by a drill";
 }
 

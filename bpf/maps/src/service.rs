@@ -8,11 +8,12 @@ use crate::{Address, CidrKey};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceKey {
     pub address: Address,
-    /// Network byte order.
+    /// The service port, in network byte order.
     pub port: [u8; 2],
     /// IP protocol number.
     pub protocol: u8,
-    /// [`ServiceKey::INTERNAL`], [`ServiceKey::EXTERNAL`] or [`ServiceKey::NODE_ADDRESS`].
+    /// Which clients the frontend serves: [`ServiceKey::INTERNAL`] or [`ServiceKey::EXTERNAL`]. The
+    /// value [`ServiceKey::NODE_ADDRESS`] marks a node IP instead of a frontend.
     pub scope: u8,
 }
 
@@ -26,13 +27,14 @@ impl ServiceKey {
     pub const NODE_ADDRESS: u8 = 2;
     /// The address in the key of a `NodePort`, which stands for every IPv4 address of every node.
     pub const NODE_PORT: Address = Address::from_ipv4([0; 4]);
-    /// Like [`ServiceKey::NODE_PORT`], for IPv6.
+    /// The address in the key of a `NodePort`, which stands for every IPv6 address of every node.
     pub const NODE_PORT6: Address = Address([0; 16]);
 
-    /// The key that marks `address` as an address of a node in this cluster. Its entry has no backends.
+    /// Returns the `SERVICES` key that marks `address` as a node IP of this cluster. The key's entry
+    /// has no backends.
     ///
-    /// For such a node, the programs look up a `NodePort` in this node's own map. A node of another cluster
-    /// may use the same port for another service, so that packets for it go to that node unchanged.
+    /// Connections to a `NodePort` on such an address are translated locally. Packets to a node of
+    /// another cluster are sent unchanged, because that cluster may use the port for another service.
     #[inline]
     #[must_use]
     pub const fn node_address(address: Address) -> Self {
@@ -44,7 +46,7 @@ impl ServiceKey {
         }
     }
 
-    /// Whether it is the key of a `NodePort`.
+    /// Returns whether this key identifies a `NodePort` frontend.
     #[inline]
     #[must_use]
     pub fn is_node_port(&self) -> bool {
@@ -52,7 +54,7 @@ impl ServiceKey {
             && (self.address == Self::NODE_PORT || self.address == Self::NODE_PORT6)
     }
 
-    /// The key of the `NodePort` with this port.
+    /// Returns the key of the `NodePort` frontend that has the same port, protocol and IP family.
     #[inline]
     #[must_use]
     pub const fn as_node_port(self) -> Self {
@@ -108,8 +110,9 @@ pub struct ServiceSettings {
     /// Whether a `NodePort` applies to this node only. Connections to other nodes are not
     /// translated, because only their local backends may answer (`externalTrafficPolicy: Local`).
     pub is_for_this_node: bool,
-    /// How many backends a TCP connection tries, at most [`MAX_TRIES`](crate::MAX_TRIES). It is 1 for UDP. With 0,
-    /// results are not counted, and ejections do not apply.
+    /// The maximum number of backends that a TCP connection attempts, up to
+    /// [`MAX_TRIES`](crate::MAX_TRIES). It is 1 for UDP. A value of 0 disables connection statistics
+    /// and the ejection of failing backends.
     pub tries: u8,
     /// How many times the initial SYN retransmission timeout of one second is halved for pods, at
     /// most [`ServiceSettings::MAX_TIMEOUT_SHIFT`].
@@ -117,7 +120,8 @@ pub struct ServiceSettings {
     /// Whether the connection [limits](crate::BackendKey::limit) of the backends apply to this
     /// service. This flag keeps one service from limiting the backends of another service.
     pub has_limit: bool,
-    /// Connections of pods go to the node's proxy while it runs. It selects a backend for each request.
+    /// Whether the service uses L7 load balancing. While the node's proxy is running, connections
+    /// from pods then go to the proxy, which selects a backend for each request.
     pub is_per_request: bool,
 }
 
@@ -131,16 +135,16 @@ impl ServiceSettings {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Source {
-    /// [`ServiceSettings::service`].
+    /// The ID of the service that restricts its clients.
     pub service: u32,
-    /// The bits after the prefix are 0.
+    /// The network address of the client CIDR, with all bits after the prefix set to 0.
     pub address: Address,
 }
 
 impl Source {
-    /// Number of bits before the address.
+    /// The number of key bits that the service ID occupies in front of the address.
     pub const SERVICE_BITS: u32 = 32;
-    /// Prefix length of a single client.
+    /// The trie prefix length that matches a service ID and one complete client address.
     pub const BITS: u32 = Self::SERVICE_BITS + 128;
 }
 
@@ -150,13 +154,13 @@ impl Source {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SourceKey {
-    /// Prefix length of `source`, including [`Source::SERVICE_BITS`].
+    /// The trie prefix length: the CIDR's prefix length plus the bits of the service ID.
     pub prefix_len: u32,
     pub source: Source,
 }
 
 impl SourceKey {
-    /// Lets all clients in `range` use the service with this ID.
+    /// Returns the key that allows all clients in `range` to use the service with this ID.
     #[must_use]
     pub const fn new(service: u32, range: CidrKey) -> Self {
         let source = Source {
@@ -179,41 +183,43 @@ impl SourceKey {
 pub struct ServiceEntry {
     /// Index of the first backend in the `BACKENDS` array.
     pub first_backend: u32,
-    /// Number of backend entries; 0 refuses connections.
+    /// The length of the service's backend list, without standby backends. With 0, connections are
+    /// refused.
     ///
-    /// With session affinity, a backend keeps its position. An entry that becomes free has no address, and
-    /// the lookup table skips it. Without session affinity, the backends are sorted by address and port.
+    /// With session affinity, each backend keeps its index in the list. A removed backend leaves a
+    /// gap without an address, which the lookup table skips. Without session affinity, the backends
+    /// are sorted by address and port.
     pub backend_count: u32,
-    /// [`ServiceSettings::service`].
+    /// The service ID, which is the same for all frontends of a service.
     pub service: u32,
-    /// [`ServiceSettings::affinity_seconds`].
+    /// The session affinity timeout in seconds, or 0 if session affinity is off.
     pub affinity_seconds: u32,
-    /// Index of the lookup table's first [`SlotGroup`] in the `MAGLEV` array.
+    /// The index in the `MAGLEV` array at which the service's lookup table starts.
     pub maglev_group: u32,
-    /// Number of slots in the lookup table; 0 if there is none, because all backends have the same weight.
+    /// The length of the service's Maglev lookup table, or 0 if the service needs no table.
     pub maglev_len: u32,
-    /// Counts connections, for [`Algorithm::RoundRobin`] only. The programs write it.
+    /// The connection counter for round-robin load balancing, which the BPF programs increment.
     pub round_robin: u32,
-    /// An [`Algorithm`].
+    /// The load balancing algorithm, as the number of an [`Algorithm`].
     pub algorithm: u8,
-    /// 1 for [`ServiceSettings::is_restricted`].
+    /// 1 if only the client CIDRs in the `SOURCES` map may use the frontend.
     pub is_restricted: u8,
-    /// 1 for [`ServiceSettings::is_for_this_node`].
+    /// 1 if the `NodePort` applies only to this node (`externalTrafficPolicy: Local`).
     pub is_for_this_node: u8,
     /// Number of [standby](Backend::is_standby) backends, which follow the others in the `BACKENDS` array.
     pub standby_count: u8,
-    /// [`ServiceSettings::tries`].
+    /// The maximum number of backends that a connection attempts. See [`ServiceSettings::tries`].
     pub tries: u8,
-    /// [`ServiceSettings::timeout_shift`].
+    /// How many times the initial SYN retransmission timeout of one second is halved for pods.
     pub timeout_shift: u8,
-    /// 1 for [`ServiceSettings::has_limit`].
+    /// 1 if the backends' connection limits apply to this service.
     pub has_limit: u8,
-    /// 1 for [`ServiceSettings::is_per_request`].
+    /// 1 if the service uses L7 load balancing through the node's proxy.
     pub is_per_request: u8,
 }
 
 impl ServiceEntry {
-    /// Number of entries in the `BACKENDS` array.
+    /// Returns how many entries of the `BACKENDS` array the service uses, including standby backends.
     #[inline]
     #[must_use]
     pub const fn all_backends(&self) -> u32 {
@@ -239,17 +245,17 @@ impl ServiceEntry {
 /// Default number of entries of the `BACKENDS` map.
 pub const BACKENDS_LEN: u32 = 1 << 18;
 
-/// Value of the `BACKENDS` map, a `BPF_MAP_TYPE_ARRAY`.
+/// A backend of a service. Value of the `BACKENDS` map, a `BPF_MAP_TYPE_ARRAY`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Backend {
     pub address: Address,
-    /// Network byte order.
+    /// The backend port, in network byte order.
     pub port: [u8; 2],
     /// ID of the backend's cluster, for information only.
     pub cluster: u16,
-    /// Share of new connections, relative to the weights of the other backends. With 0, a backend has only clients that
-    /// keep it by session affinity.
+    /// The backend's load balancing weight, relative to the other backends. With a weight of 0, the
+    /// backend serves only the clients that are already bound to it by session affinity.
     pub weight: u16,
     /// 1 if the backend gets only connection retries and the connections of ejected backends.
     pub is_standby: u8,
@@ -275,7 +281,7 @@ impl Backend {
         }
     }
 
-    /// A backend with weight 1.
+    /// Creates an active backend with a load balancing weight of 1.
     #[must_use]
     pub const fn new(address: Address, port: [u8; 2], cluster: u16) -> Self {
         Self {
@@ -289,15 +295,15 @@ impl Backend {
     }
 }
 
-/// Number of slots in a [`SlotGroup`].
+/// The number of Maglev lookup table entries that one element of the `MAGLEV` array holds.
 pub const SLOTS_PER_GROUP: u32 = 32;
 /// Default number of entries of the `MAGLEV` map.
 pub const MAGLEV_LEN: u32 = 1 << 16;
 
-/// 32 slots of a Maglev lookup table. Value of the `MAGLEV` map, a `BPF_MAP_TYPE_ARRAY`.
+/// A chunk of 32 entries of a Maglev lookup table. Value of the `MAGLEV` map, a `BPF_MAP_TYPE_ARRAY`.
 ///
-/// A slot has the position of a backend among the service's backends. Slots are grouped, because the kernel
-/// rounds the size of an array element up to 8 bytes.
+/// Each entry is an index into the service's backend list. The entries are stored in chunks because
+/// the kernel rounds the size of an array element up to 8 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotGroup(pub [u16; SLOTS_PER_GROUP as usize]);
@@ -306,12 +312,13 @@ pub struct SlotGroup(pub [u16; SLOTS_PER_GROUP as usize]);
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AffinityKey {
-    /// [`AffinityKey::of_namespace`] for this node and its pods, and the client IP for all other clients.
+    /// The client's IP address. This node and its pods use an address derived from their network
+    /// namespace instead ([`AffinityKey::of_namespace`]).
     pub client: Address,
-    /// [`ServiceSettings::service`].
+    /// The ID of the service that the client connects to.
     pub service: u32,
-    /// Port of the service in network byte order. Each port of a service may have another port at the
-    /// backend.
+    /// The service port in network byte order. It is part of the key because each service port may
+    /// map to a different backend port.
     pub port: [u8; 2],
     /// IP protocol number.
     pub protocol: u8,
@@ -320,16 +327,16 @@ pub struct AffinityKey {
 }
 
 impl AffinityKey {
-    /// An address for all sockets of a network namespace, made from its cookie.
+    /// Derives a placeholder client address for all sockets of a network namespace from its cookie.
     ///
-    /// It is a multicast address, which no client can have.
+    /// The result is a multicast address, so it cannot collide with a real client's address.
     #[must_use]
     pub const fn of_namespace(cookie: u64) -> Address {
         Address((0xff << 120 | cookie as u128).to_be_bytes())
     }
 }
 
-/// The backend of a client. Value of the `AFFINITY` map.
+/// The backend to which session affinity binds a client. Value of the `AFFINITY` map.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AffinityEntry {
@@ -337,7 +344,7 @@ pub struct AffinityEntry {
     pub last_used: u64,
     /// Address of the backend.
     pub address: Address,
-    /// Position of the backend among the service's backends.
+    /// The backend's index in the service's backend list.
     pub position: u32,
     /// Port of the backend in network byte order.
     pub port: [u8; 2],
@@ -345,42 +352,46 @@ pub struct AffinityEntry {
     pub reserved: [u8; 2],
 }
 
-/// The service that a socket called, and its backend. Value of the `SOCKET_SERVICE` and `UDP_PEERS` maps.
+/// The service address that a socket used, and the backend to which it was translated. Value of the
+/// `SOCKET_SERVICE` and `UDP_PEERS` maps.
 ///
-/// `SOCKET_SERVICE` is a `BPF_MAP_TYPE_LRU_HASH` with the socket cookie as key. It has the connected sockets
-/// that find their entry of the `CONNECTED` map in use.
+/// `SOCKET_SERVICE` is a `BPF_MAP_TYPE_LRU_HASH` keyed by socket cookie. It is the overflow map for
+/// connected sockets whose index in the `CONNECTED` array is used by another socket.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SocketTranslation {
     pub service: Address,
-    /// The address is translated back only while the socket is still connected to this backend.
+    /// The backend's IP address. It is translated back to the service address only while the socket
+    /// is still connected to this backend.
     pub backend: Address,
-    /// Network byte order.
+    /// The service port, in network byte order.
     pub service_port: [u8; 2],
-    /// Network byte order.
+    /// The backend port, in network byte order.
     pub backend_port: [u8; 2],
 }
 
-/// Number of entries of the `CONNECTED` map, a power of two.
+/// The size of the `CONNECTED` array, which tracks sockets that are connected to services. It is a
+/// power of two.
 pub const CONNECTED_LEN: u32 = 1 << 16;
 
 /// A socket that is connected to a service. Value of the `CONNECTED` map, a `BPF_MAP_TYPE_ARRAY`.
 ///
-/// The index is the end of the socket cookie. The kernel counts cookies up, so that two sockets rarely share
-/// an entry. A write to an array takes a tenth of the time of a write to a hash. If the entry is in use,
-/// `SOCKET_SERVICE` has the socket.
+/// The array is indexed by the low bits of the socket cookie. Cookies are sequential, so collisions
+/// are rare, and writing to an array is ten times faster than writing to a hash map. On a collision,
+/// the new socket is stored in `SOCKET_SERVICE` instead.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectedSocket {
     /// The socket cookie, or 0 if this map entry is free.
     pub socket_cookie: u64,
     pub translation: SocketTranslation,
-    /// Number of sockets that found the entry in use. While it is 0, no lookup in `SOCKET_SERVICE` is needed.
+    /// The number of sockets that collided with this array entry and overflowed into
+    /// `SOCKET_SERVICE`. While it is 0, lookups can skip that map.
     pub overflow: u32,
 }
 
 impl ConnectedSocket {
-    /// The index of the socket with this cookie.
+    /// Returns the index in the `CONNECTED` array for a socket cookie.
     #[inline]
     #[must_use]
     #[expect(
@@ -394,7 +405,8 @@ impl ConnectedSocket {
 
 /// An unconnected UDP socket and a backend. Key of the `UDP_PEERS` map, a `BPF_MAP_TYPE_LRU_HASH`.
 ///
-/// The map also has the socket's [sessions](UdpPeerKey::session), with the same values.
+/// The map also holds a [session key](UdpPeerKey::session) for each service that the socket has sent
+/// to, which remembers the backend selected for that service.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct UdpPeerKey {
@@ -403,7 +415,8 @@ pub struct UdpPeerKey {
     pub address: Address,
     /// Port of the backend in network byte order.
     pub port: [u8; 2],
-    /// 0 in the key of a backend.
+    /// The number, starting at 1, of one of the services that the socket has sent to. It is 0 in a
+    /// key that identifies a backend.
     pub session: u16,
     /// Reserved, always 0.
     pub reserved: [u8; 4],
@@ -414,7 +427,7 @@ impl UdpPeerKey {
     /// socket keeps its backend only while the set of backends stays the same.
     pub const SESSIONS: u16 = 16;
 
-    /// The key for replies of a backend.
+    /// Returns the key that finds the service address when a socket receives a reply from a backend.
     #[inline]
     #[must_use]
     pub const fn backend(socket_cookie: u64, address: Address, port: [u8; 2]) -> Self {
@@ -427,7 +440,8 @@ impl UdpPeerKey {
         }
     }
 
-    /// The key for one of the services that a socket has called, numbered from 1 to [`UdpPeerKey::SESSIONS`].
+    /// Returns the key under which a socket remembers its backend for one service. `session` numbers
+    /// the socket's services from 1 to [`UdpPeerKey::SESSIONS`].
     #[inline]
     #[must_use]
     pub const fn session(socket_cookie: u64, session: u16) -> Self {

@@ -9,16 +9,17 @@ use crate::Address;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceFlowKey {
-    /// A pod of this node, or a client outside of the mesh.
+    /// The client's IP address, which belongs to a local pod or to an external client.
     pub client: Address,
-    /// The service in the entry for requests, the backend in the entry for replies.
+    /// The service address if the key matches requests, or the backend address if it matches replies.
     pub server: Address,
-    /// Network byte order.
+    /// The client port, in network byte order.
     pub client_port: [u8; 2],
     pub server_port: [u8; 2],
     /// IP protocol number.
     pub protocol: u8,
-    /// [`ServiceFlowKey::TO_SERVICE`] or [`ServiceFlowKey::FROM_BACKEND`].
+    /// Whether the key matches requests ([`ServiceFlowKey::TO_SERVICE`]) or replies
+    /// ([`ServiceFlowKey::FROM_BACKEND`]).
     pub direction: u8,
     /// [`Endpoint::tag`](crate::Endpoint::tag) of the client, so that a new pod does not inherit the
     /// connections of an earlier one with the same address; 0 for an external client.
@@ -26,66 +27,68 @@ pub struct ServiceFlowKey {
 }
 
 impl ServiceFlowKey {
-    /// Requests: `server` is the service.
+    /// The direction of a key that matches a client's packets to a service address.
     pub const TO_SERVICE: u8 = 0;
-    /// Replies: `server` is the backend.
+    /// The direction of a key that matches a backend's replies to the client.
     pub const FROM_BACKEND: u8 = 1;
 }
 
-/// The address that replaces [`ServiceFlowKey::server`]. Value of the `SERVICE_FLOWS` map.
+/// The NAT translation for one direction of a service connection. Value of the `SERVICE_FLOWS` map.
 ///
-/// It is valid as long as `CONNECTIONS` has the connection between client and backend.
+/// The translation is valid as long as the connection between client and backend is tracked.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceFlow {
-    /// The backend in the entry for requests, the service in the entry for replies.
+    /// The translated server address: the backend for requests, and the service for replies.
     pub address: Address,
-    /// Network byte order.
+    /// The translated server port, in network byte order.
     pub port: [u8; 2],
     /// The port that replaces [`ServiceFlowKey::client_port`], or [`ServiceFlow::SAME_PORT`]. The
     /// request entry holds the port that the backend sees, and the reply entry holds the client's
     /// original port.
     pub client_port: [u8; 2],
-    /// Position of the backend among the service's backends when it was selected, maybe with [`ServiceFlow::DSR`] and
-    /// [`ServiceFlow::STANDBY`]; or [`ServiceFlow::REDIRECTED`].
+    /// The index that the backend had in the service's backend list when it was selected, optionally
+    /// with the flags [`ServiceFlow::DSR`] and [`ServiceFlow::STANDBY`]. A redirected connection has
+    /// the value [`ServiceFlow::REDIRECTED`] instead.
     pub position: u32,
 }
 
 impl ServiceFlow {
-    /// The backend sees the client's own port.
+    /// The value of `client_port` which means that the client's port is not translated.
     pub const SAME_PORT: [u8; 2] = [0; 2];
 
-    /// The position in the entry of a connection that has left its first backend during the handshake, or that another node
-    /// has sent here for direct server return.
+    /// The value that replaces the backend index if the connection was moved to another backend
+    /// during its handshake, or if another node forwarded it here for direct server return.
     pub const REDIRECTED: u32 = u32::MAX;
 
     /// A flag in the `position` field for direct server return, where replies bypass this node. It
     /// is stored per connection, so that the connection keeps its path if the service changes.
     pub const DSR: u32 = 1 << 30;
 
-    /// A flag in the position: the backend is a [standby](crate::Backend::is_standby) backend, which replaces an ejected backend.
+    /// A flag that is added to the backend index if the connection uses a
+    /// [standby](crate::Backend::is_standby) backend in place of an ejected backend.
     pub const STANDBY: u32 = 1 << 29;
 
-    /// Whether it has the flag [`ServiceFlow::STANDBY`].
+    /// Returns whether the connection uses a standby backend in place of an ejected backend.
     #[inline]
     #[must_use]
     pub const fn is_standby(&self) -> bool {
         (self.position & !Self::DSR) >> Self::STANDBY.trailing_zeros() == 1
     }
 
-    /// Whether it has the flag [`ServiceFlow::DSR`].
+    /// Returns whether the connection uses direct server return.
     #[inline]
     #[must_use]
     pub const fn has_dsr(&self) -> bool {
         self.position >> Self::DSR.trailing_zeros() == 1
     }
 
-    /// The port of the client after the translation, if it is `before` now.
+    /// Returns the translated client port, or `original_port` if the port is not translated.
     #[inline]
     #[must_use]
-    pub const fn client_port_or(&self, before: [u8; 2]) -> [u8; 2] {
+    pub const fn client_port_or(&self, original_port: [u8; 2]) -> [u8; 2] {
         if u16::from_ne_bytes(self.client_port) == 0 {
-            before
+            original_port
         } else {
             self.client_port
         }

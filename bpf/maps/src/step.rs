@@ -1,55 +1,59 @@
-//! Programs that other programs continue with through a tail call.
+//! The BPF programs that are reached through tail calls.
 
-/// A program for tail calls. The number is its index in the `STEPS` map, a `BPF_MAP_TYPE_PROG_ARRAY`.
+/// The target of a tail call. The discriminant is the program's index in the `STEPS` map, a
+/// `BPF_MAP_TYPE_PROG_ARRAY`.
 ///
-/// Code that only some packets need is a program of its own, so that the verifier checks it once and not in
-/// every caller.
+/// Code that only some packets need is a separate program, so that the verifier checks it once
+/// instead of once per caller.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Step {
-    /// From a pod to a service: selects the backend.
+    /// Selects the backend for a packet from a pod to a service.
     PodDnat = 0,
-    /// From a pod to the selected backend: checks policies and forwards the packet.
+    /// Checks policies for a pod's packet to the selected backend, and forwards the packet.
     PodToBackend = 1,
-    /// From a backend to a pod: replaces the backend by the service and delivers the packet.
+    /// Restores the service address as the source of a backend's reply, and delivers it to the pod.
     PodReply = 2,
-    /// From a pod to itself through a service: replaces the source address and delivers the packet.
+    /// Rewrites the source of a packet that a pod sent to itself through a service, and delivers it.
     PodHairpin = 3,
-    /// From a pod to its own link: ARP and neighbour discovery.
+    /// Handles a pod's ARP and IPv6 neighbour discovery packets.
     PodNdp = 4,
-    /// From a pod, and not a known flow: checks policies.
+    /// Checks policies for a packet from a pod that missed the flow cache.
     PodSlow = 5,
-    /// From the tunnel, and not a known flow: checks policies.
+    /// Checks policies for a packet from the tunnel that missed the flow cache.
     OverlaySlow = 6,
-    /// From the underlay, and not a known flow: checks policies.
+    /// Checks policies for a packet from an uplink that missed the flow cache.
     UplinkInSlow = 7,
-    /// To the underlay, and not a known flow: masquerades the packet if necessary.
+    /// Masquerades, if necessary, a packet to an uplink that missed the flow cache.
     UplinkOutSlow = 8,
-    /// From the underlay, but not to a pod: a reply to a masqueraded connection, or a call of a service.
+    /// Handles packets from an uplink that are not addressed to a pod: replies to masqueraded
+    /// connections, and requests to services.
     UplinkToNode = 9,
-    /// From an external client to a service: selects the backend.
+    /// Selects the backend for a packet from an external client to a service.
     ExternalDnat = 10,
-    /// From an external client to the selected backend: checks policies and delivers the packet to a pod of
-    /// this node.
+    /// Checks policies for an external client's packet to the selected backend, and delivers the
+    /// packet if the backend is a local pod.
     ExternalPolicy = 11,
-    /// From an external client to a backend on another node: masquerades and forwards the packet.
+    /// Masquerades an external client's packet and forwards it to a backend on another node.
     ExternalSnat = 12,
-    /// From a backend to an external client: replaces the backend by the service and sends the reply.
+    /// Restores the service address as the source of a backend's reply to an external client.
     ExternalReply = 13,
-    /// A copy of a first fragment: turns it into a fragment that has waited for it.
+    /// Releases a buffered out-of-order fragment, by overwriting a clone of the datagram's first
+    /// fragment with it.
     HeldFragment = 14,
-    /// A packet from or to a pod, after the policies: hands it to the proxy.
+    /// Redirects a packet from or to a pod to the proxy, after the policy check.
     ToProxy = 15,
-    /// From the proxy: delivers a packet to its pod, or sends it on as one of the pod.
+    /// Delivers a packet from the proxy to a pod, or forwards it as if the pod had sent it.
     FromProxy = 16,
-    /// From an external client, through the tunnel of another node: translates the packet for a pod that replies directly.
+    /// Translates an external client's packet that another node has forwarded through the tunnel for
+    /// direct server return.
     DsrArrival = 17,
     /// Refuses a packet to a service with an ICMP error.
     ServiceError = 18,
 }
 
 impl Step {
-    /// All programs, ordered by index.
+    /// All tail call targets, ordered by their index in the `STEPS` map.
     pub const ALL: [Self; 19] = [
         Self::PodDnat,
         Self::PodToBackend,

@@ -23,7 +23,8 @@ static CONFIG: Global<NodeConfig> = Global::new(NodeConfig {
     netns_cookie: 0,
 });
 
-/// Reads one field. A copy of the whole struct would take up a quarter of the stack.
+/// Reads one field of the node configuration. Copying the whole struct would use too much of the
+/// 512-byte BPF stack.
 macro_rules! config {
     ($field:ident) => {{
         let config: *const NodeConfig = (&raw const CONFIG).cast();
@@ -33,7 +34,8 @@ macro_rules! config {
     }};
 }
 
-/// Reads an address by words. By bytes it would take 16 instructions, each with its place on the stack.
+/// Reads an address from the node configuration as four 32-bit words. Reading it byte by byte would
+/// take 16 instructions, each of which needs its own stack space.
 macro_rules! address {
     ($field:ident) => {{
         let config: *const NodeConfig = (&raw const CONFIG).cast();
@@ -47,7 +49,7 @@ macro_rules! address {
     }};
 }
 
-/// The number of identity bits below the cluster ID.
+/// Returns the bit offset of the cluster ID within a security identity.
 #[inline(always)]
 pub fn cluster_shift() -> u32 {
     config!(cluster_shift)
@@ -58,7 +60,7 @@ pub fn overlay_interface() -> u32 {
     config!(overlay_interface)
 }
 
-/// Reads a field of the uplink with this number, below [`MAX_UPLINKS`].
+/// Reads one field of an uplink's configuration. The uplink number must be below [`MAX_UPLINKS`].
 macro_rules! uplink {
     ($number:expr, $field:ident as $kind:ty) => {{
         let config: *const NodeConfig = (&raw const CONFIG).cast();
@@ -75,7 +77,7 @@ macro_rules! uplink {
     }};
 }
 
-/// The index of an uplink's interface; 0 if there are fewer uplinks.
+/// Returns the interface index of the uplink with this number, or 0 if there is no such uplink.
 #[inline(always)]
 pub fn uplink_interface(number: u32) -> u32 {
     uplink!(number, interface as u32)
@@ -96,13 +98,14 @@ pub fn is_uplink(interface: u32) -> bool {
     (0..MAX_UPLINKS as u32).any(|number| uplink_interface(number) == interface)
 }
 
-/// The largest packet that fits into a tunnel over IPv4; 0 disables the check.
+/// Returns the size in bytes of the largest packet that fits into a tunnel over IPv4, or 0 if the
+/// MTU check is disabled.
 #[inline(always)]
 pub fn overlay_mtu() -> u32 {
     config!(overlay_mtu)
 }
 
-/// UDP port of tunnels; 0 if pods may use it.
+/// Returns the tunnel's UDP port, to which pods may not send, or 0 if that restriction is off.
 #[inline(always)]
 pub fn overlay_port() -> u32 {
     config!(overlay_port)
@@ -114,7 +117,7 @@ pub fn has_socket_errors() -> bool {
     config!(flags) & NodeConfig::EPERM_ONLY == 0
 }
 
-/// Whether socket programs ignore pods.
+/// Whether socket-level load balancing applies only to the node's own sockets, and not to pods.
 #[inline(always)]
 pub fn is_for_host_sockets_only() -> bool {
     config!(flags) & NodeConfig::HOST_SOCKETS_ONLY != 0
@@ -138,25 +141,25 @@ pub fn is_direct() -> bool {
     config!(flags) & NodeConfig::DIRECT != 0
 }
 
-/// See [`NodeConfig::BESIDE_KUBE_PROXY`].
+/// Whether kube-proxy also runs on the node. See [`NodeConfig::BESIDE_KUBE_PROXY`].
 #[inline(always)]
 pub fn is_beside_kube_proxy() -> bool {
     config!(flags) & NodeConfig::BESIDE_KUBE_PROXY != 0
 }
 
-/// See [`NodeConfig::MIGRATION`].
+/// Whether the node may still have pods of another CNI. See [`NodeConfig::MIGRATION`].
 #[inline(always)]
 pub fn is_migrating() -> bool {
     config!(flags) & NodeConfig::MIGRATION != 0
 }
 
-/// See [`NodeConfig::CHAINED`].
+/// Whether another CNI manages pod addresses and routes. See [`NodeConfig::CHAINED`].
 #[inline(always)]
 pub fn is_chained() -> bool {
     config!(flags) & NodeConfig::CHAINED != 0
 }
 
-/// See [`NodeConfig::GENEVE`].
+/// Whether the tunnel uses Geneve instead of VXLAN.
 #[inline(always)]
 pub fn is_geneve() -> bool {
     config!(flags) & NodeConfig::GENEVE != 0
@@ -193,7 +196,7 @@ pub fn is_masquerade_address(address: &Address, version: u8) -> bool {
     })
 }
 
-/// First and last masquerading port.
+/// Returns the first and last port of the source port range for masquerading.
 #[inline(always)]
 pub fn masquerade_ports() -> [u16; 2] {
     NodeConfig::ports_of(config!(masquerade_ports))
@@ -210,10 +213,10 @@ pub fn node_ports() -> [u16; 2] {
     config!(node_ports)
 }
 
-/// Sends a packet to its next hop behind an uplink.
+/// Redirects the packet out of an uplink, letting the kernel resolve the next hop.
 #[inline(always)]
 pub fn to_underlay(interface: u32) -> i32 {
-    // SAFETY: without parameters the helper looks up the route itself.
+    // SAFETY: `bpf_redirect_neigh` accepts a null next hop, and then looks up the route itself.
     unsafe { bpf_redirect_neigh(interface, core::ptr::null_mut(), 0, 0) as i32 }
 }
 
@@ -245,7 +248,7 @@ pub fn is_of_this_node(address: &Address) -> bool {
     }
 }
 
-/// Whether other nodes probe this node at an address.
+/// Whether `address` is the address at which this node answers health probes from other nodes.
 #[inline(always)]
 pub fn is_health_address(address: &Address) -> bool {
     *address
