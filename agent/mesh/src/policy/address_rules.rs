@@ -1,4 +1,4 @@
-//! Rules with CIDRs, and their entries in `IP_BLOCKS`.
+//! Converts policy rules that select peers by CIDR to entries of the `IP_BLOCKS` BPF map.
 //!
 //! ```text
 //! port 80: 10.0.0.0/8 except 10.1.0.0/16, 192.0.2.0/24       port 443: 10.2.0.0/16
@@ -9,8 +9,9 @@
 //! 192.0.2.0/24     number 1
 //! ```
 //!
-//! The kernel finds the smallest CIDR of the rule set around an address. So each CIDR also has the rules of those around it.
-//! CIDRs with the same rules share a number: 5,000 CIDRs with ten ports need ten rules.
+//! A map lookup finds only the longest prefix that contains an address, so each CIDR inherits the
+//! rules of the CIDRs that contain it. CIDRs with the same rules share a peer number, so that
+//! 5,000 CIDRs with ten ports need only ten rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -23,12 +24,12 @@ use super::cidr_identities::all_of_family;
 use super::proxy_rules::RuleList;
 use crate::address_ranges::{cidr_key, covers};
 
-/// The addresses in `range`, but not in `except`.
+/// Selects the IP addresses that are in the CIDR `range`, but in none of the CIDRs in `except`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct IpBlock {
     pub(super) range: IpPrefix,
     pub(super) except: Vec<IpPrefix>,
-    /// Whether the block also selects pods and nodes.
+    /// Whether the CIDR selects the addresses of pods and nodes, in addition to external addresses.
     pub(super) mesh: bool,
 }
 
@@ -72,7 +73,7 @@ fn within(range: IpPrefix, sorted: &[IpPrefix]) -> Range<usize> {
 /// The part of a rule that does not depend on the peer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Ports {
-    /// Policy keys with the peer left unset.
+    /// One policy key for each protocol and port prefix of the rule, with the peer left unset.
     keys: BTreeSet<PolicyKey>,
     verdict: PolicyVerdict,
     l7_rules: Option<RuleList>,
@@ -92,15 +93,38 @@ impl Ports {
     }
 }
 
-/// The rules with CIDRs for one direction of an endpoint.
+/// The policy rules that select peers by CIDR, for either ingress or egress of an endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct AddressRules(BTreeMap<Ports, BTreeSet<IpBlock>>);
 
-/// [`AddressRules`] as entries of the maps.
+/// CIDR rules in the form that the BPF maps need: the peer numbers of each CIDR, and the policy
+/// rules for these numbers.
 #[derive(Debug, Default)]
 pub(super) struct NumberedRules {
     pub(super) blocks: BTreeMap<IpPrefix, BlockEntry>,
     pub(super) rules: Vec<Rule>,
+}
+
+/// The rules that apply to one CIDR, as ascending indexes into the keys of [`AddressRules`].
+#[derive(Clone, Default)]
+struct RuleIndexes {
+    /// The indexes of the rules that apply to addresses outside the mesh.
+    outside: Vec<usize>,
+    /// The indexes of the rules that apply to the addresses of pods and nodes.
+    mesh: Vec<usize>,
+}
+
+impl RuleIndexes {
+    /// Records that a rule selects the CIDR through `block`. Rules must be added in ascending
+    /// order.
+    fn add(&mut self, rule_index: usize, block: &IpBlock) {
+        if self.outside.last() != Some(&rule_index) {
+            self.outside.push(rule_index);
+        }
+        if block.mesh && self.mesh.last() != Some(&rule_index) {
+            self.mesh.push(rule_index);
+        }
+    }
 }
 
 impl AddressRules {
@@ -132,13 +156,14 @@ impl AddressRules {
         }
     }
 
-    /// Number of ports and CIDRs.
+    /// Returns the size of the CIDR rules, counted as the number of port keys plus CIDRs.
     pub(super) fn len(&self) -> usize {
         let cidrs = self.0.values().flatten().flat_map(IpBlock::cidrs);
         self.0.keys().map(|ports| ports.keys.len()).sum::<usize>() + cidrs.count()
     }
 
-    /// The rules that apply to an address, with the peer [`identity::FIRST_BLOCK`].
+    /// Returns the rules that apply to an IP address. Their keys use [`identity::FIRST_BLOCK`] as a
+    /// placeholder for the peer. `is_outside` says whether the address is outside the mesh.
     pub(super) fn at(
         &self,
         address: IpAddr,
@@ -159,9 +184,46 @@ impl AddressRules {
     /// Returns `None` if the result would exceed `limit` rules, or if the CIDRs overlap so much
     /// that computing the result would take too long.
     pub(super) fn numbered(&self, limit: usize) -> Option<NumberedRules> {
+        let cidrs = self.sorted_cidrs();
+        let rules_per_cidr = self.rules_per_cidr(&cidrs, limit)?;
+        let ports: Vec<&Ports> = self.0.keys().collect();
+
+        let mut numbered = NumberedRules::default();
+        // Peer number 0 means that no rule applies.
+        let mut peer_numbers = BTreeMap::from([(Vec::<usize>::new(), 0)]);
+        let mut next_number = identity::FIRST_BLOCK;
+        for (cidr, rule_indexes) in cidrs.into_iter().zip(rules_per_cidr) {
+            // The first CIDR with a new combination of rules allocates the peer number for it.
+            let mut number_for = |indexes: Vec<usize>| {
+                *peer_numbers.entry(indexes).or_insert_with_key(|indexes| {
+                    let number = next_number;
+                    next_number += 1;
+                    for index in indexes {
+                        numbered.rules.extend(ports[*index].rules_for(number));
+                    }
+                    number
+                })
+            };
+            let outside = number_for(rule_indexes.outside);
+            let mesh = number_for(rule_indexes.mesh);
+            numbered.blocks.insert(cidr, BlockEntry { outside, mesh });
+
+            let is_out_of_numbers = next_number >= identity::FIRST_UNKNOWN_POD;
+            if numbered.rules.len() > limit || is_out_of_numbers {
+                return None;
+            }
+        }
+        Some(numbered)
+    }
+
+    /// Returns the CIDRs that need an entry in the `IP_BLOCKS` map, in ascending order.
+    fn sorted_cidrs(&self) -> Vec<IpPrefix> {
         let mut cidrs: BTreeSet<IpPrefix> =
             self.0.values().flatten().flat_map(IpBlock::cidrs).collect();
-        // The BPF map stores IPv4 addresses as a range within the IPv6 address space.
+
+        // The BPF map stores IPv4 addresses as a range within the IPv6 address space. Add
+        // `0.0.0.0/0` if an IPv6 CIDR covers that range, so that the IPv6 rules do not match IPv4
+        // addresses.
         let all_of_ipv4 = all_of_family(Ipv4Addr::UNSPECIFIED.into());
         if cidrs
             .iter()
@@ -169,47 +231,27 @@ impl AddressRules {
         {
             cidrs.insert(all_of_ipv4);
         }
-        let cidrs: Vec<IpPrefix> = cidrs.into_iter().collect();
+        cidrs.into_iter().collect()
+    }
 
-        // For each CIDR, collect the indexes into `ports` that apply to addresses outside the mesh,
-        // and the indexes that apply to addresses inside it.
-        let ports: Vec<&Ports> = self.0.keys().collect();
-        let mut applying = vec![[Vec::new(), Vec::new()]; cidrs.len()];
-        let mut remaining_steps = limit.saturating_mul(4).saturating_add(cidrs.len());
-        for (position, blocks) in self.0.values().enumerate() {
+    /// Finds the rules that apply to each of the sorted `cidrs`. Returns `None` if the CIDRs
+    /// overlap so much that the work is out of proportion to `limit`, the maximum number of rules.
+    fn rules_per_cidr(&self, cidrs: &[IpPrefix], limit: usize) -> Option<Vec<RuleIndexes>> {
+        const STEPS_PER_RULE: usize = 4;
+
+        let mut rules_per_cidr = vec![RuleIndexes::default(); cidrs.len()];
+        let mut remaining_steps = limit
+            .saturating_mul(STEPS_PER_RULE)
+            .saturating_add(cidrs.len());
+        for (rule_index, blocks) in self.0.values().enumerate() {
             for block in blocks {
-                for cidr in block.select(&cidrs).into_iter().flatten() {
+                for cidr_index in block.select(cidrs).into_iter().flatten() {
                     remaining_steps = remaining_steps.checked_sub(1)?;
-                    for positions in &mut applying[cidr][..=usize::from(block.mesh)] {
-                        if positions.last() != Some(&position) {
-                            positions.push(position);
-                        }
-                    }
+                    rules_per_cidr[cidr_index].add(rule_index, block);
                 }
             }
         }
-
-        let mut numbered = NumberedRules::default();
-        let mut numbers = BTreeMap::from([(Vec::new(), 0)]);
-        let mut next_number = identity::FIRST_BLOCK;
-        for (cidr, applying) in cidrs.into_iter().zip(applying) {
-            let [outside, mesh] = applying.map(|positions| {
-                *numbers.entry(positions).or_insert_with_key(|positions| {
-                    numbered.rules.extend(
-                        positions
-                            .iter()
-                            .flat_map(|position| ports[*position].rules_for(next_number)),
-                    );
-                    next_number += 1;
-                    next_number - 1
-                })
-            });
-            numbered.blocks.insert(cidr, BlockEntry { outside, mesh });
-            if numbered.rules.len() > limit || next_number >= identity::FIRST_UNKNOWN_POD {
-                return None;
-            }
-        }
-        Some(numbered)
+        Some(rules_per_cidr)
     }
 }
 

@@ -8,9 +8,9 @@
 //!
 //! - An egress rule is mirrored to its servers in the same way, so both proxies know before the
 //!   first byte that a connection uses TLS.
-//! - These keys allow nothing, and get only the room that policies leave. If one is missing, the end with the policy refuses the
-//!   connection.
-//! - The rule of a peer counts only for connections with the pods of that peer.
+//! - The mirrored policy keys allow no traffic, and only use map entries that policies leave free.
+//!   If a key is missing, the end of the connection that has the policy refuses the connection.
+//! - A remote cluster's rule applies only to connections with the pods of that cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,10 +28,10 @@ use super::selector_cache::SelectorCache;
 use super::{NAMESPACE_LABEL, PolicyContext, ResolvedPolicy, Subject};
 use crate::Problem;
 
-/// Maximum number of keys that the mTLS rules of one namespace may add for a pod. The limit exists
-/// because a tenant's rule can select all pods of the mesh.
+/// Maximum number of policy keys that the mTLS rules of one namespace may add for a pod. The limit
+/// exists because a tenant's rule can select all pods of the mesh.
 const MAX_KEYS_PER_NAMESPACE: usize = 1024;
-/// Maximum number of keys that the mTLS rules of one cluster may add for a pod.
+/// Maximum number of policy keys that the mTLS rules of one cluster may add for a pod.
 const MAX_KEYS_PER_CLUSTER: usize = 8192;
 
 #[derive(Clone, Debug, Default)]
@@ -42,8 +42,7 @@ pub(crate) struct Authentication {
     bundles: BTreeMap<ClusterName, Arc<TrustDomain>>,
     /// The cached subject selectors of the mTLS rules whose peers include pods of this node.
     selectors: SelectorCache,
-    /// The problem for the first mTLS rule that was left out in the last
-    /// [`Authentication::extend`].
+    /// The problem to report if the last [`Authentication::extend`] had to skip an mTLS rule.
     pub(super) problem: Option<Problem>,
 }
 
@@ -52,9 +51,16 @@ struct Mirrored<'a> {
     rule: &'a AuthenticationRule,
     /// The namespace of the rule's policy, or `None` for a cluster-wide policy.
     namespace: Option<ObjectName>,
-    /// The pods that the rule's subject selects. Each combination with a port becomes a key.
+    /// The pods that the rule's policy applies to. Each pod and port needs one policy key.
     pods: Vec<(PeerKind, u32)>,
     ports: Vec<PolicyKey>,
+}
+
+/// The policy keys of a local pod's connections for which the other end requires mTLS.
+#[derive(Default)]
+struct MirroredKeys {
+    ingress: Vec<PolicyKey>,
+    egress: Vec<PolicyKey>,
 }
 
 impl Authentication {
@@ -71,12 +77,13 @@ impl Authentication {
 
     pub(crate) fn set_bundle(&mut self, cluster: &ClusterName, record: Option<TrustBundle>) {
         self.bundles.remove(cluster);
-        let domain = record.map(|bundle| TrustDomain {
-            cluster: cluster.clone(),
-            cas: bundle.certificates,
-        });
-        self.bundles
-            .extend(domain.map(|domain| (cluster.clone(), Arc::new(domain))));
+        if let Some(bundle) = record {
+            let domain = TrustDomain {
+                cluster: cluster.clone(),
+                cas: bundle.certificates,
+            };
+            self.bundles.insert(cluster.clone(), Arc::new(domain));
+        }
     }
 
     pub(crate) fn trust_domain(&self, cluster: &ClusterName) -> Option<&Arc<TrustDomain>> {
@@ -102,9 +109,30 @@ impl Authentication {
         &mut self,
         merged: &mut BTreeMap<Subject, ResolvedPolicy>,
         policies: &BTreeMap<NamespacedName, Policy>,
-        mut room: usize,
+        room: usize,
         context: &PolicyContext<'_>,
     ) {
+        let mut pods = BTreeMap::new();
+        for subject in merged.keys().filter(|subject| !subject.is_host()) {
+            if let Some(labels) = context.records.identities().get(&subject.identity) {
+                pods.insert(subject.identity, labels);
+            }
+        }
+
+        self.problem = None;
+        let added_keys = self.mirrored_keys(&pods, policies, context);
+        self.require_mtls(merged, &added_keys, room);
+    }
+
+    /// Returns the policy keys that must require mTLS for each identity in `pods`, because an mTLS
+    /// rule in any cluster selects the identity as a peer. Records a problem if a rule is skipped
+    /// because it needs too many keys.
+    fn mirrored_keys(
+        &mut self,
+        pods: &BTreeMap<NumericIdentity, &Labels>,
+        policies: &BTreeMap<NamespacedName, Policy>,
+        context: &PolicyContext<'_>,
+    ) -> BTreeMap<NumericIdentity, MirroredKeys> {
         let local_rules: Vec<_> = policies
             .values()
             .flat_map(|policy| policy.authentication_rules(&context.local.cluster))
@@ -113,22 +141,12 @@ impl Authentication {
             .rules
             .iter()
             .filter(|(peer, _)| context.peers.contains_key(peer));
-        let pods: BTreeMap<_, _> = (merged.keys().filter(|subject| !subject.is_host()))
-            .filter_map(|subject| {
-                Some((
-                    subject.identity,
-                    context.records.identities().get(&subject.identity)?,
-                ))
-            })
-            .collect();
+        let rules_by_cluster =
+            std::iter::once((&context.local.cluster, &local_rules)).chain(remote_rules);
 
-        let mut added_keys = BTreeMap::<_, [Vec<PolicyKey>; 2]>::new();
+        let mut added_keys = BTreeMap::<_, MirroredKeys>::new();
         let mut used_selectors = BTreeSet::new();
-        self.problem = None;
-        for (cluster, rules) in [(&context.local.cluster, &local_rules)]
-            .into_iter()
-            .chain(remote_rules)
-        {
+        for (cluster, rules) in rules_by_cluster {
             let rules = rules
                 .iter()
                 .filter(|rule| pods.values().any(|labels| selects(rule, labels)));
@@ -139,56 +157,63 @@ impl Authentication {
             rules.sort_by_key(Mirrored::len);
             used_selectors.extend(rules.iter().map(|mirrored| &mirrored.rule.subject));
 
-            for (identity, labels) in &pods {
-                let selecting = rules
+            for (identity, labels) in pods {
+                let pod_rules = rules
                     .iter()
                     .filter(|mirrored| selects(mirrored.rule, labels));
-                if let Some(Mirrored { namespace, .. }) =
-                    add_keys(selecting, added_keys.entry(*identity).or_default())
-                {
-                    let policies = namespace
-                        .as_ref()
-                        .map_or("clusterwide policies".to_owned(), |name| {
-                            format!("namespace {name}")
-                        });
+                let pod_keys = added_keys.entry(*identity).or_default();
+                if let Some(skipped_rule) = add_keys(pod_rules, pod_keys) {
                     self.problem
-                        .get_or_insert(Problem::TooManyAuthenticationRules {
-                            cluster: cluster.clone(),
-                            policies,
-                            limit: MAX_KEYS_PER_NAMESPACE,
-                        });
+                        .get_or_insert(skipped_rule.too_many_keys(cluster));
                 }
             }
         }
-        self.selectors.retain(&used_selectors);
 
-        let mut counted = BTreeSet::new();
+        self.selectors.retain(&used_selectors);
+        added_keys
+    }
+
+    /// Requires mTLS for `added_keys` in the rule sets of the local pods. If an extended rule set
+    /// does not fit into the `room` free policy map entries, keeps the original and records a
+    /// problem.
+    fn require_mtls(
+        &mut self,
+        merged: &mut BTreeMap<Subject, ResolvedPolicy>,
+        added_keys: &BTreeMap<NumericIdentity, MirroredKeys>,
+        mut room: usize,
+    ) {
+        // Identical rule sets share their map entries, so each distinct set is counted once.
+        let mut counted_sets = BTreeSet::new();
         for (subject, rule_sets) in merged.iter_mut().filter(|(subject, _)| !subject.is_host()) {
-            let directions = [&mut rule_sets.ingress, &mut rule_sets.egress].into_iter();
-            for (rules, keys) in
-                directions.zip(added_keys.get(&subject.identity).into_iter().flatten())
-            {
+            let Some(pod_keys) = added_keys.get(&subject.identity) else {
+                continue;
+            };
+            for (rules, keys) in [
+                (&mut rule_sets.ingress, &pod_keys.ingress),
+                (&mut rule_sets.egress, &pod_keys.egress),
+            ] {
                 if keys.is_empty() {
                     continue;
                 }
 
-                let mut extended = rules.clone().unwrap_or_else(RuleSet::allowing_all);
+                let mut extended_set = rules.clone().unwrap_or_else(RuleSet::allowing_all);
                 for key in keys {
-                    extended.authenticate(*key);
+                    extended_set.authenticate(*key);
                 }
-                // Count the whole extended set, because other pods may still use the original.
-                let cost = if counted.contains(&extended) {
+
+                // Count the whole extended rule set, because other pods may still use the original.
+                let cost = if counted_sets.contains(&extended_set) {
                     0
                 } else {
-                    extended.len()
+                    extended_set.len()
                 };
                 if cost > room {
                     self.problem = Some(Problem::NoRoomForAuthentication);
                     continue;
                 }
                 room -= cost;
-                counted.insert(extended.clone());
-                *rules = Some(extended);
+                counted_sets.insert(extended_set.clone());
+                *rules = Some(extended_set);
             }
         }
     }
@@ -218,6 +243,19 @@ impl<'a> Mirrored<'a> {
         }
     }
 
+    /// Returns the problem to report if this rule of `cluster` needs too many policy keys.
+    fn too_many_keys(&self, cluster: &ClusterName) -> Problem {
+        let policies = match &self.namespace {
+            Some(name) => format!("namespace {name}"),
+            None => "clusterwide policies".to_owned(),
+        };
+        Problem::TooManyAuthenticationRules {
+            cluster: cluster.clone(),
+            policies,
+            limit: MAX_KEYS_PER_NAMESPACE,
+        }
+    }
+
     fn len(&self) -> usize {
         self.pods.len() * self.ports.len()
     }
@@ -228,14 +266,14 @@ fn selects(rule: &AuthenticationRule, labels: &Labels) -> bool {
 }
 
 /// Adds the policy keys for one cluster's mTLS rules to a pod's ingress and egress keys. Returns
-/// the first rule that does not fit.
+/// the first rule that is skipped because it exceeds the key limit of its namespace or cluster.
 fn add_keys<'a, 'r>(
     rules: impl Iterator<Item = &'a Mirrored<'r>>,
-    added: &mut [Vec<PolicyKey>; 2],
+    pod_keys: &mut MirroredKeys,
 ) -> Option<&'a Mirrored<'r>> {
     let mut keys_per_namespace = BTreeMap::<_, usize>::new();
     let mut cluster_keys = 0;
-    let mut left_out = None;
+    let mut first_skipped_rule = None;
 
     for mirrored in rules {
         let Mirrored {
@@ -249,7 +287,7 @@ fn add_keys<'a, 'r>(
         if *namespace_keys + key_count > MAX_KEYS_PER_NAMESPACE
             || cluster_keys + key_count > MAX_KEYS_PER_CLUSTER
         {
-            left_out = left_out.or(Some(mirrored));
+            first_skipped_rule = first_skipped_rule.or(Some(mirrored));
             continue;
         }
         *namespace_keys += key_count;
@@ -262,7 +300,12 @@ fn add_keys<'a, 'r>(
                 ..*port
             })
         });
-        added[usize::from(rule.is_ingress)].extend(keys);
+        // The local pod is the rule's peer, so an ingress rule applies to the pod's egress.
+        if rule.is_ingress {
+            pod_keys.egress.extend(keys);
+        } else {
+            pod_keys.ingress.extend(keys);
+        }
     }
-    left_out
+    first_skipped_rule
 }

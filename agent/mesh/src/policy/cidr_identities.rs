@@ -1,7 +1,8 @@
 //! Assigns a node-local identity to each CIDR in policy rules.
 //!
-//! It tells the programs that an address is outside of the mesh, and that `IP_BLOCKS` may have rules for it. A client that a
-//! node has masqueraded has the identity of the world instead. Flows show the identity, and rules do not depend on its number.
+//! The identity tells the BPF programs that an address is outside the mesh, and that the
+//! `IP_BLOCKS` map may have rules for it. A client that a node has masqueraded has the `world`
+//! identity instead. Flow logs show the identity, but rules do not depend on its number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,7 +14,7 @@ use super::rule_sets::hash;
 use crate::address_ranges::{cidr_key, shortened};
 use crate::nodes::topology::MeshNode;
 
-/// The CIDRs in rules for pods of this node.
+/// The CIDRs that appear in the policy rules for the pods of this node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CidrIdentities {
     ranges: BTreeSet<IpPrefix>,
@@ -33,15 +34,16 @@ impl CidrIdentities {
         self.ranges.iter().copied()
     }
 
-    /// The smallest CIDR that includes an address.
+    /// Returns the most specific CIDR in any policy rule that contains an address.
     pub(crate) fn smallest_around(&self, address: IpAddr) -> Option<IpPrefix> {
-        let around = (0..=IpPrefix::host(address).len()).rev();
-        around
+        let prefix_lengths = (0..=IpPrefix::host(address).len()).rev();
+        prefix_lengths
             .filter_map(|len| IpPrefix::containing(address, len).ok())
             .find(|range| self.ranges.contains(range))
     }
 
-    /// The contents of the `ROUTERS` map for these nodes.
+    /// Returns the contents of the `ROUTERS` BPF map, which translates router addresses to node
+    /// IPs.
     ///
     /// A CIDR that includes a node IP also applies to the node's router address, which the node
     /// uses in tunnels. A node needs no entry if both addresses are in the same CIDRs.
@@ -50,23 +52,26 @@ impl CidrIdentities {
         nodes: impl Iterator<Item = &'a MeshNode>,
     ) -> BTreeMap<Address, Address> {
         let lengths: BTreeSet<u8> = self.ranges.iter().map(IpPrefix::len).collect();
-        let around = |address| {
-            let around = lengths
+        let longest_match = |address| {
+            let prefixes = lengths
                 .iter()
                 .rev()
                 .filter_map(|len| IpPrefix::containing(address, *len).ok());
-            around.into_iter().find(|range| self.ranges.contains(range))
+            prefixes
+                .into_iter()
+                .find(|range| self.ranges.contains(range))
         };
 
         let routers = nodes.flat_map(MeshNode::routers_with_own_address);
-        let routers = routers.filter(|(router, node_ip)| around(*router) != around(*node_ip));
+        let routers =
+            routers.filter(|(router, node_ip)| longest_match(*router) != longest_match(*node_ip));
         routers
             .map(|(router, node_ip)| (router.into(), node_ip.into()))
             .collect()
     }
 
-    /// Adds the CIDRs to the `CIDRS` map, except those within a pod CIDR of the mesh: pods have the identities of
-    /// their labels.
+    /// Adds the CIDRs to the `CIDRS` map, except those within a pod CIDR of the mesh: pods have the
+    /// identities of their labels.
     pub(crate) fn add_to(&self, cidrs: &mut BTreeMap<CidrKey, IpcacheEntry>) {
         let lengths: BTreeSet<u32> = cidrs.keys().map(|key| key.prefix_len).collect();
         let is_in_mesh = |key: &CidrKey| {
@@ -105,5 +110,5 @@ fn identity_of(
 
 /// The CIDR with all addresses of a family. `unspecified` is `0.0.0.0` or `::`.
 pub(super) fn all_of_family(unspecified: IpAddr) -> IpPrefix {
-    IpPrefix::new(unspecified, 0).expect("it has no bits")
+    IpPrefix::new(unspecified, 0).expect("the unspecified address has no host bits set")
 }

@@ -1,7 +1,7 @@
 //! Finds the policies that have allowed or denied a packet, to show them to users.
 //!
-//! The BPF programs see only the merged rules. So this module evaluates each policy on its own, with the same
-//! lookups.
+//! The BPF programs see only the merged rules. So this module evaluates each policy on its own,
+//! with the same lookups.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub struct PolicyLookup {
     /// The pod that the policies select.
     pub pod: Address,
     pub direction: Direction,
-    /// Identity of the other side.
+    /// The security identity of the other end of the connection.
     pub peer: u32,
     pub peer_address: Address,
     /// IP protocol number.
@@ -38,17 +38,18 @@ pub struct PolicyExplanation {
     /// The verdict of the matching rules, or `None` if no rule matches, in which case the packet is
     /// denied.
     pub verdict: Option<PolicyVerdict>,
-    /// The policies with this verdict. If no rule matches, all policies that select the pod in this
-    /// direction.
+    /// The policies that produced the verdict. If no rule matches, this lists all policies that
+    /// select the pod in the packet's direction.
     pub policies: Vec<PolicyName>,
-    /// The most specific match among the rules of these policies.
+    /// The packet fields that the most specific of the deciding rules matches on.
     pub precision: PolicyMatch,
 }
 
-/// Fields that a rule matches, sorted by precision. As in Cilium, a port is more specific than a peer.
+/// The packet fields that a policy rule matches on, from least to most specific. As in Cilium, a
+/// port is more specific than a peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PolicyMatch {
-    /// No rule matches.
+    /// No policy rule matches the packet.
     #[default]
     None,
     /// The rule matches all packets.
@@ -73,7 +74,7 @@ impl PolicyMatch {
         }
     }
 
-    /// The name in Cilium's monitor (`pkg/monitor/api/types.go`, `PolicyMatchType`).
+    /// Returns Cilium's name for this match type (`PolicyMatchType` in `pkg/monitor/api/types.go`).
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -94,8 +95,8 @@ pub(super) type ActivePolicies = Vec<(NamespacedName, Arc<ResolvedPolicy>)>;
 impl Policies {
     /// Explains the verdict on a packet, as of the last [`Policies::rule_sets_of`].
     ///
-    /// `None` if no policy selects the pod in this direction. `shift` is the number of identity bits below
-    /// the cluster ID.
+    /// `None` if no policy selects the pod in this direction. `shift` is the number of identity
+    /// bits below the cluster ID.
     pub(crate) fn explain(
         &self,
         pod: &NamespacedName,
@@ -103,34 +104,34 @@ impl Policies {
         shift: u32,
     ) -> Option<PolicyExplanation> {
         let policies = self.active.get(self.subject(pod)?)?;
-        let is_known = self
+        let is_peer_known = self
             .known
             .values()
             .any(|known| known.contains(&lookup.peer));
 
-        let evaluated = policies.iter().filter_map(|(name, policy)| {
+        let evaluations = policies.iter().filter_map(|(name, policy)| {
             let rules = match lookup.direction {
                 Direction::Ingress => policy.ingress.as_ref()?,
                 Direction::Egress => policy.egress.as_ref()?,
             };
-            let (verdict, precision) = evaluate(rules, lookup, is_known, shift);
+            let (verdict, precision) = evaluate(rules, lookup, is_peer_known, shift);
             Some((name, verdict, precision))
         });
-        let evaluated: Vec<_> = evaluated.collect();
+        let evaluations: Vec<_> = evaluations.collect();
 
         // A deny takes precedence over an allow, and an allow over no match.
-        let verdict = evaluated.iter().map(|(_, verdict, _)| *verdict).max()?;
-        let decisive = evaluated
+        let verdict = evaluations.iter().map(|(_, verdict, _)| *verdict).max()?;
+        let deciding_policies = evaluations
             .iter()
             .filter(|(_, policy_verdict, _)| *policy_verdict == verdict);
         Some(PolicyExplanation {
             verdict,
-            precision: decisive
+            precision: deciding_policies
                 .clone()
                 .map(|(_, _, precision)| *precision)
                 .max()
                 .unwrap_or_default(),
-            policies: decisive
+            policies: deciding_policies
                 .map(|(name, _, _)| PolicyName::of_record(name))
                 .collect(),
         })
@@ -149,7 +150,7 @@ impl Policies {
         })
     }
 
-    /// Returns the numbers of all `toFQDNs` selectors in a rule set.
+    /// Returns the numbers that represent a rule set's `toFQDNs` selectors as peers in policy keys.
     pub(crate) fn name_selectors(&self, set: PolicySet) -> Vec<u32> {
         let selectors = self
             .rule_sets
@@ -160,7 +161,11 @@ impl Policies {
     }
 }
 
-/// Evaluates the rules of a single policy.
+/// Runs the datapath's policy lookup for a packet on the rules of a single policy. Returns the
+/// verdict (`None` if no rule matches) and the most specific match that led to it.
+///
+/// `is_known` says whether the policy map lists the peer's identity as known. `shift` is the
+/// number of identity bits below the cluster ID.
 fn evaluate(
     rules: &RuleSet,
     lookup: &PolicyLookup,
@@ -174,15 +179,15 @@ fn evaluate(
         ..
     } = *lookup;
 
+    // The CIDRs of a single policy have no peer numbers yet. Collect the CIDR rules that match the
+    // peer's address under one placeholder number, and let the lookup use that number.
+    let is_outside = peer >= identity::FIRST_LOCAL;
     let mut address_rules = RuleSet::default();
-    for (key, verdict) in rules
-        .by_address
-        .at(lookup.peer_address.into(), peer >= identity::FIRST_LOCAL)
-    {
+    for (key, verdict) in rules.by_address.at(lookup.peer_address.into(), is_outside) {
         address_rules.add(key, verdict);
     }
 
-    let block = BlockEntry {
+    let placeholder_block = BlockEntry {
         outside: identity::FIRST_BLOCK,
         mesh: identity::FIRST_BLOCK,
     };
@@ -202,14 +207,14 @@ fn evaluate(
         unused_forms: KeyForms(rules.unused_forms().0 & address_rules.unused_forms().0),
     };
 
-    match decide(&recorder, &mut query, |_| block) {
+    match decide(&recorder, &mut query, |_| placeholder_block) {
         Decision::Deny => (Some(PolicyVerdict::Deny), recorder.denying.get()),
         Decision::Allow => (Some(PolicyVerdict::Allow), recorder.allowing.get()),
         Decision::NoMatch => (None, PolicyMatch::None),
     }
 }
 
-/// The lookups need the ID of a rule set that is enforced. Any value will do.
+/// A placeholder rule set ID for policy lookups, which work with the ID of any enforced rule set.
 const ANY_SET: PolicySet = PolicySet(1);
 
 /// Records the most specific rules that match during a lookup.

@@ -1,4 +1,4 @@
-//! Host policies: the node has rule sets like a pod, under the name [`HOST`].
+//! The host firewall. Its policies treat the node like a pod with the reserved name [`HOST`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;

@@ -1,6 +1,6 @@
-//! Names of policies as users know them.
+//! Maps the names of store records back to the names of Kubernetes policy objects.
 //!
-//! The apiserver publishes a record for each rule of a policy. This module finds the policy of a record.
+//! The apiserver publishes a separate record for each rule of a policy.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use landbridge_kvstore_schema::NamespacedName;
 /// The placeholder that replaces the namespace in the record names of cluster-wide policies.
 pub(super) const CLUSTERWIDE: &str = "clusterwide";
 
-/// A rule of a policy.
+/// Identifies a Kubernetes network policy object and one rule within it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PolicyName {
     /// Kind of the Kubernetes object.
@@ -17,15 +17,15 @@ pub struct PolicyName {
     /// The namespace of the policy, or `None` for a cluster-wide policy.
     pub namespace: Option<String>,
     pub name: String,
-    /// Number of the rule, starting with 1.
+    /// The number of the rule within its policy, counted from 1.
     pub rule: u32,
 }
 
 impl PolicyName {
     /// Derives the policy name and the rule number from the name of a store record.
     ///
-    /// The namespace of a record can have a suffix: `.rule-<n>` from the second rule, `.spec-<n>`, or
-    /// `.kubernetes`.
+    /// The namespace of a record can have a suffix: `.rule-<n>` from the second rule, `.spec-<n>`,
+    /// or `.kubernetes`.
     pub fn of_record(record: &NamespacedName) -> Self {
         let (namespace, suffix) = match record.namespace.as_str().split_once('.') {
             Some((namespace, suffix)) => (namespace, suffix),

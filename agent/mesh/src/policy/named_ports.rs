@@ -1,16 +1,18 @@
-//! Resolves the names of destination ports. Each pod may have another number for the same name.
+//! Resolves named ports in policy rules. Each pod may use a different number for the same name.
 //!
 //! | direction | destination | rules |
 //! |---|---|---|
 //! | ingress | the pod that the policy selects | Pods with different numbers have their own rule sets ([`Subject`]) |
 //! | egress | any pod of the mesh | One rule for each identity. If its pods have different numbers, one for each address |
 //!
-//! So rules match exactly the port that the destination has under this name. A name that no pod has matches
-//! nothing, and neither does a name on nodes or outside of the mesh.
+//! So rules match exactly the port that the destination has under this name. A name that no pod has
+//! matches nothing, and neither does a name on nodes or outside of the mesh.
 //!
-//! If a rule needs too many addresses of another cluster, it allows none of them, or denies all ports of their identities.
+//! If a rule needs too many addresses of a remote cluster, it fails closed: an allow rule allows
+//! none of these pods, and a deny rule denies all ports of their identities.
 //!
-//! Other clusters publish the names with the addresses of their pods. Cilium does so only if its agents write to the store.
+//! Remote clusters publish port names along with their pod IPs. Cilium does so only if its agents
+//! write to the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -30,7 +32,7 @@ use crate::records::{IpOwner, Records};
 pub(crate) struct Subject {
     pub(crate) identity: NumericIdentity,
     pub(crate) ports: BTreeSet<NamedPort>,
-    /// The labels that identities leave out, if a policy selects pods by them.
+    /// The pod labels that are not part of the security identity, but that a policy selects on.
     pub(crate) labels: BTreeMap<String, String>,
 }
 
@@ -49,13 +51,13 @@ pub(super) struct Receivers {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ClusterPorts {
     by_name: BTreeMap<String, BTreeMap<NumericIdentity, Ports>>,
-    /// Whether any entry of `by_name` is [`Ports::ByAddress`].
+    /// Whether any named port of the cluster is tracked per pod address ([`Ports::ByAddress`]).
     has_addresses: bool,
     /// The number of named ports on which all pods of an identity agree ([`Ports::Same`]).
     count: usize,
 }
 
-/// The ports that the pods of an identity have under one name.
+/// The ports that one port name resolves to on the pods of one identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Ports {
     /// All pods of the identity have the same ports.
@@ -75,18 +77,7 @@ impl Receivers {
         policies: impl Iterator<Item = &'a Policy>,
         context: &PolicyContext<'_>,
     ) -> bool {
-        let mut names: BTreeMap<&str, bool> = BTreeMap::new();
-        for rule in policies.flat_map(|policy| policy.egress.iter().flatten()) {
-            let by_address = rule
-                .peers
-                .iter()
-                .flatten()
-                .any(|peer| matches!(peer, PolicyPeer::Addresses { .. }));
-            for port in &rule.port_names {
-                *names.entry(&port.name).or_default() |= by_address;
-            }
-        }
-
+        let names = egress_names(policies);
         let has_new_name = names
             .iter()
             .any(|(name, by_address)| self.names.get(*name) != Some(by_address));
@@ -100,27 +91,28 @@ impl Receivers {
                 .retain(|name, _| self.names.contains_key(name));
         }
 
-        let changed = std::mem::take(&mut self.changed);
+        let changed_clusters = std::mem::take(&mut self.changed);
         let mut has_changed = false;
         for (cluster, records) in context.all_records() {
             // Always rescan clusters whose ports are tracked per pod address, because the addresses
             // also depend on the nodes that own them.
-            if has_new_name || changed.contains(cluster) || self.has_addresses(cluster) {
+            if has_new_name || changed_clusters.contains(cluster) || self.has_addresses(cluster) {
                 let ports = context.ports_in(cluster, records, &self.names);
                 has_changed |= self.clusters.remove(cluster) != ports;
-                self.clusters
-                    .extend(ports.map(|ports| (cluster.clone(), ports)));
+                if let Some(ports) = ports {
+                    self.clusters.insert(cluster.clone(), ports);
+                }
             }
         }
         has_changed
     }
 
-    /// Lets the next [update](Self::update) look at the pods of a cluster.
+    /// Marks a cluster as changed, so that the next [update](Self::update) rescans its named ports.
     pub(super) fn note_cluster(&mut self, cluster: &ClusterName) {
         self.changed.insert(cluster.clone());
     }
 
-    /// The ports with this name in a cluster, by identity.
+    /// Returns the ports that a port name resolves to in a cluster, for each pod identity.
     pub(super) fn with_name(
         &self,
         cluster: &ClusterName,
@@ -177,7 +169,8 @@ impl Receivers {
 }
 
 impl PolicyContext<'_> {
-    /// Finds the ports with these [names](Receivers::names) in a cluster. `None` if it has none.
+    /// Resolves the [port names of egress rules](Receivers::names) on all pods of a cluster.
+    /// Returns `None` if no pod of the cluster declares any of these names.
     fn ports_in(
         &self,
         cluster: &ClusterName,
@@ -188,22 +181,11 @@ impl PolicyContext<'_> {
             return None;
         }
 
-        let pods: Vec<(NumericIdentity, &[NamedPort])> = if *cluster == self.local.cluster {
-            self.pods
-                .values()
-                .map(|pod| (NumericIdentity(pod.identity), &pod.named_ports[..]))
-                .collect()
-        } else {
-            records
-                .ips()
-                .values()
-                .map(|owner| (owner.identity, owner.named_ports()))
-                .collect()
-        };
+        let pods = self.declared_ports(cluster, records);
 
         // Collect the port names that pods actually use, because a policy can list more names than
         // all pods together.
-        let used: BTreeSet<&str> = pods
+        let used_names: BTreeSet<&str> = pods
             .iter()
             .flat_map(|(_, ports)| *ports)
             .map(|port| port.name.as_str())
@@ -214,7 +196,7 @@ impl PolicyContext<'_> {
             has_addresses: false,
             count: 0,
         };
-        for (name, by_address) in used
+        for (name, by_address) in used_names
             .into_iter()
             .filter_map(|name| names.get_key_value(name))
         {
@@ -227,19 +209,38 @@ impl PolicyContext<'_> {
                 cluster_ports.has_addresses = true;
             }
 
-            let same = ports.values().map(|ports| {
-                if let Ports::Same(ports) = ports {
-                    ports.len()
-                } else {
-                    0
+            for identity_ports in ports.values() {
+                if let Ports::Same(shared_ports) = identity_ports {
+                    cluster_ports.count += shared_ports.len();
                 }
-            });
-            cluster_ports.count += same.sum::<usize>();
+            }
             cluster_ports.by_name.insert(name.clone(), ports);
         }
         (!cluster_ports.by_name.is_empty()).then_some(cluster_ports)
     }
 
+    /// Returns the identity and the named ports of each pod in a cluster.
+    fn declared_ports<'r>(
+        &'r self,
+        cluster: &ClusterName,
+        records: &'r Records,
+    ) -> Vec<(NumericIdentity, &'r [NamedPort])> {
+        if *cluster == self.local.cluster {
+            self.pods
+                .values()
+                .map(|pod| (NumericIdentity(pod.identity), &pod.named_ports[..]))
+                .collect()
+        } else {
+            records
+                .ips()
+                .values()
+                .map(|owner| (owner.identity, owner.named_ports()))
+                .collect()
+        }
+    }
+
+    /// Fills in the pod addresses and ports for identities whose port `name` is tracked per
+    /// address.
     fn add_addresses(
         &self,
         cluster: &ClusterName,
@@ -251,9 +252,11 @@ impl PolicyContext<'_> {
             if *cluster == self.local.cluster {
                 return Some(with_name(&self.pods.get(&owner.pod()?)?.named_ports, name));
             }
-            // Check ownership, or a remote cluster could open ports of other clusters.
-            let is_own = is_single(ip) && self.topology.may_have(cluster, ip.covered().network());
-            is_own.then(|| with_name(owner.named_ports(), name))
+            // Check that the remote cluster owns the address, or it could open other clusters'
+            // ports.
+            let owns_address =
+                is_single(ip) && self.topology.may_have(cluster, ip.covered().network());
+            owns_address.then(|| with_name(owner.named_ports(), name))
         };
 
         for (ip, owner) in records.ips() {
@@ -297,7 +300,8 @@ fn with_name(ports: &[NamedPort], name: &str) -> BTreeSet<NamedPort> {
         .collect()
 }
 
-/// Returns what the rules of each pod depend on.
+/// Returns the [`Subject`] of each pod: its identity, plus the named ports and extra labels that
+/// policies refer to. Leaving out other ports and labels lets more pods share a rule set.
 pub(super) fn subjects<'a>(
     pods: &BTreeMap<NamespacedName, LocalPod>,
     policies: impl Iterator<Item = &'a Policy>,
@@ -306,13 +310,15 @@ pub(super) fn subjects<'a>(
     let names = ingress_names(policies);
     let pod_label_keys: BTreeSet<&String> =
         pods.values().flat_map(|pod| pod.labels.keys()).collect();
-    let expressions = selectors
-        .filter(|_| !pod_label_keys.is_empty())
-        .flat_map(|selector| &selector.expressions);
-    let selected_keys: BTreeSet<&String> = expressions
-        .map(|expression| &expression.key.key)
-        .filter(|key| pod_label_keys.contains(key))
-        .collect();
+    let selected_keys: BTreeSet<&String> = if pod_label_keys.is_empty() {
+        BTreeSet::new()
+    } else {
+        selectors
+            .flat_map(|selector| &selector.expressions)
+            .map(|expression| &expression.key.key)
+            .filter(|key| pod_label_keys.contains(key))
+            .collect()
+    };
 
     let subject = |record: &LocalPod| {
         let ports = record
@@ -336,6 +342,23 @@ pub(super) fn subjects<'a>(
         .collect()
 }
 
+/// Returns the port names that the egress rules of `policies` use, each with whether such a rule
+/// selects its peers by address.
+fn egress_names<'a>(policies: impl Iterator<Item = &'a Policy>) -> BTreeMap<&'a str, bool> {
+    let mut names: BTreeMap<&str, bool> = BTreeMap::new();
+    for rule in policies.flat_map(|policy| policy.egress.iter().flatten()) {
+        let by_address = rule
+            .peers
+            .iter()
+            .flatten()
+            .any(|peer| matches!(peer, PolicyPeer::Addresses { .. }));
+        for port in &rule.port_names {
+            *names.entry(&port.name).or_default() |= by_address;
+        }
+    }
+    names
+}
+
 /// Returns the port names that the ingress rules of `policies` use.
 pub(super) fn ingress_names<'a>(policies: impl Iterator<Item = &'a Policy>) -> BTreeSet<&'a str> {
     let rules = policies.flat_map(|policy| policy.ingress.iter().flatten());
@@ -347,14 +370,14 @@ pub(super) fn ingress_names<'a>(policies: impl Iterator<Item = &'a Policy>) -> B
 
 /// The ports among `ports` that a rule refers to by name.
 pub(super) fn named<'a>(
-    wanted: &'a [PortName],
+    port_names: &'a [PortName],
     ports: &'a BTreeSet<NamedPort>,
 ) -> impl Iterator<Item = &'a NamedPort> {
-    let is_wanted = |port: &NamedPort, wanted: &PortName| {
-        port.name == wanted.name
-            && (wanted.protocol == Protocol::Any || port.protocol == wanted.protocol)
+    let is_wanted = |port: &NamedPort, port_name: &PortName| {
+        port.name == port_name.name
+            && (port_name.protocol == Protocol::Any || port.protocol == port_name.protocol)
     };
     ports
         .iter()
-        .filter(move |port| wanted.iter().any(|wanted| is_wanted(port, wanted)))
+        .filter(move |port| port_names.iter().any(|name| is_wanted(port, name)))
 }

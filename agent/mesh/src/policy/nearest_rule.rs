@@ -1,4 +1,4 @@
-//! Finds the rule that comes closest to a connection that no rule allows, to show it to users.
+//! Finds the policy rule that comes closest to allowing a denied connection, as a hint for users.
 
 use std::net::IpAddr;
 use std::num::NonZeroU16;
@@ -17,12 +17,13 @@ use crate::maps::protocol_numbers;
 /// Prefix for the labels of a pod's namespace (Cilium, `PodNamespaceMetaLabelsPrefix`).
 const NAMESPACE_LABELS_PREFIX: &str = "io.cilium.k8s.namespace.labels.";
 
-/// Whether a label comes from the namespace, the service account or the cluster of a pod, and not from its manifest.
+/// Whether a label comes from the namespace, the service account or the cluster of a pod, and not
+/// from its manifest.
 pub(crate) fn is_of_namespace(key: &str) -> bool {
     key.starts_with("io.cilium.") || key.starts_with("io.kubernetes.")
 }
 
-/// A rule that allows similar connections.
+/// The policy rule that comes closest to allowing a denied connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NearestRule {
     pub policy: PolicyName,
@@ -51,8 +52,8 @@ fn total_weight(differences: &[Difference]) -> u32 {
 }
 
 impl Policies {
-    /// Returns the rule that comes closest to allowing a packet, among those of the policies that select the pod.
-    /// `labels` are the labels of the peer, and `cluster` is the local cluster.
+    /// Returns the rule that comes closest to allowing a packet, among those of the policies that
+    /// select the pod. `labels` are the labels of the peer, and `cluster` is the local cluster.
     ///
     /// Returns `None` if the policies have no rule that allows anything.
     pub(crate) fn nearest_rule(
@@ -75,18 +76,10 @@ impl Policies {
                 Direction::Ingress => policy.ingress.as_ref()?,
                 Direction::Egress => policy.egress.as_ref()?,
             };
-            let has_ports = |rule: &&PolicyRule| {
-                rule.own_ports() != Some(&[])
-                    || !rule.port_names.is_empty()
-                    || !rule.icmp_types.is_empty()
-            };
-            Some(
-                rules
-                    .iter()
-                    .filter(|rule| !rule.deny)
-                    .filter(has_ports)
-                    .map(move |rule| (name, rule)),
-            )
+            let allow_rules = rules
+                .iter()
+                .filter(|rule| !rule.deny && can_match_a_port(rule));
+            Some(allow_rules.map(move |rule| (name, rule)))
         });
 
         let differences = rules
@@ -124,6 +117,8 @@ impl Policies {
             (rules.is_some() && !default_allow).then_some(policy)
         };
         let policy = policies.iter().find_map(|(name, _)| restricts(name))?;
+
+        // A positive condition on an identity label holds for every pod that has this pod's labels.
         let is_implied = |expression: &LabelExpression| {
             matches!(
                 expression.operator,
@@ -151,7 +146,8 @@ impl Policies {
             .collect()
     }
 
-    /// Returns the policies of a pod that allow nothing because they exceed a budget of their namespace.
+    /// Returns the policies of a pod that allow nothing because they exceed a budget of their
+    /// namespace.
     pub(crate) fn refused(&self, pod: &NamespacedName) -> Vec<PolicyName> {
         self.record_names_of(pod)
             .filter(|name| {
@@ -172,12 +168,17 @@ impl Policies {
     }
 }
 
-/// The other side of a connection.
+/// Whether a rule can match at least one port or ICMP type.
+fn can_match_a_port(rule: &PolicyRule) -> bool {
+    rule.own_ports() != Some(&[]) || !rule.port_names.is_empty() || !rule.icmp_types.is_empty()
+}
+
+/// The other end of a denied connection, as seen from the pod that the policies select.
 #[derive(Clone, Copy)]
 struct Peer<'a> {
     lookup: &'a PolicyLookup,
     labels: Option<&'a Labels>,
-    /// The cluster of the policies.
+    /// The name of the local cluster, in which the policies are defined.
     cluster: &'a ClusterName,
 }
 
@@ -196,21 +197,17 @@ impl Peer<'_> {
         Some(differences)
     }
 
+    /// Returns the reasons why one peer selector of a rule does not match the other end of the
+    /// connection. The result is empty if the selector matches.
     fn compare_peer(self, peer: &PolicyPeer) -> Vec<Difference> {
-        let role = self.word();
-        let other = |text: String| {
-            vec![Difference {
-                weight: KIND_WEIGHT,
-                text,
-            }]
-        };
+        let role = self.role();
         match (peer, self.labels) {
             (PolicyPeer::Pods(selector), Some(labels)) => {
-                let failed = selector
+                let failed_expressions = selector
                     .expressions
                     .iter()
                     .filter(|expression| !expression.holds(labels));
-                failed
+                failed_expressions
                     .map(|expression| difference(expression, labels, role))
                     .collect()
             }
@@ -226,7 +223,7 @@ impl Peer<'_> {
                 }]
             }
             (PolicyPeer::Pods(_), None) | (PolicyPeer::Entity(_), _) => {
-                other(format!("{role} is {}", self.kind()))
+                vec![self.kind_difference()]
             }
             (
                 PolicyPeer::Addresses {
@@ -237,27 +234,43 @@ impl Peer<'_> {
                 _,
             ) => {
                 let address = IpAddr::from(self.lookup.peer_address);
-                let is_outside =
-                    self.lookup.peer == identity::WORLD || self.lookup.peer > identity::MAX;
-                if !*mesh && !is_outside {
-                    other(format!("{role} is {}", self.kind()))
+                if !*mesh && !self.is_outside_mesh() {
+                    vec![self.kind_difference()]
                 } else if !range.contains(address)
                     || except.iter().any(|except| except.contains(address))
                 {
-                    let weight = if is_outside {
-                        LABEL_WEIGHT
-                    } else {
-                        KIND_WEIGHT
-                    };
-                    vec![Difference {
-                        weight,
-                        text: format!("{role} has the address {address}"),
-                    }]
+                    vec![self.address_difference(address)]
                 } else {
                     Vec::new()
                 }
             }
         }
+    }
+
+    /// Describes the mismatch with a rule that selects another kind of peer, such as nodes instead
+    /// of pods.
+    fn kind_difference(self) -> Difference {
+        Difference {
+            weight: KIND_WEIGHT,
+            text: format!("{} is {}", self.role(), self.kind()),
+        }
+    }
+
+    /// Describes the mismatch with a CIDR rule that does not cover the peer's address.
+    fn address_difference(self, address: IpAddr) -> Difference {
+        let weight = if self.is_outside_mesh() {
+            LABEL_WEIGHT
+        } else {
+            KIND_WEIGHT
+        };
+        Difference {
+            weight,
+            text: format!("{} has the address {address}", self.role()),
+        }
+    }
+
+    const fn is_outside_mesh(self) -> bool {
+        self.lookup.peer == identity::WORLD || self.lookup.peer > identity::MAX
     }
 
     fn compare_ports(self, rule: &PolicyRule) -> Option<Difference> {
@@ -280,7 +293,7 @@ impl Peer<'_> {
         })
     }
 
-    const fn word(self) -> &'static str {
+    const fn role(self) -> &'static str {
         match self.lookup.direction {
             Direction::Ingress => "the client",
             Direction::Egress => "the server",
@@ -300,9 +313,7 @@ impl Peer<'_> {
         let is_pod = (identity::FIRST_ALLOCATED..=identity::MAX).contains(&self.lookup.peer);
         match entity {
             Entity::All => true,
-            Entity::World => {
-                self.lookup.peer == identity::WORLD || self.lookup.peer > identity::MAX
-            }
+            Entity::World => self.is_outside_mesh(),
             Entity::Cluster if is_pod => {
                 let cluster = self.labels.and_then(|labels| labels.get(CLUSTER_LABEL));
                 cluster.is_some_and(|cluster| cluster.value() == self.cluster.as_str())
@@ -317,7 +328,7 @@ impl Peer<'_> {
     }
 }
 
-/// Says how labels differ from a condition that they do not fulfil.
+/// Describes why a peer's labels do not satisfy an expression of a label selector.
 fn difference(expression: &LabelExpression, labels: &Labels, role: &str) -> Difference {
     let key = expression.key.key.as_str();
     let value = labels.get(key).map(|label| label.value().to_owned());
@@ -344,7 +355,7 @@ fn difference(expression: &LabelExpression, labels: &Labels, role: &str) -> Diff
     Difference { weight, text }
 }
 
-/// Says what a rule allows.
+/// Describes the peers and ports that a rule allows, such as `other nodes at port 80/TCP`.
 fn describe(rule: &PolicyRule, direction: Direction) -> String {
     let peers = match rule.own_peers() {
         None => "all peers".to_owned(),
@@ -413,6 +424,7 @@ fn describe_peer(peer: &PolicyPeer) -> String {
     }
 }
 
+/// Describes a pod selector in words, such as `pods with app=web in namespace shop of cluster a`.
 fn describe_pods(selector: &Selector) -> String {
     let mut labels = Vec::new();
     let mut namespaces = Vec::new();
@@ -434,7 +446,7 @@ fn describe_pods(selector: &Selector) -> String {
             (NAMESPACE_LABEL, LabelOperator::NotIn) => {
                 namespaces.push(format!("namespaces other than {values}"));
             }
-            // Every pod has a cluster label and a namespace label.
+            // Omit existence checks, because every pod has a cluster label and a namespace label.
             (CLUSTER_LABEL | NAMESPACE_LABEL, _) => {}
             _ => {
                 let namespace_key = key.strip_prefix(NAMESPACE_LABELS_PREFIX);

@@ -1,10 +1,10 @@
-//! Replaces peers in rules by their addresses, if identities do not tell them apart.
+//! Resolves policy peers to IP addresses where security identities cannot distinguish them:
 //!
 //! - the backends of services
 //! - pods that a rule selects by a label that identities leave out ([`Policy::pod_labels`])
 //!
-//! Other clusters publish such labels on request. If one does not, the rule allows none of its pods, or denies all that its other
-//! conditions select.
+//! Remote clusters publish such labels on request. If a cluster does not, an allow rule matches
+//! none of its pods, and a deny rule matches all pods that the rule's other conditions select.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -26,7 +26,7 @@ pub(super) fn are_needed(policy: &Policy) -> bool {
     rules(policy).any(|rule| !rule.services.is_empty()) || selectors(policy).next().is_some()
 }
 
-/// Whether a rule may select pods of an identity by a label that identities leave out.
+/// Whether a rule that selects on non-identity labels may match pods with these identity labels.
 pub(super) fn may_include(policy: &Policy, labels: &Labels) -> bool {
     selectors(policy).any(|(_, selector)| selector.may_select(labels))
 }
@@ -56,7 +56,8 @@ pub(super) fn include(policy: &Policy, labels: &Labels, pod: &LocalPod) -> bool 
         .any(|(_, ByAddress { selector, .. })| selector::selects_pod(selector, labels, &pod.labels))
 }
 
-/// Returns the policy with the addresses of its peers, and the first problem with the pods of another cluster.
+/// Returns a copy of a policy in which services, and selectors on non-identity labels, are replaced
+/// by IP addresses. Also returns the first problem in resolving the pods of a remote cluster.
 pub(super) fn with_addresses(
     name: &NamespacedName,
     policy: &Policy,
@@ -72,17 +73,7 @@ pub(super) fn with_addresses(
         .chain(&mut policy.egress)
         .flatten()
     {
-        let is_in_rule =
-            |service: &NamespacedName| rule.services.iter().any(|name| is_named(service, name));
-        let services = context
-            .backends
-            .iter()
-            .filter(|(service, _)| is_in_rule(service));
-        let mut addresses: BTreeSet<IpAddr> = services
-            .flat_map(|(_, addresses)| addresses)
-            .copied()
-            .collect();
-
+        let mut addresses = context.service_backends_of(rule);
         let peers = rule.own_peers().map(|peers| {
             let mut kept_peers = Vec::new();
             for peer in peers {
@@ -92,22 +83,15 @@ pub(super) fn with_addresses(
                 };
                 addresses.extend(context.addresses_of(selector.selector));
 
-                let on_identity = Selector {
-                    expressions: selector.conditions_on_identity().cloned().collect(),
-                };
-                let identities = selectors.select(&on_identity, context);
-                let mut uncertain = Vec::new();
-                for cluster in context.peers.keys() {
-                    let remote_pods =
-                        context.remote_addresses_of(name, selector, identities, cluster);
-                    addresses.extend(remote_pods.addresses);
-                    problem = problem.take().or(remote_pods.problem);
-                    if remote_pods.is_uncertain {
-                        uncertain.push(cluster.to_string());
-                    }
-                }
-                if rule.deny && !uncertain.is_empty() {
-                    kept_peers.push(PolicyPeer::Pods(selector.by_identity_in(uncertain)));
+                let remote_pods = context.select_in_remote_clusters(name, selector, selectors);
+                addresses.extend(remote_pods.addresses);
+                problem = problem.take().or(remote_pods.problem);
+
+                // A deny rule must fail closed. In clusters where addresses may be missing, deny
+                // every pod whose identity the selector may match.
+                if rule.deny && !remote_pods.uncertain_clusters.is_empty() {
+                    let broad_selector = selector.by_identity_in(remote_pods.uncertain_clusters);
+                    kept_peers.push(PolicyPeer::Pods(broad_selector));
                 }
             }
             kept_peers
@@ -125,11 +109,12 @@ pub(super) fn with_addresses(
     (policy, problem)
 }
 
-/// A selector with labels that identities leave out.
+/// A pod selector that must be resolved to IP addresses, because it uses labels that are not part
+/// of security identities.
 #[derive(Clone, Copy)]
 struct ByAddress<'a> {
     selector: &'a Selector,
-    /// The label keys that identities leave out ([`Policy::pod_labels`]).
+    /// The keys of the labels that are not part of security identities ([`Policy::pod_labels`]).
     left_out: &'a BTreeSet<String>,
 }
 
@@ -180,16 +165,17 @@ impl<'a> ByAddress<'a> {
 
     /// Whether the selector matches a remote pod. Returns `None` if a label is not published.
     fn selects_remote(self, identity: &Labels, owner: &IpOwner) -> Option<bool> {
-        let mut others = BTreeMap::new();
+        let mut extra_labels = BTreeMap::new();
         for key in self
             .selector
             .expressions
             .iter()
             .map(|expression| &expression.key.key)
         {
-            // The other cluster may have the label in its identities.
+            // Skip the lookup if the remote cluster already includes the label in the pod's
+            // identity.
             if self.left_out.contains(key) && identity.get(key).is_none() {
-                others.extend(
+                extra_labels.extend(
                     owner
                         .pod_labels()?
                         .get(key)?
@@ -198,7 +184,11 @@ impl<'a> ByAddress<'a> {
                 );
             }
         }
-        Some(selector::selects_pod(self.selector, identity, &others))
+        Some(selector::selects_pod(
+            self.selector,
+            identity,
+            &extra_labels,
+        ))
     }
 }
 
@@ -211,9 +201,55 @@ struct RemotePods {
     problem: Option<Problem>,
 }
 
+/// The pods that a selector matches across all remote clusters.
+#[derive(Default)]
+struct RemoteSelection {
+    addresses: Vec<IpAddr>,
+    /// The clusters in which the selector may match further pods whose addresses are not listed.
+    uncertain_clusters: Vec<String>,
+    problem: Option<Problem>,
+}
+
 impl PolicyContext<'_> {
+    /// Returns the backend addresses of the services that a rule names.
+    fn service_backends_of(&self, rule: &PolicyRule) -> BTreeSet<IpAddr> {
+        self.backends
+            .iter()
+            .filter(|(service, _)| rule.services.iter().any(|name| is_named(service, name)))
+            .flat_map(|(_, addresses)| addresses)
+            .copied()
+            .collect()
+    }
+
+    /// Resolves a selector to pod addresses in every remote cluster, and keeps the first problem.
+    fn select_in_remote_clusters(
+        &self,
+        policy: &NamespacedName,
+        selector: ByAddress<'_>,
+        selectors: &mut SelectorCache,
+    ) -> RemoteSelection {
+        let identity_selector = Selector {
+            expressions: selector.conditions_on_identity().cloned().collect(),
+        };
+        let identities = selectors.select(&identity_selector, self);
+
+        let mut selection = RemoteSelection::default();
+        for cluster in self.peers.keys() {
+            let remote_pods = self.remote_addresses_of(policy, selector, identities, cluster);
+            selection.addresses.extend(remote_pods.addresses);
+            selection.problem = selection.problem.or(remote_pods.problem);
+            if remote_pods.is_uncertain {
+                selection.uncertain_clusters.push(cluster.to_string());
+            }
+        }
+        selection
+    }
+
     /// Returns the addresses of the pods in a remote cluster that a selector matches. `identities`
     /// holds the identities in all clusters that the selector may match.
+    ///
+    /// The result is marked as uncertain if it has too many addresses, if a pod cannot be resolved,
+    /// or if no pod with a candidate identity has published its labels.
     fn remote_addresses_of(
         &self,
         policy: &NamespacedName,
@@ -234,15 +270,15 @@ impl PolicyContext<'_> {
         }
 
         let mut addresses = Vec::new();
-        let mut has_known = false;
-        let mut has_unknown = false;
+        let mut has_published_labels = false;
+        let mut has_unresolved_pod = false;
         for (ip, owner) in records.ips() {
             let Some(labels) = identities.get(&owner.identity) else {
                 continue;
             };
             let address = ip.covered().network();
             let is_selected = selector.selects_remote(labels, owner);
-            has_known |= is_selected.is_some();
+            has_published_labels |= is_selected.is_some();
             match is_selected {
                 Some(false) => {}
                 Some(true) if is_single(*ip) => {
@@ -251,7 +287,8 @@ impl PolicyContext<'_> {
                         addresses.push(address);
                     }
                 }
-                Some(true) | None => has_unknown = true,
+                // A pod cannot be resolved if its record is a whole CIDR, or lacks the labels.
+                Some(true) | None => has_unresolved_pod = true,
             }
         }
 
@@ -265,11 +302,11 @@ impl PolicyContext<'_> {
                 limit: MAX_ADDRESSES,
             })
         } else {
-            has_unknown.then_some(Problem::UnpublishedLabels { policy, cluster })
+            has_unresolved_pod.then_some(Problem::UnpublishedLabels { policy, cluster })
         };
         RemotePods {
             addresses,
-            is_uncertain: problem.is_some() || !has_known,
+            is_uncertain: problem.is_some() || !has_published_labels,
             problem,
         }
     }
@@ -294,7 +331,13 @@ pub(super) fn rules(policy: &Policy) -> impl Iterator<Item = &PolicyRule> {
 }
 
 fn selectors(policy: &Policy) -> impl Iterator<Item = (&PolicyRule, ByAddress<'_>)> {
-    let rules = rules(policy).filter(|_| !policy.pod_labels.is_empty());
+    let has_pod_labels = !policy.pod_labels.is_empty();
+    let rules = if has_pod_labels {
+        Some(rules(policy))
+    } else {
+        None
+    };
+    let rules = rules.into_iter().flatten();
     let peers = rules.flat_map(|rule| rule.peers.iter().flatten().map(move |peer| (rule, peer)));
     peers.filter_map(|(rule, peer)| Some((rule, ByAddress::of(peer, &policy.pod_labels)?)))
 }

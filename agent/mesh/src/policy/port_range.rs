@@ -5,14 +5,15 @@ use std::ops::RangeInclusive;
 
 use landbridge_bpf_maps::PolicyKey;
 
-/// Returns the smallest set of prefixes with exactly these ports: first port and prefix length of each.
+/// Returns the fewest port prefixes that cover exactly a port range, each as its first port and
+/// its prefix length.
 pub(super) fn prefixes(ports: RangeInclusive<u16>) -> impl Iterator<Item = (u16, u8)> {
     let mut next = u32::from(*ports.start());
     let end = u32::from(*ports.end()) + 1;
     iter::from_fn(move || {
         let first = u16::try_from(next).ok()?;
         let left = end.checked_sub(next).filter(|left| *left > 0)?;
-        // The largest prefix that starts here and does not exceed the range.
+        // Take the largest prefix that starts at the next port and stays within the port range.
         let wildcard_bits = next.trailing_zeros().min(left.ilog2()).min(u16::BITS);
         next += 1 << wildcard_bits;
         let bits = u8::try_from(u16::BITS - wildcard_bits).ok()?;

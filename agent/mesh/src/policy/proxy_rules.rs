@@ -1,4 +1,4 @@
-//! The rules that the node's proxy evaluates: the part of the rule sets that is about ports with rules for layer 7 or mTLS.
+//! The policy rules that the node's proxy evaluates, which cover the ports with L7 or mTLS rules.
 //!
 //! The BPF programs pass only the peer's identity to the proxy. The proxy looks up the rules with
 //! the same function as the programs, so that new rules also apply to open connections.
@@ -25,7 +25,7 @@ use super::{PolicyLookup, PolicyName, hash};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ProxyRules {
-    /// The pods, indexed by each of their addresses.
+    /// The local pods that have L7 or mTLS rules, indexed by each of their IP addresses.
     pub pods: BTreeMap<IpAddr, ProxiedPod>,
     /// The rule sets, indexed by their ID in the BPF maps.
     pub rule_sets: BTreeMap<u32, ProxyRuleSet>,
@@ -36,7 +36,7 @@ pub struct ProxyRules {
     pub trust_domains: BTreeMap<u32, Arc<TrustDomain>>,
 }
 
-/// The CAs that may sign for the pods of one cluster.
+/// The CAs that may sign certificates for the pods of one cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrustDomain {
     pub cluster: ClusterName,
@@ -74,7 +74,7 @@ pub struct ProxiedPod {
     /// The IDs of the pod's rule sets. One of the two sets may have no L7 rules.
     pub ingress: u32,
     pub egress: u32,
-    /// Audit mode: requests that no rule allows pass, too.
+    /// Whether the pod is in audit mode, in which the proxy forwards requests that no rule allows.
     pub is_audited: bool,
 }
 
@@ -85,7 +85,7 @@ pub struct ProxyRuleSet {
     pub lists: Vec<RuleList>,
     /// The IP protocols and port ranges that have L7 or mTLS rules.
     pub ports: Vec<(u8, RangeInclusive<u16>)>,
-    /// The selectors of `toFQDNs`.
+    /// The DNS name patterns of the `toFQDNs` rules, each with the peer number that represents it.
     pub selectors: BTreeMap<DnsPattern, NameSelector>,
     /// Whether the rule set requires mTLS for any connection.
     #[serde(default)]
@@ -97,7 +97,7 @@ pub struct ProxyRuleSet {
     pub(super) unused_forms: u16,
 }
 
-/// The fields of a [`PolicyKey`] without its set, in the same order.
+/// A [`PolicyKey`] without its rule set ID: peer, port, protocol, peer kind and port prefix length.
 pub(super) type Key = (u32, [u8; 2], u8, u8, u8);
 
 /// The L7 requests that a rule allows. Many policy keys share the same list.
@@ -116,7 +116,7 @@ pub struct Allowed {
     pub everything: bool,
     /// The indexes into [`ProxyRuleSet::lists`] of the L7 rule lists that apply to the connection.
     pub lists: BTreeSet<usize>,
-    /// The connection must have mTLS.
+    /// Whether the connection must use mTLS.
     pub is_authenticated: bool,
 }
 
@@ -125,7 +125,8 @@ pub struct Allowed {
 pub struct NameSelector {
     /// The number that represents the selector as a peer in the `POLICY` map.
     pub number: u32,
-    /// Selectors with the same value allow the same ports and requests, so that an address needs only one of them.
+    /// A hash of the ports and requests that the `toFQDNs` selector allows. If several selectors
+    /// have the same hash, an IP address needs to be associated with only one of them.
     pub ports: u32,
 }
 
@@ -133,7 +134,7 @@ impl ProxyRuleSet {
     /// Returns the requests that are allowed on a connection. `selectors` holds the numbers of the
     /// `toFQDNs` selectors that match the DNS names of the peer's address.
     ///
-    /// `None` if no peer has rules for layer 7 or mTLS at the port.
+    /// Returns `None` if the destination port has no L7 or mTLS rules for any peer.
     pub fn find(
         &self,
         lookup: &PolicyLookup,
@@ -150,7 +151,8 @@ impl ProxyRuleSet {
             *rule_protocol == protocol && ports.contains(&u16::from_be_bytes(port))
         })?;
 
-        // The address may be in a CIDR of a rule that is newer than the connection.
+        // A CIDR rule for an external address may have been added after the connection was opened.
+        // Replace the `world` identity with a CIDR identity, so that the lookup checks CIDR rules.
         let is_outside = lookup.peer == identity::WORLD && direction == Direction::Egress;
         let peer = if is_outside {
             identity::FIRST_LOCAL
@@ -165,7 +167,10 @@ impl ProxyRuleSet {
         // Skip the rules for pods with unknown identities, because the BPF programs check them for
         // each packet.
         let unused_forms = KeyForms(self.unused_forms | KeyForms::UNKNOWN_PODS.0);
-        let verdicts = [peer].iter().chain(selectors).fold(0, |verdicts, peer| {
+
+        // Combine the verdict flags for the peer's identity and for each `toFQDNs` selector.
+        let mut verdicts = 0;
+        for peer in std::iter::once(&peer).chain(selectors) {
             let mut query = PolicyQuery {
                 set: PolicySet(1),
                 peer: *peer,
@@ -175,34 +180,30 @@ impl ProxyRuleSet {
                 port_prefixes: self.port_prefixes,
                 unused_forms,
             };
-            verdicts
-                | matching(&finder, &mut query, |_| {
-                    self.block_around(lookup.peer_address.into())
-                })
-        });
+            verdicts |= matching(&finder, &mut query, |_| {
+                self.block_around(lookup.peer_address.into())
+            });
+        }
 
-        let everything = verdicts & PolicyVerdict::Allow as u8 != 0;
-        let denied = Allowed {
-            is_authenticated: verdicts & PolicyEntry::AUTHENTICATION != 0,
-            ..Allowed::default()
-        };
-        let is_allowed = Decision::of(verdicts) == Decision::Allow;
-        Some(if is_allowed {
-            Allowed {
-                everything,
-                lists: finder.lists.into_inner(),
-                ..denied
-            }
-        } else {
-            denied
+        let is_authenticated = verdicts & PolicyEntry::AUTHENTICATION != 0;
+        if Decision::of(verdicts) != Decision::Allow {
+            return Some(Allowed {
+                is_authenticated,
+                ..Allowed::default()
+            });
+        }
+        Some(Allowed {
+            everything: verdicts & PolicyVerdict::Allow as u8 != 0,
+            lists: finder.lists.into_inner(),
+            is_authenticated,
         })
     }
 
     fn block_around(&self, address: IpAddr) -> BlockEntry {
-        let mut around = (0..=128)
+        let mut prefixes = (0..=128)
             .rev()
             .filter_map(|len| IpPrefix::containing(address, len).ok());
-        let [outside, mesh] = around
+        let [outside, mesh] = prefixes
             .find_map(|cidr| self.blocks.get(&cidr))
             .copied()
             .unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Converts egress rules with [port names](super::named_ports) to rules for the pods that have these ports.
+//! Converts egress rules with [port names](super::named_ports) to rules for the pods that have
+//! these ports.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,12 +23,47 @@ use crate::records::Records;
 /// number of ports with the same name.
 const MAX_PORTS: usize = 4 * MAX_ADDRESSES;
 
-/// Pods that a rule applies to.
+/// A destination pod, or all pods of an identity, that an egress rule with a named port selects.
 struct Receiver<'a> {
     /// The address of a single pod, or `None` for all pods with the identity.
     address: Option<IpAddr>,
     identity: NumericIdentity,
     ports: &'a BTreeSet<NamedPort>,
+}
+
+impl Receiver<'_> {
+    /// Adds policy keys to `rule_set` for the ports of these pods that `rule` refers to by name.
+    fn add_rules(
+        &self,
+        rule: &PolicyRule,
+        verdict: PolicyVerdict,
+        list: Option<&RuleList>,
+        rule_set: &mut RuleSet,
+    ) {
+        let keys = named_ports::named(&rule.port_names, self.ports).flat_map(named_port);
+        if let Some(address) = self.address {
+            let block = IpBlock {
+                range: IpPrefix::host(address),
+                except: Vec::new(),
+                mesh: true,
+            };
+            let keys: Vec<_> = keys.collect();
+            rule_set.by_address.add(vec![block], &keys, verdict, list);
+        } else {
+            for key in keys {
+                rule_set.add_with(self.identity_key(key), verdict, list);
+            }
+        }
+    }
+
+    /// Returns the policy key that matches `ports` on all pods with the receiver's identity.
+    fn identity_key(&self, ports: PolicyKey) -> PolicyKey {
+        PolicyKey {
+            peer: self.identity.0,
+            kind: PeerKind::Identity as u8,
+            ..ports
+        }
+    }
 }
 
 impl PolicyContext<'_> {
@@ -49,43 +85,18 @@ impl PolicyContext<'_> {
         } else {
             PolicyVerdict::Allow
         };
-        let key_for = |peer: u32, ports: PolicyKey| PolicyKey {
-            peer,
-            kind: PeerKind::Identity as u8,
-            ..ports
-        };
 
         for (cluster, records) in self.all_records() {
-            let selected = self.selected(rule, cluster, records, receivers);
-            if self.is_within_limits(cluster, &selected) {
-                for Receiver {
-                    address,
-                    identity,
-                    ports,
-                } in selected
-                {
-                    let keys = named_ports::named(&rule.port_names, ports).flat_map(named_port);
-                    if let Some(address) = address {
-                        let block = IpBlock {
-                            range: IpPrefix::host(address),
-                            except: Vec::new(),
-                            mesh: true,
-                        };
-                        rule_set.by_address.add(
-                            vec![block],
-                            &keys.collect::<Vec<_>>(),
-                            verdict,
-                            list,
-                        );
-                    } else {
-                        keys.for_each(|key| {
-                            rule_set.add_with(key_for(identity.0, key), verdict, list);
-                        });
-                    }
+            let selected_pods = self.selected(rule, cluster, records, receivers);
+            if self.is_within_limits(cluster, &selected_pods) {
+                for receiver in selected_pods {
+                    receiver.add_rules(rule, verdict, list, rule_set);
                 }
             } else if rule.deny {
-                for receiver in selected {
-                    rule_set.add(key_for(receiver.identity.0, PolicyKey::default()), verdict);
+                // The cluster has too many pods or ports to list, so fail closed and deny all
+                // ports.
+                for receiver in selected_pods {
+                    rule_set.add(receiver.identity_key(PolicyKey::default()), verdict);
                 }
             }
         }
@@ -103,11 +114,11 @@ impl PolicyContext<'_> {
             .iter()
             .flatten()
             .filter(|rule| !rule.port_names.is_empty());
-        let may_matter =
+        let may_exceed_limits =
             |cluster| receivers.has_addresses(cluster) || receivers.count(cluster) > MAX_PORTS;
         let (cluster, _) = rules.find_map(|rule| {
             self.all_records()
-                .filter(|(cluster, _)| may_matter(cluster))
+                .filter(|(cluster, _)| may_exceed_limits(cluster))
                 .find(|(cluster, records)| {
                     !self.is_within_limits(
                         cluster,
@@ -124,7 +135,8 @@ impl PolicyContext<'_> {
         })
     }
 
-    /// The pods of a cluster that a rule applies to.
+    /// Returns the pods of a cluster that an egress rule selects and that declare one of its port
+    /// names.
     fn selected<'r>(
         &self,
         rule: &PolicyRule,
@@ -166,7 +178,8 @@ impl PolicyContext<'_> {
         *cluster == self.local.cluster || (addresses <= MAX_ADDRESSES && ports <= MAX_PORTS)
     }
 
-    /// Whether a rule applies to a pod. `address` is `None` if it makes no difference.
+    /// Whether a rule selects a pod as a peer. `address` is `None` if the pod is matched by
+    /// identity only.
     fn is_peer(
         &self,
         rule: &PolicyRule,
@@ -196,7 +209,8 @@ impl PolicyContext<'_> {
     }
 }
 
-/// Looks up the port names of a rule in a cluster. Returns each identity with its labels and ports, and skips unknown ones.
+/// Looks up the port names of a rule in a cluster. Returns each identity with its labels and ports,
+/// and skips identities whose labels are unknown.
 fn with_names_of<'r>(
     rule: &PolicyRule,
     cluster: &ClusterName,

@@ -1,4 +1,5 @@
-//! Matches requests with the rules for layer 7. The proxy enforces the result; `why` and `policy preview` predict it.
+//! Matches requests against L7 policy rules. The proxy enforces the result, and the `why` and
+//! `policy preview` commands predict it.
 
 mod target;
 
@@ -108,29 +109,15 @@ impl Request {
                 },
                 Layer7Rules::Http(rules),
             ) => {
-                let matcher = HttpMatcher::new(rules);
-                let host = host.as_deref().map(str::as_bytes);
-                let matching = |target| {
-                    matcher
-                        .matching(method, host, target)
-                        .map(|index| &rules[index])
-                };
-
-                // Only a rule that ignores the path can allow an ambiguous one.
-                let Some(forms) = RequestTarget::new(target) else {
-                    let allowing = matching(target).find(|rule| rule.path.is_none());
-                    return allowing.map(ToString::to_string);
-                };
-                if let Some(decoded) = &forms.decoded {
-                    matching(decoded).next()?;
-                }
-                matching(&forms.normal).next().map(ToString::to_string)
+                allowing_http_rule(rules, method, host.as_deref(), target).map(ToString::to_string)
             }
             (Self::Kafka { api, .. }, Layer7Rules::Kafka(_)) if api.is_always_allowed() => {
                 Some(api.to_string())
             }
             (Self::Kafka { api, topic }, Layer7Rules::Kafka(rules)) => {
-                let allowing = rules.iter().find(|rule| {
+                let allowing_rule = rules.iter().find(|rule| {
+                    // The request's version and client ID are unknown, so assume the rule's own
+                    // values.
                     let version = rule.version.unwrap_or_default();
                     let client = rule.client_id.as_deref().unwrap_or_default();
                     match topic {
@@ -140,7 +127,7 @@ impl Request {
                         None => rule.covers(*api, version, client.as_bytes()),
                     }
                 });
-                allowing.map(ToString::to_string)
+                allowing_rule.map(ToString::to_string)
             }
             (Self::Tls { server_name }, Layer7Rules::ServerNames(names)) => names
                 .iter()
@@ -151,7 +138,33 @@ impl Request {
     }
 }
 
-/// Reads an HTTP request: `GET /admin`, or `GET http://shop.example/admin`.
+/// Returns the first rule that allows an HTTP request, ignoring conditions on headers.
+fn allowing_http_rule<'r>(
+    rules: &'r [HttpRule],
+    method: &str,
+    host: Option<&str>,
+    target: &str,
+) -> Option<&'r HttpRule> {
+    let matcher = HttpMatcher::new(rules);
+    let host = host.map(str::as_bytes);
+    let matching_rules = |target| {
+        matcher
+            .matching(method, host, target)
+            .map(|index| &rules[index])
+    };
+
+    // An invalid or ambiguous path can only be allowed by a rule that has no path condition.
+    let Some(forms) = RequestTarget::new(target) else {
+        return matching_rules(target).find(|rule| rule.path.is_none());
+    };
+    // Some servers decode escaped slashes, so the rules must also allow the decoded path.
+    if let Some(decoded) = &forms.decoded {
+        matching_rules(decoded).next()?;
+    }
+    matching_rules(&forms.normal).next()
+}
+
+/// Parses an HTTP request such as `GET /admin` or `GET http://shop.example/admin`.
 impl FromStr for Request {
     type Err = String;
 

@@ -19,9 +19,10 @@ use super::{IpFamilies, PolicyContext, ResolvedPolicy, port_range, selector, unk
 use crate::maps::protocol_numbers;
 
 impl PolicyContext<'_> {
-    /// Resolves a policy for pods with these named ports.
+    /// Converts a policy to ingress and egress rule sets. `own_ports` are the named ports of the
+    /// pods that the policy applies to, and `receivers` holds the named ports of destination pods.
     ///
-    /// Returns `None` if there are more rules than the map has entries.
+    /// Returns `None` if the rules do not fit into the policy map.
     pub(super) fn resolve(
         &self,
         record: &NamespacedName,
@@ -70,66 +71,23 @@ impl PolicyContext<'_> {
     ) -> Option<RuleSet> {
         let mut rule_set = RuleSet::default();
         for rule in rules {
-            let verdict = if rule.deny {
-                PolicyVerdict::Deny
-            } else {
-                PolicyVerdict::Allow
-            };
-            let list = rule.layer7.clone().map(|rules| RuleList {
-                record: Some(record.clone()),
-                rules,
-            });
-            let dns = rule.dns.as_ref().map(|dns| {
-                (
-                    dns_ports(dns),
-                    RuleList {
-                        record: None,
-                        rules: Arc::new(Layer7Rules::Dns(dns.names.clone())),
-                    },
-                )
-            });
-            let authenticated = ports(Some(&rule.authenticated_ports()));
-            let mut ports = ports(rule.own_ports());
-            ports.extend(named_port_keys(rule));
-            ports.extend(rule.icmp_types.iter().copied().map(icmp));
+            let keys = RuleKeys::new(record, rule, named_port_keys(rule));
 
-            let selectors = rule
+            let fqdn_peers = rule
                 .names
                 .iter()
                 .map(|name| (PeerKind::Identity, number_of(name)));
-            for (kind, peer) in peers(rule).into_iter().chain(selectors) {
-                let with_peer = |key: &PolicyKey| PolicyKey {
-                    peer,
-                    kind: kind as u8,
-                    ..*key
-                };
-                if let Some((dns_keys, dns_rules)) = &dns {
-                    for key in dns_keys {
-                        rule_set.add_with(with_peer(key), verdict, Some(dns_rules));
-                    }
-                }
-                for key in &ports {
-                    rule_set.add_with(with_peer(key), verdict, list.as_ref());
-                }
-                for key in &authenticated {
-                    rule_set.authenticate(with_peer(key));
-                }
+            for (kind, peer) in peers(rule).into_iter().chain(fqdn_peers) {
+                keys.add_for_peer(kind, peer, &mut rule_set);
                 if rule_set.len() > self.limits.policy {
                     return None;
                 }
             }
 
             rule_set.selectors.extend(rule.names.iter().cloned());
-            rule_set
-                .by_address
-                .add(blocks(rule), &ports, verdict, list.as_ref());
-            if let Some((ports, names)) = dns {
-                rule_set
-                    .by_address
-                    .add(blocks(rule), &ports, verdict, Some(&names));
-            }
+            keys.add_for_cidrs(rule, &mut rule_set);
             if let Some(receivers) = receivers {
-                self.add_receiver_rules(rule, list.as_ref(), receivers, &mut rule_set);
+                self.add_receiver_rules(rule, keys.l7_rules.as_ref(), receivers, &mut rule_set);
             }
             if rule_set.len() > self.limits.policy {
                 return None;
@@ -159,8 +117,9 @@ impl PolicyContext<'_> {
         resolved_peers
     }
 
-    /// Whether ranges in a rule cover all addresses outside of the mesh. Clients that another node forwards have the
-    /// identity of the world, but not their own address.
+    /// Whether the CIDRs of a rule cover all addresses outside the mesh, so that the rule must also
+    /// match the `world` identity. External clients that another node forwards arrive with that
+    /// identity, but without their original address.
     fn is_world(&self, peers: &[PolicyPeer], deny: bool) -> bool {
         let covers = |is_ipv4: bool| {
             peers.iter().any(|peer| match peer {
@@ -186,6 +145,8 @@ impl PolicyContext<'_> {
     }
 
     /// Appends the policy map peers for a pod selector to `resolved_peers`.
+    ///
+    /// If the selector is part of a deny rule (`deny`), pods with unknown labels are included.
     pub(super) fn pods(
         &self,
         selector: &Selector,
@@ -194,8 +155,8 @@ impl PolicyContext<'_> {
         resolved_peers: &mut Vec<(PeerKind, u32)>,
     ) {
         match selector::clusters(selector) {
-            // The selector matches whole clusters, including pods that are not known yet. One rule per
-            // cluster is enough.
+            // The selector matches whole clusters, including pods that are not known yet. One rule
+            // per cluster is enough.
             Some(selector::Clusters::All) => resolved_peers.push((PeerKind::Mesh, 0)),
             Some(selector::Clusters::Named(names)) => {
                 let named = self
@@ -212,7 +173,8 @@ impl PolicyContext<'_> {
                         .map(|identity| (PeerKind::Identity, identity.0)),
                 );
 
-                // A deny rule may also select pods whose labels have not arrived yet.
+                // A deny rule must fail closed, so also match pods whose labels have not arrived
+                // yet.
                 if deny {
                     let clusters = self
                         .all_records()
@@ -233,8 +195,8 @@ impl PolicyContext<'_> {
                     (PeerKind::Identity, identity::FIRST_LOCAL),
                 ]
             }
-            // As in Cilium, nodes of all clusters have the same identity, so that this includes nodes of
-            // other clusters.
+            // As in Cilium, the nodes of all clusters share one identity, so the `cluster` entity
+            // also matches the nodes of remote clusters.
             Entity::Cluster => vec![
                 (PeerKind::Cluster, u32::from(self.local.id.get())),
                 (PeerKind::Identity, identity::HOST),
@@ -253,7 +215,91 @@ impl PolicyContext<'_> {
     }
 }
 
-/// The peers of a rule that are CIDRs.
+/// The ports and the verdict of one policy rule, as policy keys whose peer is not set yet.
+struct RuleKeys {
+    verdict: PolicyVerdict,
+    port_keys: Vec<PolicyKey>,
+    l7_rules: Option<RuleList>,
+    /// The policy keys for the ports on which the rule requires mTLS.
+    mtls_keys: Vec<PolicyKey>,
+    dns: Option<DnsKeys>,
+}
+
+/// The DNS server ports of a policy rule, and the names that pods may query there.
+struct DnsKeys {
+    port_keys: Vec<PolicyKey>,
+    rules: RuleList,
+}
+
+impl RuleKeys {
+    fn new(record: &NamespacedName, rule: &PolicyRule, named_port_keys: Vec<PolicyKey>) -> Self {
+        let verdict = if rule.deny {
+            PolicyVerdict::Deny
+        } else {
+            PolicyVerdict::Allow
+        };
+        let l7_rules = rule.layer7.clone().map(|rules| RuleList {
+            record: Some(record.clone()),
+            rules,
+        });
+        let dns = rule.dns.as_ref().map(|dns| DnsKeys {
+            port_keys: dns_ports(dns),
+            rules: RuleList {
+                record: None,
+                rules: Arc::new(Layer7Rules::Dns(dns.names.clone())),
+            },
+        });
+
+        let mut port_keys = ports(rule.own_ports());
+        port_keys.extend(named_port_keys);
+        port_keys.extend(rule.icmp_types.iter().copied().map(icmp));
+
+        Self {
+            verdict,
+            port_keys,
+            l7_rules,
+            mtls_keys: ports(Some(&rule.authenticated_ports())),
+            dns,
+        }
+    }
+
+    /// Adds the rule's policy keys for one peer to `rule_set`.
+    fn add_for_peer(&self, kind: PeerKind, peer: u32, rule_set: &mut RuleSet) {
+        let with_peer = |key: &PolicyKey| PolicyKey {
+            peer,
+            kind: kind as u8,
+            ..*key
+        };
+
+        if let Some(dns) = &self.dns {
+            for key in &dns.port_keys {
+                rule_set.add_with(with_peer(key), self.verdict, Some(&dns.rules));
+            }
+        }
+        for key in &self.port_keys {
+            rule_set.add_with(with_peer(key), self.verdict, self.l7_rules.as_ref());
+        }
+        for key in &self.mtls_keys {
+            rule_set.authenticate(with_peer(key));
+        }
+    }
+
+    /// Adds the rule's policy keys for all CIDRs that `rule` selects to `rule_set`.
+    fn add_for_cidrs(&self, rule: &PolicyRule, rule_set: &mut RuleSet) {
+        let cidr_rules = &mut rule_set.by_address;
+        cidr_rules.add(
+            blocks(rule),
+            &self.port_keys,
+            self.verdict,
+            self.l7_rules.as_ref(),
+        );
+        if let Some(dns) = &self.dns {
+            cidr_rules.add(blocks(rule), &dns.port_keys, self.verdict, Some(&dns.rules));
+        }
+    }
+}
+
+/// Returns the CIDRs that a rule selects as peers.
 fn blocks(rule: &PolicyRule) -> Vec<IpBlock> {
     let blocks = rule
         .own_peers()
@@ -274,7 +320,8 @@ fn blocks(rule: &PolicyRule) -> Vec<IpBlock> {
     blocks.collect()
 }
 
-/// Returns the rule keys for the ports of DNS servers, without a peer. The proxy speaks UDP and TCP.
+/// Returns the policy keys for the DNS server ports of a rule, with the peer left unset. Only
+/// single UDP and TCP ports are kept, because the DNS proxy supports no other protocols.
 fn dns_ports(rule: &DnsRule) -> Vec<PolicyKey> {
     let mut keys = ports(Some(&rule.ports));
     keys.retain(|key| {
@@ -310,6 +357,7 @@ pub(super) fn named_port(port: &NamedPort) -> Vec<PolicyKey> {
 }
 
 /// Returns a rule key for each protocol and port prefix, with the peer left unset.
+/// If `ports` is `None`, returns a single wildcard key that matches all traffic.
 pub(super) fn ports(ports: Option<&[PolicyPort]>) -> Vec<PolicyKey> {
     let Some(ports) = ports else {
         return vec![PolicyKey::default()];
@@ -333,7 +381,7 @@ pub(super) fn ports(ports: Option<&[PolicyPort]>) -> Vec<PolicyKey> {
             })
         };
         match port {
-            // All ports of all protocols. This includes protocols without ports.
+            // The wildcard key matches all protocols, including protocols without ports.
             None if *protocol == Protocol::Any => keys.push(PolicyKey::default()),
             None => keys.extend(keys_for_prefix((0, 0))),
             Some(first) => {

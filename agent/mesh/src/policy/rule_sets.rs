@@ -1,9 +1,9 @@
 //! Rule sets, and the assignment of their IDs.
 //!
-//! - The ID is a hash of the rules, so that it is the same after a restart of the agent, and the maps do not
-//!   change.
-//! - If two rule sets have the same hash, the existing one keeps the ID, and the other one gets the next free
-//!   ID.
+//! - The ID is a hash of the rules, so that it is the same after a restart of the agent, and the
+//!   maps do not change.
+//! - If two rule sets have the same hash, the existing one keeps the ID, and the other one gets the
+//!   next free ID.
 //! - An ID is not reused in the update that makes it free, because endpoints still refer to it.
 //! - The set without rules always has the ID [`PolicySet::DENY_ALL`].
 
@@ -32,7 +32,8 @@ struct Proxied {
     lists: BTreeSet<RuleList>,
 }
 
-/// The rules for one direction of an endpoint. Their keys have no set ID.
+/// The policy rules for either ingress or egress of an endpoint. The rule set ID in their keys is
+/// left unset until the rules are converted to BPF map entries.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RuleSet {
     rules: BTreeMap<PolicyKey, PolicyVerdict>,
@@ -41,7 +42,8 @@ pub(super) struct RuleSet {
     blocks: BTreeMap<IpPrefix, BlockEntry>,
     /// The entries of `rules` that send packets to the proxy.
     proxied: BTreeMap<PolicyKey, Proxied>,
-    /// Connections that must have mTLS, if they are allowed. `rules` need not have these keys.
+    /// The policy keys whose connections must use mTLS. Such a key need not have an allow or deny
+    /// rule.
     authenticated: BTreeSet<PolicyKey>,
     /// The `toFQDNs` selectors that appear as peers in `rules`.
     pub(super) selectors: BTreeSet<DnsPattern>,
@@ -78,7 +80,7 @@ impl RuleSet {
         rules
     }
 
-    /// Adds a rule. If there are two rules for the same key, the one that denies stays.
+    /// Adds a rule. If an allow rule and a deny rule have the same key, the deny rule wins.
     pub(super) fn add(&mut self, key: PolicyKey, verdict: PolicyVerdict) {
         if let Some(proxied) = self.proxied.get_mut(&key) {
             proxied.allows_all = true;
@@ -134,7 +136,8 @@ impl RuleSet {
         )
     }
 
-    /// Whether a rule for DNS allows a name at any server. `None` without such rules.
+    /// Whether the rule set allows a DNS query for `name` to at least one server. Returns `None` if
+    /// the set has no DNS rules.
     pub(super) fn allows_query(&self, name: &str) -> Option<bool> {
         let dns_verdicts = || {
             let lists = self.proxied.iter().flat_map(|(key, proxied)| {
@@ -179,22 +182,10 @@ impl RuleSet {
             .chain(&self.authenticated)
             .map(|key| (key.protocol, ports_of(key).into_inner()))
             .collect();
-        let is_needed = |(key, _): &(&PolicyKey, u8)| {
-            let (first, last) = ports_of(key).into_inner();
-            // Of two prefixes that overlap, one contains the other.
-            let within = (key.protocol, (first, 0))..=(key.protocol, (last, u16::MAX));
-            let around = |len: u8| {
-                let rest = u16::MAX >> len;
-                ports.contains(&(key.protocol, (first & !rest, first | rest)))
-            };
-            key.protocol == 0
-                || ports.range(within).next().is_some()
-                || (0..key.port_prefix_len).any(around)
-        };
 
         let entries = self
             .verdicts()
-            .filter(is_needed)
+            .filter(|(key, _)| overlaps_any(key, &ports))
             .map(|(key, verdict)| (key_of(key), verdict, self.list_indexes(key, &lists)));
         let mut entries: Vec<_> = entries.collect();
         entries.sort_by_key(|(key, ..)| *key);
@@ -355,8 +346,10 @@ impl RuleSet {
         self.unused_forms
     }
 
+    /// Hashes the rules, CIDRs and L7 rules of the set. The hash is the preferred ID of the set.
     fn hash(&self) -> u32 {
-        let bytes = self.verdicts().flat_map(|(key, verdict)| {
+        let mut bytes: Vec<u8> = Vec::new();
+        for (key, verdict) in self.verdicts() {
             let PolicyKey {
                 set: _,
                 peer,
@@ -366,21 +359,10 @@ impl RuleSet {
                 port_prefix_len,
                 reserved: _,
             } = *key;
-            let [a, b, c, d] = peer.to_be_bytes();
-            [
-                a,
-                b,
-                c,
-                d,
-                port[0],
-                port[1],
-                protocol,
-                kind,
-                port_prefix_len,
-                verdict,
-            ]
-        });
-        let mut bytes: Vec<u8> = bytes.collect();
+            bytes.extend(peer.to_be_bytes());
+            bytes.extend(port);
+            bytes.extend([protocol, kind, port_prefix_len, verdict]);
+        }
 
         for (cidr, entry) in &self.blocks {
             let key = cidr_key(*cidr);
@@ -396,6 +378,28 @@ impl RuleSet {
         }
         hash(&bytes)
     }
+}
+
+/// Whether a policy key matches any port in `prefixes`, which holds the IP protocol and the first
+/// and last port of each port prefix.
+fn overlaps_any(key: &PolicyKey, prefixes: &BTreeSet<(u8, (u16, u16))>) -> bool {
+    let matches_all_protocols = key.protocol == 0;
+    if matches_all_protocols {
+        return true;
+    }
+
+    // Two port prefixes overlap only if one contains the other, so check both directions.
+    let (first, last) = ports_of(key).into_inner();
+    let inner_prefixes = (key.protocol, (first, 0))..=(key.protocol, (last, u16::MAX));
+    let has_outer_prefix = |len: u8| {
+        let wildcard_bits = u16::MAX >> len;
+        prefixes.contains(&(
+            key.protocol,
+            (first & !wildcard_bits, first | wildcard_bits),
+        ))
+    };
+    prefixes.range(inner_prefixes).next().is_some()
+        || (0..key.port_prefix_len).any(has_outer_prefix)
 }
 
 /// The rule sets in use, with their IDs.
@@ -459,14 +463,14 @@ impl RuleSets {
             .collect()
     }
 
-    /// Finds a rule set in use.
+    /// Returns the rule set with the given ID, if the ID is in use.
     pub(super) fn find(&self, set: PolicySet) -> Option<&RuleSet> {
         self.ids
             .iter()
             .find_map(|(rule_set, id)| (*id == set).then_some(rule_set))
     }
 
-    /// Returns the rules of all sets in use.
+    /// Returns the BPF map entries for all rule sets that are in use.
     pub(super) fn entries(&self) -> RuleMaps {
         let entries = self.ids.iter().flat_map(|(rule_set, set)| {
             rule_set.verdicts().map(|(key, verdict)| {
@@ -490,11 +494,12 @@ impl RuleSets {
     }
 }
 
-/// Returns the rule sets that are left out, if all together need more than `limit` entries of a map.
+/// Returns the rule sets that are left out, if all together need more than `limit` entries of a
+/// map.
 ///
 /// Each set is paired with the namespace of its pods. Namespaces that need fewer entries are served
 /// first, and within a namespace smaller sets are served first. A namespace therefore loses nothing
-/// unless it needs more than its share.
+/// unless it needs more than its fair share of the map.
 pub(super) fn without_room<'a>(
     rule_sets: &[(&str, &'a RuleSet)],
     size: impl Fn(&RuleSet) -> usize,
@@ -523,6 +528,7 @@ pub(super) fn without_room<'a>(
     let mut with_room = BTreeSet::new();
     let mut without_room = BTreeSet::new();
     for (size, rule_set) in by_need.into_iter().flatten() {
+        // Several namespaces can use the same rule set, which takes up map entries only once.
         if size > room && !with_room.contains(rule_set) {
             without_room.insert(rule_set);
         } else if with_room.insert(rule_set) {

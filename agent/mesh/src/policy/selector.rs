@@ -31,7 +31,7 @@ pub(super) fn may_select_in(selector: &Selector, cluster: &ClusterName) -> bool 
     on_cluster.all(|expression| expression.holds(&labels))
 }
 
-/// A selection of whole clusters.
+/// The clusters that a pod selector matches in their entirety.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Clusters<'a> {
     All,

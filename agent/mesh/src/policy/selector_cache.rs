@@ -1,4 +1,5 @@
-//! The identities that selectors match. All identities of the mesh are checked only for a new selector.
+//! Caches the identities that each label selector matches, so that only a new selector requires a
+//! scan of all identities in the mesh.
 
 use std::collections::{BTreeMap, BTreeSet};
 

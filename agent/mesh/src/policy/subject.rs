@@ -15,7 +15,7 @@ use super::name::CLUSTERWIDE;
 /// Label with the namespace of a pod (Cilium, `PodNamespaceLabel`).
 pub(crate) const NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
 
-/// A policy without its rules.
+/// The pod selector of a policy record, which may be decodable even if the rules are not.
 #[derive(Serialize, Deserialize)]
 struct SubjectAlone {
     subject: Selector,
@@ -28,8 +28,9 @@ pub(super) fn of_unreadable(name: &NamespacedName, key: &str, value: &[u8]) -> S
     if let Ok(SubjectAlone { subject }) = SubjectAlone::decode(key, value) {
         return subject;
     }
-    // The apiserver appends a rule number or the kind of the policy to the namespace, after a dot. No
-    // namespace has a dot.
+
+    // Strip the rule number or policy kind that the apiserver appends to the namespace after a dot.
+    // Namespace names themselves cannot contain a dot.
     let namespace = match name.namespace.as_str().split_once('.') {
         Some((CLUSTERWIDE, _)) => return Selector::default(),
         Some((namespace, _)) => namespace,

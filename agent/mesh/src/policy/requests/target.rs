@@ -1,4 +1,5 @@
-//! The normal form of the target of an HTTP request (RFC 3986, section 6.2.2), so that rules and server see the same path.
+//! The normal form of the target of an HTTP request (RFC 3986, section 6.2.2), so that rules and
+//! server see the same path.
 
 use std::borrow::Cow;
 
@@ -18,16 +19,10 @@ impl<'a> RequestTarget<'a> {
     /// disagree about the directory that it refers to.
     pub fn new(target: &'a str) -> Option<Self> {
         let (path, query) = target.split_at(target.find('?').unwrap_or(target.len()));
-        let bytes = path.as_bytes();
-        let is_plain = |(index, byte): (usize, &u8)| match byte {
-            b'%' | b'\\' => false,
-            b'/' => !matches!(bytes.get(index + 1), Some(b'/' | b'.')),
-            _ => true,
-        };
         if !path.starts_with('/') && target != "*" {
             return None;
         }
-        if bytes.iter().enumerate().all(is_plain) {
+        if is_plain(path) {
             return Some(Self {
                 normal: target.into(),
                 decoded: None,
@@ -39,17 +34,7 @@ impl<'a> RequestTarget<'a> {
             .iter()
             .fold(normal.clone(), |path, slash| path.replace(slash, "/"));
 
-        // Java servers strip path parameters first, so `..;x` means the parent directory. Some
-        // other servers decode the path twice.
-        let is_dots = |segment: &str| {
-            let segment = segment
-                .to_ascii_lowercase()
-                .replace("%252e", ".")
-                .replace("%3b", ";")
-                .replace("%252f", ";");
-            matches!(segment.split(';').next(), Some("." | ".."))
-        };
-        if decoded.split('/').any(is_dots) {
+        if decoded.split('/').any(may_be_dot_segment) {
             return None;
         }
 
@@ -61,7 +46,31 @@ impl<'a> RequestTarget<'a> {
     }
 }
 
-/// Decodes letters, digits and `-._~`. `None` for an invalid escape, and for NUL.
+/// Whether a path needs no normalization, because it contains no `%`, `\`, `//` or `/.`.
+fn is_plain(path: &str) -> bool {
+    let bytes = path.as_bytes();
+    bytes.iter().enumerate().all(|(index, byte)| match byte {
+        b'%' | b'\\' => false,
+        b'/' => !matches!(bytes.get(index + 1), Some(b'/' | b'.')),
+        _ => true,
+    })
+}
+
+/// Whether a server may interpret a path segment as `.` or `..`.
+///
+/// Java servers strip path parameters first, so `..;x` means the parent directory. Some other
+/// servers decode the path twice.
+fn may_be_dot_segment(segment: &str) -> bool {
+    let segment = segment
+        .to_ascii_lowercase()
+        .replace("%252e", ".")
+        .replace("%3b", ";")
+        .replace("%252f", ";");
+    matches!(segment.split(';').next(), Some("." | ".."))
+}
+
+/// Decodes the percent-encoded letters, digits and `-._~` in a path. Returns `None` if an escape
+/// sequence is invalid or encodes NUL.
 fn unescaped(path: &str) -> Option<String> {
     let mut parts = path.split('%');
     let mut plain = parts.next()?.to_owned();
