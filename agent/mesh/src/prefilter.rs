@@ -25,7 +25,8 @@ pub(crate) enum Needed {
     Server,
 }
 
-/// The prefilters of a cluster. Cheap to clone and to compare, but [`Prefilter::keys`] takes a while.
+/// The prefilters of a cluster. Cheap to clone and to compare, but [`Prefilter::keys`] takes a
+/// while.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Prefilter {
     pub(crate) lists: PrefilterLists,
@@ -44,6 +45,9 @@ impl Prefilter {
         self.keys_within(PREFILTER_LEN as usize)
     }
 
+    /// Returns at most `room` sorted prefilter map keys, and a message for each object that is not
+    /// fully applied. An object that does not fit is skipped, as is a CIDR that blocks a needed
+    /// destination.
     fn keys_within(&self, room: usize) -> (Vec<PrefilterKey>, Vec<String>) {
         let cut_off = self.cut_off();
         let mut keys = Vec::new();
@@ -57,21 +61,22 @@ impl Prefilter {
                 continue;
             }
 
-            let accepted = cidrs.iter().filter(|cidr| cut_off(**cidr).is_none());
-            keys.extend(accepted.map(|cidr| PrefilterKey::new(cidr_key(*cidr))));
-            let refused = previous_len + cidrs.len() - keys.len();
-            if refused > 0
+            let accepted_cidrs = cidrs.iter().filter(|cidr| cut_off(**cidr).is_none());
+            keys.extend(accepted_cidrs.map(|cidr| PrefilterKey::new(cidr_key(*cidr))));
+            let refused_count = previous_len + cidrs.len() - keys.len();
+            if refused_count > 0
                 && let Some((cidr, (prefix, needed))) =
                     cidrs.iter().find_map(|cidr| Some((cidr, cut_off(*cidr)?)))
             {
                 problems.push(format!(
-                    "Prefilter {name}: refused {refused} of its CIDRs, such as {cidr}, which would cut off {needed} at {prefix}; use \
+                    "Prefilter {name}: refused {refused_count} of its CIDRs, such as {cidr}, which would cut off {needed} at {prefix}; use \
                      smaller CIDRs"
                 ));
             }
         }
 
-        // The lists are often already sorted, in which case the stable sort only has to merge them.
+        // The CIDR lists are often already sorted, so use the stable sort, which only has to merge
+        // them.
         keys.sort();
         keys.dedup();
         (keys, problems)

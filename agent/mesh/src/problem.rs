@@ -12,8 +12,8 @@ use crate::{AddressOwner, FullMap, NodeRef};
 
 /// Why [`Mesh::apply`](crate::Mesh::apply) has rejected the value of a key.
 ///
-/// A rejected record counts as absent. The exception is a policy that cannot be read: it blocks all pods that
-/// it may select.
+/// A rejected record counts as absent. The exception is a policy that cannot be read: it blocks all
+/// pods that it may select.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
     #[error(transparent)]
@@ -121,9 +121,10 @@ pub enum Problem {
     AddressClaims {
         /// The cluster that publishes the addresses.
         cluster: ClusterName,
-        /// Number of ignored addresses.
+        /// The number of addresses that are ignored because the publishing cluster does not own
+        /// them.
         addresses: usize,
-        /// The first ignored address.
+        /// The first ignored address, which the message shows as an example.
         example: String,
     },
     #[error(
@@ -144,7 +145,9 @@ pub enum Problem {
         "some connections with mTLS fail, because the map policy is full: raise its size with --map-size"
     )]
     NoRoomForAuthentication,
-    #[error("a migration is not finished, so not all policies hold: see clusterctl migrate")]
+    #[error(
+        "a migration is not finished, so not all policies are enforced: see clusterctl migrate"
+    )]
     Migration,
     #[error(
         "Prefilter objects have no effect behind another CNI, which has the uplinks: delete them"
@@ -158,7 +161,8 @@ pub enum Problem {
         pods: usize,
         example: NamespacedName,
     },
-    /// If two services have the same address and port, the first one by name gets it.
+    /// Two services declare the same address and port. The service whose name sorts first is
+    /// served.
     #[error("service {service} is not reachable at {address}, which belongs to service {holder}")]
     FrontendTaken {
         service: NamespacedName,
@@ -254,7 +258,7 @@ pub enum Problem {
         map: FullMap,
     },
     #[error(
-        "second tries of service {service} stay in its preferred clusters: the backends of others do not fit into BPF map {} \
+        "connection retries of service {service} stay in its preferred clusters: the backends of other clusters do not fit into BPF map {} \
          with {} entries; raise --map-size {}=… of the agent", map.name, map.size, map.name
     )]
     StandbyWithoutRoom {
@@ -297,7 +301,7 @@ pub enum Problem {
 }
 
 impl Problem {
-    /// Whether a service had too little room in the maps.
+    /// Whether the problem is that a service does not fully fit into the BPF maps.
     pub(crate) const fn is_full_service_map(&self) -> bool {
         matches!(
             self,

@@ -6,8 +6,8 @@
 //!        └─ no cluster ID yet ──► undecoded ◄──────────┘   decoded again when the ID changes
 //! ```
 //!
-//! A record can arrive before the configuration of its cluster, which has the ID. The order makes no
-//! difference.
+//! A record can arrive before the cluster configuration that contains the cluster ID. The result
+//! does not depend on the order of arrival.
 
 mod remote_service;
 
@@ -24,7 +24,8 @@ use landbridge_kvstore_schema::{
 pub(crate) use self::remote_service::RemoteService;
 use crate::address_ranges::{Blocks, Range, Ranges};
 
-/// The records of one cluster. They are decoded once the ID of the cluster is known.
+/// The nodes, identities, IPs and services that one cluster publishes in the store. These records
+/// are decoded once the cluster ID is known.
 #[derive(Clone, Debug)]
 pub(crate) struct Records {
     keyspace: Keyspace,
@@ -32,15 +33,15 @@ pub(crate) struct Records {
     nodes: BTreeMap<ObjectName, Node>,
     identities: BTreeMap<NumericIdentity, Labels>,
     ips: BTreeMap<IpOrPrefix, IpOwner>,
-    /// The most recent pod details of each identity, for sharing between its pods.
+    /// The named ports and labels last seen for each identity, so that its pods can share one copy.
     details: BTreeMap<NumericIdentity, Arc<PodDetails>>,
     services: BTreeMap<NamespacedName, RemoteService>,
-    /// The address blocks that contain the keys of `ips`.
+    /// The /16 and /64 address blocks that contain an address with an IP record.
     ip_blocks: Blocks,
-    /// The address blocks that contain the backends of `services`.
+    /// The /16 and /64 address blocks that contain a service backend.
     backend_blocks: Blocks,
-    /// Values that are not decoded: with an error if they were rejected, without one while the cluster ID is
-    /// unknown.
+    /// The raw values of store records that could not be decoded. A rejected value is kept with its
+    /// error, while a value that is waiting for the cluster ID has no error.
     undecoded: BTreeMap<RecordName, (Vec<u8>, Option<RecordError>)>,
     /// The record kinds for which all records of the cluster have been received.
     pub(crate) synced: BTreeSet<Kind>,
@@ -51,7 +52,7 @@ pub(crate) struct Records {
 pub(crate) struct IpOwner {
     pub(crate) identity: NumericIdentity,
     pub(crate) host: Option<IpAddr>,
-    /// `namespace/name`. It is a `Box<str>` to save memory, because the mesh may have half a million pods.
+    /// The pod's `namespace/name`, boxed to save memory in a mesh with half a million pods.
     pod: Option<Box<str>>,
     /// The pod fields that only policies need, or `None` if the pod has none. Pods with the same
     /// identity share the value to save memory.
@@ -98,7 +99,8 @@ impl Records {
         &self.ips
     }
 
-    /// Returns `false` only if there is no record for the address. This is faster than a lookup.
+    /// Whether the cluster may have an IP record for an address. This check is faster than a
+    /// lookup, but can return false positives.
     pub(crate) fn may_have(&self, address: IpAddr) -> bool {
         self.ip_blocks.may_contain(address)
     }
@@ -108,7 +110,7 @@ impl Records {
         self.ip_blocks.iter()
     }
 
-    /// The addresses in `cidr` that have a record.
+    /// Returns the addresses in `cidr` for which the cluster has published an IP record.
     pub(crate) fn addresses_within(&self, cidr: IpPrefix) -> impl Iterator<Item = IpAddr> {
         let following = self.ips.range(IpOrPrefix::address(cidr.network())..);
         following
@@ -120,7 +122,7 @@ impl Records {
         &self.services
     }
 
-    /// Returns the backends that this cluster has for a service, or for an import.
+    /// Returns the backends that this cluster publishes for a Service or a `ServiceImport`.
     pub(crate) fn service(&self, name: &NamespacedName) -> Option<&RemoteService> {
         self.services.get(&name.shared_name())
     }
@@ -138,7 +140,7 @@ impl Records {
         matching_services.map(|(name, _)| name)
     }
 
-    /// Errors of the rejected records.
+    /// Returns the decoding error of each store record that was rejected.
     pub(crate) fn rejected(&self) -> impl Iterator<Item = &RecordError> {
         self.undecoded
             .values()
@@ -166,10 +168,10 @@ impl Records {
             && self.synced.is_empty()
     }
 
-    /// Sets a record, or deletes it if there is no value.
+    /// Inserts or replaces a store record, or deletes the record if `value` is `None`.
     ///
     /// # Errors
-    /// [`RecordError`] if the value is rejected. The record counts as absent then.
+    /// Returns [`RecordError`] if the value is rejected. The record is then treated as absent.
     pub(crate) fn apply(
         &mut self,
         name: RecordName,
@@ -201,11 +203,13 @@ impl Records {
         let values = self.take_values();
         self.id = id;
         for (name, value) in values {
-            // `apply` keeps rejected values with their error.
+            // The result can be ignored, because `apply` stores each rejected value with its error.
             let _ = self.apply(name, Some(&value));
         }
     }
 
+    /// Decodes a store record and adds it to the collection for its kind. Nothing changes on an
+    /// error.
     fn insert(
         &mut self,
         origin: &Origin,
@@ -223,19 +227,7 @@ impl Records {
             }
             RecordName::Ip(ip) => {
                 let pair = IpIdentityPair::decode(origin, *ip, value)?;
-                let pod = NamespacedName::new(&pair.namespace, &pair.pod_name).ok();
-                let pod = pod.map(|pod| pod.to_string().into_boxed_str());
-                let details = PodDetails {
-                    named_ports: pair.named_ports,
-                    pod_labels: pair.pod_labels,
-                };
-                let details = self.share_details(pair.identity, details);
-                let owner = IpOwner {
-                    identity: pair.identity,
-                    host: pair.host_ip,
-                    pod,
-                    details,
-                };
+                let owner = self.ip_owner(pair);
                 self.ips.insert(*ip, owner);
                 self.ip_blocks.insert(ip.covered().network());
             }
@@ -246,10 +238,26 @@ impl Records {
                 }
                 self.services.insert(service.clone(), decoded);
             }
-            // Endpoint slices have no more information than services, and agents do not use exports.
+            // Ignore endpoint slices, which add nothing to services, and exports, which agents
+            // never use.
             RecordName::EndpointSlice(_) | RecordName::ServiceExport(_) => {}
         }
         Ok(())
+    }
+
+    /// Converts an IP record to the compact form that the agent keeps in memory.
+    fn ip_owner(&mut self, pair: IpIdentityPair) -> IpOwner {
+        let pod = NamespacedName::new(&pair.namespace, &pair.pod_name).ok();
+        let details = PodDetails {
+            named_ports: pair.named_ports,
+            pod_labels: pair.pod_labels,
+        };
+        IpOwner {
+            identity: pair.identity,
+            host: pair.host_ip,
+            pod: pod.map(|pod| pod.to_string().into_boxed_str()),
+            details: self.share_details(pair.identity, details),
+        }
     }
 
     /// Wraps `details` in an `Arc`, reusing the identity's previous details if they are equal.
@@ -300,8 +308,8 @@ impl Records {
 
     /// Removes all records and returns them as encoded store values.
     ///
-    /// It encodes decoded records again. The cluster ID rarely changes, so that it is not worth the memory to
-    /// keep all values.
+    /// Decoded records are re-encoded. This is only needed when the cluster ID changes, which is
+    /// too rare to justify keeping all raw values in memory.
     fn take_values(&mut self) -> Vec<(RecordName, Vec<u8>)> {
         let undecoded = std::mem::take(&mut self.undecoded)
             .into_iter()
@@ -358,7 +366,7 @@ impl IpOwner {
         self.details.as_ref().map(|details| &details.pod_labels)
     }
 
-    /// The pod with the address, if the record has a valid name.
+    /// Returns the pod that owns the IP address, if the IP record contains a valid pod name.
     pub(crate) fn pod(&self) -> Option<NamespacedName> {
         let (namespace, name) = self.pod.as_deref()?.split_once('/')?;
         NamespacedName::new(namespace, name).ok()
@@ -404,7 +412,7 @@ pub(crate) fn set_record<T: LandbridgeRecord>(
     result
 }
 
-/// Sets a record of this cluster, or deletes it if there is no value.
+/// Decodes a store record of the local cluster into `records`, or deletes it if `value` is `None`.
 pub(crate) fn own_record<T: LandbridgeRecord>(
     records: &mut BTreeMap<NamespacedName, T>,
     name: NamespacedName,

@@ -6,8 +6,8 @@
 //! port of a service, namespace ───┘
 //! ```
 //!
-//! Host names and paths are looked up, so the number of routes hardly matters. The order is that of Gateway API 1.6
-//! (`HTTPRouteRule.matches`).
+//! Host names and paths are indexed, so lookup time hardly depends on the number of routes. Matches
+//! take precedence as specified in Gateway API 1.6 (`HTTPRouteRule.matches`).
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -35,7 +35,8 @@ pub struct Routing {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RouteNeeds {
     pub(crate) backends: BTreeSet<BackendPort>,
-    /// For each namespace, the ports of other namespaces' services for which it has routes of its own.
+    /// For each namespace, the service ports in other namespaces that it has attached routes to.
+    /// Gateway API calls these consumer routes.
     pub(crate) consumers: BTreeMap<ObjectName, BTreeSet<BackendPort>>,
 }
 
@@ -51,7 +52,8 @@ pub enum ListenerPort {
 pub struct RouteTables {
     /// The listeners of each Gateway, by port.
     gateways: BTreeMap<NamespacedName, BTreeMap<ListenerPort, ByHost<RoutedListener>>>,
-    /// The routes of each service port, by client namespace. The key `None` covers all other clients.
+    /// The routes of each service port, by client namespace. The key `None` covers all other
+    /// clients.
     services: BTreeMap<BackendPort, BTreeMap<Option<ObjectName>, RouteTable>>,
 }
 
@@ -71,7 +73,7 @@ pub struct RoutedRequest<'a> {
     pub method: &'a str,
     /// The host name in lower case, without a port.
     pub host: &'a str,
-    /// The normalized path.
+    /// The normalized path of the request, without the query string.
     pub path: &'a str,
     pub query: &'a str,
 }
@@ -83,15 +85,15 @@ pub struct RouteEntry {
     pub name: Arc<str>,
     route: Arc<Route>,
     rule_index: usize,
-    /// The index of the match within its rule.
+    /// The index of this condition in the route rule's `matches` list.
     match_index: usize,
     /// The regular expressions for the path, each header and each query parameter, in that order.
     /// They are compiled on first use.
     patterns: OnceLock<Box<[Option<Regex>]>>,
 }
 
-/// Values by host name. A key is an exact name, a wildcard suffix such as `.example.com`, or the
-/// empty string, which matches every host.
+/// A map that is keyed by host name. A key is an exact name, a wildcard suffix such as
+/// `.example.com`, or the empty string, which matches every host.
 #[derive(Debug)]
 struct ByHost<T>(BTreeMap<Box<str>, T>);
 
@@ -100,7 +102,7 @@ struct ByHost<T>(BTreeMap<Box<str>, T>);
 struct Paths {
     exact: BTreeMap<Box<str>, Vec<RouteEntry>>,
     patterns: Vec<RouteEntry>,
-    /// The entries by path prefix. The keys have no trailing `/`.
+    /// The route conditions of type `PathPrefix`, keyed by the prefix without a trailing `/`.
     prefixes: BTreeMap<Box<str>, Vec<RouteEntry>>,
 }
 
@@ -139,6 +141,8 @@ impl Routing {
         }
     }
 
+    /// Collects the service ports that routes forward to, and the service ports that have routes
+    /// for the clients of a single namespace.
     pub(crate) fn needs(&self) -> RouteNeeds {
         let backends = self
             .routes
@@ -176,6 +180,7 @@ impl Routing {
 }
 
 impl RouteTables {
+    /// Builds a route table for each Gateway listener, and for each service port that has routes.
     pub fn new(routing: &Routing) -> Self {
         // Among equally specific matches, the oldest route wins, and then the first by name.
         let mut routes: Vec<_> = routing.routes.iter().collect();
@@ -212,13 +217,10 @@ impl RouteTables {
                                 port,
                                 is_udp: false,
                             };
-                            tables
-                                .services
-                                .entry(port)
-                                .or_default()
-                                .entry(clients.clone())
-                                .or_default()
-                                .add("", name, route);
+                            let client_tables = tables.services.entry(port).or_default();
+                            let table = client_tables.entry(clients.clone()).or_default();
+                            // The empty host name makes the route match requests for every host.
+                            table.add("", name, route);
                         }
                     }
                 }
@@ -226,27 +228,40 @@ impl RouteTables {
         }
 
         for (name, gateway) in &routing.gateways {
-            let ports = tables.gateways.entry(name.clone()).or_default();
-            for listener in &gateway.listeners {
-                let routes = listener_routes
+            tables.add_gateway(name, gateway, |listener| {
+                listener_routes
                     .remove(&(name, &listener.name))
-                    .unwrap_or_default();
-                let port = if listener.protocol == ListenerProtocol::Udp {
-                    ListenerPort::Udp(listener.port)
-                } else {
-                    ListenerPort::Tcp(listener.port)
-                };
-                let port_listeners = ports.entry(port).or_default();
-                port_listeners.0.insert(
-                    host_key(&listener.hostname),
-                    RoutedListener {
-                        listener: listener.clone(),
-                        routes,
-                    },
-                );
-            }
+                    .unwrap_or_default()
+            });
         }
         tables
+    }
+
+    /// Indexes the listeners of a Gateway by port and host name. `take_routes` returns the routes
+    /// that are attached to a listener.
+    fn add_gateway<'g>(
+        &mut self,
+        name: &NamespacedName,
+        gateway: &'g Gateway,
+        mut take_routes: impl FnMut(&'g Listener) -> RouteTable,
+    ) {
+        let ports = self.gateways.entry(name.clone()).or_default();
+        for listener in &gateway.listeners {
+            let routes = take_routes(listener);
+            let port = if listener.protocol == ListenerProtocol::Udp {
+                ListenerPort::Udp(listener.port)
+            } else {
+                ListenerPort::Tcp(listener.port)
+            };
+            let port_listeners = ports.entry(port).or_default();
+            port_listeners.0.insert(
+                host_key(&listener.hostname),
+                RoutedListener {
+                    listener: listener.clone(),
+                    routes,
+                },
+            );
+        }
     }
 
     /// Returns a Gateway's listeners on `port`. Either all or none of these listeners use TLS.
@@ -349,9 +364,13 @@ impl RouteTable {
             .flatten()
     }
 
-    /// Adds the matches of a route. Routes must be added in order of precedence.
+    /// Indexes every match condition of a route under `hostname`. Routes must be added in order of
+    /// precedence, because the earlier of two equally specific conditions wins.
     fn add(&mut self, hostname: &str, name: &Arc<str>, route: &Arc<Route>) {
         let paths = self.0.0.entry(host_key(hostname)).or_default();
+
+        // For the same path, conditions with a method come first, then those with more headers, and
+        // then those with more query parameters.
         let rank = |condition: &RouteMatch| {
             Reverse((
                 condition.method.is_some(),
@@ -359,6 +378,7 @@ impl RouteTable {
                 condition.query_params.len(),
             ))
         };
+
         for (rule_index, RouteRule { matches, .. }) in route.rules.iter().enumerate() {
             for (match_index, condition) in matches.iter().enumerate() {
                 let path = condition.path.value.as_str();
@@ -377,18 +397,20 @@ impl RouteTable {
                     match_index,
                     patterns: OnceLock::new(),
                 };
-                // Most lists hold a single entry, so do not allocate room for more at first.
-                list.reserve_exact(usize::from(list.is_empty()));
-                list.insert(
-                    list.partition_point(|known| rank(known.condition()) <= rank(condition)),
-                    entry,
-                );
+
+                // Most paths have a single route condition, so allocate room for only one at first.
+                if list.is_empty() {
+                    list.reserve_exact(1);
+                }
+                let index =
+                    list.partition_point(|existing| rank(existing.condition()) <= rank(condition));
+                list.insert(index, entry);
             }
         }
     }
 }
 
-/// Returns the path after a rewrite or a redirect. `prefix` is the path of the match.
+/// Returns a request path after a rewrite or redirect. `prefix` is the path that the route matched.
 pub fn changed_path(path: &str, change: Option<&PathChange>, prefix: &str) -> String {
     let changed = match change {
         None => path.to_owned(),
@@ -431,8 +453,8 @@ impl RouteEntry {
         &self.rule().matches[self.match_index]
     }
 
-    /// Whether a request matches the method, path pattern, headers and query parameters. Exact paths
-    /// and prefixes are not checked, because the table lookup has already matched them.
+    /// Whether a request matches the method, path pattern, headers and query parameters. Exact
+    /// paths and prefixes are not checked, because the table lookup has already matched them.
     fn fits<'h>(
         &self,
         request: &RoutedRequest<'_>,
@@ -445,50 +467,76 @@ impl RouteEntry {
             query_params,
         } = self.condition();
 
-        let matches_pattern = |index: usize, value: &[u8]| {
-            let patterns = self.patterns.get_or_init(|| {
-                let values = headers
-                    .iter()
-                    .chain(query_params)
-                    .map(|condition| (condition.kind, &condition.value));
-                let conditions = [(path.kind, &path.value)].into_iter().chain(values);
-                conditions
-                    .map(|(kind, text)| {
-                        (kind == MatchKind::RegularExpression)
-                            .then(|| RouteMatch::pattern(text).ok())?
-                    })
-                    .collect()
-            });
-            patterns[index]
-                .as_ref()
-                .is_some_and(|pattern| pattern.is_match(value))
-        };
+        if method
+            .as_ref()
+            .is_some_and(|method| method != request.method)
+        {
+            return false;
+        }
 
-        let matches_value = |index: usize, condition: &ValueMatch, value: &[u8]| {
-            if condition.kind == MatchKind::RegularExpression {
-                matches_pattern(index, value)
-            } else {
-                condition.value.as_bytes() == value
-            }
-        };
-        let parameter = |name: &str| {
+        // Patterns are numbered in this order: the path, the headers, and the query parameters.
+        if path.kind == MatchKind::RegularExpression
+            && !self.matches_pattern(0, request.path.as_bytes())
+        {
+            return false;
+        }
+
+        let headers_match = (1..).zip(headers).all(|(index, condition)| {
+            header(&condition.name)
+                .is_some_and(|value| self.matches_value(index, condition, &value))
+        });
+        if !headers_match {
+            return false;
+        }
+
+        let query_parameter = |name: &str| {
             form_urlencoded::parse(request.query.as_bytes()).find(|(key, _)| key == name)
         };
+        let first_index = 1 + headers.len();
+        (first_index..).zip(query_params).all(|(index, condition)| {
+            query_parameter(&condition.name)
+                .is_some_and(|(_, value)| self.matches_value(index, condition, value.as_bytes()))
+        })
+    }
 
-        method
+    /// Whether the value of a header or query parameter satisfies a condition of the route.
+    fn matches_value(&self, pattern_index: usize, condition: &ValueMatch, value: &[u8]) -> bool {
+        if condition.kind == MatchKind::RegularExpression {
+            self.matches_pattern(pattern_index, value)
+        } else {
+            condition.value.as_bytes() == value
+        }
+    }
+
+    /// Whether a value matches one of the route's regular expressions. An invalid expression never
+    /// matches.
+    fn matches_pattern(&self, index: usize, value: &[u8]) -> bool {
+        let patterns = self.patterns.get_or_init(|| self.compile_patterns());
+        patterns[index]
             .as_ref()
-            .is_none_or(|method| method == request.method)
-            && (path.kind != MatchKind::RegularExpression
-                || matches_pattern(0, request.path.as_bytes()))
-            && (1..).zip(headers).all(|(index, condition)| {
-                header(&condition.name).is_some_and(|value| matches_value(index, condition, &value))
+            .is_some_and(|pattern| pattern.is_match(value))
+    }
+
+    /// Compiles the conditions on the path, the headers and the query parameters, in this order. A
+    /// condition that is not a valid regular expression yields `None`.
+    fn compile_patterns(&self) -> Box<[Option<Regex>]> {
+        let RouteMatch {
+            path,
+            headers,
+            query_params,
+            ..
+        } = self.condition();
+        let value_conditions = headers
+            .iter()
+            .chain(query_params)
+            .map(|condition| (condition.kind, &condition.value));
+        std::iter::once((path.kind, &path.value))
+            .chain(value_conditions)
+            .map(|(kind, text)| match kind {
+                MatchKind::RegularExpression => RouteMatch::pattern(text).ok(),
+                MatchKind::Exact | MatchKind::PathPrefix => None,
             })
-            && (1 + headers.len()..)
-                .zip(query_params)
-                .all(|(index, condition)| {
-                    parameter(&condition.name)
-                        .is_some_and(|(_, value)| matches_value(index, condition, value.as_bytes()))
-                })
+            .collect()
     }
 }
 

@@ -10,8 +10,8 @@ use landbridge_kvstore_schema::{
 /// The fields of a [`ClusterService`] record that the agent uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RemoteService {
-    /// The backend addresses, grouped by their settings. Most services have one group, or one group
-    /// per zone.
+    /// The backend addresses, grouped by their ports and zone hints. Most services have one group,
+    /// or one group per zone.
     groups: Box<[(BackendSettings, Box<[IpAddr]>)]>,
     /// The number of the service's pods that are not ready. See [`ClusterService::not_ready`].
     pub(crate) not_ready: u32,
@@ -87,13 +87,13 @@ impl RemoteService {
         local_ports: &'a [LocalPort],
     ) -> impl Iterator<Item = &'a str> + use<'a> {
         let name = self.port_name(name, local_ports);
-        let is_loose = self
+        let unnamed_matches_all = self
             .frontend
             .as_deref()
             .is_none_or(|(_, ports)| ports.len() == 1 && local_ports.len() == 1);
         let names = local_ports.iter().map(|port| port.name.as_str());
         names.filter(move |other| {
-            *other == name || is_loose && (other.is_empty() || name.is_empty())
+            *other == name || unnamed_matches_all && (other.is_empty() || name.is_empty())
         })
     }
 
