@@ -9,8 +9,8 @@
 //!
 //! [`backend_selection`](crate::services::backend_selection) selects among the candidates.
 //!
-//! Records of other clusters do not say whether a backend is draining (Cilium, `ClusterService`), so that all
-//! of them count as ready.
+//! The service records of remote clusters (Cilium's `ClusterService`) do not say whether a backend
+//! is draining, so all remote backends are treated as ready.
 
 pub(crate) mod backend_selection;
 pub(crate) mod backend_weights;
@@ -49,7 +49,7 @@ use crate::maps::protocol_numbers;
 use crate::names::NodeRef;
 use crate::nodes::ipcache::node_of;
 use crate::nodes::topology::Topology;
-use crate::records::Records;
+use crate::records::{Records, RemoteService};
 use crate::services::backend_selection::{Candidate, Candidates, Location, Member};
 use crate::services::failover::{Health, level};
 use crate::services::nearest_backends::Place;
@@ -69,12 +69,12 @@ pub struct ServiceSummary {
     pub addresses: Vec<IpAddr>,
     /// Whether the service uses backends of other clusters.
     pub global: bool,
-    /// The preferred clusters, for a global service only.
+    /// Which clusters' backends the service prefers. This applies only to global services.
     pub affinity: Affinity,
     pub backends: BTreeMap<ClusterName, BackendCount>,
 }
 
-/// Number of backends in a cluster.
+/// The number of backends that a service has in one cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackendCount {
     /// The number of ready and draining backends.
@@ -96,12 +96,12 @@ pub(crate) struct Services<'a> {
     pub(crate) local: &'a LocalNode,
     pub(crate) topology: &'a Topology,
     pub(crate) own: &'a Records,
-    /// Records of other clusters.
+    /// The nodes, identities, IPs and services that each remote cluster has published.
     pub(crate) remote: &'a BTreeMap<&'a ClusterName, &'a Records>,
     pub(crate) reachability: &'a Reachability,
     pub(crate) quality: &'a PathQuality,
     pub(crate) traffic: &'a Traffic,
-    /// The peers whose records may be outdated.
+    /// The remote clusters for which this agent's copy of the store records may be out of date.
     pub(crate) stale_peers: &'a BTreeSet<ClusterName>,
     pub(crate) reserved: ReservedPorts<'a>,
     /// Settings for direct server return. `None` if Landbridge runs alongside another CNI.
@@ -111,8 +111,50 @@ pub(crate) struct Services<'a> {
 /// Label with the zone of a node (Kubernetes, "Well-Known Labels").
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
+/// Tracks the free entries of the service BPF maps while services are added to them.
+struct MapBudget {
+    limits: MapLimits,
+    room: MapLimits,
+}
+
+/// The backend addresses that remote clusters publish without owning them, by cluster.
+#[derive(Default)]
+struct RejectedBackends(BTreeMap<ClusterName, RejectedAddresses>);
+
+struct RejectedAddresses {
+    count: usize,
+    example: String,
+}
+
+impl RejectedBackends {
+    fn add(&mut self, cluster: &ClusterName, service: &NamespacedName, address: IpAddr) {
+        let addresses = self
+            .0
+            .entry(cluster.clone())
+            .or_insert_with(|| RejectedAddresses {
+                count: 0,
+                example: format!("{address} of service {service}"),
+            });
+        addresses.count += 1;
+    }
+
+    fn into_problems(self) -> impl Iterator<Item = Problem> {
+        self.0
+            .into_iter()
+            .map(|(cluster, addresses)| Problem::AddressClaims {
+                cluster,
+                addresses: addresses.count,
+                example: addresses.example,
+            })
+    }
+}
+
 impl<'a> Services<'a> {
-    /// Returns all frontends of `services`, the client ranges of restricted ones, and problems.
+    /// Computes the BPF map contents for all `services` from scratch, skipping services that do not
+    /// fit within `limits`.
+    ///
+    /// Returns the frontends with their backends, the keys for `loadBalancerSourceRanges`, the
+    /// problems found, and the state that later incremental updates start from.
     pub(crate) fn frontends(
         &self,
         services: &'a BTreeMap<NamespacedName, LocalService>,
@@ -131,116 +173,130 @@ impl<'a> Services<'a> {
             .collect();
 
         let mut problems = Vec::new();
-        let mut room = limits.for_services();
-        let without_room = |service: &NamespacedName, name, size| Problem::ServiceWithoutRoom {
-            service: service.clone(),
-            map: FullMap { name, size },
+        let mut budget = MapBudget {
+            limits,
+            room: limits.for_services(),
         };
-        let served = self.with_room(services, &mut room, |service, map| {
-            let size = if map == "services" {
-                limits.services
-            } else {
-                limits.sources
-            };
-            problems.push(without_room(service, map, size));
-        });
+        let served_services = self.with_room(services, &mut budget, &mut problems);
         let served_names: BTreeSet<&NamespacedName> =
-            served.iter().map(|(name, _)| *name).collect();
+            served_services.iter().map(|(name, _)| *name).collect();
         let owners = frontends::owners(services, |name| served_names.contains(name), self.reserved);
 
         let mut all_specs: BTreeMap<ServiceKey, ServiceSpec> = BTreeMap::new();
         let mut sources = BTreeSet::new();
-        let mut claims: BTreeMap<ClusterName, (usize, String)> = BTreeMap::new();
+        let mut rejected_backends = RejectedBackends::default();
         let mut failovers = BTreeMap::new();
         let mut without_backends = BTreeSet::new();
 
         // Forget the slow starts of services that do not fit into the maps. These services are not
         // updated, so their next slow start step would stay due.
         slow_start.retain(|name| served_names.contains(name));
-        for (name, service) in served {
+        for (name, service) in served_services {
             let settings = settings_of(service, ids[name]);
             let candidates =
                 self.current_candidates(name, service, slow_start, |cluster, address| {
-                    claims
-                        .entry(cluster.clone())
-                        .or_insert_with(|| (0, format!("{address} of service {name}")))
-                        .0 += 1;
+                    rejected_backends.add(cluster, name, address);
                 });
             problems.extend(self.other_ports(name, service));
 
-            // Map entries are reserved for the service only if all of its frontends fit.
-            let mut service_specs: BTreeMap<ServiceKey, ServiceSpec> = BTreeMap::new();
-            let mut room_left = room;
-            let mut full_map = None;
-            for frontend in frontends::frontends_of(service) {
-                if service_specs.contains_key(&frontend.key) {
-                    continue;
-                }
-                let Some(owner) = owners.get(&frontend.internal_key()).copied() else {
-                    if frontend.key.scope == ServiceKey::INTERNAL {
-                        problems.push(self.reserved_frontend_problem(name, &frontend));
-                    }
-                    continue;
+            let select_backends = |frontend: &frontends::Frontend<'_>| {
+                let settings = ServiceSettings {
+                    is_restricted: frontend.is_restricted(service),
+                    is_for_this_node: frontend.is_for_this_node(&service.external),
+                    ..settings
                 };
-                if owner == name {
-                    let spec = service_specs.entry(frontend.key).or_insert_with(|| {
-                        let settings = ServiceSettings {
-                            is_restricted: frontend.is_restricted(service),
-                            is_for_this_node: frontend.is_for_this_node(&service.external),
-                            ..settings
-                        };
-                        candidates.select(service, &frontend, settings)
-                    });
-                    full_map =
-                        take_reduced_room(name, spec, &mut room_left, &limits, &mut problems);
-                    if full_map.is_some() {
-                        break;
-                    }
-                } else if frontend.key.scope == ServiceKey::INTERNAL {
-                    // Report the conflict only once: the external frontend has the same address.
-                    problems.push(Problem::FrontendTaken {
-                        service: name.clone(),
-                        address: frontend.describe(),
-                        holder: owner.clone(),
-                    });
-                }
-            }
+                candidates.select(service, frontend, settings)
+            };
+            let Some(service_specs) = self.owned_frontends(
+                name,
+                service,
+                &owners,
+                select_backends,
+                &mut budget,
+                &mut problems,
+            ) else {
+                continue;
+            };
 
-            if let Some(FullMap { name: map, size }) = full_map {
-                problems.push(without_room(name, map, size));
-            } else {
-                room = room_left;
-                failovers.extend(failover(name, service, &candidates, &service_specs));
-                if has_no_backends(service, &service_specs) {
-                    without_backends.insert(name.clone());
-                }
-                all_specs.extend(service_specs);
-                let ranges = service.external.source_ranges.iter();
-                sources
-                    .extend(ranges.map(|range| SourceKey::new(settings.service, cidr_key(*range))));
+            failovers.extend(failover(name, service, &candidates, &service_specs));
+            if has_no_backends(service, &service_specs) {
+                without_backends.insert(name.clone());
             }
+            all_specs.extend(service_specs);
+            let ranges = service.external.source_ranges.iter();
+            sources.extend(ranges.map(|range| SourceKey::new(settings.service, cidr_key(*range))));
         }
 
-        problems.extend(claims.into_iter().map(|(cluster, (addresses, example))| {
-            Problem::AddressClaims {
-                cluster,
-                addresses,
-                example,
-            }
-        }));
+        problems.extend(rejected_backends.into_problems());
         problems.sort_unstable();
         problems.dedup();
 
+        // If a map is full, any change may make room for another service. Recording no free room
+        // disables incremental updates.
         let is_full = problems.iter().any(Problem::is_full_service_map);
+        let free_room = if is_full { None } else { Some(budget.room) };
         let ids = ids
             .into_iter()
             .map(|(name, id)| (name.clone(), id))
             .collect();
-        let mut in_maps =
-            ServicesInMaps::new(services, self.reserved, ids, (!is_full).then_some(room));
+        let mut in_maps = ServicesInMaps::new(services, self.reserved, ids, free_room);
         in_maps.failovers = failovers;
         in_maps.without_backends = without_backends;
         (all_specs, sources, problems, in_maps)
+    }
+
+    /// Selects backends for each frontend whose address and port the service owns, and reserves the
+    /// map entries for them. Reports the service's other frontends in `problems`.
+    ///
+    /// If any frontend does not fit, reports a problem, reserves nothing and returns `None`.
+    fn owned_frontends(
+        &self,
+        name: &NamespacedName,
+        service: &LocalService,
+        owners: &BTreeMap<ServiceKey, &NamespacedName>,
+        select_backends: impl Fn(&frontends::Frontend<'_>) -> ServiceSpec,
+        budget: &mut MapBudget,
+        problems: &mut Vec<Problem>,
+    ) -> Option<BTreeMap<ServiceKey, ServiceSpec>> {
+        let mut specs: BTreeMap<ServiceKey, ServiceSpec> = BTreeMap::new();
+        let mut room_left = budget.room;
+        for frontend in frontends::frontends_of(service) {
+            if specs.contains_key(&frontend.key) {
+                continue;
+            }
+
+            let owner = owners.get(&frontend.internal_key()).copied();
+            if owner != Some(name) {
+                // The internal and the external frontend share an address, so report only one of
+                // them.
+                if frontend.key.scope == ServiceKey::INTERNAL {
+                    problems.push(match owner {
+                        Some(owner) => Problem::FrontendTaken {
+                            service: name.clone(),
+                            address: frontend.describe(),
+                            holder: owner.clone(),
+                        },
+                        None => self.reserved_frontend_problem(name, &frontend),
+                    });
+                }
+                continue;
+            }
+
+            let mut spec = select_backends(&frontend);
+            let full_map =
+                take_reduced_room(name, &mut spec, &mut room_left, &budget.limits, problems);
+            if let Some(map) = full_map {
+                problems.push(Problem::ServiceWithoutRoom {
+                    service: name.clone(),
+                    map,
+                });
+                return None;
+            }
+            specs.insert(frontend.key, spec);
+        }
+
+        budget.room = room_left;
+        Some(specs)
     }
 
     /// Returns the problem to report for a frontend at a pod address or at a reserved port.
@@ -258,57 +314,83 @@ impl<'a> Services<'a> {
         }
     }
 
-    /// Returns the services whose frontends and client ranges fit into the maps, and reserves map
-    /// entries for them. Passes each other service to `reject`, together with the map that is full.
-    ///
-    /// The smallest namespaces come first, so that many small services count like a large one.
+    /// Returns the services whose frontends and source ranges fit into the BPF maps, and reserves
+    /// map entries for them. Reports a problem for each service that does not fit.
     fn with_room(
         &self,
         services: &'a BTreeMap<NamespacedName, LocalService>,
-        room: &mut MapLimits,
-        mut reject: impl FnMut(&NamespacedName, &'static str),
+        budget: &mut MapBudget,
+        problems: &mut Vec<Problem>,
     ) -> Vec<(&'a NamespacedName, &'a LocalService)> {
-        let with_sizes = services.iter().map(|(name, service)| {
-            let frontends = frontends::frontends_of(service).count();
-            let mut backends = service.all_backends().count();
+        let MapBudget { limits, room } = budget;
+        let mut accepted_services = Vec::new();
+        for SizedService {
+            name,
+            service,
+            frontend_count,
+            ..
+        } in self.smallest_first(services)
+        {
+            let without_room = |map_name, size| Problem::ServiceWithoutRoom {
+                service: name.clone(),
+                map: FullMap {
+                    name: map_name,
+                    size,
+                },
+            };
+            let source_count = service.external.source_ranges.len();
+            if frontend_count > room.services {
+                problems.push(without_room("services", limits.services));
+            } else if source_count > room.sources {
+                problems.push(without_room("sources", limits.sources));
+            } else {
+                room.services -= frontend_count;
+                room.sources -= source_count;
+                accepted_services.push((name, service));
+            }
+        }
+        accepted_services
+    }
+
+    /// Sorts services by the number of map entries that their namespace needs, and then by their
+    /// own size. Many small services in a namespace therefore rank like a single large service.
+    fn smallest_first(
+        &self,
+        services: &'a BTreeMap<NamespacedName, LocalService>,
+    ) -> Vec<SizedService<'a>> {
+        let mut sized_services = Vec::with_capacity(services.len());
+        let mut namespace_entries: BTreeMap<&ObjectName, usize> = BTreeMap::new();
+        for (name, service) in services {
+            let frontend_count = frontends::frontends_of(service).count();
+            let mut backend_count = service.all_backends().count();
             if service.global {
                 let remote_counts = self
                     .remote
                     .values()
                     .filter_map(|records| Some(records.service(name)?.backend_count()));
-                backends += remote_counts.sum::<usize>();
+                backend_count += remote_counts.sum::<usize>();
             }
-            let entries = frontends * (1 + backends) + service.external.source_ranges.len();
-            (entries, frontends, (name, service))
-        });
-        let mut by_size: Vec<_> = with_sizes.collect();
 
-        let mut namespace_entries: BTreeMap<&ObjectName, usize> = BTreeMap::new();
-        for (entries, _, (name, _)) in &by_size {
-            *namespace_entries.entry(&name.namespace).or_default() += entries;
+            let map_entries =
+                frontend_count * (1 + backend_count) + service.external.source_ranges.len();
+            *namespace_entries.entry(&name.namespace).or_default() += map_entries;
+            sized_services.push(SizedService {
+                name,
+                service,
+                frontend_count,
+                map_entries,
+            });
         }
-        by_size.sort_by_key(|(entries, _, (name, _))| {
+
+        sized_services.sort_by_key(|service| {
+            let name: &'a NamespacedName = service.name;
             (
                 namespace_entries[&name.namespace],
                 &name.namespace,
-                *entries,
+                service.map_entries,
             )
         });
-
-        let mut accepted_services = Vec::new();
-        for (_, frontends, (name, service)) in by_size {
-            let sources = service.external.source_ranges.len();
-            if frontends > room.services {
-                reject(name, "services");
-            } else if sources > room.sources {
-                reject(name, "sources");
-            } else {
-                room.services -= frontends;
-                room.sources -= sources;
-                accepted_services.push((name, service));
-            }
-        }
-        accepted_services
+        sized_services
     }
 
     pub(crate) fn summary(&self, name: &NamespacedName, service: &LocalService) -> ServiceSummary {
@@ -335,7 +417,8 @@ impl<'a> Services<'a> {
         }
     }
 
-    /// Describes a service for [`Outliers`](outliers::Outliers).
+    /// Collects what [outlier detection](outliers::Outliers) needs to know about a service: its TCP
+    /// and UDP backends, and which of them are behind a faulty path or use direct server return.
     pub(crate) fn called(&self, name: &NamespacedName, service: &LocalService) -> CalledService {
         let Candidates {
             backends: candidates,
@@ -343,6 +426,7 @@ impl<'a> Services<'a> {
             dsr: dsr_backends,
             ..
         } = self.candidates(name, service, |_, _| ());
+
         let mut backends = BTreeMap::new();
         let mut dsr = BTreeSet::new();
         let mut avoided = BTreeSet::new();
@@ -352,6 +436,7 @@ impl<'a> Services<'a> {
             };
             for (_, protocol, port) in &candidate.ports {
                 for number in protocol_numbers(*protocol) {
+                    // Skip SCTP ports, because outlier detection does not support SCTP.
                     if *number == SCTP {
                         continue;
                     }
@@ -421,7 +506,8 @@ impl<'a> Services<'a> {
         candidates
     }
 
-    /// Returns all backends that `service` may use.
+    /// Returns all backends that `service` may use, including those in remote clusters if the
+    /// service is global, along with the failover priority and weight of each cluster.
     ///
     /// Calls `reject` for each backend address that does not belong to the cluster that claims it.
     fn candidates<'s>(
@@ -431,56 +517,28 @@ impl<'a> Services<'a> {
         mut reject: impl FnMut(&ClusterName, IpAddr),
     ) -> Candidates<'s> {
         let weight_overrides = self.traffic.weights(name);
-        let weights = Some(
-            weight_overrides
-                .as_ref()
-                .unwrap_or(&service.balance.weights),
-        );
-        let weights = weights.filter(|weights| service.global && !weights.is_empty());
-        let weight =
-            |cluster: &ClusterName| Some(weights?.get(cluster).copied().unwrap_or_default());
-
-        let member = |name: &'s ClusterName, not_ready: [u64; 2]| {
-            let weight = weight(name);
-            let health = not_ready.map(|known| Health {
-                known,
-                ..Health::default()
-            });
-            let local_cluster = &self.local.cluster;
-            let level = level(
-                service,
-                weight,
-                local_cluster,
-                name,
-                self.stale_peers.contains(name),
-            );
-            let timeout_shift = self.quality.timeout_shift(name);
-            Member {
-                name,
-                is_peer: name != local_cluster,
-                level,
-                weight,
-                health,
-                timeout_shift,
-            }
+        let weights = weight_overrides
+            .as_ref()
+            .unwrap_or(&service.balance.weights);
+        let has_weights = service.global && !weights.is_empty();
+        // If a service has cluster weights, a cluster that is not listed has weight 0.
+        let weight_of = |cluster: &ClusterName| {
+            has_weights.then(|| weights.get(cluster).copied().unwrap_or_default())
         };
 
-        let not_ready = [true, false].map(|is_ipv4| {
-            let missing = service
-                .all_backends()
-                .filter(|(_, backend)| !backend.ready && !backend.terminating);
-            let missing =
-                missing.filter(|(address, _)| address.to_canonical().is_ipv4() == is_ipv4);
-            missing.map(|_| 1).sum()
-        });
-        let local_member = (self.local.id.get(), member(&self.local.cluster, not_ready));
-        let mut clusters = BTreeMap::from([local_member]);
+        let local_cluster = &self.local.cluster;
+        let local_member = self.member(
+            service,
+            local_cluster,
+            weight_of(local_cluster),
+            not_ready_by_family(service),
+        );
+        let mut clusters = BTreeMap::from([(self.local.id.get(), local_member)]);
+        let mut candidates: Vec<_> = service
+            .all_backends()
+            .filter_map(|(ip, backend)| self.local_candidate(name, *ip, backend))
+            .collect();
 
-        let local = service.all_backends();
-        let local = local.filter_map(|(ip, backend)| self.local_candidate(name, *ip, backend));
-        let mut candidates: Vec<_> = local.collect();
-
-        let place = self.place();
         for (cluster, records) in self.remote {
             if !service.global {
                 break;
@@ -488,39 +546,22 @@ impl<'a> Services<'a> {
             let Some((id, remote)) = records.id().zip(records.service(name)) else {
                 continue;
             };
-            clusters.insert(id.get(), member(cluster, [remote.not_ready.into(); 2]));
-            if self.traffic.is_withdrawn(name, cluster) {
-                continue;
-            }
 
-            for (address, backend) in remote.backends() {
-                let Ok(node) = node_of(self.topology, cluster, records, *address) else {
-                    reject(cluster, *address);
-                    continue;
+            // A remote cluster publishes a single count of unready pods, so use it for both IP
+            // families.
+            let not_ready = [u64::from(remote.not_ready); 2];
+            clusters.insert(
+                id.get(),
+                self.member(service, cluster, weight_of(cluster), not_ready),
+            );
+            if !self.traffic.is_withdrawn(name, cluster) {
+                let source = RemoteBackends {
+                    cluster,
+                    cluster_id: id.get(),
+                    records,
+                    service: remote,
                 };
-                candidates.push(Candidate {
-                    cluster: id.get(),
-                    share: self
-                        .traffic
-                        .share(name, cluster, node.map(|node| &node.node)),
-                    is_removed: self
-                        .traffic
-                        .removes(name, cluster, node.map(|node| &node.node)),
-                    location: Location::OtherCluster,
-                    is_draining: false,
-                    is_unreachable: node.is_some_and(|node| !self.reachability.is_reachable(node)),
-                    path_fault: node.and_then(|node| self.path_fault(node)),
-                    nearness: place.nearness_from_elsewhere(&backend.for_zones),
-                    address: address.to_canonical(),
-                    ports: self.usable_ports(
-                        *address,
-                        backend.ports.iter().flat_map(|(name, port)| {
-                            remote
-                                .port_names(name, &service.ports)
-                                .map(|name| (name, port.protocol, port.port))
-                        }),
-                    ),
-                });
+                self.add_remote_candidates(name, service, source, &mut reject, &mut candidates);
             }
         }
 
@@ -532,6 +573,70 @@ impl<'a> Services<'a> {
             backends: candidates,
             clusters,
             seed: crate::policy::hash(self.local.node.as_str().as_bytes()) as usize,
+        }
+    }
+
+    /// Returns the failover settings of one cluster of a service. The cluster's health starts out
+    /// with only the `not_ready` backends, which are counted for IPv4 and IPv6, in this order.
+    fn member<'s>(
+        &self,
+        service: &LocalService,
+        cluster: &'s ClusterName,
+        weight: Option<u32>,
+        not_ready: [u64; 2],
+    ) -> Member<'s> {
+        let local_cluster = &self.local.cluster;
+        let is_stale = self.stale_peers.contains(cluster);
+        Member {
+            name: cluster,
+            is_peer: cluster != local_cluster,
+            level: level(service, weight, local_cluster, cluster, is_stale),
+            weight,
+            health: not_ready.map(|known| Health {
+                known,
+                ..Health::default()
+            }),
+            timeout_shift: self.quality.timeout_shift(cluster),
+        }
+    }
+
+    /// Appends the backends that one remote cluster publishes for a service to `candidates`. A
+    /// backend whose address does not belong to that cluster is passed to `reject` instead.
+    fn add_remote_candidates<'s>(
+        &self,
+        name: &NamespacedName,
+        service: &'s LocalService,
+        source: RemoteBackends<'s>,
+        reject: &mut impl FnMut(&ClusterName, IpAddr),
+        candidates: &mut Vec<Candidate<'s>>,
+    ) {
+        let cluster = source.cluster;
+        let place = self.place();
+        for (address, backend) in source.service.backends() {
+            let Ok(node) = node_of(self.topology, cluster, source.records, *address) else {
+                reject(cluster, *address);
+                continue;
+            };
+            let node_name = node.map(|node| &node.node);
+
+            // The remote cluster may name its ports differently, so translate them to the local
+            // names.
+            let ports = backend.ports.iter().flat_map(|(remote_name, port)| {
+                let local_names = source.service.port_names(remote_name, &service.ports);
+                local_names.map(|local_name| (local_name, port.protocol, port.port))
+            });
+            candidates.push(Candidate {
+                cluster: source.cluster_id,
+                share: self.traffic.share(name, cluster, node_name),
+                is_removed: self.traffic.removes(name, cluster, node_name),
+                location: Location::OtherCluster,
+                is_draining: false,
+                is_unreachable: node.is_some_and(|node| !self.reachability.is_reachable(node)),
+                path_fault: node.and_then(|node| self.path_fault(node)),
+                nearness: place.nearness_from_elsewhere(&backend.for_zones),
+                address: address.to_canonical(),
+                ports: self.usable_ports(*address, ports),
+            });
         }
     }
 
@@ -550,6 +655,9 @@ impl<'a> Services<'a> {
             .filter(|fault| *fault != PathFault::Unproven || needs_proof())
     }
 
+    /// Describes a backend of the local cluster for backend selection. Returns `None` if the
+    /// backend cannot serve traffic, or if the cluster's backends have been withdrawn from the
+    /// service.
     fn local_candidate<'s>(
         &self,
         service: &NamespacedName,
@@ -557,15 +665,14 @@ impl<'a> Services<'a> {
         backend: &'s LocalBackend,
     ) -> Option<Candidate<'s>> {
         let is_draining = !backend.ready;
-        if is_draining && !(backend.serving && backend.terminating)
-            || self.traffic.is_withdrawn(service, &self.local.cluster)
-        {
+        let can_serve = backend.ready || (backend.serving && backend.terminating);
+        if !can_serve || self.traffic.is_withdrawn(service, &self.local.cluster) {
             return None;
         }
 
         let address = address.to_canonical();
         let node = self.node_of_backend(address, backend);
-        let is_here = node
+        let is_on_this_node = node
             .as_ref()
             .is_some_and(|node| self.local.is_this_node(node));
         let node_name = node.as_ref().map(|node| &node.node);
@@ -576,14 +683,14 @@ impl<'a> Services<'a> {
             is_removed: self
                 .traffic
                 .removes(service, &self.local.cluster, node_name),
-            location: if is_here {
+            location: if is_on_this_node {
                 Location::ThisNode
             } else {
                 Location::ThisCluster
             },
             is_draining,
             path_fault: node.as_ref().and_then(|node| self.path_fault(node)),
-            is_unreachable: !is_here
+            is_unreachable: !is_on_this_node
                 && node.is_some_and(|node| !self.reachability.is_reachable(&node)),
             nearness: self.place().nearness(backend.hints.as_deref()),
             address,
@@ -644,7 +751,43 @@ impl<'a> Services<'a> {
     }
 }
 
-/// Returns the service with a report if its preferred clusters do not get all connections.
+/// A service with an estimate of the BPF map entries that it needs.
+struct SizedService<'a> {
+    name: &'a NamespacedName,
+    service: &'a LocalService,
+    frontend_count: usize,
+    map_entries: usize,
+}
+
+/// The backends of a service in a remote cluster, with the store records of that cluster.
+#[derive(Clone, Copy)]
+struct RemoteBackends<'a> {
+    cluster: &'a ClusterName,
+    cluster_id: u16,
+    records: &'a Records,
+    service: &'a RemoteService,
+}
+
+/// Counts the local backends of a service that are neither ready nor terminating. Returns the
+/// counts for IPv4 and IPv6, in this order.
+fn not_ready_by_family(service: &LocalService) -> [u64; 2] {
+    let mut ipv4_count = 0;
+    let mut ipv6_count = 0;
+    for (address, backend) in service.all_backends() {
+        if backend.ready || backend.terminating {
+            continue;
+        }
+        if address.to_canonical().is_ipv4() {
+            ipv4_count += 1;
+        } else {
+            ipv6_count += 1;
+        }
+    }
+    [ipv4_count, ipv6_count]
+}
+
+/// Returns the name and the failover report of a global service whose preferred clusters do not
+/// receive all connections, or have backends behind a faulty path.
 fn failover(
     name: &NamespacedName,
     service: &LocalService,
@@ -661,7 +804,7 @@ fn failover(
     ))
 }
 
-/// Whether a global service refuses all connections.
+/// Whether a global service refuses all connections because none of its frontends has a backend.
 fn has_no_backends(service: &LocalService, frontends: &BTreeMap<ServiceKey, ServiceSpec>) -> bool {
     service.global
         && !frontends.is_empty()
@@ -704,34 +847,35 @@ fn take_reduced_room(
     };
 
     // `take_room` returns `None` on success, so each `?` returns as soon as the frontend fits.
-    let mut full = take_room(spec, room)?;
+    let mut full_map_name = take_room(spec, room)?;
     if !spec.standby.is_empty() {
         spec.standby.clear();
         problems.push(Problem::StandbyWithoutRoom {
             service: name.clone(),
-            map: map(full),
+            map: map(full_map_name),
         });
-        full = take_room(spec, room)?;
+        full_map_name = take_room(spec, room)?;
     }
     if spec.backends.iter().any(|backend| backend.weight == 0) {
         spec.backends.retain(|backend| backend.weight > 0);
         problems.push(Problem::SessionsWithoutRoom {
             service: name.clone(),
-            map: map(full),
+            map: map(full_map_name),
         });
-        full = take_room(spec, room)?;
+        full_map_name = take_room(spec, room)?;
     }
-    if full == "tables" && drop_weights(spec) {
+    if full_map_name == "tables" && drop_weights(spec) {
         problems.push(Problem::WeightsWithoutRoom {
             service: name.clone(),
-            map: map(full),
+            map: map(full_map_name),
         });
-        full = take_room(spec, room)?;
+        full_map_name = take_room(spec, room)?;
     }
-    Some(map(full))
+    Some(map(full_map_name))
 }
 
-/// Gives all backends the same weight. Returns false if the frontend needs its lookup table for something else, too.
+/// Gives all backends the same weight, so that the frontend needs no lookup table. Does nothing and
+/// returns `false` if the load balancing algorithm or session affinity needs the table anyway.
 fn drop_weights(spec: &mut ServiceSpec) -> bool {
     let is_only_for_weights = !needs_table(spec.settings.algorithm, spec.backends.len())
         && spec.settings.affinity_seconds == 0;
@@ -753,23 +897,22 @@ pub struct FrontendRoom {
 impl ServiceSpec {
     /// The most entries that the frontend can need in the maps `backends` and `tables`.
     pub fn room(&self) -> FrontendRoom {
-        let keeps_positions = self.settings.affinity_seconds > 0;
-        let positions = self.backends.len()
-            * if keeps_positions {
-                MAX_POSITIONS_PER_BACKEND
-            } else {
-                1
-            }
-            + self.standby.len();
+        let has_affinity = self.settings.affinity_seconds > 0;
+        let entries_per_backend = if has_affinity {
+            MAX_POSITIONS_PER_BACKEND
+        } else {
+            1
+        };
+        let backend_entries = self.backends.len() * entries_per_backend + self.standby.len();
 
-        // Backends with weight 0 have no slots in the lookup table.
+        // Ignore backends with weight 0, because they do not appear in the Maglev lookup table.
         let weights = || {
             self.backends
                 .iter()
                 .map(|backend| backend.weight)
                 .filter(|weight| *weight > 0)
         };
-        let has_table = keeps_positions
+        let has_table = has_affinity
             || needs_table(self.settings.algorithm, self.backends.len())
             || weights().min() != weights().max();
         let table_len = if has_table {
@@ -778,13 +921,14 @@ impl ServiceSpec {
             0
         };
         FrontendRoom {
-            backends: positions,
+            backends: backend_entries,
             tables: usize::try_from(groups_of(table_len)).unwrap_or(usize::MAX),
         }
     }
 }
 
-/// Whether the datapath can send packets for the port `called` to the port `backend`. SCTP has to keep its ports.
+/// Whether the datapath can translate the frontend port `called` to the port `backend`. It cannot
+/// rewrite SCTP ports, so for SCTP both ports must be equal.
 pub(crate) fn can_translate(protocol: u8, called: [u8; 2], backend: [u8; 2]) -> bool {
     protocol != SCTP || called == backend
 }
@@ -797,7 +941,8 @@ const fn settings_of(service: &LocalService, id: u32) -> ServiceSettings {
         affinity_seconds: service.balance.session_affinity_seconds,
         is_restricted: false,
         is_for_this_node: false,
-        // The next three fields are set per frontend, in `Candidates::select`.
+        // `Candidates::select` sets `tries`, `timeout_shift` and `is_per_request` for each
+        // frontend.
         tries: 0,
         timeout_shift: 0,
         is_per_request: false,
@@ -815,8 +960,8 @@ const fn algorithm(declared: BalanceAlgorithm) -> Algorithm {
 
 /// Assigns a service ID that is not in `used`. It is never 0.
 ///
-/// The ID is a hash of the name, so that it is the same on every node, except for services with the same
-/// hash.
+/// The ID is a hash of the name, so that it is the same on every node, except for services with the
+/// same hash.
 fn service_id(name: &NamespacedName, used: &mut BTreeSet<u32>) -> u32 {
     let mut id = first_id(name);
     while !used.insert(id) {

@@ -4,10 +4,11 @@
 //! candidates ─ ports ─► best condition ─► levels of clusters ─► loads ─► nearest backends ─► weights
 //! ```
 //!
-//! A candidate is *ready* if it accepts new connections, and *draining* if it is terminating but still serves. It is *out
-//! of service* if an operator has drained its cluster, its node, or the service in its cluster. Until such a drain is
-//! complete, it stays ready with a smaller share. Once a forced drain has removed a candidate, the service
-//! uses none that is out of service.
+//! A candidate is *ready* if it accepts new connections, and *draining* if it is terminating but
+//! still serves. It is *out of service* if an operator has drained its cluster, its node, or the
+//! service in its cluster. Until such a drain is complete, the candidate stays ready but receives
+//! less traffic. Once a forced drain has removed a candidate, the service no longer uses any
+//! candidate that is out of service.
 //!
 //! | condition | node is reachable | node is unreachable |
 //! |---|---|---|
@@ -18,17 +19,18 @@
 //! Within each condition, candidates behind a lossy or slow path come last. A new peer counts as
 //! unreachable until its path has been tested.
 //!
-//! Only candidates of the best condition get connections. If they are ready, [`failover`](crate::services::failover) decides how
-//! many each cluster gets.
+//! Only candidates of the best condition get connections. If they are ready,
+//! [`failover`](crate::services::failover) decides how many each cluster gets.
 //!
-//! Of the candidates in a level, clients use the nearest ones, if endpoints have hints and the clusters no weights. As in
-//! kube-proxy, the traffic policy `Local` ignores hints.
+//! Within a failover priority level, clients use the nearest candidates if the endpoints have
+//! topology hints and the clusters have no weights. As in kube-proxy, the traffic policy `Local`
+//! ignores hints.
 //!
 //! With session affinity, the reachable ready candidates of all levels are in the map. Candidates
 //! without a load have weight 0: they get no new clients, but keep their existing sessions.
 //!
-//! For TCP and UDP, some of the other reachable ready candidates are *standby* backends, for connection retries and in place of
-//! ejected backends.
+//! For TCP and UDP, some of the other reachable ready candidates are *standby* backends, for
+//! connection retries and in place of ejected backends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -53,14 +55,14 @@ use crate::services::nearest_backends::{Nearness, retain_nearest};
 #[derive(Default)]
 pub(crate) struct Candidates<'a> {
     pub(crate) backends: Vec<Candidate<'a>>,
-    /// The clusters that have the service, by ID.
+    /// The clusters in which the service exists, keyed by cluster ID.
     pub(crate) clusters: BTreeMap<u16, Member<'a>>,
     /// A per-node seed, so that nodes do not all choose the same standby backends.
     pub(crate) seed: usize,
     pub(crate) dsr: DsrBackends,
 }
 
-/// A cluster that has the service.
+/// The failover priority, weight and backend health of one cluster in which a service exists.
 pub(crate) struct Member<'a> {
     pub(crate) name: &'a ClusterName,
     pub(crate) is_peer: bool,
@@ -89,7 +91,8 @@ pub(crate) struct Candidate<'a> {
     pub(crate) path_fault: Option<PathFault>,
     pub(crate) nearness: Nearness,
     pub(crate) address: IpAddr,
-    /// Name in this cluster, protocol and number of each port.
+    /// The name, protocol and number of each backend port. Remote ports use the local service's
+    /// names.
     pub(crate) ports: Vec<(&'a str, Protocol, NonZeroU16)>,
 }
 
@@ -226,80 +229,79 @@ impl Candidates<'_> {
             ..
         } = service.balance.failover.passive_health;
 
-        if frontend.key.protocol != TCP {
-            // Datagrams are not retried, but their results are counted. SCTP has no outlier detection.
-            let is_udp = frontend.key.protocol == UDP;
-            let standby = if is_udp && eject_after > 0 {
-                self.standby(&conditions, &backends)
-            } else {
-                Vec::new()
-            };
-            let spec = ServiceSpec {
-                settings: ServiceSettings {
-                    tries: is_udp.into(),
-                    ..settings
-                },
-                backends,
-                standby,
-            };
-            return self.dsr.mark(&frontend.key, spec);
-        }
-
-        let tries = connect_tries.clamp(1, PassiveHealth::MAX_TRIES);
-        let shifts = backends
-            .iter()
-            .filter_map(|backend| Some(self.clusters.get(&backend.cluster)?.timeout_shift));
-        // With session affinity, a single lost packet should not move a session to another backend.
-        let timeout_shift = if settings.affinity_seconds == 0 {
-            shifts.min().unwrap_or_default()
+        let protocol = frontend.key.protocol;
+        let settings = if protocol == TCP {
+            ServiceSettings {
+                tries: connect_tries.clamp(1, PassiveHealth::MAX_TRIES),
+                timeout_shift: self.timeout_shift(&backends, &settings),
+                is_per_request: !settings.is_restricted
+                    && frontend.request_balancing(service).is_some(),
+                ..settings
+            }
         } else {
-            0
+            // UDP is not retried, but gets one attempt so that its results are counted. SCTP gets
+            // zero attempts, because it has no outlier detection.
+            ServiceSettings {
+                tries: (protocol == UDP).into(),
+                ..settings
+            }
         };
 
-        let standby = if tries > 1 || eject_after > 0 {
+        // Standby backends are needed only for connection retries, or to replace ejected backends.
+        let can_retry = settings.tries > 1;
+        let can_eject = matches!(protocol, TCP | UDP) && eject_after > 0;
+        let standby = if can_retry || can_eject {
             self.standby(&conditions, &backends)
         } else {
             Vec::new()
         };
-        let is_per_request =
-            !settings.is_restricted && frontend.request_balancing(service).is_some();
-        let settings = ServiceSettings {
-            tries,
-            timeout_shift,
-            is_per_request,
-            ..settings
+
+        let spec = ServiceSpec {
+            settings,
+            backends,
+            standby,
         };
-        self.dsr.mark(
-            &frontend.key,
-            ServiceSpec {
-                settings,
-                backends,
-                standby,
-            },
-        )
+        self.dsr.mark(&frontend.key, spec)
+    }
+
+    /// Returns how many times the initial SYN timeout is halved for a TCP frontend. The cluster
+    /// that needs the longest timeout decides.
+    fn timeout_shift(&self, backends: &[Backend], settings: &ServiceSettings) -> u8 {
+        // Keep the full timeout with session affinity, so that one lost packet does not move a
+        // session.
+        if settings.affinity_seconds > 0 {
+            return 0;
+        }
+        backends
+            .iter()
+            .filter_map(|backend| Some(self.clusters.get(&backend.cluster)?.timeout_shift))
+            .min()
+            .unwrap_or_default()
     }
 
     /// Selects standby backends among the ready backends that are not `in_use`, taking the best
     /// backend of each cluster in turn.
     fn standby(&self, conditions: &Conditions<'_>, in_use: &[Backend]) -> Vec<Backend> {
-        let usable = conditions
+        let ready_conditions = conditions
             .iter()
             .filter(|(condition, _)| !condition.is_unreachable && condition.state == State::Ready);
         let mut ranked_backends = Vec::new();
-        for level in usable.flat_map(|(_, levels)| levels.values()) {
+        for level in ready_conditions.flat_map(|(_, levels)| levels.values()) {
             let mut clusters: BTreeMap<u16, Vec<Destination>> = BTreeMap::new();
             for (destination, candidate) in level {
-                if in_use
+                let is_in_use = in_use
                     .binary_search_by_key(destination, |backend| (backend.address, backend.port))
-                    .is_err()
-                {
+                    .is_ok();
+                if !is_in_use {
                     clusters
                         .entry(candidate.cluster)
                         .or_default()
                         .push(*destination);
                 }
             }
+
             for (cluster, mut destinations) in clusters {
+                // Start at a node-specific offset, so that nodes choose different standby backends.
                 let first = self.seed % destinations.len();
                 destinations.rotate_left(first);
                 let backends = destinations
@@ -309,7 +311,9 @@ impl Candidates<'_> {
             }
         }
 
-        ranked_backends.sort_by_key(|(turn, _)| *turn);
+        // Interleave the clusters by sorting on each backend's rank within its cluster. The sort is
+        // stable, so preferred clusters stay first.
+        ranked_backends.sort_by_key(|(rank, _)| *rank);
         let mut standby: Vec<_> = ranked_backends
             .into_iter()
             .take(Backend::MAX_STANDBY)
@@ -339,33 +343,33 @@ impl Candidates<'_> {
             BackendScope::ThisNode => candidate.location == Location::ThisNode,
         };
 
-        let mut conditions = Conditions::new();
+        // After a forced drain, fully drained backends are excluded even as a last resort.
         let is_forced = self.backends.iter().any(|candidate| candidate.is_removed);
         let candidates = self
             .backends
             .iter()
             .filter(is_in_scope)
             .filter(|candidate| !is_forced || candidate.share > 0);
-        for candidate in candidates.filter(|candidate| candidate.address.is_ipv4() == is_ipv4) {
+        let candidates = candidates.filter(|candidate| candidate.address.is_ipv4() == is_ipv4);
+
+        let mut conditions = Conditions::new();
+        for candidate in candidates {
             let condition = candidate.condition();
-            let level = self
-                .clusters
-                .get(&candidate.cluster)
-                .map_or(0, |cluster| cluster.level);
-            let level = if condition.state == State::Ready {
-                level
-            } else {
-                0
+            // Only ready backends are ranked by the failover priority of their cluster.
+            let level = match self.clusters.get(&candidate.cluster) {
+                Some(cluster) if condition.state == State::Ready => cluster.level,
+                _ => 0,
             };
 
             for (name, backend_protocol, number) in &candidate.ports {
-                let destination = (Address::from(candidate.address), number.get().to_be_bytes());
-                if port.name == *name
+                let backend_port = number.get().to_be_bytes();
+                let serves_frontend = port.name == *name
                     && protocol_numbers(*backend_protocol).contains(protocol)
-                    && can_translate(*protocol, *frontend_port, destination.1)
-                {
+                    && can_translate(*protocol, *frontend_port, backend_port);
+                if serves_frontend {
+                    let destination = (Address::from(candidate.address), backend_port);
                     let levels = conditions.entry(condition).or_default();
-                    // A port with several names is one backend (cilium#45109).
+                    // Add a backend port only once, even if it has several names (cilium#45109).
                     levels
                         .entry(level)
                         .or_default()
@@ -378,6 +382,10 @@ impl Candidates<'_> {
     }
 
     /// Returns the backends that get new connections, with their weights.
+    ///
+    /// Only the candidates in the best available condition are used. Each failover priority level
+    /// takes as much traffic as its healthy backends allow, and the rest overflows to the next
+    /// level.
     fn best(
         &self,
         service: &LocalService,
@@ -400,6 +408,8 @@ impl Candidates<'_> {
         let mut groups = Vec::new();
         let mut healthy_backends = Vec::new();
         for (level, backends) in levels {
+            // A level whose backends are all in a drain or slow start takes correspondingly less
+            // traffic.
             let largest_share = backends
                 .values()
                 .map(|backend| backend.share)
@@ -425,11 +435,7 @@ impl Candidates<'_> {
             ));
         }
 
-        let capacities: Vec<u32> = groups.iter().map(|group| group.load).collect();
-        for (group, load) in groups.iter_mut().zip(loads(&capacities)) {
-            group.load = load;
-        }
-        groups.retain(|group| group.load > 0);
+        distribute_load(&mut groups);
 
         let mut backends = with_weights(&groups);
         if service.balance.session_affinity_seconds > 0 && service.global {
@@ -447,50 +453,65 @@ impl Candidates<'_> {
         capacity: u32,
         min_healthy_percent: u8,
     ) -> Vec<Group> {
-        let weight = |backend: &Candidate<'_>| {
-            let cluster = self.clusters.get(&backend.cluster)?;
-            let health = cluster.health[family(backend.address.is_ipv4())];
-            Some(cluster.weight? * health.relative_capacity(min_healthy_percent))
-        };
-        let group = |load, backends: Vec<(Destination, &Candidate<'_>)>| {
-            let share = |backend: &Candidate<'_>| BackendShare {
-                cluster: backend.cluster,
-                weight: weight(backend),
-                share: backend.share,
-            };
-            let backends = backends
-                .into_iter()
-                .map(|(destination, backend)| (destination, share(backend)));
-            Group {
-                load,
-                backends: backends.collect(),
-            }
-        };
+        let weight = |backend: &Candidate<'_>| self.cluster_weight(backend, min_healthy_percent);
 
-        let mut near: Vec<_> = backends
+        let mut near_backends: Vec<_> = backends
             .iter()
             .map(|(destination, backend)| (*destination, *backend))
             .collect();
+        // Ignore topology hints with traffic policy `Local`, cluster weights or draining backends.
         let use_hints = scope == BackendScope::All
-            && near
+            && near_backends
                 .iter()
                 .all(|(_, backend)| weight(backend).is_none() && !backend.is_draining);
-        let far = if use_hints {
-            retain_nearest(&mut near, |(_, backend)| backend.nearness)
+        let far_backends = if use_hints {
+            retain_nearest(&mut near_backends, |(_, backend)| backend.nearness)
         } else {
             Vec::new()
         };
 
-        let largest_share = near
+        // Distant backends take only the traffic that the nearest shed during a drain or slow
+        // start.
+        let largest_share = near_backends
             .iter()
             .map(|(_, backend)| backend.share)
             .max()
             .unwrap_or_default();
         let near_capacity = capacity.min(largest_share);
-        let far = (!far.is_empty()).then(|| group(capacity - near_capacity, far));
-        std::iter::once(group(near_capacity, near))
-            .chain(far)
-            .collect()
+        let mut groups = vec![self.group(near_capacity, near_backends, min_healthy_percent)];
+        if !far_backends.is_empty() {
+            groups.push(self.group(capacity - near_capacity, far_backends, min_healthy_percent));
+        }
+        groups
+    }
+
+    /// Returns the weight of a backend's cluster, reduced if too few of the cluster's backends are
+    /// healthy. Returns `None` if the service has no cluster weights.
+    fn cluster_weight(&self, backend: &Candidate<'_>, min_healthy_percent: u8) -> Option<u32> {
+        let cluster = self.clusters.get(&backend.cluster)?;
+        let health = cluster.health[family(backend.address.is_ipv4())];
+        Some(cluster.weight? * health.relative_capacity(min_healthy_percent))
+    }
+
+    /// Builds a group of backends that together receive the fraction `load` of all connections.
+    fn group(
+        &self,
+        load: u32,
+        backends: Vec<(Destination, &Candidate<'_>)>,
+        min_healthy_percent: u8,
+    ) -> Group {
+        let backends = backends.into_iter().map(|(destination, backend)| {
+            let share = BackendShare {
+                cluster: backend.cluster,
+                weight: self.cluster_weight(backend, min_healthy_percent),
+                share: backend.share,
+            };
+            (destination, share)
+        });
+        Group {
+            load,
+            backends: backends.collect(),
+        }
     }
 
     /// Adds the remaining healthy backends with weight 0, so that they keep their sessions but get
@@ -516,8 +537,11 @@ impl Candidates<'_> {
         backends.sort_unstable();
     }
 
-    /// Describes where the connections of a frontend with these `backends` go, if its preferred clusters do not get all
-    /// of them, or the paths to some of their backends are bad.
+    /// Reports why a frontend with these `backends` fails over, and which fraction of its
+    /// connections each cluster receives.
+    ///
+    /// Returns `None` if no backend receives connections, or if the preferred clusters receive all
+    /// of them and have no backend behind a faulty path.
     pub(crate) fn report(
         &self,
         service: &LocalService,
@@ -525,48 +549,56 @@ impl Candidates<'_> {
         backends: &[Backend],
     ) -> Option<FailoverReport> {
         let has_backends = |cluster: &&Member<'_>| cluster.health[family(is_ipv4)].known > 0;
-        let level = self
+        let preferred_level = self
             .clusters
             .values()
             .filter(has_backends)
             .map(|cluster| cluster.level)
             .min()?;
 
-        let mut weights: BTreeMap<u16, u64> = BTreeMap::new();
+        let mut cluster_weights: BTreeMap<u16, u64> = BTreeMap::new();
         for backend in backends {
-            *weights.entry(backend.cluster).or_default() += u64::from(backend.weight);
+            *cluster_weights.entry(backend.cluster).or_default() += u64::from(backend.weight);
         }
-        let sum: u64 = weights.values().sum();
+        let total_weight: u64 = cluster_weights.values().sum();
 
         let is_preferred = |id: &u16| {
             self.clusters
                 .get(id)
-                .is_some_and(|cluster| cluster.level == level)
+                .is_some_and(|cluster| cluster.level == preferred_level)
         };
-        let uses_only_preferred = weights
+        let uses_only_preferred = cluster_weights
             .iter()
             .all(|(id, weight)| *weight == 0 || is_preferred(id));
-        let bad_paths = self.bad_paths(level, is_ipv4);
-        if sum == 0 || uses_only_preferred && bad_paths.is_none() {
+        let bad_paths = self.bad_paths(preferred_level, is_ipv4);
+        let is_failing_over = !uses_only_preferred || bad_paths.is_some();
+        if total_weight == 0 || !is_failing_over {
             return None;
         }
 
-        let share = |weight: u64| {
-            u32::try_from((weight * u64::from(Ramp::ALL) + sum / 2) / sum).unwrap_or(Ramp::ALL)
+        let rounded_fraction = |weight: u64| {
+            u32::try_from((weight * u64::from(Ramp::ALL) + total_weight / 2) / total_weight)
+                .unwrap_or(Ramp::ALL)
         };
-        let shares = weights.iter().filter(|(_, weight)| **weight > 0);
-        let shares = shares
-            .filter_map(|(id, weight)| Some((self.clusters.get(id)?.name.clone(), share(*weight))));
+        let shares = cluster_weights.iter().filter(|(_, weight)| **weight > 0);
+        let shares = shares.filter_map(|(id, weight)| {
+            Some((
+                self.clusters.get(id)?.name.clone(),
+                rounded_fraction(*weight),
+            ))
+        });
 
-        let preferred = self
+        let preferred_clusters = self
             .clusters
             .values()
             .filter(has_backends)
-            .filter(|cluster| cluster.level == level);
-        let names: Vec<&str> = preferred.map(|cluster| cluster.name.as_str()).collect();
+            .filter(|cluster| cluster.level == preferred_level);
+        let names: Vec<&str> = preferred_clusters
+            .map(|cluster| cluster.name.as_str())
+            .collect();
         let min_healthy = service.balance.failover.min_healthy_percent;
         let reason = self
-            .health(level, is_ipv4)
+            .health(preferred_level, is_ipv4)
             .reason(&names.join(", "), min_healthy);
         Some(FailoverReport {
             shares: shares.collect(),
@@ -608,6 +640,16 @@ impl Candidates<'_> {
             });
         clauses.reduce(|all, clause| format!("{all}, {clause}"))
     }
+}
+
+/// Replaces the capacity in each group's `load` by the traffic that the group actually receives,
+/// filling the groups in order. Removes the groups that receive no traffic.
+fn distribute_load(groups: &mut Vec<Group>) {
+    let capacities: Vec<u32> = groups.iter().map(|group| group.load).collect();
+    for (group, load) in groups.iter_mut().zip(loads(&capacities)) {
+        group.load = load;
+    }
+    groups.retain(|group| group.load > 0);
 }
 
 /// Candidate backends, grouped by their suitability for new connections and then by the failover

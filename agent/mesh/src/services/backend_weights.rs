@@ -7,15 +7,16 @@ use landbridge_bpf_maps::{Address, Backend};
 
 const MAX_WEIGHT: u64 = u16::MAX as u64;
 
-/// Address and port in network byte order.
+/// The IP address and the port of a backend, in network byte order.
 pub(crate) type Destination = (Address, [u8; 2]);
 
 /// The inputs for the weight of a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BackendShare {
-    /// ID of the cluster.
+    /// The ID of the cluster in which the backend runs.
     pub(crate) cluster: u16,
-    /// Weight of the cluster, if the service has weights. At most a million.
+    /// The weight of the backend's cluster (at most one million), if the service has cluster
+    /// weights.
     pub(crate) weight: Option<u32>,
     /// The fraction of its normal traffic that the backend gets. It is less than
     /// [`Ramp::ALL`](landbridge_kvstore_schema::Ramp::ALL) while the backend is being drained, or
@@ -26,18 +27,20 @@ pub(crate) struct BackendShare {
 /// A group of backends that together receive a fraction of all connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Group {
-    /// The group's load relative to the other groups, at most
-    /// [`Ramp::ALL`](landbridge_kvstore_schema::Ramp::ALL).
+    /// The fraction of connections that this backend group receives relative to other groups, at
+    /// most [`Ramp::ALL`](landbridge_kvstore_schema::Ramp::ALL).
     pub(crate) load: u32,
     pub(crate) backends: BTreeMap<Destination, BackendShare>,
 }
 
-/// Divides the load of each group among its clusters, and the weight of each cluster among its backends.
+/// Divides the load of each group among its clusters, and the weight of each cluster among its
+/// backends.
 ///
-/// Without weights, or if all are 0, all backends of a group get the same weight. The weight of a backend that is being
-/// drained is reduced.
+/// Without weights, or if all are 0, all backends of a group get the same weight. The weight of a
+/// backend that is being drained is reduced.
 ///
-/// The results are the smallest integers with the right proportions. They are rounded if these are too large.
+/// The results are the smallest integers with the right proportions. They are rounded if these are
+/// too large.
 pub(crate) fn with_weights(groups: &[Group]) -> Vec<Backend> {
     let weights: Vec<Vec<u64>> = groups
         .iter()
@@ -106,7 +109,7 @@ fn reduced(weights: Vec<u64>) -> Vec<u64> {
     weights.into_iter().map(reduced).collect()
 }
 
-/// Returns the smallest common multiple, or 2³² if it is larger.
+/// Returns the least common multiple of `numbers`, capped at 2³².
 fn common_multiple(numbers: impl Iterator<Item = u64>) -> u64 {
     const MAX: u64 = 1 << 32;
     numbers.fold(1, |all, number| {

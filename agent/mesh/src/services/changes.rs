@@ -19,7 +19,7 @@ type Frontends = BTreeMap<ServiceKey, ServiceSpec>;
 pub(crate) struct ServicesInMaps {
     ids: BTreeMap<NamespacedName, u32>,
     used_ids: BTreeSet<u32>,
-    /// How often services declare an address, as cluster IP or external address.
+    /// The number of times that services declare each address as a cluster IP or external address.
     declared: BTreeMap<IpAddr, usize>,
     external: BTreeSet<IpAddr>,
     /// The service that owns all ports of each load balancer address. See [`frontends::holders`].
@@ -27,7 +27,8 @@ pub(crate) struct ServicesInMaps {
     /// The free entries in the maps. `None` if a service did not fit, which forces a full
     /// recomputation, because a change to any other service may make room for it.
     room: Option<MapLimits>,
-    /// Services that fail over: some of their connections go to other clusters than the preferred ones.
+    /// Services that fail over: some of their connections go to other clusters than the preferred
+    /// ones.
     pub(crate) failovers: BTreeMap<NamespacedName, FailoverReport>,
     /// Global services that refuse connections, because no cluster has a backend.
     pub(crate) without_backends: BTreeSet<NamespacedName>,
@@ -38,13 +39,16 @@ pub(crate) struct ServicesInMaps {
 #[derive(Default)]
 pub(crate) struct ChangedFrontends {
     pub(crate) frontends: Frontends,
-    /// The previous frontends of redefined services. Keys that are also in `frontends` are kept.
+    /// The previous frontends of services that were deleted or whose spec changed. They must be
+    /// removed from the BPF maps, unless they also appear in `frontends`.
     pub(crate) removed: Vec<ServiceKey>,
     /// Whether other clusters have backends that cannot be used.
     pub(crate) has_problems: bool,
 }
 
 impl ServicesInMaps {
+    /// Records the result of a full recomputation, and indexes the addresses of all services so
+    /// that incremental updates can detect conflicts. `room` is `None` if a service did not fit.
     pub(super) fn new(
         services: &BTreeMap<NamespacedName, LocalService>,
         reserved: ReservedPorts<'_>,
@@ -90,8 +94,8 @@ impl ServicesInMaps {
         self.declared.keys().copied()
     }
 
-    /// Whether a backend has the external address of a service. It then takes ports from that service, see
-    /// [`frontends::owners`].
+    /// Whether a backend of `service` has an IP that is also the external address of some service.
+    /// The backend then takes precedence on its ports, see [`frontends::owners`].
     pub(crate) fn has_external_backend(&self, service: &LocalService) -> bool {
         service
             .all_backends()
@@ -174,7 +178,8 @@ impl Services<'_> {
         slow_start: &mut SlowStart,
     ) -> Option<ChangedFrontends> {
         let mut changes = ChangedFrontends::default();
-        // Remove old definitions first, because a new service may reuse the address of a deleted one.
+        // Remove old definitions first, because a new service may reuse the address of a deleted
+        // one.
         for (name, old_service) in redefined {
             let Some(old_service) = old_service else {
                 continue;
@@ -209,7 +214,11 @@ impl Services<'_> {
         (!has_others).then_some(service)
     }
 
-    /// Adds the `existing` frontends of a service to `changes`, with their present backends.
+    /// Selects new backends for the `existing` frontends of a service, adds the result to
+    /// `changes`, and updates the service's map usage and failover status in `in_maps`.
+    ///
+    /// Returns `None` if all services must be recomputed, for example because a frontend is
+    /// unexpectedly missing or no longer fits into the maps.
     fn select_backends(
         &self,
         name: &NamespacedName,
@@ -229,6 +238,8 @@ impl Services<'_> {
         let mut new_specs = Frontends::new();
         for frontend in frontends_of(service) {
             let Some(old_spec) = existing.get(&frontend.key) else {
+                // A frontend may be missing only if it is reserved, or another service holds its
+                // address.
                 let holder = in_maps.holders.get(&frontend.key.address);
                 if self.reserved.keeps(service, &frontend.key)
                     || holder.is_some_and(|holder| holder != name)
@@ -237,11 +248,13 @@ impl Services<'_> {
                 }
                 return None;
             };
-            // Another service may have the same address and port.
+
+            // Skip duplicate frontends, and frontends whose address and port another service owns.
             if old_spec.settings.service == id && !new_specs.contains_key(&frontend.key) {
                 give_back_room(old_spec, room);
                 let spec = candidates.select(service, &frontend, old_spec.settings);
-                if take_room(&spec, room).is_some() {
+                let full_map = take_room(&spec, room);
+                if full_map.is_some() {
                     return None;
                 }
                 new_specs.insert(frontend.key, spec);

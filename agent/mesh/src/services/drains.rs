@@ -19,7 +19,7 @@ const MAX_LAST_RESORTS: usize = 10;
 /// The backends on this node that are drained or being drained.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DrainedBackends {
-    /// The generation of the local cluster's drain record.
+    /// The version number of the store record that lists the local cluster's drains.
     pub generation: i64,
     pub backends: Vec<DrainedBackend>,
 }
@@ -34,8 +34,8 @@ pub struct DrainedBackend {
     pub close: Option<Ramp>,
 }
 
-/// Whether a drain of `part` is about the backends of a service on a node. A service that is not global has no backends in
-/// other clusters, so the drain of a cluster leaves it alone.
+/// Whether a drain of `part` applies to the backends of a service on a node. Only node drains apply
+/// to a service that is not global, because it has no backends in other clusters to fall back to.
 fn concerns(
     part: &DrainedPart,
     name: &NamespacedName,
@@ -46,61 +46,78 @@ fn concerns(
 }
 
 impl Services<'_> {
-    /// Returns the drains of each cluster, with the services whose frontends in `actual` still have drained backends.
+    /// Reports, for each cluster, the versions of the drain records that this node has applied, and
+    /// the services that still use drained backends as a last resort. `actual` holds the frontends
+    /// that are in the BPF maps.
     pub(crate) fn applied_drains(
         &self,
         services: &BTreeMap<NamespacedName, LocalService>,
         actual: &BTreeMap<ServiceKey, ServiceSpec>,
     ) -> BTreeMap<ClusterName, AppliedDrains> {
         let records = self.traffic.records();
-        let now = self.traffic.now();
 
-        let mut applied: BTreeMap<ClusterName, AppliedDrains> = BTreeMap::new();
+        let mut applied_drains: BTreeMap<ClusterName, AppliedDrains> = BTreeMap::new();
         for (cluster, drains) in &records.drains {
-            applied.entry(cluster.clone()).or_default().generation = drains.generation;
+            applied_drains
+                .entry(cluster.clone())
+                .or_default()
+                .generation = drains.generation;
         }
         for (cluster, drains) in &records.clients.peers {
-            applied.entry(cluster.clone()).or_default().own_generation = drains.generation;
+            applied_drains
+                .entry(cluster.clone())
+                .or_default()
+                .own_generation = drains.generation;
         }
-        if applied.is_empty() {
-            return applied;
+        if applied_drains.is_empty() {
+            return applied_drains;
         }
+
+        for (cluster, part, name) in self.last_resorts(services, actual) {
+            let cluster_drains = applied_drains.entry(cluster.clone()).or_default();
+            let reported_services = cluster_drains.last_resort.entry(part).or_default();
+            if reported_services.len() < MAX_LAST_RESORTS {
+                reported_services.insert(name.clone());
+            }
+        }
+        applied_drains
+    }
+
+    /// Finds the services whose frontends in `actual` still use fully drained backends. Returns the
+    /// cluster and the target of each such drain, together with the name of the service.
+    fn last_resorts<'s>(
+        &'s self,
+        services: &'s BTreeMap<NamespacedName, LocalService>,
+        actual: &BTreeMap<ServiceKey, ServiceSpec>,
+    ) -> BTreeSet<(&'s ClusterName, DrainedPart, &'s NamespacedName)> {
+        let records = self.traffic.records();
+        let now = self.traffic.now();
 
         let mut last_resorts = BTreeSet::new();
         for (name, service) in services {
-            let specs =
+            let internal_frontends =
                 frontends_of(service).filter(|frontend| frontend.key.scope == ServiceKey::INTERNAL);
-            for spec in specs.filter_map(|frontend| actual.get(&frontend.key)) {
+            for spec in internal_frontends.filter_map(|frontend| actual.get(&frontend.key)) {
                 let places = spec
                     .backends
                     .iter()
                     .filter_map(|backend| self.place_of(service, backend));
-                // All backends of a frontend have the same condition, so the search can stop at the
+                // A frontend uses fully drained backends only if it has no others, so stop at the
                 // first backend that is not drained.
-                for (cluster, node) in places.take_while(|(cluster, node)| {
+                let drained_places = places.take_while(|(cluster, node)| {
                     self.traffic.share(name, cluster, node.as_ref()) == 0
-                }) {
-                    let parts = records.drains_of(cluster).flat_map(Drains::parts);
-                    let parts = parts.filter(|(part, ramp)| {
-                        ramp.at(now) == 0 && concerns(part, name, service, node.as_ref())
-                    });
-                    last_resorts.extend(parts.map(|(part, _)| (cluster, part, name)));
+                });
+                for (cluster, node) in drained_places {
+                    for (part, ramp) in records.drains_of(cluster).flat_map(Drains::parts) {
+                        let is_complete = ramp.at(now) == 0;
+                        if is_complete && concerns(&part, name, service, node.as_ref()) {
+                            last_resorts.insert((cluster, part, name));
+                        }
+                    }
                 }
             }
         }
-
-        for (cluster, part, name) in last_resorts {
-            let services = applied
-                .entry(cluster.clone())
-                .or_default()
-                .last_resort
-                .entry(part)
-                .or_default();
-            if services.len() < MAX_LAST_RESORTS {
-                services.insert(name.clone());
-            }
-        }
-        applied
+        last_resorts
     }
 
     /// Returns the cluster and the node of a backend.
@@ -128,8 +145,8 @@ impl Services<'_> {
         Some((cluster, node.map(|node| node.node.clone())))
     }
 
-    /// Returns the backends on this node that are drained or being drained, and the generation of
-    /// the local cluster's drain record.
+    /// Returns the backends on this node that are drained or being drained, and the version of the
+    /// local cluster's drain record. Returns `None` if the cluster has no drains.
     pub(crate) fn drained_backends(
         &self,
         services: &BTreeMap<NamespacedName, LocalService>,
@@ -143,17 +160,18 @@ impl Services<'_> {
 
         let mut drained_backends = Vec::new();
         for (name, service) in services {
-            let notes = || {
+            let applicable_drains = || {
                 drains
                     .notes
                     .iter()
                     .filter(|(part, _)| concerns(part, name, service, Some(&self.local.node)))
             };
-            if notes().next().is_none() {
+            if applicable_drains().next().is_none() {
                 continue;
             }
 
-            let close = notes()
+            // If several drains close connections, follow the schedule that ends first.
+            let close = applicable_drains()
                 .filter_map(|(_, note)| note.close)
                 .min_by_key(|ramp| ramp.end);
             for (address, backend) in service.all_backends() {

@@ -42,7 +42,7 @@ impl DsrSettings {
     }
 }
 
-/// The backends of a service that can reply directly.
+/// The backends of a service that can reply to external clients with direct server return.
 #[derive(Default)]
 pub(crate) struct DsrBackends {
     mode: ForwardingMode,
@@ -50,6 +50,9 @@ pub(crate) struct DsrBackends {
 }
 
 impl Services<'_> {
+    /// Returns the backends among `addresses` that can use direct server return (DSR): pods outside
+    /// the host network, on other nodes that support DSR. The result is empty if the service uses
+    /// SNAT.
     pub(super) fn dsr_backends(
         &self,
         service: &LocalService,
@@ -63,8 +66,8 @@ impl Services<'_> {
         };
 
         let can_reply = |address: &IpAddr| {
-            // The tunnel carries only the last eight bytes of the address. The first eight bytes
-            // are taken from the address of the pods' gateway.
+            // The tunnel carries only the last eight bytes of a backend address, so the first eight
+            // bytes must match the address of the pods' gateway, from which they are restored.
             let first_half = |address: IpAddr| Address::from(address).halves()[0];
             self.topology.node_with(*address).is_some_and(|node| {
                 settings.includes(self.local, node)
@@ -90,7 +93,8 @@ impl DsrBackends {
         )
     }
 
-    /// Whether the backend with this address replies directly to external clients that use this IP protocol.
+    /// Whether the backend with this address replies directly to external clients that use this IP
+    /// protocol.
     pub(crate) fn includes(&self, address: &Address, protocol: u8) -> bool {
         self.has_protocol(protocol) && self.addresses.contains(address)
     }
@@ -98,8 +102,8 @@ impl DsrBackends {
     /// Marks the backends of a frontend that reply directly, if the frontend uses DSR.
     pub(crate) fn mark(&self, key: &ServiceKey, mut spec: ServiceSpec) -> ServiceSpec {
         if self.has_protocol(key.protocol) && key.scope == ServiceKey::EXTERNAL {
-            // A router may send an ICMP error to any node, so every node must be able to find the
-            // backend of a connection.
+            // Replace random selection with a hash. A router may send an ICMP error to any node, so
+            // every node must be able to find the backend of a connection.
             if spec.settings.algorithm == Algorithm::Random {
                 spec.settings.algorithm = Algorithm::TupleHash;
             }

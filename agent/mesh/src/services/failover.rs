@@ -9,10 +9,11 @@
 //!   2       c     4 of 4   100 %                0 %
 //! ```
 //!
-//! - Each level gets the connections that the levels before it leave, up to its capacity. If all capacities together are
-//!   too small, the levels get connections in proportion to them.
-//! - This is the rule of Envoy's priority levels (`load_balancing/priority`), where the overprovisioning factor is
-//!   1 / min-healthy: its default 1.4 is a minimum of 71 %. We use the minimum, because users know it from their capacity planning.
+//! - Each level gets the connections that the levels before it leave, up to its capacity. If all
+//!   capacities together are too small, the levels get connections in proportion to them.
+//! - This is the rule of Envoy's priority levels (`load_balancing/priority`), where the
+//!   overprovisioning factor is 1 / min-healthy: its default 1.4 is a minimum of 71 %. We use the
+//!   minimum, because users know it from their capacity planning.
 //! - Without a minimum, a level has full capacity as long as one of its backends is healthy.
 
 use landbridge_kvstore_schema::{ClusterName, LocalService, Ramp};
@@ -24,10 +25,12 @@ const TIER: usize = 1 << 20;
 /// Returns the failover priority level of a cluster for clients in `local_cluster`. Level 0 is the
 /// most preferred.
 ///
-/// Clusters with a weight are in the first level, because an operator wants them to share the connections.
+/// Clusters with a weight are in the first level, because an operator wants them to share the
+/// connections.
 ///
-/// A cluster with stale records may have lost its backends, so it comes after all current clusters. Only a cluster with the weight 0
-/// comes later still, because an operator wants it to get no connections.
+/// A cluster with stale records may have lost its backends, so it comes after all current clusters.
+/// Only a cluster with the weight 0 comes later still, because an operator wants it to get no
+/// connections.
 pub(crate) fn level(
     service: &LocalService,
     weight: Option<u32>,
@@ -44,7 +47,7 @@ pub(crate) fn level(
     }
 }
 
-/// State of the backends of a cluster, or of several.
+/// Counts of a service's total and healthy backends, in one cluster or summed over several.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Health {
     /// The number of backends that should serve, whether healthy or not. Terminating backends do
@@ -55,7 +58,7 @@ pub(crate) struct Health {
     /// [`Ramp::ALL`] unless it is being drained, or has just become healthy.
     pub(crate) shares: u64,
     pub(crate) largest_share: u32,
-    /// Whether a backend has just become healthy.
+    /// Whether any backend is in slow start because it has just become healthy.
     pub(crate) is_starting: bool,
 }
 
@@ -80,8 +83,8 @@ impl Health {
         by_number.max(1).min(self.largest_share)
     }
 
-    /// Returns the capacity that is left because of unhealthy backends alone, regardless of drains and slow starts of all
-    /// backends.
+    /// Returns the fraction of connections that a cluster can take given its unhealthy backends. A
+    /// drain or slow start that affects all backends equally is factored out.
     pub(crate) fn relative_capacity(&self, min_healthy_percent: u8) -> u32 {
         let capacity = self.capacity(min_healthy_percent) * Ramp::ALL;
         capacity

@@ -1,16 +1,16 @@
-//! Frontends of a service: addresses and ports where clients reach it, and the backends that they get there.
+//! Computes the frontends of a service: the addresses and ports at which clients reach it.
 //!
 //! | frontend | client in the mesh | external client |
 //! |---|---|---|
 //! | cluster IP | all backends, or those of this node (`internalTrafficPolicy`) | not reachable |
 //! | external IP, `NodePort` | all backends | all backends, or those of this node (`externalTrafficPolicy`) |
 //!
-//! A client in the mesh that calls the `NodePort` of another node is external there, if only the backends of that node may
-//! answer.
+//! A client in the mesh that connects to another node's `NodePort` is treated as external if
+//! `externalTrafficPolicy` restricts the port to that node's backends.
 //!
-//! This is what kube-proxy does. As there, `loadBalancerSourceRanges` restrict pods and external clients, at external
-//! IPs only. A `NodePort` has no such restriction, because the load balancer in front of it checks the ranges
-//! itself.
+//! This is what kube-proxy does. As there, `loadBalancerSourceRanges` restrict pods and external
+//! clients, at external IPs only. A `NodePort` has no such restriction, because the load balancer
+//! in front of it checks the ranges itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -33,7 +33,8 @@ pub(crate) struct Frontend<'a> {
 }
 
 impl Frontend<'_> {
-    /// Whether pods call the frontend at an address of the service.
+    /// Whether the frontend serves pods at a cluster IP or external IP, rather than at a
+    /// `NodePort`.
     pub(crate) fn is_for_pods(&self) -> bool {
         self.key.scope == ServiceKey::INTERNAL && !self.key.is_node_port()
     }
@@ -57,7 +58,8 @@ impl Frontend<'_> {
             && ranges.any(|range| range.network().is_ipv4() == self.key.address.is_ipv4())
     }
 
-    /// See [`ServiceSettings::is_for_this_node`](landbridge_bpf_maps::ServiceSettings::is_for_this_node).
+    /// Whether the frontend is a `NodePort` with `externalTrafficPolicy: Local`. See
+    /// [`ServiceSettings::is_for_this_node`](landbridge_bpf_maps::ServiceSettings::is_for_this_node).
     pub(crate) fn is_for_this_node(&self, external: &ExternalAccess) -> bool {
         self.key.is_node_port() && external.traffic == TrafficPolicy::Local
     }
@@ -71,7 +73,7 @@ impl Frontend<'_> {
         }
     }
 
-    /// Address, port and protocol as text.
+    /// Formats the frontend for messages, such as `10.0.0.1 port 80 TCP`.
     pub(crate) fn describe(&self) -> String {
         let ServiceKey { address, port, .. } = self.key;
         let port = u16::from_be_bytes(port);
@@ -100,7 +102,7 @@ impl From<TrafficPolicy> for BackendScope {
     }
 }
 
-/// Returns all frontends of a service. If two have the same key, the first one counts.
+/// Returns all frontends of a service. If two have the same map key, callers must use the first.
 pub(crate) fn frontends_of(service: &LocalService) -> impl Iterator<Item = Frontend<'_>> {
     at_cluster_ips(service).chain(at_other_addresses(service))
 }
@@ -117,6 +119,8 @@ fn at_cluster_ips(service: &LocalService) -> impl Iterator<Item = Frontend<'_>> 
     })
 }
 
+/// Returns the frontends at a service's external addresses and node ports. Each address and port
+/// has one frontend for clients in the mesh, and one for external clients.
 fn at_other_addresses(service: &LocalService) -> impl Iterator<Item = Frontend<'_>> {
     let LocalService {
         addresses,
@@ -125,40 +129,41 @@ fn at_other_addresses(service: &LocalService) -> impl Iterator<Item = Frontend<'
         ..
     } = service;
 
-    // A service has NodePorts for the IP families of its cluster IPs, or for IPv4 if it has no cluster IP
-    // yet.
-    let is_ipv4 = addresses.is_empty() || addresses.iter().any(IpAddr::is_ipv4);
-    let nodes = [
-        is_ipv4.then_some(ServiceKey::NODE_PORT),
-        addresses
-            .iter()
-            .any(IpAddr::is_ipv6)
-            .then_some(ServiceKey::NODE_PORT6),
+    // A service has NodePorts for the IP families of its cluster IPs, or for IPv4 if it has no
+    // cluster IP yet.
+    let has_ipv4 = addresses.is_empty() || addresses.iter().any(IpAddr::is_ipv4);
+    let has_ipv6 = addresses.iter().any(IpAddr::is_ipv6);
+    let node_wildcards = [
+        has_ipv4.then_some(ServiceKey::NODE_PORT),
+        has_ipv6.then_some(ServiceKey::NODE_PORT6),
     ];
-    let addresses =
-        combinations(&external.addresses, ports).map(|(address, port)| (address, port.port, port));
-    let nodes = nodes.into_iter().flatten().flat_map(|every_node| {
+    let node_ports = node_wildcards.into_iter().flatten().flat_map(|every_node| {
         ports
             .iter()
             .filter_map(move |port| Some((every_node, port.node_port?, port)))
     });
+    let external_ports =
+        combinations(&external.addresses, ports).map(|(address, port)| (address, port.port, port));
 
-    addresses.chain(nodes).flat_map(|(address, number, port)| {
-        let inside = at(
-            address,
-            number,
-            port,
-            ServiceKey::INTERNAL,
-            BackendScope::All,
-        );
-        // Backends on other nodes need masquerading, which cannot change the ports of SCTP.
-        let backends = if port.protocol == Protocol::Sctp {
-            BackendScope::ThisNode
-        } else {
-            external.traffic.into()
-        };
-        inside.chain(at(address, number, port, ServiceKey::EXTERNAL, backends))
-    })
+    external_ports
+        .chain(node_ports)
+        .flat_map(|(address, number, port)| {
+            let internal_frontends = at(
+                address,
+                number,
+                port,
+                ServiceKey::INTERNAL,
+                BackendScope::All,
+            );
+            // Restrict external SCTP traffic to this node's backends. Reaching other nodes requires
+            // masquerading, which cannot rewrite SCTP ports.
+            let backends = if port.protocol == Protocol::Sctp {
+                BackendScope::ThisNode
+            } else {
+                external.traffic.into()
+            };
+            internal_frontends.chain(at(address, number, port, ServiceKey::EXTERNAL, backends))
+        })
 }
 
 /// Combines every address with every port.
@@ -205,7 +210,8 @@ fn keys(
         })
 }
 
-/// Returns the addresses and ports of the backends at these addresses, as keys for internal clients.
+/// Returns a service map key (for internal clients) for each port of the service's backends whose
+/// IP is in `addresses`.
 fn backend_keys(
     service: &LocalService,
     addresses: &BTreeSet<IpAddr>,
@@ -244,7 +250,8 @@ pub(crate) fn holders<'a>(
     holders
 }
 
-/// Assigns each address and port to one service, by the key for internal clients. The first rule that applies decides:
+/// Assigns each address and port to one service, by the key for internal clients. The first rule
+/// that applies decides:
 ///
 /// | address and port | owner |
 /// |---|---|
@@ -256,8 +263,9 @@ pub(crate) fn holders<'a>(
 /// | a backend | its service, which does not use it as a frontend |
 /// | in `externalIPs` | the first service by name |
 ///
-/// Among the backends are the Kubernetes API servers and the store, without which nodes would never hear that a service
-/// is gone. A service that is not served keeps its cluster IPs and backends, but gets no other addresses.
+/// Backends are protected because they include the Kubernetes API servers and the store, which
+/// nodes need to learn that an offending service was deleted. A service that is not served keeps
+/// its cluster IPs and backends, but owns no other addresses.
 pub(crate) fn owners<'a>(
     services: &'a BTreeMap<NamespacedName, LocalService>,
     is_served: impl Fn(&NamespacedName) -> bool,
@@ -271,7 +279,7 @@ pub(crate) fn owners<'a>(
     }
 
     let holders = holders(services, reserved);
-    let mut declared = Vec::new();
+    let mut external_ip_claims = Vec::new();
     for (name, service) in services.iter().filter(|(name, _)| is_served(name)) {
         let ExternalAccess {
             assigned,
@@ -289,13 +297,14 @@ pub(crate) fn owners<'a>(
             } else if assigned.contains(&address) || key.is_node_port() {
                 owners.entry(key).or_insert(name);
             } else {
-                declared.push((key, holder, name));
+                // Defer addresses from `externalIPs`, because they have the lowest precedence.
+                external_ip_claims.push((key, holder, name));
             }
         }
     }
 
-    // A service must not capture the traffic of a backend by listing it in `externalIPs`.
-    let unheld_addresses: BTreeSet<IpAddr> = declared
+    // Assign backend ports first, so that no service can capture their traffic with `externalIPs`.
+    let unheld_addresses: BTreeSet<IpAddr> = external_ip_claims
         .iter()
         .filter(|(_, holder, _)| holder.is_none())
         .map(|(key, ..)| key.address.into())
@@ -308,7 +317,7 @@ pub(crate) fn owners<'a>(
         }
     }
 
-    for (key, holder, name) in declared {
+    for (key, holder, name) in external_ip_claims {
         owners.entry(key).or_insert(holder.unwrap_or(name));
     }
     owners

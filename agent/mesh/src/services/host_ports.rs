@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::num::NonZeroU16;
 
 use landbridge_bpf_maps::{Backend, ServiceKey};
 use landbridge_kvstore_schema::{LocalPod, NamespacedName};
@@ -20,11 +21,12 @@ pub(crate) struct ThisNode<'a> {
     pub(crate) addresses: BTreeSet<IpAddr>,
     pub(crate) reserved: ReservedPorts<'a>,
     pub(crate) cluster: u16,
-    /// How many frontends fit into the maps.
+    /// The maximum number of frontends in the `services` BPF map.
     pub(crate) limit: usize,
 }
 
-/// Adds the frontends of all host ports at the addresses of this node. Returns problems.
+/// Adds a frontend to `services` for each `hostPort` of the local pods, at this node's IPs and at
+/// localhost. Returns a problem for each host port that cannot be served.
 pub(crate) fn add_to(
     services: &mut BTreeMap<ServiceKey, ServiceSpec>,
     endpoints: &BTreeMap<IpAddr, LocalEndpoint>,
@@ -43,81 +45,106 @@ pub(crate) fn add_to(
             .into_iter()
             .flat_map(|pod| &pod.host_ports)
         {
-            let pod = &endpoint.pod;
-            let number = port.host_port;
+            let [protocol] = *protocol_numbers(port.protocol) else {
+                continue;
+            };
             let backend = Backend::new(
                 (*pod_address).into(),
                 port.container_port.get().to_be_bytes(),
                 node.cluster,
             );
+            let mapping = PortMapping {
+                pod: &endpoint.pod,
+                host_port: port.host_port,
+                protocol,
+                backend,
+            };
 
             // Only addresses of this node are used, so that a pod cannot claim any other address.
-            let is_wanted = |ip: &&IpAddr| {
+            let host_ips = node.addresses.iter().filter(|ip| {
                 ip.is_ipv4() == pod_address.is_ipv4()
-                    && port.address.is_none_or(|wanted| wanted == **ip)
-            };
-            for address in node.addresses.iter().filter(is_wanted) {
-                let [protocol] = *protocol_numbers(port.protocol) else {
-                    continue;
-                };
-                if !can_translate(protocol, number.get().to_be_bytes(), backend.port) {
-                    problems.insert(Problem::SctpHostPort {
-                        pod: pod.clone(),
-                        port: number,
-                    });
-                    continue;
-                }
-
-                let key = |scope| ServiceKey {
-                    address: (*address).into(),
-                    port: number.get().to_be_bytes(),
-                    protocol,
-                    scope,
-                };
-                if node.reserved.has(&key(ServiceKey::INTERNAL)) {
-                    problems.insert(Problem::ReservedHostPort {
-                        pod: pod.clone(),
-                        port: number,
-                    });
-                    continue;
-                }
-
-                let scopes: &[u8] = if address.is_loopback() {
-                    &[ServiceKey::INTERNAL]
-                } else {
-                    &[ServiceKey::INTERNAL, ServiceKey::EXTERNAL]
-                };
-                for key in scopes.iter().copied().map(key) {
-                    if services.contains_key(&key) || services.contains_key(&key.as_node_port()) {
-                        continue;
-                    }
-                    if services.len() >= node.limit {
-                        let map = FullMap {
-                            name: "services",
-                            size: node.limit,
-                        };
-                        problems.insert(Problem::HostPortWithoutRoom {
-                            pod: pod.clone(),
-                            port: number,
-                            map,
-                        });
-                        continue;
-                    }
-                    services.insert(
-                        key,
-                        ServiceSpec {
-                            backends: vec![backend],
-                            ..ServiceSpec::default()
-                        },
-                    );
-                }
+                    && port.address.is_none_or(|host_ip| host_ip == **ip)
+            });
+            for host_ip in host_ips {
+                problems.extend(mapping.add_frontends(*host_ip, &node, services));
             }
         }
     }
     problems
 }
 
-/// Orders the endpoints so that the namespace with the most host ports is the first to find the map full.
+/// A host port, and the container port that it forwards to.
+struct PortMapping<'a> {
+    pod: &'a NamespacedName,
+    host_port: NonZeroU16,
+    protocol: u8,
+    backend: Backend,
+}
+
+impl PortMapping<'_> {
+    /// Adds the frontends for this host port at one node IP to `services`. Returns a problem if the
+    /// port cannot be translated, is reserved by the node, or does not fit into the map.
+    fn add_frontends(
+        &self,
+        host_ip: IpAddr,
+        node: &ThisNode<'_>,
+        services: &mut BTreeMap<ServiceKey, ServiceSpec>,
+    ) -> Option<Problem> {
+        let port = self.host_port;
+        let key_for = |scope| ServiceKey {
+            address: host_ip.into(),
+            port: port.get().to_be_bytes(),
+            protocol: self.protocol,
+            scope,
+        };
+
+        if !can_translate(self.protocol, port.get().to_be_bytes(), self.backend.port) {
+            return Some(Problem::SctpHostPort {
+                pod: self.pod.clone(),
+                port,
+            });
+        }
+        if node.reserved.has(&key_for(ServiceKey::INTERNAL)) {
+            return Some(Problem::ReservedHostPort {
+                pod: self.pod.clone(),
+                port,
+            });
+        }
+
+        let scopes: &[u8] = if host_ip.is_loopback() {
+            &[ServiceKey::INTERNAL]
+        } else {
+            &[ServiceKey::INTERNAL, ServiceKey::EXTERNAL]
+        };
+        for key in scopes.iter().copied().map(key_for) {
+            // An existing frontend or a `NodePort` with the same number takes precedence.
+            if services.contains_key(&key) || services.contains_key(&key.as_node_port()) {
+                continue;
+            }
+            if services.len() >= node.limit {
+                let map = FullMap {
+                    name: "services",
+                    size: node.limit,
+                };
+                return Some(Problem::HostPortWithoutRoom {
+                    pod: self.pod.clone(),
+                    port,
+                    map,
+                });
+            }
+
+            let spec = ServiceSpec {
+                backends: vec![self.backend],
+                ..ServiceSpec::default()
+            };
+            services.insert(key, spec);
+        }
+        None
+    }
+}
+
+/// Sorts pods by the number of host ports in their namespace, so that a full service map affects
+/// the namespace with the most host ports first.
 fn smallest_namespaces_first<'a>(
     endpoints: &'a BTreeMap<IpAddr, LocalEndpoint>,
     pods: &BTreeMap<NamespacedName, LocalPod>,

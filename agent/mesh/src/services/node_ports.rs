@@ -1,6 +1,8 @@
-//! Marks the addresses of this cluster's nodes, so that pods reach `NodePort` services there.
+//! Adds the local cluster's node IPs to the service map, so that pods can reach `NodePort` services
+//! at these IPs.
 //!
-//! Nodes of other clusters get no mark, because the same port may belong to another service there.
+//! Nodes of remote clusters are not added, because the same port may belong to another service
+//! there.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

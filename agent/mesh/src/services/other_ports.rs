@@ -2,62 +2,75 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use landbridge_kvstore_schema::{LocalPort, LocalService, NamespacedName};
+use landbridge_kvstore_schema::{ClusterName, LocalPort, LocalService, NamespacedName};
 
 use super::Services;
 use crate::Problem;
 use crate::maps::protocol_numbers;
+use crate::records::RemoteService;
 
 impl Services<'_> {
-    /// Finds clusters that cannot serve a port, because their backends have other ports.
+    /// Returns a problem for each remote cluster whose backends do not match a port of a global
+    /// service.
     pub(super) fn other_ports(
         &self,
         name: &NamespacedName,
         service: &LocalService,
     ) -> impl Iterator<Item = Problem> {
-        let remote = self
-            .remote
-            .iter()
-            .filter(|_| service.global && !service.ports.is_empty());
-        remote.filter_map(move |(cluster, records)| {
-            let remote_service = records.service(name)?;
-            let ports = remote_service
-                .backends()
-                .flat_map(|(_, backend)| &backend.ports);
-            let ports: BTreeMap<_, _> = ports
-                .map(|(name, port)| ((name, protocol_numbers(port.protocol)), port))
-                .collect();
-
-            let mut served = BTreeSet::new();
-            let mut unused = None;
-            for ((name, numbers), port) in ports {
-                let names: BTreeSet<&str> =
-                    remote_service.port_names(name, &service.ports).collect();
-                let fits = |local_port: &&LocalPort| {
-                    names.contains(local_port.name.as_str())
-                        && protocol_numbers(local_port.protocol)
-                            .iter()
-                            .any(|number| numbers.contains(number))
-                };
-                let mut matching_ports = service.ports.iter().filter(fits).peekable();
-                if matching_ports.peek().is_none() {
-                    unused.get_or_insert((name, port));
-                }
-                served.extend(matching_ports.map(|local_port| &local_port.name));
+        self.remote.iter().filter_map(move |(cluster, records)| {
+            if !service.global || service.ports.is_empty() {
+                return None;
             }
-
-            // Extra ports on one side are fine. Report only if both clusters have an unmatched port.
-            let (example, number) = unused?;
-            let missing = service
-                .ports
-                .iter()
-                .find(|local_port| !served.contains(&local_port.name))?;
-            Some(Problem::OtherPorts {
-                port: missing.port.get(),
-                service: name.clone(),
-                cluster: (*cluster).clone(),
-                ports: format!("{example:?} {} {}", number.protocol, number.port),
-            })
+            port_mismatch(name, service, cluster, records.service(name)?)
         })
     }
+}
+
+/// Matches the backend ports in a remote cluster against the ports of the local service. Returns a
+/// problem if both sides have a port without a counterpart, which suggests a naming mistake.
+fn port_mismatch(
+    name: &NamespacedName,
+    service: &LocalService,
+    cluster: &ClusterName,
+    remote_service: &RemoteService,
+) -> Option<Problem> {
+    let remote_ports = remote_service
+        .backends()
+        .flat_map(|(_, backend)| &backend.ports);
+    let remote_ports: BTreeMap<_, _> = remote_ports
+        .map(|(name, port)| ((name, protocol_numbers(port.protocol)), port))
+        .collect();
+
+    let mut matched_local_names = BTreeSet::new();
+    let mut unmatched_remote_port = None;
+    for ((name, protocols), port) in remote_ports {
+        let local_names: BTreeSet<&str> = remote_service.port_names(name, &service.ports).collect();
+        let fits = |local_port: &&LocalPort| {
+            local_names.contains(local_port.name.as_str())
+                && protocol_numbers(local_port.protocol)
+                    .iter()
+                    .any(|number| protocols.contains(number))
+        };
+        let mut matching_ports = service.ports.iter().filter(fits).peekable();
+        if matching_ports.peek().is_none() {
+            unmatched_remote_port.get_or_insert((name, port));
+        }
+        matched_local_names.extend(matching_ports.map(|local_port| &local_port.name));
+    }
+
+    // Extra ports on one side are fine. Report only if both clusters have an unmatched port.
+    let (remote_name, remote_port) = unmatched_remote_port?;
+    let unmatched_local_port = service
+        .ports
+        .iter()
+        .find(|local_port| !matched_local_names.contains(&local_port.name))?;
+    Some(Problem::OtherPorts {
+        port: unmatched_local_port.port.get(),
+        service: name.clone(),
+        cluster: cluster.clone(),
+        ports: format!(
+            "{remote_name:?} {} {}",
+            remote_port.protocol, remote_port.port
+        ),
+    })
 }

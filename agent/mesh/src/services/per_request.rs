@@ -19,8 +19,8 @@ use super::slow_start::SlowStart;
 use super::{Services, settings_of};
 use crate::{MapContents, ServiceSpec};
 
-/// Maximum number of deleted backends to remember. The proxy reads its file ten times a second, and
-/// far fewer pods are deleted between two reads.
+/// The maximum number of deleted backends to remember. The proxy reads the list ten times per
+/// second, and far fewer pods are deleted between two reads.
 const MAX_DELETED_BACKENDS: usize = 512;
 
 /// The services with L7 load balancing, and the services that are backends of routes.
@@ -28,7 +28,8 @@ const MAX_DELETED_BACKENDS: usize = 512;
 #[serde(rename_all = "camelCase", default)]
 pub struct BalancedServices {
     pub frontends: BTreeMap<SocketAddr, BalancedFrontend>,
-    /// Each backend of a route, with each IP family of this node's pods.
+    /// The backends of each service port that a route forwards to, listed separately for each IP
+    /// family of this node's pods.
     pub backends: Vec<(RouteTarget, BalancedFrontend)>,
     pub gateways: BTreeMap<NamespacedName, GatewayEndpoint>,
     /// The namespace of each pod on this node, which determines the pod's quota and the
@@ -42,9 +43,11 @@ pub struct BalancedServices {
     /// The `NODES` map indexes of the nodes that have not replied to probes for a long time. No
     /// request waits for these nodes.
     pub lost: BTreeSet<u32>,
-    /// The current identities of pods that are no longer backends, but may still have open connections.
+    /// The current identities of pods that are no longer backends, but may still have open
+    /// connections.
     pub former_backends: BTreeMap<IpAddr, u32>,
-    /// The last backends whose pod was deleted, oldest first. Connections to them are cut.
+    /// The IPs of recently deleted backend pods, oldest first. The proxy closes connections to
+    /// them.
     pub deleted_backends: VecDeque<IpAddr>,
 }
 
@@ -55,7 +58,7 @@ pub struct RouteTarget {
     pub is_ipv4: bool,
 }
 
-/// A Gateway on this node.
+/// The endpoint ID and the IP addresses of a Gateway on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayEndpoint {
     pub id: u16,
@@ -63,7 +66,7 @@ pub struct GatewayEndpoint {
     pub addresses: Vec<IpAddr>,
 }
 
-/// An address and port of a service.
+/// The backends and L7 load balancing settings for one address and port of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BalancedFrontend {
@@ -76,7 +79,7 @@ pub struct BalancedFrontend {
     pub settings: RequestBalancing,
     /// Maximum number of attempts per request, at least 1.
     pub tries: u8,
-    /// The backends, sorted by cluster.
+    /// The backends across which the proxy balances requests, sorted by cluster ID.
     pub backends: Vec<BalancedBackend>,
 }
 
@@ -90,7 +93,8 @@ pub struct BalancedBackend {
     pub weight: u16,
     /// The backend's security identity, used to evaluate the egress rules of clients.
     pub identity: u32,
-    /// The number of the backend's node; 0 for this node and for backends outside the mesh.
+    /// The `NODES` map index of the backend's node, or 0 for this node and for backends outside the
+    /// mesh.
     pub node: u32,
 }
 
@@ -98,14 +102,15 @@ impl BalancedServices {
     /// Records which backends in `previous` have left their service or been deleted. `maps` is used
     /// to check whether their pods still exist.
     ///
-    /// `is_in_mesh` says whether an address is in the pod CIDR of a known node. Nothing is known about any other address.
+    /// `is_in_mesh` says whether an address is in the pod CIDR of a known node. Other addresses are
+    /// never considered deleted, because nothing is known about them.
     pub(crate) fn follow_backends(
         &mut self,
         previous: &Self,
         maps: &MapContents,
         is_in_mesh: impl Fn(IpAddr) -> bool,
     ) {
-        let current: BTreeSet<IpAddr> = self
+        let current_backends: BTreeSet<IpAddr> = self
             .all_backends()
             .map(|backend| backend.address.ip())
             .collect();
@@ -117,7 +122,9 @@ impl BalancedServices {
             previous_pods.map(|backend| backend.address.ip()).collect();
         known_pods.extend(previous.former_backends.keys());
 
-        // The record of a pod can vanish before or after its service drops it.
+        // Use the ipcache to detect deleted pods, because a pod's IP record can disappear before or
+        // after the pod leaves its service. An address that has an identity again is no longer
+        // deleted.
         let identity_of = |address: IpAddr| Some(maps.ipcache.get(&address.into())?.identity);
         self.deleted_backends.clone_from(&previous.deleted_backends);
         self.deleted_backends
@@ -125,7 +132,7 @@ impl BalancedServices {
 
         for address in known_pods {
             match identity_of(address) {
-                Some(_) if current.contains(&address) => {}
+                Some(_) if current_backends.contains(&address) => {}
                 Some(identity) => {
                     self.former_backends.insert(address, identity);
                 }
@@ -151,6 +158,8 @@ impl BalancedServices {
 }
 
 impl BalancedFrontend {
+    /// Converts a frontend from the BPF maps to the proxy's format, and looks up the identity and
+    /// the node of each backend in the ipcache.
     fn new(
         spec: &ServiceSpec,
         settings: RequestBalancing,
@@ -159,7 +168,8 @@ impl BalancedFrontend {
     ) -> Self {
         let backend = |backend: &Backend| {
             let address = SocketAddr::new(backend.address.into(), u16::from_be_bytes(backend.port));
-            // Until the identity of a pod arrives, no rule allows requests to it.
+            // A pod that is not in the ipcache yet gets the unknown identity, which no policy rule
+            // allows.
             let fallback_identity = if is_in_mesh(address.ip()) {
                 identity::UNKNOWN
             } else {
@@ -191,9 +201,11 @@ impl BalancedFrontend {
     }
 }
 
-/// Returns the frontends that the service with the ID `id` has in the maps, as far as they are balanced per request.
+/// Returns the frontends of a service that use L7 load balancing. `id` is the service ID, which is
+/// used to skip frontends that another service owns.
 ///
-/// The `consumed` ports are balanced for some pods, which have routes of their own.
+/// The ports in `consumed` are always included, because client namespaces have attached routes to
+/// them.
 pub(crate) fn balanced_frontends<'a>(
     name: &'a NamespacedName,
     id: u32,
@@ -212,8 +224,10 @@ pub(crate) fn balanced_frontends<'a>(
             is_udp: false,
         };
 
-        let is_consumed = frontend.is_for_pods() && key.protocol == TCP && consumed.contains(&port);
-        if spec.settings.service != id || !(spec.settings.is_per_request || is_consumed) {
+        let has_consumer_routes =
+            frontend.is_for_pods() && key.protocol == TCP && consumed.contains(&port);
+        let uses_proxy = spec.settings.is_per_request || has_consumer_routes;
+        if spec.settings.service != id || !uses_proxy {
             return None;
         }
 
@@ -232,7 +246,11 @@ pub(crate) fn balanced_frontends<'a>(
 }
 
 impl Services<'_> {
-    /// Returns the backends of a route's target. `None` if the service lacks the port or the IP family.
+    /// Returns the backends and L7 load balancing settings of the service port that a route
+    /// forwards to.
+    ///
+    /// Returns `None` if the service lacks the port or the IP family, or if the BPF maps do not
+    /// hold the frontend under the service's `id`.
     pub(crate) fn route_backends(
         &self,
         target: &RouteTarget,
@@ -251,7 +269,7 @@ impl Services<'_> {
             .iter()
             .find(|port| (port.protocol, port.port.get()) == (protocol, target.port.port))?;
 
-        let frontend = |address: Address| {
+        let frontend_at = |address: Address| {
             at(
                 address,
                 port.port,
@@ -283,19 +301,20 @@ impl Services<'_> {
             );
             let spec = candidates.select(
                 service,
-                &frontend(unspecified_address.into())?,
+                &frontend_at(unspecified_address.into())?,
                 settings_of(service, id),
             );
             return Some(BalancedFrontend::new(&spec, settings, maps, is_in_mesh));
         }
 
+        // Reuse the backends that were already selected for the service's cluster IP.
         let address = service
             .addresses
             .iter()
             .find(|address| address.is_ipv4() == target.is_ipv4)?;
         let spec = maps
             .services
-            .get(&frontend((*address).into())?.key)
+            .get(&frontend_at((*address).into())?.key)
             .filter(|spec| spec.settings.service == id)?;
         Some(BalancedFrontend::new(spec, settings, maps, is_in_mesh))
     }

@@ -45,31 +45,34 @@ const SSH_PORT: u16 = 22;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// Finds the ports that services cannot have.
+/// Decides which addresses and ports are reserved for nodes and pods, and so unavailable to
+/// services.
 #[derive(Clone, Copy)]
 pub(crate) struct ReservedPorts<'a> {
     pub(crate) ports: PortSettings,
     pub(crate) topology: &'a Topology,
     /// The addresses of this node, which may be missing from its node record.
     pub(crate) own: &'a BTreeSet<IpAddr>,
-    /// Where this agent reaches the store.
+    /// The IP addresses and ports at which this agent connects to the store.
     pub(crate) store: &'a BTreeSet<SocketAddr>,
 }
 
 impl ReservedPorts<'_> {
-    /// Whether a service cannot have a frontend at one of its external addresses or `NodePorts`.
+    /// Whether a frontend at an external address or `NodePort` must be rejected, because its
+    /// address and port are reserved for a node or a pod.
     pub(crate) fn keeps(self, service: &LocalService, frontend: &ServiceKey) -> bool {
         let address = IpAddr::from(frontend.address);
-        // A load balancer may assign node IPs. Its administrator knows about that, so it is allowed.
+        if self.has(frontend) || self.is_pod(address) {
+            return true;
+        }
+
+        // Protect SSH and the `NodePort` range on node IPs only from `externalIPs`. If a load
+        // balancer assigns a node IP to a service, its administrator has chosen to allow that.
         let is_declared = !service.external.assigned.contains(&address) && !frontend.is_node_port();
-        let is_ssh = (frontend.protocol, u16::from_be_bytes(frontend.port)) == (TCP, SSH_PORT);
-        let is_ssh_or_node_port = is_declared
-            && (is_ssh
-                || self
-                    .ports
-                    .node_ports
-                    .contains(u16::from_be_bytes(frontend.port)));
-        self.has(frontend) || self.is_pod(address) || is_ssh_or_node_port && self.is_node(address)
+        let port = u16::from_be_bytes(frontend.port);
+        let is_ssh = frontend.protocol == TCP && port == SSH_PORT;
+        let is_protected_port = is_ssh || self.ports.node_ports.contains(port);
+        is_declared && is_protected_port && self.is_node(address)
     }
 
     /// Whether an address is in the pod CIDR of a node of the mesh.

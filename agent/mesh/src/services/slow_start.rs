@@ -10,10 +10,11 @@
 //!       healthy    slow start ends
 //! ```
 //!
-//! - A share is a function of the time when the backend became healthy: a new pod was ready, or its node or cluster
-//!   replied again.
-//! - All backends that exist when the agent starts have their whole share, except those that were in their slow start before. The
-//!   same holds for the backends of a service that gets the setting.
+//! - A backend's share of its normal traffic depends on when it became healthy, that is, when the
+//!   pod became ready or its node or cluster became reachable again.
+//! - Backends that exist when the agent starts get their full traffic, unless they were in slow
+//!   start before the restart. So do the existing backends of a service on which slow start is
+//!   enabled.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -27,7 +28,8 @@ const FIRST_SHARE: u32 = Ramp::ALL / 10;
 /// [`Ramp`].
 const MAX_STEPS: u32 = 20;
 
-/// The backends in their slow start, by service, with the time when each became healthy, in milliseconds since 1970.
+/// The backends in their slow start, by service, with the time when each became healthy, in
+/// milliseconds since 1970.
 pub type SlowStarts = BTreeMap<NamespacedName, BTreeMap<IpAddr, i64>>;
 
 /// The healthy backends of services with slow start.
@@ -55,7 +57,8 @@ impl SlowStart {
         }
     }
 
-    /// Returns the backends in their slow start.
+    /// Returns the backends that are currently in slow start, with the time when each became
+    /// healthy.
     pub(crate) fn current(&self) -> SlowStarts {
         let starting = self
             .services
@@ -72,7 +75,7 @@ impl SlowStart {
     }
 
     /// Sets the healthy backends of a service. Returns the traffic fraction of each backend that
-    /// became healthy less than `seconds` ago.
+    /// became healthy less than `seconds` ago. `now` is the current time in Unix milliseconds.
     pub(crate) fn update(
         &mut self,
         service: &NamespacedName,
@@ -88,8 +91,8 @@ impl SlowStart {
 
         let previous_starts = self.services.get(service).map(|backends| &backends.since);
         let duration = i64::from(seconds) * 1000;
-        // Backends that become healthy within the same step ramp up together, because each step
-        // costs one map write.
+        // Round start times down to a step of the ramp, so that backends which become healthy at
+        // about the same time ramp up together and need only one map write per step.
         let step = duration / i64::from(seconds.min(MAX_STEPS));
         let this_step = now - now.rem_euclid(step);
         let ramp = |start: i64| Ramp {
@@ -99,26 +102,35 @@ impl SlowStart {
             to: Ramp::ALL,
         };
 
-        let start = |address: &IpAddr| {
-            let known_start = match previous_starts {
-                Some(previous_starts) => previous_starts.get(address).copied(),
-                None => Some(restored.get(address).copied()),
+        // Returns when a backend's slow start began, or `None` if the backend gets its full
+        // traffic.
+        let start_of = |address: &IpAddr| {
+            let start = match previous_starts {
+                Some(previous_starts) => match previous_starts.get(address) {
+                    Some(previous_start) => (*previous_start)?,
+                    None => this_step,
+                },
+                // On a service's first update, only slow starts from before an agent restart
+                // continue.
+                None => *restored.get(address)?,
             };
             // Clamp the start time, in case the clock was set back.
-            let start = known_start.unwrap_or(Some(this_step))?.min(this_step);
+            let start = start.min(this_step);
             (ramp(start).end > now).then_some(start)
         };
-        let since: BTreeMap<_, _> = healthy.map(|address| (address, start(&address))).collect();
+        let since: BTreeMap<_, _> = healthy
+            .map(|address| (address, start_of(&address)))
+            .collect();
 
-        let starting = || {
+        let active_ramps = || {
             since
                 .iter()
                 .filter_map(|(address, start)| Some((*address, ramp((*start)?))))
         };
-        let shares = starting()
+        let shares = active_ramps()
             .map(|(address, ramp)| (address, ramp.at(now)))
             .collect();
-        let next_step = starting()
+        let next_step = active_ramps()
             .filter_map(|(_, ramp)| ramp.next_change(now))
             .min();
 

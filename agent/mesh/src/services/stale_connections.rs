@@ -8,8 +8,9 @@
 //! | accepts none, and its address has got another identity | stays | is closed |
 //! | is a deleted pod | is closed | is closed |
 //!
-//! A TCP connection would otherwise hang for minutes until it times out. A connected UDP socket would send to the old address forever,
-//! even after a pod of another tenant has got that address. The UDP sockets of pods stay open, because the datapath moves them.
+//! A TCP connection would otherwise hang for minutes until it times out. A connected UDP socket
+//! would send to the old address forever, even after a pod of another tenant has got that address.
+//! The UDP sockets of pods stay open, because the datapath moves them.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +32,8 @@ pub struct BackendEvents {
 impl MapContents {
     /// Whether a connection from `service` to the backend at `address` and `port` has to be closed.
     ///
-    /// `port` is in network byte order. `is_in_mesh` says whether an address is that of a node, or in its pod CIDRs.
+    /// `port` is in network byte order. `is_in_mesh` says whether an address is a node IP or in a
+    /// pod CIDR.
     pub fn is_stale(
         &self,
         service: &ServiceKey,
@@ -57,7 +59,9 @@ impl MapContents {
 
         match self.ipcache.get(&address) {
             Some(entry) => has_alternative && events.lost_nodes.contains(&entry.node),
-            // Nothing tells whether a host outside of the mesh is still there.
+            // A mesh address without an ipcache entry belongs to a deleted pod. Keep connections to
+            // hosts outside the mesh, because there is no way to tell whether these hosts still
+            // exist.
             None => is_in_mesh(address),
         }
     }
@@ -81,7 +85,7 @@ impl MapContents {
         }
     }
 
-    /// Returns the address whose identity a write changes, if any.
+    /// Returns the IP address whose security identity would be changed by a BPF map write, if any.
     #[must_use]
     pub fn relabelled_by(&self, write: &MapWrite) -> Option<Address> {
         let MapWrite::UpsertIpcache(address, entry) = write else {
@@ -90,8 +94,8 @@ impl MapContents {
         (self.ipcache.get(address)?.identity != entry.identity).then_some(*address)
     }
 
-    /// Looks up the frontend that a socket has called, like the BPF programs: a `NodePort` works at every
-    /// node of this cluster.
+    /// Looks up the frontend that a socket has called, like the BPF programs: a `NodePort` works at
+    /// every node of this cluster.
     fn frontend(&self, called: &ServiceKey) -> Option<&ServiceSpec> {
         if let Some(spec) = self.services.get(called) {
             return Some(spec);

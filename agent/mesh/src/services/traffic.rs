@@ -20,7 +20,7 @@ pub(crate) struct Traffic {
     /// The store records that drain or shift traffic. A cluster that takes nothing out of service
     /// has no entry.
     records: TrafficRecords,
-    /// Services that a drill leaves without their backends in a cluster.
+    /// Each service and cluster for which a failover drill simulates the loss of all backends.
     withdrawn: BTreeSet<(NamespacedName, ClusterName)>,
     /// The current time, in milliseconds since 1970.
     now: i64,
@@ -42,7 +42,8 @@ impl Traffic {
         self.find_next_change();
     }
 
-    /// Sets the backends that drills withdraw, by service and cluster. Returns whether they changed.
+    /// Sets the services and clusters whose backends a failover drill withdraws. Returns whether
+    /// the set has changed.
     pub(crate) fn set_withdrawn(
         &mut self,
         withdrawn: BTreeSet<(NamespacedName, ClusterName)>,
@@ -73,7 +74,7 @@ impl Traffic {
         &self.records
     }
 
-    /// The time in milliseconds since 1970.
+    /// Returns the time at which drains and traffic shifts are evaluated, in Unix milliseconds.
     pub(crate) const fn now(&self) -> i64 {
         self.now
     }
@@ -83,7 +84,8 @@ impl Traffic {
         self.next_change
     }
 
-    /// Returns the share of new connections for the backends of a service on a node, at most [`Ramp::ALL`].
+    /// Returns the fraction of their normal traffic that a service's backends on a node receive,
+    /// from 0 (fully drained) to [`Ramp::ALL`].
     pub(crate) fn share(
         &self,
         service: &NamespacedName,
@@ -119,7 +121,8 @@ impl Traffic {
             .map(|(cluster, _)| cluster)
     }
 
-    /// Returns the share of new connections for a node, regardless of the service.
+    /// Returns the fraction of its normal traffic that a node receives, considering only node
+    /// drains.
     pub(crate) fn node_share(&self, cluster: &ClusterName, node: &ObjectName) -> u32 {
         let ramps = self
             .records
