@@ -1,4 +1,5 @@
-//! Outlier detection: ejects backends by the results of real traffic, and limits their open connections.
+//! Outlier detection: ejects backends by the results of real traffic, and limits their open
+//! connections.
 //!
 //! ```text
 //! counts of an interval ─► settlement ─► final outcomes ─┬─► ejections ─► allowances
@@ -6,12 +7,14 @@
 //!                          one-way protocols
 //! ```
 //!
-//! - As with an Envoy sidecar, every client has its own state. So no client ejects a backend for another client, whatever it sends.
-//! - External clients also share a state, because many of them connect only once. See [`ejections`] for what counts there.
-//! - Health probes decide about backends whose node they avoid. These backends return with their node, as they do after Envoy's
-//!   active health checks.
-//! - Traffic that a network policy has dropped is not a failure of the service, and does not appear in reports. The
-//!   backend's node says which traffic that is, see [`inquiries`].
+//! - As with an Envoy sidecar, failures are tracked per client, so that no client can get a backend
+//!   ejected for another client.
+//! - The failures of external clients are also tracked jointly, because many of these clients
+//!   connect only once. See [`ejections`] for the failures that count there.
+//! - Backends on a node that fails health probes are not ejected here. They return to service when
+//!   their node does, as with Envoy's active health checks.
+//! - Traffic that a network policy has dropped is not a failure of the service, and does not appear
+//!   in reports. The backend's node is queried to identify such traffic, see [`inquiries`].
 
 mod ejections;
 pub(crate) mod inquiries;
@@ -44,8 +47,8 @@ const MAX_EXTERNAL_ALLOWANCES: usize = BACKEND_KEYS_LEN as usize / 4;
 /// The maximum number of queries per interval that ask a backend's node why traffic went
 /// unanswered.
 const MAX_INQUIRIES: usize = 128;
-/// How long the Gateway that a client used is remembered. The outcome of the client's unanswered
-/// packets becomes final after three intervals.
+/// How long to remember which Gateway a client used. This must exceed the three measurement
+/// intervals that it takes to decide whether the client's unanswered packets are failures.
 const GATEWAY_MEMORY: Duration = Duration::from_secs(5);
 
 /// One port of a backend. A TCP port and a UDP port with the same number are different backends.
@@ -86,9 +89,10 @@ impl BackendId {
 pub struct CalledService {
     pub name: NamespacedName,
     pub health: PassiveHealth,
-    /// All TCP and UDP backends, with their clusters.
+    /// All TCP and UDP backends of the service, each with the name of its cluster.
     pub backends: BTreeMap<BackendId, ClusterName>,
-    /// The backends on nodes that are unreachable or have a bad path.
+    /// The backends that new connections avoid, because their node is unreachable or behind a
+    /// faulty path.
     pub avoided: BTreeSet<BackendId>,
     /// The backends that reply to external clients directly (direct server return).
     pub dsr: BTreeSet<BackendId>,
@@ -99,8 +103,8 @@ pub struct CalledService {
 /// The connection results between one client and one backend in one interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackendResults {
-    /// The number of connections with each result. The proxy counts each request that it balances
-    /// as a connection.
+    /// The number of connections that were accepted, refused, unanswered and so on. With L7 load
+    /// balancing, the proxy counts each request as a connection.
     pub connects: ConnectStats,
     /// The number of requests that failed with a server error. See
     /// [`ConnectErrors::server_errors`](landbridge_kvstore_schema::ConnectErrors::server_errors).
@@ -144,8 +148,8 @@ pub struct EjectionKey {
 pub struct EjectionDetails {
     pub service: NamespacedName,
     pub cause: EjectionCause,
-    /// Whether the client has probably caused the failures itself. Such an ejection steers the client's traffic, but is not
-    /// reported as a problem of the service.
+    /// Whether the client has probably caused the failures itself. Such an ejection steers the
+    /// client's traffic, but is not reported as a problem of the service.
     pub is_fault_of_client: bool,
 }
 
@@ -169,7 +173,7 @@ pub struct Outliers {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Client {
-    /// A pod of this node, or [`BackendKey::NODE`].
+    /// A client on this node: either a pod, or the node itself ([`BackendKey::NODE`]).
     Internal(Address),
     /// All external clients together. Connection results are attributed to this client if the
     /// datapath had no room to track the client's address.
@@ -200,7 +204,7 @@ impl Client {
         !matches!(self, Self::Internal(_))
     }
 
-    /// Merges all external clients into one.
+    /// Maps every external client to [`Client::AllExternal`], and leaves local clients unchanged.
     const fn group(self) -> Self {
         match self {
             Self::Internal(_) => self,
@@ -208,7 +212,8 @@ impl Client {
         }
     }
 
-    /// Merges the external clients of an IPv6 /64 into one, because a single host can use all of its addresses (RFC 8981).
+    /// Merges the external clients of an IPv6 /64 into one, because a single host can use all of
+    /// its addresses (RFC 8981).
     fn host(self) -> Self {
         match self {
             Self::External(mut address) if !address.is_ipv4() => {
@@ -228,7 +233,8 @@ struct Pair {
 }
 
 impl Pair {
-    /// Merges all external clients into one.
+    /// Returns this client and backend with any external client replaced by
+    /// [`Client::AllExternal`].
     const fn group(self) -> Self {
         self.with_client(self.client.group())
     }
@@ -241,7 +247,7 @@ impl Pair {
 #[derive(Clone, Debug)]
 struct Service {
     called: CalledService,
-    /// When the service last had results or open connections.
+    /// When the service last had a connection attempt or an open connection.
     last_used: Option<Instant>,
     /// When each pod of this node last called the service.
     callers: BTreeMap<Address, Instant>,
@@ -251,10 +257,11 @@ struct Service {
 }
 
 impl Outliers {
-    /// Time between two calls of [`Outliers::observe`].
+    /// The length of a measurement interval, which is the time between calls to
+    /// [`Outliers::observe`].
     pub const INTERVAL: Duration = Duration::from_millis(500);
 
-    /// Returns the IDs of the known services.
+    /// Returns the IDs of the services that outlier detection currently tracks.
     pub fn services(&self) -> BTreeSet<u32> {
         self.services.keys().copied().collect()
     }
@@ -277,19 +284,24 @@ impl Outliers {
         !key.address.is_none() && !service.called.backends.contains_key(&BackendId::of(key))
     }
 
-    /// Whether a service has a connection limit, so that open connections have to be counted in each interval.
+    /// Whether a service has a connection limit, so that open connections have to be counted in
+    /// each interval.
     pub fn has_limits(&self) -> bool {
         self.services.values().any(Service::has_limit)
     }
 
-    /// Replaces the known services.
+    /// Replaces the services that outlier detection tracks. A service keeps its failure history if
+    /// its ID and name are unchanged.
     pub fn set_services(&mut self, services: BTreeMap<u32, CalledService>) {
-        let mut previous = std::mem::take(&mut self.services);
+        let mut previous_services = std::mem::take(&mut self.services);
         for (id, called) in services {
-            let service = match previous.remove(&id) {
-                Some(mut known) if known.called.name == called.name => {
-                    known.ejections.retain_backends(&called);
-                    Service { called, ..known }
+            let service = match previous_services.remove(&id) {
+                Some(mut existing_service) if existing_service.called.name == called.name => {
+                    existing_service.ejections.retain_backends(&called);
+                    Service {
+                        called,
+                        ..existing_service
+                    }
                 }
                 _ => Service::new(called),
             };
@@ -297,9 +309,9 @@ impl Outliers {
         }
     }
 
-    /// Replaces the pods of this node, which come with their [tags](landbridge_bpf_maps::Endpoint::tag).
-    ///
-    /// A new pod inherits nothing from an earlier pod with the same address.
+    /// Replaces the list of this node's pods. Each pod IP comes with a
+    /// [tag](landbridge_bpf_maps::Endpoint::tag) that distinguishes pods which reuse the address,
+    /// so that a new pod does not inherit the failure history of an earlier pod.
     pub fn set_pods(&mut self, pods: BTreeMap<Address, u16>) {
         let is_gone = |client: Client| match client {
             Client::Internal(address) if address != BackendKey::NODE => {
@@ -317,7 +329,8 @@ impl Outliers {
         self.pods = pods;
     }
 
-    /// Sets the number of open TCP connections of each backend, and forgets services that have been idle for a long time.
+    /// Sets the number of open TCP connections of each backend, and forgets services that have been
+    /// idle for a long time.
     pub fn set_open(&mut self, now: Instant, open: BTreeMap<Destination, u32>) {
         self.open = open;
         self.services.retain(|_, service| {
@@ -355,6 +368,24 @@ impl Outliers {
         self.gateways
             .retain(|_, (_, noted_at)| now < *noted_at + GATEWAY_MEMORY);
 
+        let mut by_service = self.attribute_to_services(now, results);
+        for (id, service) in &mut self.services {
+            service.observe(now, &by_service.remove(id).unwrap_or_default());
+        }
+
+        let external_results = results
+            .iter()
+            .filter(|(key, _)| Client::of(key.client, &self.pods).is_external())
+            .map(|(key, counts)| (BackendId::of(key), *counts));
+        self.recent_datagrams.observe(external_results);
+    }
+
+    /// Groups connection results by service ID, and records which local clients call each service.
+    fn attribute_to_services(
+        &mut self,
+        now: Instant,
+        results: &BTreeMap<BackendKey, BackendResults>,
+    ) -> BTreeMap<u32, BTreeMap<Pair, BackendResults>> {
         let mut by_service: BTreeMap<u32, BTreeMap<Pair, BackendResults>> = BTreeMap::new();
         let mut add = |service, pair, counts| {
             let service_results = by_service.entry(service).or_default();
@@ -383,6 +414,9 @@ impl Outliers {
                 client: Client::Internal(key.client),
                 backend: BackendId::of(key),
             };
+
+            // Subtract the failed connections to cancel the datapath's earlier count of them as
+            // accepted.
             let mut counts = *counts;
             let accepted = counts.get(ConnectResult::Accepted) - counts.get(ConnectResult::Failed);
             counts.connects = counts.connects.with(ConnectResult::Accepted, accepted);
@@ -395,22 +429,14 @@ impl Outliers {
                 }
             }
         }
-
-        for (id, service) in &mut self.services {
-            service.observe(now, &by_service.remove(id).unwrap_or_default());
-        }
-
-        let external_results = results
-            .iter()
-            .filter(|(key, _)| Client::of(key.client, &self.pods).is_external())
-            .map(|(key, counts)| (BackendId::of(key), *counts));
-        self.recent_datagrams.observe(external_results);
+        by_service
     }
 
     /// Returns the queries about unanswered traffic to send to the nodes of backends after an
     /// interval. An answer counts only if it arrives within a second.
     pub fn inquiries(&self, now: Instant) -> BTreeSet<Inquiry> {
-        // The services take turns, so that one with many silent backends cannot starve the others.
+        // Take queries from the services in rotation, so that a service with many unresponsive
+        // backends cannot use up the query limit.
         let mut candidates = Vec::new();
         for (position, service) in self.services.values().enumerate() {
             let called = &service.called;
@@ -467,7 +493,9 @@ impl Outliers {
         self.recent_datagrams.counts(inquiry.backend_id())
     }
 
-    /// Returns how many new connections backends may get in the next interval. Backends without an entry have no limit.
+    /// Returns the maximum number of new connections that each backend may receive in the next
+    /// interval, because of ejections or connection limits. Backends that are not listed are
+    /// unrestricted.
     pub fn allowances(&self, now: Instant) -> BTreeMap<BackendKey, u32> {
         let mut limits = BTreeMap::new();
         let mut ejections = Vec::new();
@@ -482,21 +510,25 @@ impl Outliers {
                     Client::Internal(_) | Client::AllExternal => ejections.push(entry),
                 }
             }
+
             if !service.has_limit() {
                 continue;
             }
             for backend in service.tcp_backends() {
-                let open = self.open.get(&(backend.address, backend.port));
+                let open_connections = self.open.get(&(backend.address, backend.port));
                 let limit = service.called.health.max_connections;
-                let left = limit.saturating_sub(open.copied().unwrap_or_default());
+                let free_connections =
+                    limit.saturating_sub(open_connections.copied().unwrap_or_default());
 
                 // If several services share a backend, the highest limit applies.
                 let key = BackendKey::limit(backend.address, backend.port);
-                let highest: &mut u32 = limits.entry(key).or_default();
-                *highest = left.max(*highest);
+                let highest_limit: &mut u32 = limits.entry(key).or_default();
+                *highest_limit = free_connections.max(*highest_limit);
             }
         }
 
+        // The BPF map has a fixed size, so the entries for individual external clients are dropped
+        // first.
         external_ejections.truncate(MAX_EXTERNAL_ALLOWANCES);
         limits
             .into_iter()
@@ -521,7 +553,7 @@ impl Outliers {
             .collect()
     }
 
-    /// Returns the accepted connections and the errors of each service since it became known.
+    /// Returns the total accepted connections and errors of each service since tracking began.
     pub fn totals(&self) -> BTreeMap<NamespacedName, ConnectTotals> {
         self.services
             .values()
@@ -529,11 +561,12 @@ impl Outliers {
             .collect()
     }
 
-    /// Returns the backends that are ejected for a client, unless a policy has caused that.
+    /// Returns every ejected backend with its client and the reason for the ejection. Ejections
+    /// that result from network policy drops are left out.
     pub fn ejected(&self, now: Instant) -> BTreeMap<EjectionKey, EjectionDetails> {
         let mut ejections = BTreeMap::new();
         for service in self.services.values() {
-            let blamed: BTreeSet<Pair> = service
+            let backend_faults: BTreeSet<Pair> = service
                 .blamed_backends(now)
                 .map(|ejected| ejected.pair)
                 .collect();
@@ -551,10 +584,11 @@ impl Outliers {
                 let details = EjectionDetails {
                     service: service.called.name.clone(),
                     cause,
-                    is_fault_of_client: !blamed.contains(&pair),
+                    is_fault_of_client: !backend_faults.contains(&pair),
                 };
 
-                // Services can share a backend. A problem of one service must stay visible.
+                // If services share a backend, prefer an ejection that is blamed on the backend, so
+                // that an ejection blamed on the client cannot hide it.
                 if !details.is_fault_of_client || !ejections.contains_key(&key) {
                     ejections.insert(key, details);
                 }
@@ -611,8 +645,8 @@ impl Service {
             .update_troublemakers(now, self.ejections.ejected(now));
     }
 
-    /// Returns the ejections that an operator should know about. It leaves out the ejections that a policy has caused, and those
-    /// that a single client has brought upon itself.
+    /// Returns the ejections that an operator should know about. It leaves out the ejections that a
+    /// policy has caused, and those that a single client has brought upon itself.
     fn blamed_backends(&self, now: Instant) -> impl Iterator<Item = EjectedBackend> {
         let mut ejecting_pods: BTreeMap<BackendId, usize> = BTreeMap::new();
         for EjectedBackend { pair, .. } in self.ejections.ejected(now) {

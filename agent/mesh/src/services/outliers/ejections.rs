@@ -9,12 +9,13 @@
 //!                                                    2, 4, 8, … connections a second
 //! ```
 //!
-//! A backend that has not proven its recovery by the end of its trial stays on probation: it gets its full share, but its first
-//! failure ejects it again. At low rates, or with long client timeouts, the trial ends before its first result.
+//! A backend that has not proven its recovery by the end of its trial stays on probation: it gets
+//! its normal traffic, but its first failure ejects it again. This matters at low connection rates
+//! or with long client timeouts, where the trial ends before any connection has a result.
 //!
-//! The state that all external clients share counts every refusal, because a client cannot make a backend refuse. A client can
-//! cause all other failures with its own requests. Of those, the shared state counts at most two for each host, and needs three
-//! hosts.
+//! Every refused connection counts towards ejecting a backend for all external clients, because a
+//! client cannot make a backend refuse. A client can provoke all other failures, so at most two of
+//! them count per host, and at least three hosts must see failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -25,7 +26,7 @@ use landbridge_kvstore_schema::{ConnectErrors, EjectionCause};
 use super::settlement::Outcome;
 use super::{BackendId, CalledService, Client, Pair};
 
-/// Failures that are further apart than this do not add up.
+/// A backend's failure count starts again from zero after this long without a failure.
 const FAILURE_WINDOW: Duration = Duration::from_mins(1);
 /// Maximum ejection time, like Envoy's `max_ejection_time`. A backend without failures for this
 /// long starts with the shortest ejection again.
@@ -35,8 +36,9 @@ const TRIAL: Duration = Duration::from_secs(6);
 /// A stalled connection is detected only when its client gives up. After an ejection, a hanging
 /// backend therefore stays at the lowest connection rate for this much longer.
 const STALL_DELAY: Duration = Duration::from_secs(2);
-/// An ejected backend gets no traffic, so nothing shows whether it has recovered. After this time without a failure, it gives its
-/// place to a backend that is failing now, if `max-ejected` has no room for both.
+/// The time since its last failure after which an ejected backend may return early, so that a
+/// currently failing backend can be ejected within the `max-ejected` limit. An ejected backend gets
+/// no traffic, so it may have recovered unnoticed.
 const STALE_AFTER: Duration = Duration::from_secs(5);
 
 /// The maximum number of failures from one external host that count towards ejecting a backend for
@@ -72,18 +74,19 @@ pub(super) struct EjectedBackend {
     pub(super) is_denied: bool,
 }
 
-/// A backend that has failed for one client.
+/// The failure history and ejection state of one backend, as seen by one client.
 #[derive(Clone, Debug)]
 struct Suspect {
     streak: Streak,
     last_failure: Instant,
     cause: EjectionCause,
     is_denied: bool,
-    /// How often the backend was ejected.
+    /// How many times the backend has been ejected. The ejection time grows with this number.
     ejections: u32,
-    /// When the last ejection ends and the trial begins.
+    /// When the backend's latest ejection ends, and a trial period with limited traffic begins.
     returns_at: Option<Instant>,
-    /// Whether the backend has had a success since its last ejection. After stalls, only a response counts.
+    /// Whether a connection to the backend has succeeded since its last ejection. If the backend
+    /// was ejected for stalled connections, it must send a response, not just accept a connection.
     has_recovered: bool,
 }
 
@@ -98,7 +101,7 @@ struct Streak {
     hosts: BTreeMap<Client, u64>,
 }
 
-/// The successes and errors of a suspect backend in one interval.
+/// The successes and errors that a client has seen from a backend in one measurement interval.
 #[derive(Debug, Default)]
 struct Evidence {
     /// The number of accepted connections minus the number of stalled connections, which were
@@ -107,14 +110,15 @@ struct Evidence {
     /// Whether the backend has sent a response that was not an error. See [`Outcome::is_served`].
     is_served: bool,
     errors: ConnectErrors,
-    /// The errors other than refusals for each external host, used only in the state that all
-    /// external clients share. They are not part of `errors`.
+    /// The errors other than refusals that each external host has seen. They are kept apart from
+    /// `errors` to cap each host's influence on ejecting a backend for all external clients.
     errors_of_hosts: Vec<(Client, ConnectErrors)>,
     is_denied: bool,
 }
 
 impl Ejections {
-    /// Updates the ejections from the final connection results of an interval.
+    /// Adds the connection results of one measurement interval to each backend's failure history,
+    /// and ejects the backends that have reached the service's failure threshold.
     pub(super) fn observe(
         &mut self,
         now: Instant,
@@ -140,7 +144,8 @@ impl Ejections {
             }
 
             let suspect = self.suspects.entry(pair).or_insert(Suspect::new(now));
-            if suspect.add(now, evidence) && suspect.is_outlier(now, pair.client, eject_after) {
+            let has_new_failures = suspect.add(now, evidence);
+            if has_new_failures && suspect.is_outlier(now, pair.client, eject_after) {
                 outliers.push(pair);
             }
         }
@@ -158,7 +163,8 @@ impl Ejections {
             .filter_map(move |(pair, suspect)| suspect.as_ejected(now, *pair))
     }
 
-    /// Forgets the backends that have left the service, and those that the health probes avoid.
+    /// Forgets the failures of backends that have left the service, or whose node fails health
+    /// probes.
     pub(super) fn retain_backends(&mut self, service: &CalledService) {
         self.suspects
             .retain(|pair, _| can_eject(service, pair.backend));
@@ -182,14 +188,26 @@ impl Ejections {
         if !has_place && !may_exceed_limit {
             return;
         }
+
         if let Some(suspect) = self.suspects.get_mut(&pair) {
             let base_time = Duration::from_secs(service.health.ejection_seconds.into());
             suspect.eject(now, base_time);
         }
+        self.keep_backend_for_external_clients(now, service, pair);
+    }
 
-        // An external client is subject to its own ejections and to the ejections for all external
-        // clients. Together, they must leave the client at least one backend.
-        let affected: BTreeSet<Pair> = match pair.client {
+    /// Ends the ejections of individual external clients if the new ejection of `pair` would leave
+    /// them without any backend.
+    ///
+    /// This can happen because an external client is subject both to its own ejections and to the
+    /// ejections for all external clients.
+    fn keep_backend_for_external_clients(
+        &mut self,
+        now: Instant,
+        service: &CalledService,
+        pair: Pair,
+    ) {
+        let affected_pairs: BTreeSet<Pair> = match pair.client {
             Client::Internal(_) => return,
             Client::External(_) => BTreeSet::from([pair]),
             Client::AllExternal => self
@@ -198,13 +216,13 @@ impl Ejections {
                 .filter(|other| matches!(other.client, Client::External(_)))
                 .collect(),
         };
-        for client_pair in affected {
-            let shared = client_pair.with_client(Client::AllExternal);
+
+        for client_pair in affected_pairs {
+            let shared_pair = client_pair.with_client(Client::AllExternal);
             let mut pods = self.ejected_pods(now, client_pair);
-            pods.append(&mut self.ejected_pods(now, shared));
-            if pods.len() >= pods_in_service(service, client_pair)
-                && service.health.max_ejected_percent < 100
-            {
+            pods.append(&mut self.ejected_pods(now, shared_pair));
+            let are_all_ejected = pods.len() >= pods_in_service(service, client_pair);
+            if are_all_ejected && service.health.max_ejected_percent < 100 {
                 self.suspects.remove(&client_pair);
             }
         }
@@ -213,7 +231,8 @@ impl Ejections {
     /// Whether a backend may be ejected beyond `max-ejected`. This is allowed if it refuses
     /// connections and is not the last backend.
     ///
-    /// The limit keeps the load of struggling backends from overwhelming the others. A backend that refuses carries no load.
+    /// The limit keeps the load of struggling backends from overwhelming the others. A backend that
+    /// refuses carries no load.
     fn may_exceed_limit(&self, now: Instant, service: &CalledService, pair: Pair) -> bool {
         let suspect = self.suspects.get(&pair);
         let is_refusing = suspect.is_some_and(|suspect| suspect.cause == EjectionCause::Refused);
@@ -225,29 +244,31 @@ impl Ejections {
         is_refusing && leaves_a_backend && service.health.max_ejected_percent > 0
     }
 
-    /// Returns whether the backend of `pair` may be ejected. If the limit is reached, it ends the ejection with the oldest failure,
-    /// provided that this failure is stale.
+    /// Returns whether the `max-ejected` limit allows ejecting the backend of `pair`. If the limit
+    /// is reached, tries to make room by ending the ejections of backends that have not failed
+    /// recently.
     fn make_room(&mut self, now: Instant, service: &CalledService, pair: Pair) -> bool {
         let limit =
             pods_in_service(service, pair) * usize::from(service.health.max_ejected_percent) / 100;
-        let mut others = self.ejected_pods(now, pair);
-        others.remove(&pair.backend.address);
-        if others.len() < limit {
+        let mut other_pods = self.ejected_pods(now, pair);
+        other_pods.remove(&pair.backend.address);
+        if other_pods.len() < limit {
             return true;
         }
 
-        let mut stale: Vec<(Address, Instant)> = others
+        let mut stale_pods: Vec<(Address, Instant)> = other_pods
             .iter()
             .map(|(address, last_failure)| (*address, *last_failure))
             .filter(|(_, last_failure)| now >= *last_failure + STALE_AFTER)
             .collect();
-        stale.sort_by_key(|(_, last_failure)| *last_failure);
+        stale_pods.sort_by_key(|(_, last_failure)| *last_failure);
 
-        // There can be more ejections than the limit if the service has shrunk, or if backends refuse.
-        let Some(replaced) = stale.get(..=others.len() - limit) else {
+        // Several ejections may have to end, because `max-ejected` can already be exceeded if the
+        // service has shrunk or if backends refuse connections.
+        let Some(replaced_pods) = stale_pods.get(..=other_pods.len() - limit) else {
             return false;
         };
-        for (address, _) in replaced {
+        for (address, _) in replaced_pods {
             self.suspects.retain(|other, _| {
                 !(shares_limit(*other, pair) && other.backend.address == *address)
             });
@@ -279,7 +300,8 @@ impl Ejections {
         pods
     }
 
-    /// Forgets the external clients with the least evidence, if there are too many.
+    /// Bounds the failure history that is kept for individual external clients. Backends that are
+    /// not ejected and have the fewest failures are forgotten first.
     fn limit_external_suspects(&mut self, now: Instant) {
         if self.suspects.len() <= MAX_EXTERNAL_SUSPECTS {
             return;
@@ -303,7 +325,8 @@ impl Ejections {
     }
 }
 
-/// Returns the number of pods that `max-ejected` refers to. Some pods of a service may lack an IP family or a protocol.
+/// Returns the number of pods to which the `max-ejected` percentage applies. Only pods that serve
+/// the IP family and protocol of the given backend count.
 fn pods_in_service(service: &CalledService, pair: Pair) -> usize {
     let alternatives: BTreeSet<Address> = service
         .backends
@@ -326,7 +349,8 @@ fn can_eject(service: &CalledService, backend: BackendId) -> bool {
     service.backends.contains_key(&backend) && !service.avoided.contains(&backend)
 }
 
-/// Whether two ejections count towards the same `max-ejected`. A connection can only use backends of its own protocol and IP family.
+/// Whether two ejections count towards the same `max-ejected`. A connection can only use backends
+/// of its own protocol and IP family.
 fn shares_limit(pair: Pair, other: Pair) -> bool {
     pair.client == other.client
         && pair.backend.is_udp == other.backend.is_udp
@@ -338,22 +362,27 @@ fn shares_limit(pair: Pair, other: Pair) -> bool {
 fn collect_evidence(outcomes: &BTreeMap<Pair, Outcome>) -> BTreeMap<Pair, Evidence> {
     let mut evidence: BTreeMap<Pair, Evidence> = BTreeMap::new();
     for (pair, outcome) in outcomes {
+        // Stalled connections were counted as accepted earlier, so subtract them from the
+        // successes.
         let successes = outcome.accepted - outcome.errors.stalled.cast_signed();
-        let mut own_errors = outcome.errors;
+        let mut client_errors = outcome.errors;
 
         if pair.client.is_external() {
-            own_errors.refused = 0;
-            let shared = evidence
+            // A client cannot provoke refusals, so count them for all external clients instead.
+            client_errors.refused = 0;
+            let shared_evidence = evidence
                 .entry(pair.with_client(Client::AllExternal))
                 .or_default();
-            shared.successes += successes;
-            shared.is_served |= outcome.is_served;
-            shared.errors.refused += outcome.errors.refused;
+            shared_evidence.successes += successes;
+            shared_evidence.is_served |= outcome.is_served;
+            shared_evidence.errors.refused += outcome.errors.refused;
 
+            // A client can provoke other errors, so list them per host to cap each host's
+            // influence.
             let has_address = pair.client != Client::AllExternal;
-            if has_address && !outcome.is_denied && count_failures(&own_errors) > 0 {
+            if has_address && !outcome.is_denied && count_failures(&client_errors) > 0 {
                 let host = pair.client.host();
-                shared.errors_of_hosts.push((host, own_errors));
+                shared_evidence.errors_of_hosts.push((host, client_errors));
             }
         }
 
@@ -361,7 +390,7 @@ fn collect_evidence(outcomes: &BTreeMap<Pair, Outcome>) -> BTreeMap<Pair, Eviden
             let client_evidence = Evidence {
                 successes,
                 is_served: outcome.is_served,
-                errors: own_errors,
+                errors: client_errors,
                 errors_of_hosts: Vec::new(),
                 is_denied: outcome.is_denied,
             };
@@ -404,9 +433,12 @@ impl Suspect {
         }
     }
 
-    /// Adds the successes and errors of an interval. Returns whether they include new failures.
+    /// Adds the successes and errors of one measurement interval to the backend's failure streak.
+    /// The streak resets once successes catch up with failures. Returns whether there were new
+    /// failures.
     fn add(&mut self, now: Instant, evidence: Evidence) -> bool {
-        // Results that arrive during an ejection belong to connections that were opened before it.
+        // Ignore results during an ejection, because they belong to connections opened before it
+        // began.
         if self.allowance(now) == Some(0) {
             return false;
         }
@@ -414,31 +446,27 @@ impl Suspect {
             self.streak = Streak::default();
         }
 
-        // The kernel of a hanging backend still accepts connections.
+        // After stalls, an accepted connection does not prove recovery, because the kernel of a
+        // hanging backend still accepts connections.
         let accepts_again = self.cause != EjectionCause::Stalled && evidence.successes > 0;
         self.has_recovered |= evidence.is_served || accepts_again;
 
-        let mut errors = evidence.errors;
-        let mut failures = count_failures(&errors);
-        for (host, errors_of_host) in evidence.errors_of_hosts {
-            errors += errors_of_host;
-            failures += self.streak.admit(host, count_failures(&errors_of_host));
-        }
-
-        let streak = &mut self.streak;
-        streak.failures += failures;
-        streak.successes = streak.successes.saturating_add_signed(evidence.successes);
-        streak.has_refusals |= errors.refused > 0;
-
-        let by_cause = failures_by_cause(&errors);
-        if let Some((1.., cause)) = by_cause.into_iter().max() {
+        let errors = self.streak.add(
+            evidence.successes,
+            evidence.errors,
+            evidence.errors_of_hosts,
+        );
+        let most_frequent_cause = failures_by_cause(&errors).into_iter().max();
+        if let Some((count, cause)) = most_frequent_cause
+            && count > 0
+        {
             self.cause = cause;
             self.last_failure = now;
             self.is_denied = evidence.is_denied;
         }
 
-        // In the trial period after an ejection, a hanging backend accepts more and more
-        // connections before the first stalls are detected.
+        // Do not let successes outweigh stalls just after an ejection, because a hanging backend
+        // accepts more and more connections before the first stalls are detected.
         let stalls_on_trial = self.is_on_probation(now) && errors.stalled > 0;
         if self.streak.successes >= self.streak.failures && !stalls_on_trial {
             self.streak = Streak::default();
@@ -478,7 +506,8 @@ impl Suspect {
         self.streak = Streak::default();
     }
 
-    /// Returns how many connections the backend may get in an interval, or `None` if it is in service.
+    /// Returns how many connections the backend may get in an interval, or `None` if it is in
+    /// service.
     fn allowance(&self, now: Instant) -> Option<u32> {
         let Some(on_trial) = now.checked_duration_since(self.returns_at?) else {
             return Some(0);
@@ -511,7 +540,28 @@ impl Suspect {
 }
 
 impl Streak {
-    /// Records failures of an external host, and returns how many of them count.
+    /// Counts the successes and failures of one interval, capping the failures of each external
+    /// host. Returns the sum of all errors without that cap.
+    fn add(
+        &mut self,
+        successes: i64,
+        mut errors: ConnectErrors,
+        errors_of_hosts: Vec<(Client, ConnectErrors)>,
+    ) -> ConnectErrors {
+        let mut failures = count_failures(&errors);
+        for (host, host_errors) in errors_of_hosts {
+            errors += host_errors;
+            failures += self.admit(host, count_failures(&host_errors));
+        }
+
+        self.failures += failures;
+        self.successes = self.successes.saturating_add_signed(successes);
+        self.has_refusals |= errors.refused > 0;
+        errors
+    }
+
+    /// Records the failures that an external host has seen. Returns how many of them are within the
+    /// per-host cap, and therefore count towards an ejection.
     fn admit(&mut self, host: Client, failures: u64) -> u64 {
         if self.hosts.len() >= MAX_HOSTS && !self.hosts.contains_key(&host) {
             return 0;

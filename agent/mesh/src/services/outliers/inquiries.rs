@@ -1,4 +1,4 @@
-//! Questions to the node of a backend, about traffic whose fate the client's node cannot see.
+//! Inquiries: queries in which a client's node asks a backend's node why traffic went unanswered.
 //!
 //! ```text
 //!  client's node                                   backend's node
@@ -6,11 +6,12 @@
 //!    settles it a second later ◄──── InquiryAnswer ─ adds what it has seen of direct server return
 //! ```
 //!
-//! - A policy drop and a dead backend both look like silence. Only the backend's node has the policy.
-//! - With direct server return, UDP replies and ICMP errors pass only the backend's node.
+//! - To the client, a policy drop looks like a dead backend. Only the backend's node has the
+//!   policy.
+//! - With direct server return, only the backend's node sees UDP replies and ICMP errors.
 //!
-//! A node can only speak for its own backends. Without an answer, silence counts as a failure, and UDP with direct server return is
-//! not counted at all.
+//! A node can only answer for its own backends. If it does not answer, unanswered traffic counts as
+//! a failure, except that UDP with direct server return is not counted at all.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -35,11 +36,13 @@ pub struct Inquiry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum InquiryClient {
-    /// The packets have the client's own address: a pod, or an external client with direct server return.
+    /// A client whose packets keep their source IP: a pod, or an external client with direct server
+    /// return.
     Direct(IpAddr),
     /// The client is the node that sends the query.
     Node,
-    /// An external client. If the backend is on another node, the packets have the address of the node that asks.
+    /// An external client. If the backend is on another node, the packets are masqueraded with the
+    /// address of the node that sends the query.
     Forwarded(IpAddr),
 }
 
@@ -60,7 +63,8 @@ pub struct DatagramCounts {
     pub refusals: u32,
 }
 
-/// The message that agents exchange: an inquiry, or an inquiry with its answer.
+/// A message between agents that asks why traffic to a backend went unanswered, or that repeats
+/// such a query together with its answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct InquiryMessage {
@@ -112,7 +116,8 @@ pub(super) struct RecentDatagrams {
 }
 
 impl RecentDatagrams {
-    /// Starts a new interval with these results of external clients.
+    /// Starts a new measurement interval, and records the UDP traffic of external clients per
+    /// backend.
     pub(super) fn observe(&mut self, results: impl Iterator<Item = (BackendId, BackendResults)>) {
         self.previous = std::mem::take(&mut self.current);
         for (backend, counts) in results.filter(|(backend, _)| backend.is_udp) {

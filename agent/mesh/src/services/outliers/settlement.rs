@@ -10,8 +10,8 @@
 //! | a stalled connection with direct server return | only if the backend has responded to no external client in that time, because all packets of such a connection can be spoofed |
 //! | a datagram with direct server return | only if the backend's node [confirms](super::inquiries) that there were no replies |
 //!
-//! The datapath counts samples of UDP traffic: a datagram to a backend as `Unanswered`, a reply as `Responded`, and an ICMP error as
-//! `Refused`.
+//! The datapath counts samples of UDP traffic: a datagram to a backend as `Unanswered`, a reply as
+//! `Responded`, and an ICMP error as `Refused`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -24,19 +24,22 @@ use landbridge_kvstore_schema::ConnectErrors;
 use super::inquiries::InquiryAnswer;
 use super::{BackendResults, CalledService, Client, MEMORY, Pair};
 
-/// The number of intervals after which the outcome of an unanswered SYN or datagram becomes final.
+/// How many measurement intervals to wait for a late reply before an unanswered SYN or datagram can
+/// count as a failure.
 const PENDING_INTERVALS: u64 = 2;
-/// For this many intervals after a backend replies, requests whose outcome becomes final count as
-/// answered. Two intervals cover the requests before the reply, and two cover the second in which
-/// the flow cache may hide further replies.
+/// For how many measurement intervals a backend's reply keeps unanswered packets from counting as
+/// failures. Two intervals cover the requests sent before the reply, and two cover the second in
+/// which the datapath's flow cache may hide further replies.
 const COVERED_INTERVALS: u64 = PENDING_INTERVALS + 2;
-/// A UDP port is known to reply once a backend has replied in this many intervals, without silence in between. The handshake of
-/// an otherwise one-way protocol, such as syslog over DTLS, is shorter.
+/// In how many measurement intervals a UDP backend must reply, without unanswered datagrams in
+/// between, before replies are expected on its port. The handshake of an otherwise one-way
+/// protocol, such as syslog over DTLS, is shorter than this.
 const REPLYING_INTERVALS: u32 = 3;
 /// How long a report from a backend's node that a policy denies a client remains valid.
 const DENIAL_LIFETIME: Duration = Duration::from_secs(5);
 
-/// The final results of one client with one backend in an interval.
+/// The connection results between one client and one backend in a measurement interval, after late
+/// replies have been taken into account.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Outcome {
     /// The number of accepted connections. It is negative if connections that were counted in an
@@ -45,27 +48,31 @@ pub(super) struct Outcome {
     /// Whether the backend has sent a response that was not an error.
     pub(super) is_served: bool,
     pub(super) errors: ConnectErrors,
-    /// Whether a policy at the backend drops the client's packets, which explains `errors.unanswered`.
+    /// Whether a policy at the backend drops the client's packets, which explains
+    /// `errors.unanswered`.
     pub(super) is_denied: bool,
 }
 
 /// The state that is needed to turn the raw connection counters of one service into final outcomes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Settlement {
-    /// Number of the current interval. Intervals can be longer than planned on a busy node, so they are counted and not timed.
+    /// The sequence number of the current measurement interval. Delays are counted in intervals
+    /// instead of time, because an interval can take longer than planned on a busy node.
     interval: u64,
-    /// The counts that are not final yet. Entries stay for three intervals, so the size of the
-    /// datapath's maps bounds their number.
+    /// The failure counts per client and backend that a late reply could still cancel. They are
+    /// kept for only three measurement intervals, so the size of the datapath's maps bounds their
+    /// number.
     pending: BTreeMap<Pair, Pending>,
-    /// Recent answers of backends, by [`Client::group`]. They are tracked only for UDP backends and
-    /// for external clients.
+    /// When each backend last replied to or refused each client, with all external clients treated
+    /// as one. This is tracked only for UDP backends and for external clients.
     answers: BTreeMap<Pair, Answers>,
     responses: BTreeMap<Audience, Responses>,
-    /// Until when a policy is known to deny a client at a backend. The denial of an external client also counts for its
-    /// [`Client::group`], unless that is in `allowed`.
+    /// The expiry time of each report that a network policy blocks a client from a backend. A
+    /// report for one external client applies to all external clients, unless one of them is known
+    /// to be allowed.
     denials: BTreeMap<Pair, Instant>,
-    /// The time until which policies are known to allow at least one client of a group to reach a
-    /// backend.
+    /// The expiry time of each report that network policies allow a client to reach a backend, with
+    /// all external clients treated as one.
     allowed: BTreeMap<Pair, Instant>,
 }
 
@@ -75,9 +82,11 @@ pub(super) struct Settlement {
 enum Audience {
     /// The TCP connections of a pod or of the node.
     Client(Client),
-    /// The TCP connections of external clients to a backend port. Many of these clients connect only once.
+    /// The TCP connections of all external clients to a backend port. They are grouped by port
+    /// because many external clients connect only once.
     ExternalTcp([u8; 2]),
-    /// All datagrams to a backend port. A long-lived socket only ever sees one backend.
+    /// All UDP traffic to a backend port. It is grouped by port because a long-lived socket only
+    /// ever talks to one backend.
     Udp([u8; 2]),
 }
 
@@ -115,7 +124,8 @@ struct Unsettled {
 }
 
 impl Unsettled {
-    /// Adds the counts of an interval, and returns the count that has become final.
+    /// Adds the `new` failures of an interval, and cancels `taken_back` failures. Returns the
+    /// number of failures that are now too old to be cancelled.
     fn advance(&mut self, new: i64, taken_back: i64) -> u64 {
         let mut to_take = taken_back.max(0);
         let mut deduct = |count: i64| {
@@ -132,24 +142,29 @@ impl Unsettled {
     }
 }
 
-/// What a backend has recently sent to a group of clients.
+/// When a backend last accepted, responded to or refused traffic from a local client, or from any
+/// external client.
 #[derive(Clone, Copy, Debug)]
 struct Answers {
-    /// The last interval with a SYN-ACK or a UDP reply.
+    /// The last measurement interval in which the backend sent a SYN-ACK or a UDP reply.
     answered_in: Option<u64>,
     /// The last interval in which the backend sent a response.
     responded_in: Option<u64>,
-    /// With direct server return: the last interval in which the backend's node has reported the UDP traffic.
+    /// The last measurement interval in which the backend's node reported the backend's UDP
+    /// traffic. This is used only with direct server return.
     reported_in: Option<u64>,
     /// The last interval in which the backend refused traffic.
     refused_in: Option<u64>,
-    /// Number of intervals with UDP replies since the last silence.
+    /// The number of measurement intervals in which the backend has sent UDP replies since it last
+    /// left datagrams unanswered.
     replying_intervals: u32,
     updated_at: Instant,
 }
 
 impl Settlement {
-    /// Takes the results of an interval, and returns the outcomes that are final now.
+    /// Processes the raw connection counters of one measurement interval, and returns the successes
+    /// and errors for each client and backend. Unanswered packets are held back for
+    /// [`PENDING_INTERVALS`], because a late reply can still cancel them.
     pub(super) fn settle(
         &mut self,
         now: Instant,
@@ -157,13 +172,9 @@ impl Settlement {
         results: &BTreeMap<Pair, BackendResults>,
     ) -> BTreeMap<Pair, Outcome> {
         self.interval += 1;
-        self.answers
-            .retain(|_, answers| now < answers.updated_at + MEMORY);
-        self.responses
-            .retain(|_, responses| now < responses.last_at + MEMORY);
-        self.denials.retain(|_, until| now < *until);
-        self.allowed.retain(|_, until| now < *until);
+        self.remove_expired(now);
 
+        // Record the backends' replies first, because they decide whether unanswered packets count.
         let mut by_group: BTreeMap<Pair, BackendResults> = BTreeMap::new();
         for (pair, counts) in results {
             *by_group.entry(pair.group()).or_default() += *counts;
@@ -176,22 +187,7 @@ impl Settlement {
         let mut outcomes = BTreeMap::new();
         for pair in pairs {
             let counts = results.get(&pair).copied().unwrap_or_default();
-            let has_dsr = has_dsr(service, pair);
-            let mut outcome = if pair.backend.is_udp {
-                self.settle_datagrams(pair, &counts, has_dsr)
-            } else {
-                self.settle_connections(pair, &counts)
-            };
-
-            let may_be_spoofed = has_dsr && self.is_recent(pair, |answers| answers.responded_in);
-            if self.expects_responses(pair) && !may_be_spoofed {
-                outcome.errors.stalled = non_negative(counts.get(Stalled));
-            }
-            outcome.errors.server_errors = counts.server_errors;
-            outcome.is_served = non_negative(counts.get(Responded)) > counts.server_errors;
-            outcome.is_denied =
-                self.denials.contains_key(&pair) || self.denials.contains_key(&pair.group());
-            outcomes.insert(pair, outcome);
+            outcomes.insert(pair, self.settle_pair(service, pair, &counts));
         }
 
         self.pending
@@ -199,8 +195,45 @@ impl Settlement {
         outcomes
     }
 
-    /// Returns the client and backend pairs whose unanswered traffic is about to get its final
-    /// outcome, and can only be explained by the backend's node.
+    fn remove_expired(&mut self, now: Instant) {
+        self.answers
+            .retain(|_, answers| now < answers.updated_at + MEMORY);
+        self.responses
+            .retain(|_, responses| now < responses.last_at + MEMORY);
+        self.denials.retain(|_, until| now < *until);
+        self.allowed.retain(|_, until| now < *until);
+    }
+
+    /// Converts the raw connection counters of one client and backend to successes and errors.
+    fn settle_pair(
+        &mut self,
+        service: &CalledService,
+        pair: Pair,
+        counts: &BackendResults,
+    ) -> Outcome {
+        let has_dsr = has_dsr(service, pair);
+        let mut outcome = if pair.backend.is_udp {
+            self.settle_datagrams(pair, counts, has_dsr)
+        } else {
+            self.settle_connections(pair, counts)
+        };
+
+        // With direct server return, an entire connection can be spoofed. Ignore stalled
+        // connections in that case as long as the backend responds to any external client.
+        let may_be_spoofed = has_dsr && self.is_recent(pair, |answers| answers.responded_in);
+        if self.expects_responses(pair) && !may_be_spoofed {
+            outcome.errors.stalled = non_negative(counts.get(Stalled));
+        }
+
+        outcome.errors.server_errors = counts.server_errors;
+        outcome.is_served = non_negative(counts.get(Responded)) > counts.server_errors;
+        outcome.is_denied =
+            self.denials.contains_key(&pair) || self.denials.contains_key(&pair.group());
+        outcome
+    }
+
+    /// Returns the clients and backends for which the backend's node should be asked why traffic
+    /// went unanswered, before that traffic counts as a failure.
     ///
     /// For each backend, a single external client represents all external clients: the client with
     /// the most unanswered packets, preferring clients that are not known to be denied.
@@ -225,6 +258,7 @@ impl Settlement {
         if pair.backend.is_udp && has_dsr(service, pair) {
             return true;
         }
+
         let denial = self.denials.get(&pair);
         let is_denied = denial.is_some_and(|until| now + DENIAL_LIFETIME / 2 < *until);
         let is_one_way = pair.backend.is_udp && !self.expects_responses(pair);
@@ -243,6 +277,7 @@ impl Settlement {
         if !self.pending.contains_key(&pair) {
             return;
         }
+
         let group = pair.group();
         if answer.is_denied {
             self.denials.insert(pair, now + DENIAL_LIFETIME);
@@ -276,13 +311,17 @@ impl Settlement {
         );
     }
 
-    /// Records what a backend has sent to a group of clients.
+    /// Records whether a backend has accepted, responded to or refused traffic in this interval,
+    /// and learns whether clients should expect responses from the service. `group` names the
+    /// backend and either one local client or all external clients.
     fn record_answers(&mut self, now: Instant, group: Pair, counts: &BackendResults) {
         let is_udp = group.backend.is_udp;
         let responses = counts.get(Responded);
         if !is_udp && responses > 0 {
             self.record_response(now, group);
         }
+
+        // Unanswered SYNs of local clients always count, so no history is needed to judge them.
         if !is_udp && !group.client.is_external() {
             return;
         }
@@ -296,7 +335,8 @@ impl Settlement {
             updated_at: now,
         });
         answers.updated_at = now;
-        if counts.get(if is_udp { Responded } else { Accepted }) > 0 {
+        let sign_of_life = if is_udp { Responded } else { Accepted };
+        if counts.get(sign_of_life) > 0 {
             answers.answered_in = Some(self.interval);
         }
         if responses > 0 {
@@ -306,7 +346,9 @@ impl Settlement {
             answers.refused_in = Some(self.interval);
         }
 
-        // The handshakes of ever new external clients must not make their one-way streams look like requests.
+        // Expect replies on a UDP port only after several intervals with replies. For external
+        // clients, at least half of the datagrams must get a reply, or the handshakes of new
+        // clients would make a one-way protocol look like a request-response protocol.
         let is_mostly_one_way =
             group.client.is_external() && responses * 2 < counts.get(Unanswered);
         if is_udp && responses > 0 && !is_mostly_one_way {
@@ -331,7 +373,7 @@ impl Settlement {
         let mut unanswered = pending
             .unanswered
             .advance(counts.get(Unanswered), counts.get(Late));
-        // A negative count takes back earlier failures.
+        // A negative `Failed` counter cancels failures that were counted in earlier intervals.
         let mut failed = pending
             .failed
             .advance(counts.get(Failed), counts.get(Failed).saturating_neg());
@@ -353,7 +395,13 @@ impl Settlement {
         }
     }
 
+    /// Converts the sampled UDP traffic of one client and backend to successes and errors.
+    ///
+    /// Datagrams count as errors only if the backend has not replied recently, and either refuses
+    /// traffic or is expected to reply. `has_dsr` says whether replies bypass this node.
     fn settle_datagrams(&mut self, pair: Pair, counts: &BackendResults, has_dsr: bool) -> Outcome {
+        // The datapath counts every sampled request as `Unanswered`. Take the requests that have
+        // waited long enough for a reply, minus the requests that were already counted as refused.
         let pending = self.pending.entry(pair).or_default();
         let requests = pending
             .unanswered
@@ -364,6 +412,8 @@ impl Settlement {
             refused: non_negative(counts.get(Refused)),
             ..ConnectErrors::default()
         };
+        // With direct server return, only a report from the backend's node shows that replies are
+        // missing.
         let is_observable = !has_dsr || self.is_recent(pair, |answers| answers.reported_in);
 
         if self.is_answering(pair) {
@@ -373,7 +423,8 @@ impl Settlement {
                 accepted = accepted.max(requests.cast_signed());
             }
         } else if requests > 0 && is_observable {
-            // Linux sends only about one ICMP error a second to each client (`icmp_ratelimit`).
+            // After a recent refusal, count unanswered datagrams as refused too, because Linux
+            // sends only about one ICMP error per second to each client (`icmp_ratelimit`).
             if self.is_recent(pair, |answers| answers.refused_in) {
                 errors.refused += requests;
             } else if self.expected_replies(pair) {
@@ -383,7 +434,8 @@ impl Settlement {
                 answers.replying_intervals = 0;
             }
         }
-        // Datagrams are not retried, so the client has noticed each error.
+
+        // Datagrams are not retried, so count every error as a failure that the client has seen.
         errors.failed = (errors.refused + errors.unanswered).max(non_negative(counts.get(Failed)));
 
         Outcome {
@@ -397,9 +449,9 @@ impl Settlement {
         self.responses.contains_key(&Audience::of(pair))
     }
 
-    /// Whether the port was already known to reply when the datagrams that are now being judged
-    /// were counted. The backend's node was not asked about earlier datagrams, so a policy may have
-    /// dropped them.
+    /// Whether a UDP port was already expected to reply [`PENDING_INTERVALS`] ago, when the
+    /// datagrams that are now timing out were sent. If not, the backend's node was never asked
+    /// whether a policy dropped these datagrams, so they must not count as failures.
     fn expected_replies(&self, pair: Pair) -> bool {
         let responses = self.responses.get(&Audience::of(pair));
         responses
@@ -410,8 +462,8 @@ impl Settlement {
         self.is_recent(pair, |answers| answers.answered_in)
     }
 
-    /// Whether an event of the backend, such as a reply or a refusal, is recent enough to apply to
-    /// the requests whose outcome becomes final in this interval.
+    /// Whether an event of a backend, such as a reply or a refusal, happened within the last
+    /// [`COVERED_INTERVALS`] measurement intervals.
     fn is_recent(&self, pair: Pair, event: impl Fn(&Answers) -> Option<u64>) -> bool {
         let interval = self.answers.get(&pair.group()).and_then(event);
         interval.is_some_and(|interval| self.interval <= interval + COVERED_INTERVALS)

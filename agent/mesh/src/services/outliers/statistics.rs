@@ -1,8 +1,9 @@
 //! Tracks the recent connection results of a service, and decides whether it has too many errors.
 //!
-//! A client can cause silence, stalls and server errors with its own requests. The counts include these errors. But for the decision
-//! whether the service has too many errors, the errors of the worst client are left out at backends that serve other clients.
-//! They are also left out at backends that only this client uses, because its own ejections have sent it there.
+//! A client can provoke unanswered packets, stalls and server errors with its own requests. Reports
+//! include these errors, but the `max-errors` check ignores them for the client with the most
+//! errors if the backend still serves other clients. The check also ignores them at backends that
+//! only this client uses, because the ejections that it caused have sent it there.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,20 +17,22 @@ use super::ejections::EjectedBackend;
 use super::settlement::Outcome;
 use super::{BackendId, CalledService, Client, MEMORY, Pair};
 
-/// The sliding window that reports cover.
+/// The length of the sliding window over which a service's connections and errors are reported.
 const WINDOW: Duration = Duration::from_secs(10);
 /// Minimum number of errors that counts as a problem, unless no connection was accepted.
 const MIN_ERRORS: u64 = 3;
 /// The number of clients whose errors are tracked individually in each interval, in order to find
 /// the client with the most errors.
 const MAX_CLIENTS: usize = 16;
-/// A backend that has served another client within this time is not hanging.
+/// Stalls and unanswered packets are blamed on the client if the backend has served another client
+/// within this time.
 const SILENCE_GRACE: Duration = Duration::from_secs(5);
 /// Server errors are blamed on the client if the backend has served another client within this
 /// time. The period is long, because most applications have a request that always fails.
 const SERVER_ERROR_GRACE: Duration = Duration::from_mins(1);
 
-/// The accepted connections and the errors of a service since it became known.
+/// The total accepted connections and errors of a service since outlier detection began tracking
+/// it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConnectTotals {
     pub accepted: u64,
@@ -38,9 +41,10 @@ pub struct ConnectTotals {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Statistics {
-    /// The intervals of the last [`WINDOW`], oldest first.
+    /// The connection results of each measurement interval in the last [`WINDOW`], oldest first.
     recent: VecDeque<Interval>,
-    /// The last two hosts that each backend has served, the latest first. The default key stands for the whole service.
+    /// The last two client hosts that each backend has served, most recent first. The key
+    /// `BackendId::default()` tracks the service as a whole.
     served: BTreeMap<BackendId, [Option<Served>; 2]>,
     /// The client hosts for which a backend was ejected although it works for other hosts, each
     /// with the cause and the last time that this was observed.
@@ -71,22 +75,58 @@ impl Statistics {
         service: &CalledService,
         outcomes: &BTreeMap<Pair, Outcome>,
     ) {
+        self.record_served_hosts(now, service, outcomes);
+        let interval = self.summarize(now, service, outcomes);
+
+        let accepted_count: i64 = interval.accepted.values().sum();
+        self.totals.accepted += u64::try_from(accepted_count).unwrap_or_default();
+        self.totals.errors += interval.errors;
+        if !interval.accepted.is_empty() || interval.errors != ConnectErrors::default() {
+            self.recent.push_back(interval);
+        }
+
+        self.recent.retain(|interval| now < interval.at + WINDOW);
+        self.served
+            .retain(|_, [latest, _]| latest.is_some_and(|served| now < served.at + MEMORY));
+    }
+
+    /// Records which client hosts have received a successful response, for each backend and for the
+    /// service as a whole.
+    fn record_served_hosts(
+        &mut self,
+        now: Instant,
+        service: &CalledService,
+        outcomes: &BTreeMap<Pair, Outcome>,
+    ) {
+        for (pair, outcome) in outcomes {
+            if outcome.is_served && service.backends.contains_key(&pair.backend) {
+                let host = pair.client.host();
+                self.record_served(now, pair.backend, host);
+                self.record_served(now, BackendId::default(), host);
+            }
+        }
+    }
+
+    /// Sums up the accepted connections and the errors of one measurement interval, and lists the
+    /// clients with the most errors that they may have provoked themselves.
+    fn summarize(
+        &self,
+        now: Instant,
+        service: &CalledService,
+        outcomes: &BTreeMap<Pair, Outcome>,
+    ) -> Interval {
         let mut accepted: BTreeMap<ClusterName, i64> = BTreeMap::new();
         let mut all_errors = ConnectErrors::default();
         let mut by_client: BTreeMap<Pair, ConnectErrors> = BTreeMap::new();
 
         for (pair, outcome) in outcomes {
-            let host = pair.client.host();
-            if let Some(cluster) = service.backends.get(&pair.backend) {
-                if outcome.accepted != 0 {
-                    *accepted.entry(cluster.clone()).or_default() += outcome.accepted;
-                }
-                if outcome.is_served {
-                    self.record_served(now, pair.backend, host);
-                    self.record_served(now, BackendId::default(), host);
-                }
+            if outcome.accepted != 0
+                && let Some(cluster) = service.backends.get(&pair.backend)
+            {
+                *accepted.entry(cluster.clone()).or_default() += outcome.accepted;
             }
 
+            // Do not count packets that a network policy has dropped as errors of the service.
             let mut errors = outcome.errors;
             if outcome.is_denied {
                 errors.unanswered = 0;
@@ -94,7 +134,8 @@ impl Statistics {
             }
             all_errors += errors;
 
-            let pair = pair.with_client(host);
+            // Attribute to the client only those failed connections that it may have provoked.
+            let pair = pair.with_client(pair.client.host());
             if errors.failed > errors.unanswered && !self.can_cause_failures(pair) {
                 errors.failed = errors.unanswered;
             }
@@ -108,66 +149,63 @@ impl Statistics {
         by_client.truncate(MAX_CLIENTS);
         by_client.shrink_to_fit();
 
-        self.totals.accepted += u64::try_from(accepted.values().sum::<i64>()).unwrap_or_default();
-        self.totals.errors += all_errors;
-        if !accepted.is_empty() || all_errors != ConnectErrors::default() {
-            self.recent.push_back(Interval {
-                at: now,
-                accepted,
-                errors: all_errors,
-                by_client,
-            });
+        Interval {
+            at: now,
+            accepted,
+            errors: all_errors,
+            by_client,
         }
-
-        self.recent.retain(|interval| now < interval.at + WINDOW);
-        self.served
-            .retain(|_, [latest, _]| latest.is_some_and(|served| now < served.at + MEMORY));
     }
 
     /// Whether a client's own requests may have caused failures other than unanswered packets.
     fn can_cause_failures(&self, pair: Pair) -> bool {
-        // A Gateway rejects the requests beyond a client's own limit before it selects a backend.
+        // An external client can cause failures that have no backend, because a Gateway rejects
+        // requests over the client's limit before it selects a backend.
         if pair.backend.address.is_none() {
             return matches!(pair.client, Client::External(_));
         }
 
-        // A server error that reaches the client also counts as a failure, a second later.
+        // Check the client's recent server errors, because a server error that reaches the client
+        // is also counted as a failed request one second later.
         self.recent
             .iter()
             .flat_map(|interval| &interval.by_client)
             .any(|(known, errors)| *known == pair && errors.server_errors > 0)
     }
 
-    /// Returns the accepted connections and the errors since the service became known.
+    /// Returns the total accepted connections and errors since tracking of the service began.
     pub(super) const fn totals(&self) -> ConnectTotals {
         self.totals
     }
 
-    /// Returns a report with the counts of the last [`WINDOW`].
+    /// Reports the accepted connections and the errors of the last [`WINDOW`], and whether the
+    /// errors exceed the service's `max-errors` threshold.
     pub(super) fn report(&self, now: Instant, health: &PassiveHealth) -> ServiceReport {
         let mut errors = ConnectErrors::default();
-        let mut sums: BTreeMap<&ClusterName, i64> = BTreeMap::new();
+        let mut accepted_by_cluster: BTreeMap<&ClusterName, i64> = BTreeMap::new();
         for interval in &self.recent {
             errors += interval.errors;
             for (cluster, count) in &interval.accepted {
-                *sums.entry(cluster).or_default() += count;
+                *accepted_by_cluster.entry(cluster).or_default() += count;
             }
         }
-        let accepted: BTreeMap<ClusterName, u64> = sums
+        let accepted: BTreeMap<ClusterName, u64> = accepted_by_cluster
             .into_iter()
             .filter(|(_, sum)| *sum > 0)
             .map(|(cluster, sum)| (cluster.clone(), sum.unsigned_abs()))
             .collect();
 
-        let excused = self.excused_errors(now);
-        let blamed = ConnectErrors {
+        // Leave out errors that one client has provoked, so that it cannot make the service look
+        // broken.
+        let client_errors = self.excused_errors(now);
+        let service_errors = ConnectErrors {
             refused: errors.refused,
-            unanswered: errors.unanswered - excused.unanswered,
-            stalled: errors.stalled - excused.stalled,
-            failed: errors.failed - excused.failed,
-            server_errors: errors.server_errors - excused.server_errors,
+            unanswered: errors.unanswered - client_errors.unanswered,
+            stalled: errors.stalled - client_errors.stalled,
+            failed: errors.failed - client_errors.failed,
+            server_errors: errors.server_errors - client_errors.server_errors,
         };
-        let has_too_many_errors = is_too_many(&blamed, accepted.values().sum(), health);
+        let has_too_many_errors = is_too_many(&service_errors, accepted.values().sum(), health);
 
         ServiceReport {
             accepted,
@@ -195,7 +233,8 @@ impl Statistics {
 
         match self.last_served_other(pair) {
             Some(served_at) if served_at >= failed_at || now < served_at + grace => true,
-            // The backend has other clients, and has stopped serving them.
+            // Blame the backend, because it recently had other clients and has stopped serving them
+            // too.
             Some(served_at) if now < served_at + SERVER_ERROR_GRACE => false,
             _ => self
                 .troublemakers
@@ -204,14 +243,15 @@ impl Statistics {
         }
     }
 
-    /// Returns when the backend of a pair has last served another host than the client.
+    /// Returns when a backend last served a host other than the given client.
     fn last_served_other(&self, pair: Pair) -> Option<Instant> {
         let mut latest_first = self.served.get(&pair.backend)?.iter().flatten();
         let served = latest_first.find(|served| served.host != pair.client.host())?;
         Some(served.at)
     }
 
-    /// Records the client hosts for which a backend was ejected that has served other hosts since.
+    /// Records the client hosts that have probably provoked an ejection themselves, because the
+    /// ejected backend has served other hosts since their last failure.
     pub(super) fn update_troublemakers(
         &mut self,
         now: Instant,
@@ -244,7 +284,8 @@ impl Statistics {
         *latest = Some(Served { host, at: now });
     }
 
-    /// Returns the errors that the worst client has probably caused itself.
+    /// Sums up the recent errors that each client has probably provoked itself, and returns the sum
+    /// for the client with the most such errors.
     fn excused_errors(&self, now: Instant) -> ConnectErrors {
         let mut by_client: BTreeMap<Client, ConnectErrors> = BTreeMap::new();
         for interval in &self.recent {
@@ -262,6 +303,8 @@ impl Statistics {
                     excused.server_errors += errors.server_errors;
                 }
 
+                // Failed connections carry no cause. If unanswered packets cannot explain all
+                // failures at a backend, assume that server errors caused them.
                 let has_backend = !pair.backend.address.is_none();
                 let cause_of_failures = if has_backend && errors.failed > errors.unanswered {
                     EjectionCause::ServerErrors
@@ -273,6 +316,7 @@ impl Statistics {
                 }
             }
         }
+
         let worst = by_client.into_values().max_by_key(count_inducible);
         worst.unwrap_or_default()
     }
@@ -285,11 +329,12 @@ fn count_inducible(errors: &ConnectErrors) -> u64 {
 
 /// Whether errors exceed the `max-errors` of a service.
 fn is_too_many(errors: &ConnectErrors, accepted: u64, health: &PassiveHealth) -> bool {
-    // A service without backends has failures without any attempt.
+    // A connection to a service without backends fails before any backend is tried, so use the
+    // larger of the failed attempts and the failed connections.
     let failed_attempts = errors.refused + errors.unanswered + errors.server_errors;
     let not_accepted = failed_attempts.max(errors.failed);
 
-    // Stalled connections are among the accepted connections.
+    // Stalled connections were also counted as accepted, so do not add them to the total twice.
     let bad_connections = not_accepted + errors.stalled;
     let all_connections = not_accepted + accepted.max(errors.stalled);
 
