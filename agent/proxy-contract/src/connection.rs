@@ -1,4 +1,4 @@
-//! What all events about a connection have in common.
+//! The connection details and policy verdicts that the proxy's events have in common.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -19,7 +19,7 @@ pub struct Intercepted {
     pub peer: u32,
 }
 
-/// What the rules say about a request.
+/// The policy verdict on a request that the proxy has inspected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Verdict {
     Allowed,
@@ -29,8 +29,8 @@ pub enum Verdict {
 }
 
 impl Intercepted {
-    /// Reads the direction and the peer from the mark of a packet. Returns `None` if the datapath
-    /// has not set the mark.
+    /// Describes an intercepted connection, taking its direction and peer identity from the packet
+    /// mark (`skb->mark`). Returns `None` if the datapath has not set the mark.
     pub fn new(client: SocketAddr, server: SocketAddr, is_tcp: bool, mark: u32) -> Option<Self> {
         let canonical = |end: SocketAddr| SocketAddr::new(end.ip().to_canonical(), end.port());
         let (direction, peer) = Proxy::read_mark(mark)?;

@@ -1,4 +1,4 @@
-//! How agent and proxy talk: files and Unix sockets in a folder that only root can open.
+//! The control protocol between agent and proxy: files and Unix sockets in a root-only directory.
 //!
 //! A request is one byte on a new connection, optionally followed by a JSON body. The agent and the
 //! proxy may run different versions.
@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// Name of the interface in the namespace of the proxy.
+/// The name of the network interface in the proxy's network namespace.
 pub const INTERFACE: &str = "eth0";
 /// How long a process waits for the other end of a control socket.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,14 +31,16 @@ pub struct Folder(pub PathBuf);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Request {
-    /// Asks for a [`Handover`]. Both the proxy and the agent answer this request.
+    /// Asks for the network namespace, BPF maps and sockets that a new proxy needs (a
+    /// [`Handover`]). Both the running proxy and the agent answer this request.
     Handover = b'H',
     /// Asks for the [events](crate::events::Events) that the proxy has recorded since it was last
     /// asked.
     Events = b'E',
     /// Asks for all [addresses](crate::dns::LearnedAddress) that pods have received in DNS answers.
     Names = b'N',
-    /// The [results](crate::results::ResultCounts) of balanced requests since the last such request.
+    /// Asks for the [success and error counts](crate::results::ResultCounts) of the requests that
+    /// the proxy has load balanced since it was last asked.
     Results = b'R',
     /// Sends the proxy all [allowances](crate::results::Allowance), which limit the requests to
     /// ejected backends. There is no reply.
@@ -47,22 +49,23 @@ pub enum Request {
     ExhaustedQuotas = b'Q',
 }
 
-/// The content of [`Folder::rules`].
+/// The policy rules and options that the agent passes to the proxy in the file [`Folder::rules`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Settings {
     pub rules: Arc<ProxyRules>,
-    /// Whether the BPF maps enforce the same rules. Only then may the proxy rely on the datapath
-    /// for a connection whose proxy rules were removed.
+    /// Whether the BPF maps already enforce this version of the policy rules. Only then may the
+    /// proxy rely on the datapath to police a connection whose proxy rules were removed.
     pub are_in_maps: bool,
-    /// The addresses of all pods of this node, each with the index of the pod's interface. The index distinguishes a pod from earlier pods
-    /// with the same address. The proxy cuts the connections of a pod that leaves this list. Older agents write no list.
+    /// The IPs of all pods on this node, each with the pod's interface index, which distinguishes
+    /// it from earlier pods with the same IP. The proxy closes the connections of a pod that leaves
+    /// this list. Older agents do not write the list.
     pub pod_interfaces: Option<BTreeMap<IpAddr, u32>>,
     #[serde(flatten)]
     pub options: Options,
 }
 
-/// The content of [`Folder::certificates`], by numeric identity.
+/// The workload certificates by numeric identity, as stored in the file [`Folder::certificates`].
 pub type Svids = BTreeMap<u32, Svid>;
 
 /// The certificate of a workload and its private key, both in PEM format.
@@ -72,14 +75,14 @@ pub struct Svid {
     pub key: String,
 }
 
-/// The flags of the agent that are about the proxy.
+/// The command-line options of the agent that configure the proxy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Options {
     pub dns_denial: DnsDenial,
-    /// Whether flows include the query strings of URLs.
+    /// Whether flow logs include the query strings of URLs.
     pub shows_queries: bool,
-    /// Flows show the values of these headers. The names are lower case.
+    /// The lower-case names of the HTTP headers whose values appear in flow logs.
     pub shown_headers: Vec<String>,
 }
 
@@ -95,21 +98,23 @@ pub enum DnsDenial {
     Refused,
 }
 
-/// Everything that a proxy needs to start.
+/// The file descriptors that the agent or a running proxy passes to a new proxy process.
 #[derive(Debug)]
 pub struct Handover {
     pub sender: Sender,
     /// The network namespace of the proxy.
     pub namespace: OwnedFd,
-    /// The `PROXY` map, in which the proxy refreshes its liveness.
+    /// The `PROXY` BPF map, which the proxy updates regularly to show the datapath that it is
+    /// alive.
     pub proxy_map: OwnedFd,
     /// The `NAMED_ADDRESSES` map, to which the proxy adds the addresses that DNS rules allow.
     pub addresses_map: OwnedFd,
-    /// The sockets that receive packets: one for TCP, one for held packets, and those for each UDP port.
+    /// The proxy's listening sockets: one for TCP, one for packets that the datapath holds until
+    /// the proxy releases them, and the sockets for each UDP port.
     pub listeners: Vec<OwnedFd>,
 }
 
-/// The process that has sent a [`Handover`].
+/// Describes the agent or proxy process that passes its sockets to a new proxy in a [`Handover`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Sender {
@@ -123,7 +128,8 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// Describes a process of this build.
+    /// Returns the version and capabilities of the current process, to send along with a
+    /// [`Handover`].
     pub fn this_version(is_supervised: bool) -> Self {
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -159,13 +165,15 @@ impl Folder {
         self.0.join("certificates.json")
     }
 
-    /// The addresses of the pods in the mesh that have just got another identity, as a JSON array. The agent replaces the file
-    /// after the maps. It is only a hint: the proxy takes identities from packets.
+    /// Returns the path of the JSON file that lists the IPs of pods whose identity has just
+    /// changed. The agent replaces the file after it has updated the BPF maps. The list is only a
+    /// hint, because the proxy takes identities from packets.
     pub fn relabelled_pods(&self) -> PathBuf {
         self.0.join("relabelled-pods.json")
     }
 
-    /// The learned DNS names that a proxy saves for its successor.
+    /// Returns the path of the file in which a proxy saves learned DNS names for the next proxy
+    /// process.
     pub fn names(&self) -> PathBuf {
         self.0.join("names.json")
     }
@@ -202,12 +210,13 @@ impl Folder {
     }
 }
 
-/// Returns the name of a Gateway's interface in the namespace of the proxy, by the ID of its endpoint.
+/// Returns the name of a Gateway's interface in the namespace of the proxy, by the ID of its
+/// endpoint.
 pub fn gateway_interface(endpoint: u16) -> String {
     format!("gateway{endpoint}")
 }
 
-/// Reads JSON up to the end of a connection.
+/// Reads from a control socket until the sender closes it, and parses the data as JSON.
 ///
 /// # Errors
 /// If the connection fails, or the body cannot be parsed as `T`.
@@ -238,10 +247,11 @@ impl Request {
 }
 
 impl Handover {
-    /// Requests a handover from the process that listens on `socket`. Blocks for up to [`TIMEOUT`].
+    /// Asks the agent or proxy that listens on `socket` for the file descriptors that a new proxy
+    /// needs. Blocks for up to [`TIMEOUT`].
     ///
     /// # Errors
-    /// If nothing answers there.
+    /// If no process replies in time, or the reply is incomplete or invalid.
     pub fn request(socket: &Path) -> io::Result<Self> {
         let mut stream = UnixStream::connect(socket)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
@@ -269,12 +279,13 @@ impl Handover {
     /// listeners are passed; the new proxy opens the rest.
     ///
     /// # Errors
-    /// If the other side has left.
+    /// If the receiving process has closed the connection.
     pub fn send(&self, stream: impl AsFd) -> io::Result<()> {
         let fds = [&self.namespace, &self.proxy_map, &self.addresses_map]
             .into_iter()
             .chain(&self.listeners);
-        // The limit leaves room for the sockets of both IP families of each UDP port.
+        // One message carries at most `MAX_FDS` descriptors. That limit leaves room for the sockets
+        // of both IP families of each UDP port that is passed.
         let fds: Vec<BorrowedFd<'_>> = fds.map(AsFd::as_fd).take(MAX_FDS).collect();
 
         fd_passing::send(stream, &serde_json::to_vec(&self.sender)?, &fds)

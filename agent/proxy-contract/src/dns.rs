@@ -1,4 +1,4 @@
-//! What the agent learns about DNS queries, and about the addresses in their answers.
+//! The DNS queries, answers and resolved addresses that the proxy reports to the agent.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::SystemTime;
@@ -47,9 +47,9 @@ pub struct Question {
 /// The parts of a DNS answer that concern the queried name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Answer {
-    /// The response code, 0 for success.
+    /// The DNS response code (RCODE), which is 0 for success.
     pub code: u8,
-    /// The addresses of the name and of its aliases.
+    /// The IP addresses that the queried name and its CNAME aliases resolve to.
     pub addresses: Vec<IpAddr>,
     /// The targets of the chain of CNAME records.
     pub aliases: Vec<String>,
@@ -62,18 +62,20 @@ pub struct Answer {
 /// An IP address that a pod has received in a DNS answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LearnedAddress {
-    /// [`Endpoint::tag`](landbridge_bpf_maps::Endpoint::tag) of the pod.
+    /// Identifies the pod that received the DNS answer. See
+    /// [`Endpoint::tag`](landbridge_bpf_maps::Endpoint::tag).
     pub tag: u16,
     pub address: IpAddr,
     /// The names that resolved to this address, most recent first.
     pub names: Vec<String>,
-    /// The expiry time, like [`NameEntry::expires_at`](landbridge_bpf_maps::NameEntry::expires_at)
-    /// except that traffic does not extend it.
+    /// When the learned address expires, in the same unit as
+    /// [`NameEntry::expires_at`](landbridge_bpf_maps::NameEntry::expires_at). Traffic to the
+    /// address does not extend this time.
     pub expires_at: u32,
 }
 
 impl Question {
-    /// Returns the mnemonic of a type of records, such as `AAAA`.
+    /// Returns the name of a DNS record type, such as `AAAA`.
     pub fn type_name(record_type: u16) -> String {
         Rtype::from_int(record_type).to_string()
     }
