@@ -58,7 +58,7 @@ impl Range {
         block(self.first)..=block(self.last)
     }
 
-    /// The distance between the first and the last address.
+    /// Returns the number of addresses in the range, minus one.
     pub(crate) const fn span(self) -> u128 {
         self.last - self.first
     }
@@ -136,7 +136,7 @@ pub(crate) fn covers(outer: CidrKey, inner: CidrKey) -> bool {
     outer.prefix_len <= inner.prefix_len && shortened(inner, outer.prefix_len) == outer
 }
 
-/// Disjoint ranges with their owners.
+/// A map from non-overlapping IP address ranges to the owner of each range.
 #[derive(Clone, Debug)]
 pub(crate) struct Ranges<T> {
     by_first: BTreeMap<u128, (u128, T)>,
@@ -178,7 +178,7 @@ impl<T> Ranges<T> {
             .is_some_and(|(_, (last, _))| *last >= address)
     }
 
-    /// Adds a range unless it overlaps with an existing one.
+    /// Adds an address range, unless it overlaps a range that is already in the map.
     pub(crate) fn insert_if_free(&mut self, range: Range, owner: T) {
         if !self.overlaps(range) {
             self.by_first.insert(range.first, (range.last, owner));
@@ -229,12 +229,14 @@ impl Blocks {
         self.0.keys().copied()
     }
 
-    /// Returns `false` only if the address was never inserted or has been removed.
+    /// Whether any counted address lies in the same /16 or /64 block as `address`. If not,
+    /// `address` itself is certainly not among the counted addresses.
     pub(crate) fn may_contain(&self, address: IpAddr) -> bool {
         self.0.contains_key(&Range::block(address))
     }
 
-    /// Returns `false` only if none of the counted addresses is in `ranges`.
+    /// Whether `ranges` overlaps a /16 or /64 block that contains a counted address. If not, none
+    /// of the counted addresses is in `ranges`.
     pub(crate) fn may_overlap(&self, ranges: &Ranges<()>) -> bool {
         self.0.keys().any(|block| ranges.overlaps(*block))
     }

@@ -1,4 +1,4 @@
-//! Addresses of load balancers: which node announces each of them by ARP and NDP.
+//! Decides which node announces each load balancer address by ARP and NDP.
 
 pub(crate) mod address_claims;
 pub(crate) mod announcing_node;

@@ -7,7 +7,8 @@
 //!                                                      └─► Rotation
 //! ```
 //!
-//! Whether a node needs encryption follows from the mode of its cluster, never from its key. Without a key, nothing passes.
+//! Whether traffic to a node must be encrypted depends only on the encryption mode of its cluster.
+//! If encryption is required and the node has no key, the traffic is dropped.
 
 mod peers;
 mod rotation;
@@ -39,7 +40,8 @@ const MIN_IPV6_MTU: u32 = 1280;
 const IPV4_TUNNEL_OVERHEAD: u32 = 50;
 /// The bytes that the tunnel adds to a pod's packet over an IPv6 underlay.
 const IPV6_TUNNEL_OVERHEAD: u32 = 70;
-/// How long the pod CIDRs of a former peer get no packets, in milliseconds. Pods may still have connections there.
+/// How long unencrypted packets to the pod CIDRs of a formerly encrypted cluster are still dropped,
+/// in milliseconds. Local pods may still have connections to those addresses.
 const FORMER_PEER_MILLIS: i64 = 24 * 3600 * 1000;
 
 /// Returns the MTU of the WireGuard interface for the given uplink MTU.
@@ -66,7 +68,7 @@ pub struct Encryption {
 pub struct EncryptionPlan {
     /// The clusters whose encryption mode is not "off".
     pub clusters: BTreeMap<ClusterName, EncryptionMode>,
-    /// The nodes of the clusters in `clusters`, except this node.
+    /// The WireGuard peers: all other nodes of the clusters whose encryption mode is not "off".
     pub nodes: BTreeMap<NodeRef, EncryptedNode>,
     /// The public WireGuard keys that are published in this node's store record.
     pub published: Option<NodeKeys>,

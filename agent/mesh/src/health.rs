@@ -9,23 +9,29 @@
 //!                                                             750 ms without a reply
 //! ```
 //!
-//! - A new target counts as reachable, so that it is used at once. If it never replies, it becomes
-//!   unreachable after the same time as any other. When the agent has just started, wait for
-//!   [`Prober::is_settled`]: before that, a dead node counts as reachable.
-//! - Silence counts only while probes are sent, and the last probe has time for a reply, too. So no node
-//!   becomes unreachable because the agent itself was suspended.
-//! - After two lost probes, a target is probed three times as often. So single lost packets do not make it
-//!   unreachable.
-//! - A late reply counts, too: a path with varying delay still works.
-//! - Each fourth probe has the size of a full packet ([`path_mtu`]). The others measure the loss ([`path_quality`]).
-//! - New connections avoid a node as soon as it is unreachable. Existing ones get more time, because most of them
-//!   survive a short interruption: after 5 s without a reply the node is *lost*, and they are closed.
+//! A *target* is another node that this node probes.
+//!
+//! - A new target counts as reachable, so that it is used immediately. If it never replies, it
+//!   becomes unreachable after the usual timeout. When the agent has just started, wait for
+//!   [`Prober::is_settled`], because a dead node counts as reachable until then.
+//! - A target times out only after enough probes were sent and the last probe had time for a reply.
+//!   Suspending the agent therefore does not make other nodes unreachable.
+//! - After two lost probes, a target is probed three times as often, so that occasional packet loss
+//!   does not make it unreachable.
+//! - Late replies are accepted, because a path with varying delay still works.
+//! - Every fourth probe tests the path MTU ([`path_mtu`]). The other probes measure packet loss
+//!   ([`path_quality`]).
+//! - New connections avoid a node as soon as it is unreachable. Established connections usually
+//!   survive a short interruption, so they are closed only after 5 s without a reply, when the node
+//!   counts as *lost*.
 //!
 //! In a large mesh, nodes share the work (`docs/decisions/0006-shared-probes.md`):
 //!
-//! - A node *watches* some targets at every interval ([`roles`]), and *sweeps* all others in turn.
-//! - If a target stops or starts to reply, the node sends a [`Notice`] to the others.
-//! - A notice makes its receiver probe at once. Only a node's own probes change what it considers reachable.
+//! - A node *watches* some targets, which means that it probes them at every interval ([`roles`]).
+//!   It probes all other targets in a slow round-robin *sweep*.
+//! - If a target stops or starts replying, the node sends a [`Notice`] to the other nodes.
+//! - A notice makes its receiver probe the target immediately. Only a node's own probes change
+//!   which nodes it considers reachable.
 
 mod history;
 mod notices;
@@ -63,11 +69,13 @@ const SAMPLES: usize = 4;
 /// Timing of health checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HealthOptions {
-    /// Time between two probes of a target. Default: 300 ms.
+    /// The time between two health probes of the same node. Default: 300 ms.
     pub interval: Duration,
-    /// Number of intervals without a reply, plus half an interval, until a target is unreachable. Default: 4.
+    /// A node becomes unreachable after this many probe intervals, plus half an interval, without a
+    /// reply. Default: 4.
     pub lost: u32,
-    /// How long an unreachable target has to reply until it is reachable again. Default: 2 s.
+    /// How long an unreachable node must keep answering probes before it counts as reachable again.
+    /// Default: 2 s.
     pub hold_down: Duration,
     /// The time without a reply after which an unreachable node counts as lost, and connections to
     /// it are closed. Default: 5 s.
@@ -93,22 +101,23 @@ impl Default for HealthOptions {
 }
 
 impl HealthOptions {
-    /// Time without a reply until a target is unreachable.
+    /// Returns how long a node may leave probes unanswered before it counts as unreachable.
     fn timeout(&self) -> Duration {
         self.interval * self.lost + self.reply_timeout()
     }
 
-    /// Time between two probes of a target that may have failed.
+    /// Returns the shortened probe interval for a node that may have failed.
     fn fast_interval(&self) -> Duration {
         self.interval / 3
     }
 
-    /// Time for the reply to a single probe.
+    /// Returns how long to wait for the reply to a single probe.
     fn reply_timeout(&self) -> Duration {
         self.interval / 2
     }
 
-    /// Maximum time between two replies while a target recovers. It allows one lost probe.
+    /// Returns the longest gap between probe replies that does not interrupt the recovery of an
+    /// unreachable node. It allows for one lost probe.
     fn recovery_timeout(&self) -> Duration {
         self.interval * 2 + self.interval / 2
     }
@@ -128,12 +137,12 @@ impl Reachability {
     }
 }
 
-/// A probe to send.
+/// A health probe that the agent has to send to another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Probe {
     pub target: NodeRef,
     pub address: IpAddr,
-    /// Identifies the probe. The reply has the same number.
+    /// The probe's sequence number, which the reply echoes.
     pub sequence: u16,
     /// The size of the probe's IP packet in bytes, or `None` for the minimum size.
     pub len: Option<u16>,
@@ -143,7 +152,7 @@ pub struct Probe {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodePath {
     pub reachable: bool,
-    /// Round-trip time of the last reply; `None` before the first one.
+    /// The round-trip time of the last answered probe, or `None` if no probe was answered yet.
     pub round_trip: Option<Duration>,
     /// Size of the largest packet that the path forwards, if that is less than [`HealthOptions::packet_len`].
     pub mtu: Option<u16>,
@@ -193,8 +202,8 @@ impl Prober {
         }
     }
 
-    /// Adds or updates targets, and removes the targets whose address is `None`. An existing target
-    /// keeps its state, even if its address changes.
+    /// Adds or updates the nodes to probe, and removes the nodes whose address is `None`. A known
+    /// node keeps its health state, even if its address changes.
     pub fn change_targets(&mut self, now: Instant, changes: BTreeMap<NodeRef, Option<IpAddr>>) {
         self.last_changes
             .retain(|_, (node, _)| changes.get(node).is_none_or(Option::is_some));
@@ -219,14 +228,15 @@ impl Prober {
         self.assign_roles(now);
     }
 
-    /// Sets the size of the largest packet that the path to a target should forward. `None` for [`HealthOptions::packet_len`].
+    /// Sets the size in bytes of the largest packet that the path to a node should forward. `None`
+    /// selects the default, [`HealthOptions::packet_len`].
     pub fn set_packet_len(&mut self, node: &NodeRef, len: Option<u16>) {
         let len = len.unwrap_or(u16::MAX).min(self.options.packet_len);
         self.targets
             .update(node, |target| target.set_packet_len(len));
     }
 
-    /// Returns the probes to send now. Also marks targets as unreachable whose timeout is over.
+    /// Returns the health probes to send now, and marks nodes that have timed out as unreachable.
     pub fn due(&mut self, now: Instant) -> Vec<Probe> {
         let options = self.options;
         let mut probes = Vec::new();
@@ -246,16 +256,18 @@ impl Prober {
             }
         }
 
+        // Report the nodes whose unanswered probes have just exceeded the failure threshold.
         for Probe { target: node, .. } in &probes {
-            if self
+            let has_failed = self
                 .targets
-                .update(node, |target| target.take_failure(now, &options))
-                == Some(true)
-            {
+                .update(node, |target| target.take_failure(now, &options));
+            if has_failed == Some(true) {
                 self.on_change(now, node, Change::Failed);
             }
         }
 
+        // If a node became reachable or unreachable, choose again which nodes to probe
+        // continuously.
         if self.roles_stale_since.is_some() {
             self.assign_roles(now);
         }
@@ -268,7 +280,8 @@ impl Prober {
         self.notices.due(now)
     }
 
-    /// Handles a reply. Ignores replies to unknown probes, and duplicates.
+    /// Handles a node's reply to a health probe. Duplicates and replies to unknown probes are
+    /// ignored.
     pub fn on_reply(&mut self, now: Instant, node: &NodeRef, sequence: u16) {
         let options = self.options;
         if let Some(change) =
@@ -283,14 +296,15 @@ impl Prober {
     pub fn on_notice(&mut self, now: Instant, sender: &NodeRef, notice: &Notice) {
         let is_allowed = [&self.this_node.cluster, notice.cluster()].contains(&&sender.cluster);
         if is_allowed && let Some(sender) = self.targets.get(sender) {
-            // A sender that was itself cut off sees every node as changed, so its notice about a
-            // whole cluster only triggers probes of unreachable nodes.
+            // A node that was itself cut off from the network sees all other nodes fail and
+            // recover. If it asks to probe a whole cluster, probe only the unreachable nodes.
             let only_unreachable = !sender.is_reachable() && matches!(notice, Notice::Cluster(_));
-            self.check(now, notice, only_unreachable);
+            self.probe_reported_nodes(now, notice, only_unreachable);
         }
     }
 
-    /// When to call [`due`](Self::due) next; `None` without targets. The time may be in the past.
+    /// Returns when to call [`due`](Self::due) next, or `None` if there are no nodes to probe. The
+    /// time may be in the past.
     pub fn next_deadline(&self) -> Option<Instant> {
         let sweep = self.sweep.as_ref().map(|(_, due)| *due);
         [
@@ -304,9 +318,10 @@ impl Prober {
         .min()
     }
 
-    /// Whether every target has replied or timed out.
+    /// Whether every probed node has either replied or timed out.
     ///
-    /// This takes at most 1.65 s from the first targets, if [`due`](Self::due) is called in time.
+    /// This takes at most 1.65 s after the first nodes are added, provided that [`due`](Self::due)
+    /// is called on time.
     pub const fn is_settled(&self) -> bool {
         !self.targets.has_new()
     }
@@ -320,7 +335,7 @@ impl Prober {
         self.targets.reachability_changes()
     }
 
-    /// Health of the paths to all targets.
+    /// Returns the health of the network path to each probed node.
     pub fn paths(&self) -> BTreeMap<NodeRef, NodePath> {
         self.targets
             .iter()
@@ -337,7 +352,8 @@ impl Prober {
             .for_each(|(_, due)| *due += Duration::from_hours(1));
     }
 
-    /// Applies a change that can make a target reachable or unreachable.
+    /// Applies `change` to a node's probe state. If the node becomes reachable or unreachable, the
+    /// choice of continuously probed nodes is marked as outdated.
     fn update_target<T>(
         &mut self,
         now: Instant,
@@ -412,10 +428,13 @@ impl Prober {
         });
 
         let notice = if is_second_change {
+            // Two nodes have failed or recovered in quick succession, so probe their whole cluster.
             let notice = Notice::Cluster(cluster.clone());
-            self.check(now, &notice, false);
+            let only_unreachable = false;
+            self.probe_reported_nodes(now, &notice, only_unreachable);
             notice
         } else {
+            // Probe a few more nodes of the same cluster, to find out if they are affected too.
             let samples = self
                 .targets
                 .iter()
@@ -431,6 +450,8 @@ impl Prober {
             Notice::Node(node.clone())
         };
 
+        // Report the failure or recovery, unless other nodes are responsible for that. A local node
+        // is reported to all clusters, and a remote node only to the local cluster.
         if self.targets[node].role() != Role::Watched {
             let local_cluster = &self.this_node.cluster;
             let receivers = self
@@ -441,8 +462,8 @@ impl Prober {
         }
     }
 
-    /// Probes the nodes that a notice reports as having failed or recovered.
-    fn check(&mut self, now: Instant, notice: &Notice, only_unreachable: bool) {
+    /// Schedules probes of the node or cluster that is reported to have failed or recovered.
+    fn probe_reported_nodes(&mut self, now: Instant, notice: &Notice, only_unreachable: bool) {
         let options = self.options;
         let is_wanted = |target: &Target| !(only_unreachable && target.is_reachable());
         match notice {
@@ -470,7 +491,7 @@ impl Prober {
     }
 }
 
-/// Returns `count` times at equal distances within `duration` from `start`.
+/// Returns `count` evenly spaced instants in the period of `duration` that begins at `start`.
 fn spread(start: Instant, duration: Duration, count: usize) -> impl Iterator<Item = Instant> {
     let count = u32::try_from(count).unwrap_or(u32::MAX);
     (0..count).map(move |index| start + duration / count * index)

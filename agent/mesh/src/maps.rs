@@ -5,11 +5,12 @@
 //! deletions  services ─► sources ─► endpoints ─► policy, ip_blocks ─► ipcache ─► cidrs, routers ─► nodes ─► encrypted
 //! ```
 //!
-//! - The target of an entry is written before the entry, and deleted after it.
-//! - Upserts come first, so that an address that stays in the maps always has an entry.
-//! - The node has its exemptions before it has rules.
+//! - If one map entry refers to another, the referenced entry is written first and deleted last.
+//! - Upserts precede deletions, so that an address that stays in the maps always has an entry.
+//! - The host firewall's exemptions are written before its rules.
 //! - A rule set is complete before an endpoint refers to it. The old rule set is deleted later.
-//! - An identity counts as [known](PolicyKey::known) only while endpoints have the rules for it.
+//! - An identity is listed as [known](PolicyKey::known) only while the rule sets of the endpoints
+//!   include the rules for that identity.
 
 pub(crate) mod limits;
 
@@ -43,20 +44,20 @@ pub struct MapContents {
     /// The destinations that must not receive unencrypted packets. The value is the node number
     /// for an underlay address, and 0 for a pod CIDR.
     pub encrypted: BTreeMap<CidrKey, u32>,
-    /// Ports that no host policy closes.
+    /// The ports that the host firewall never blocks.
     pub exemptions: BTreeSet<Exemption>,
     /// Addresses of other nodes with a host policy.
     pub node_addresses: BTreeMap<Address, NodeAddress>,
-    /// Pods of this node, and the node itself at [`Endpoint::HOST_KEY`].
+    /// The endpoints of this node's pods, and of the node itself under [`Endpoint::HOST_KEY`].
     pub endpoints: BTreeMap<Address, Endpoint>,
-    /// Rules of all rule sets. A set that allows nothing has no rules.
+    /// The network policy rules of all rule sets. A rule set that allows nothing has no entries.
     pub policy: BTreeMap<PolicyKey, PolicyEntry>,
     /// The allowed client CIDRs of services that set `loadBalancerSourceRanges`.
     pub sources: BTreeSet<SourceKey>,
     pub services: BTreeMap<ServiceKey, ServiceSpec>,
 }
 
-/// Settings and backends of a frontend.
+/// The load balancing settings and the backends of one service frontend.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceSpec {
     pub settings: ServiceSettings,
@@ -88,7 +89,7 @@ impl ServiceSpec {
     }
 }
 
-/// A write to a map.
+/// A single update or deletion in one of the node's BPF maps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MapWrite {
     SetNode(NodeNumber, NodeEntry),
@@ -118,14 +119,31 @@ pub enum MapWrite {
     RemoveService(ServiceKey),
 }
 
+/// The `POLICY` and `IP_BLOCKS` keys of the policy rule sets that no endpoint needs any more.
+struct UnusedRules<'a> {
+    rules: Vec<&'a PolicyKey>,
+    ip_blocks: Vec<&'a BlockKey>,
+}
+
 impl MapContents {
-    /// Returns the writes that turn `actual` into `self`, in the right order.
+    /// Returns the BPF map writes that turn `actual` into `self`, in an order that is safe to apply.
     ///
-    /// Pass `deletions: false` while records may still be missing: entries that are only in `actual` then
-    /// stay. The exception are wrong rules in a rule set that endpoints use. They are always deleted, because
-    /// they would allow packets that no policy allows.
+    /// Pass `deletions: false` while store records may still be missing, to keep the entries that
+    /// exist only in `actual`. Stale rules in a rule set that endpoints use are deleted regardless,
+    /// because they would allow packets that no policy allows.
     #[must_use]
     pub fn writes(&self, actual: &Self, deletions: bool) -> Vec<MapWrite> {
+        let mut writes = self.node_and_address_upserts(actual);
+        let unused_rules = self.push_policy_writes(actual, &mut writes);
+        self.push_service_upserts(actual, &mut writes);
+        if deletions {
+            self.push_deletions(actual, unused_rules, &mut writes);
+        }
+        writes
+    }
+
+    /// Returns the map writes that add or update nodes, addresses and host firewall exemptions.
+    fn node_and_address_upserts(&self, actual: &Self) -> Vec<MapWrite> {
         let encrypted = changed(&self.encrypted, &actual.encrypted);
         let mut writes: Vec<_> = encrypted
             .map(|(key, node)| MapWrite::UpsertEncrypted(*key, *node))
@@ -152,7 +170,16 @@ impl MapContents {
                 .difference(&actual.exemptions)
                 .map(|key| MapWrite::InsertExemption(*key)),
         );
+        writes
+    }
 
+    /// Appends the map writes that update policy rules and then switch the endpoints to them.
+    /// Returns the rules that can be deleted afterwards.
+    fn push_policy_writes<'a>(
+        &'a self,
+        actual: &'a Self,
+        writes: &mut Vec<MapWrite>,
+    ) -> UnusedRules<'a> {
         // Stale rules in a rule set that stays in use are wrong, and are always deleted. The rules of
         // unused sets are deleted only after no endpoint refers to them.
         let used_sets = self.policy_sets();
@@ -162,6 +189,9 @@ impl MapContents {
             });
         let (wrong_blocks, unused_blocks): (Vec<&BlockKey>, Vec<&BlockKey>) =
             stale(&self.ip_blocks, &actual.ip_blocks).partition(|key| used_sets.contains(&key.set));
+
+        // The policy map also lists the known identities, under the set ID `NOT_ENFORCED`. Write
+        // them last, when the endpoints already use the rules for these identities.
         let (known_identities, rules): (Vec<_>, Vec<_>) = changed(&self.policy, &actual.policy)
             .partition(|(key, _)| key.set == PolicySet::NOT_ENFORCED);
 
@@ -189,6 +219,14 @@ impl MapContents {
         );
         writes.extend(known_identities.into_iter().map(upsert_policy));
 
+        UnusedRules {
+            rules: unused_rules,
+            ip_blocks: unused_blocks,
+        }
+    }
+
+    /// Appends the map writes that add or update services, starting with their allowed client CIDRs.
+    fn push_service_upserts(&self, actual: &Self, writes: &mut Vec<MapWrite>) {
         writes.extend(
             self.sources
                 .difference(&actual.sources)
@@ -198,56 +236,61 @@ impl MapContents {
             changed(&self.services, &actual.services)
                 .map(|(key, spec)| MapWrite::SetService(*key, spec.clone())),
         );
+    }
 
-        if deletions {
-            writes.extend(
-                stale(&self.services, &actual.services).map(|key| MapWrite::RemoveService(*key)),
-            );
-            writes.extend(
-                actual
-                    .sources
-                    .difference(&self.sources)
-                    .map(|key| MapWrite::DeleteSource(*key)),
-            );
-            writes.extend(
-                stale(&self.endpoints, &actual.endpoints).map(|key| MapWrite::DeleteEndpoint(*key)),
-            );
-            writes.extend(
-                actual
-                    .exemptions
-                    .difference(&self.exemptions)
-                    .map(|key| MapWrite::DeleteExemption(*key)),
-            );
-            writes.extend(
-                stale(&self.node_addresses, &actual.node_addresses)
-                    .map(|key| MapWrite::DeleteNodeAddress(*key)),
-            );
+    /// Appends the deletions of the map entries that exist only in `actual`. Each entry is deleted
+    /// before the entries that it refers to.
+    fn push_deletions(
+        &self,
+        actual: &Self,
+        unused_rules: UnusedRules<'_>,
+        writes: &mut Vec<MapWrite>,
+    ) {
+        writes.extend(
+            stale(&self.services, &actual.services).map(|key| MapWrite::RemoveService(*key)),
+        );
+        writes.extend(
+            actual
+                .sources
+                .difference(&self.sources)
+                .map(|key| MapWrite::DeleteSource(*key)),
+        );
+        writes.extend(
+            stale(&self.endpoints, &actual.endpoints).map(|key| MapWrite::DeleteEndpoint(*key)),
+        );
+        writes.extend(
+            actual
+                .exemptions
+                .difference(&self.exemptions)
+                .map(|key| MapWrite::DeleteExemption(*key)),
+        );
+        writes.extend(
+            stale(&self.node_addresses, &actual.node_addresses)
+                .map(|key| MapWrite::DeleteNodeAddress(*key)),
+        );
 
-            writes.extend(
-                unused_rules
-                    .into_iter()
-                    .map(|key| MapWrite::DeletePolicy(*key)),
-            );
-            writes.extend(
-                unused_blocks
-                    .into_iter()
-                    .map(|key| MapWrite::DeleteIpBlock(*key)),
-            );
+        writes.extend(
+            unused_rules
+                .rules
+                .into_iter()
+                .map(|key| MapWrite::DeletePolicy(*key)),
+        );
+        writes.extend(
+            unused_rules
+                .ip_blocks
+                .into_iter()
+                .map(|key| MapWrite::DeleteIpBlock(*key)),
+        );
 
-            writes.extend(
-                stale(&self.ipcache, &actual.ipcache).map(|key| MapWrite::DeleteIpcache(*key)),
-            );
-            writes.extend(stale(&self.cidrs, &actual.cidrs).map(|key| MapWrite::DeleteCidr(*key)));
-            writes.extend(
-                stale(&self.routers, &actual.routers).map(|key| MapWrite::DeleteRouter(*key)),
-            );
-            writes.extend(stale(&self.nodes, &actual.nodes).map(|key| MapWrite::ClearNode(*key)));
-            writes.extend(
-                stale(&self.encrypted, &actual.encrypted)
-                    .map(|key| MapWrite::DeleteEncrypted(*key)),
-            );
-        }
         writes
+            .extend(stale(&self.ipcache, &actual.ipcache).map(|key| MapWrite::DeleteIpcache(*key)));
+        writes.extend(stale(&self.cidrs, &actual.cidrs).map(|key| MapWrite::DeleteCidr(*key)));
+        writes
+            .extend(stale(&self.routers, &actual.routers).map(|key| MapWrite::DeleteRouter(*key)));
+        writes.extend(stale(&self.nodes, &actual.nodes).map(|key| MapWrite::ClearNode(*key)));
+        writes.extend(
+            stale(&self.encrypted, &actual.encrypted).map(|key| MapWrite::DeleteEncrypted(*key)),
+        );
     }
 
     /// Like [`writes`](Self::writes), but the maps for policies never have more entries than `limits`.
@@ -300,6 +343,7 @@ impl MapContents {
             }
         }
 
+        // Free the map space of rule sets that are neither still in use nor desired.
         let remaining_sets = blocked.policy_sets();
         let desired_sets = self.policy_sets();
         blocked
@@ -349,7 +393,7 @@ impl MapContents {
         }
     }
 
-    /// The rule sets that endpoints use.
+    /// Returns the IDs of the policy rule sets that at least one endpoint uses.
     fn policy_sets(&self) -> BTreeSet<PolicySet> {
         self.endpoints
             .values()
@@ -373,7 +417,7 @@ fn changed<'a, K: Ord, V: PartialEq>(
         .filter(|(key, value)| actual.get(key) != Some(value))
 }
 
-/// The keys that are only in `actual`.
+/// Returns the map keys that exist in `actual` but not in `desired`.
 fn stale<'a, K: Ord, V>(
     desired: &'a BTreeMap<K, V>,
     actual: &'a BTreeMap<K, V>,

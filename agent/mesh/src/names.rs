@@ -1,4 +1,4 @@
-//! Names of nodes, pods and owners of addresses, which all layers use.
+//! Defines the types that identify nodes, pods and address owners throughout this crate.
 
 use std::fmt;
 
@@ -52,12 +52,12 @@ pub struct LocalEndpoint {
     pub is_rate_limited: bool,
 }
 
-/// The owner of an address.
+/// The node or service that an IP address belongs to, as reported in address conflicts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AddressOwner {
-    /// A node or one of its pods.
+    /// The address belongs to the given node or to one of its pods.
     Node(NodeRef),
-    /// A service of this cluster.
+    /// The address belongs to a service of the local cluster.
     Services(ClusterName),
     /// No owner is possible: the address is loopback, link-local or the like.
     SpecialPurpose,

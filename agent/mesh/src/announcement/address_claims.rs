@@ -1,4 +1,5 @@
-//! Takes and releases load balancer addresses, so that only one machine of a network has each of them.
+//! Takes and releases load balancer addresses, so that only one machine in a network answers ARP
+//! and NDP requests for each address.
 //!
 //! ```text
 //!          wanted          3 questions without an answer
@@ -8,13 +9,15 @@
 //!                  └──────────────────────────────────────┘ and has the lower MAC address
 //! ```
 //!
-//! - A node asks the network who has an address before it takes it. Nodes may have different views of which of them are
-//!   reachable, but all see the same answers. The address of a foreign machine is never taken.
-//! - If two nodes ask at the same time, both take the address. Each node also asks for the addresses that it has, so one of
-//!   them gives up after [`CHECK_INTERVAL`] at the latest.
-//! - An address that is not wanted any more is released at once.
-//! - A [standby](ClaimKind::GatewayStandby) node keeps asking, and so takes the address when its owner stops answering. It gives
-//!   the address back if the owner answers again, because an owner without an agent cannot give up.
+//! - Before a node takes an address, it sends ARP or NDP requests to check that the address is
+//!   free. Nodes may disagree about which nodes are reachable, but they all see the same replies.
+//!   An address that a machine outside the cluster uses is never taken.
+//! - If two nodes check at the same time, both take the address. Nodes keep checking the addresses
+//!   that they hold, so one of the two releases the address within [`CHECK_INTERVAL`].
+//! - A node immediately releases an address that it should no longer hold.
+//! - A [standby](ClaimKind::GatewayStandby) node keeps checking, and takes the address when the
+//!   owner stops replying. It releases the address if the owner replies again, because an owner
+//!   whose agent is down cannot release the address itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -54,14 +57,14 @@ pub enum ClaimKind {
 /// An action that the agent has to perform for a load balancer address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClaimAction {
-    /// Ask the network who has the address.
+    /// Send an ARP or NDP request to find out whether another machine uses the address.
     Ask(IpAddr),
     /// Start answering ARP and NDP requests for the address.
     Take(IpAddr),
     /// Make sure that this node still answers ARP and NDP requests for the address, because another
     /// program may have changed the kernel's settings.
     Confirm(IpAddr),
-    /// Tell the network that this node has the address.
+    /// Announce by ARP or NDP that this node holds the address.
     Announce(IpAddr),
     /// Stop answering ARP and NDP requests for the address.
     Release(IpAddr),
@@ -70,8 +73,8 @@ pub enum ClaimAction {
 /// The load balancer addresses that this node holds or is trying to take.
 #[derive(Clone, Debug)]
 pub struct AddressClaims {
-    /// MAC addresses of this node.
-    own: BTreeSet<MacAddress>,
+    /// The MAC addresses of this node.
+    local_macs: BTreeSet<MacAddress>,
     claims: BTreeMap<IpAddr, Claim>,
 }
 
@@ -84,19 +87,19 @@ struct Claim {
     other: Option<OtherHolder>,
 }
 
-/// Another machine that has the address.
+/// Another machine that answers ARP or NDP requests for an address that this node claims.
 #[derive(Clone, Copy, Debug)]
 struct OtherHolder {
     mac: MacAddress,
-    /// When the machine first replied for the address.
+    /// When the other machine first answered an ARP or NDP request for the contested address.
     since: Instant,
-    /// When the machine last replied for the address.
+    /// When the other machine last answered an ARP or NDP request for the contested address.
     last: Instant,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum State {
-    /// The node takes the address after `left` more unanswered requests.
+    /// The node takes the address after `left` more ARP or NDP requests go unanswered.
     Asking {
         left: u8,
     },
@@ -106,9 +109,9 @@ enum State {
 }
 
 impl AddressClaims {
-    /// Creates the claims of a node with the MAC addresses `own`. `held` lists the addresses that
-    /// the node already answers for.
-    pub fn new(now: Instant, own: BTreeSet<MacAddress>, held: BTreeSet<IpAddr>) -> Self {
+    /// Creates the load balancer address state of a node with the given MAC addresses. `held` lists
+    /// the addresses for which the node already answers ARP and NDP requests.
+    pub fn new(now: Instant, local_macs: BTreeSet<MacAddress>, held: BTreeSet<IpAddr>) -> Self {
         let claim = Claim {
             kind: ClaimKind::Service,
             state: State::Held { announcements: 0 },
@@ -116,14 +119,15 @@ impl AddressClaims {
             other: None,
         };
         Self {
-            own,
+            local_macs,
             claims: held.into_iter().map(|address| (address, claim)).collect(),
         }
     }
 
-    /// Replaces the MAC addresses of this node. All held addresses are announced again, because neighbours have cached the old ones.
-    pub fn set_own(&mut self, now: Instant, own: BTreeSet<MacAddress>) {
-        self.own = own;
+    /// Replaces the MAC addresses of this node. All held load balancer addresses are announced
+    /// again, because neighbours have cached the old MAC addresses.
+    pub fn set_own(&mut self, now: Instant, local_macs: BTreeSet<MacAddress>) {
+        self.local_macs = local_macs;
 
         for claim in self.claims.values_mut() {
             if let State::Held { announcements } = &mut claim.state {
@@ -154,7 +158,8 @@ impl AddressClaims {
         released
     }
 
-    /// Advances the claims whose timer has expired, and returns the actions to take now.
+    /// Returns the ARP and NDP actions that are due for the load balancer addresses, and schedules
+    /// the next check of each address.
     pub fn due(&mut self, now: Instant) -> Vec<ClaimAction> {
         let mut actions = Vec::new();
         for (address, claim) in self
@@ -163,6 +168,7 @@ impl AddressClaims {
             .filter(|(_, claim)| claim.next <= now)
         {
             match &mut claim.state {
+                // No other machine has answered the ARP or NDP requests, so take the address.
                 State::Asking { left: 0 } => {
                     actions.extend([ClaimAction::Take(*address), ClaimAction::Announce(*address)]);
                     claim.state = State::Held {
@@ -177,14 +183,17 @@ impl AddressClaims {
                     claim.next = now + ANSWER_TIMEOUT;
                 }
                 State::Held { announcements } => {
+                    // Forget a competing machine that has been silent for two check intervals.
                     claim
                         .other
                         .take_if(|other| now.duration_since(other.last) > 2 * CHECK_INTERVAL);
+
                     if *announcements > 0 {
                         *announcements -= 1;
                         actions.push(ClaimAction::Announce(*address));
                     }
                     actions.extend([ClaimAction::Confirm(*address), ClaimAction::Ask(*address)]);
+
                     // A standby node only fills in for the owner of the address, so it has to
                     // notice quickly when the owner answers ARP or NDP requests again.
                     let is_standby = claim.kind == ClaimKind::GatewayStandby;
@@ -202,13 +211,17 @@ impl AddressClaims {
 
     /// Handles an ARP or NDP reply in which the machine with the MAC address `owner` claims
     /// `address`.
+    ///
+    /// If this node holds the address too, the machine with the lower MAC address keeps it: this
+    /// node either announces the address again or releases it. If this node does not keep the
+    /// address, it starts over with checking whether the address is free.
     pub fn on_answer(
         &mut self,
         now: Instant,
         address: IpAddr,
         owner: MacAddress,
     ) -> Option<ClaimAction> {
-        if self.own.contains(&owner) {
+        if self.local_macs.contains(&owner) {
             return None;
         }
 
@@ -222,11 +235,15 @@ impl AddressClaims {
         });
 
         let is_held = matches!(claim.state, State::Held { .. });
-        // If the other node had a running agent, it would have released the address after this
-        // node's first announcement.
+        // A standby node yields to a machine that keeps replying. That machine has no running
+        // agent, or it would have released the address after this node's first announcement.
         let must_yield = claim.kind == ClaimKind::GatewayStandby
             && now.duration_since(since) >= DEFENCE_INTERVAL;
-        if is_held && !must_yield && self.own.first().is_some_and(|own| *own < owner) {
+        let has_lower_mac = self
+            .local_macs
+            .first()
+            .is_some_and(|local_mac| *local_mac < owner);
+        if is_held && !must_yield && has_lower_mac {
             // Defend the address: another node gives it up when it sees the announcement. Other
             // machines may reply to every announcement, so announcements are rate limited.
             let is_due = last_holder
@@ -295,7 +312,8 @@ impl Claim {
         self.kind = kind;
         self.other = None;
 
-        // After a restart of the agent, the network may still send to a standby node that had the address meanwhile.
+        // Announce a Gateway's address again. After an agent restart, neighbours may still send its
+        // traffic to a standby node that held the address in the meantime.
         if let State::Held { announcements } = &mut self.state
             && kind == ClaimKind::Gateway
         {

@@ -34,9 +34,10 @@ const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers"
 pub(crate) struct Gateways<'a> {
     /// The Services of all Gateways.
     pub(crate) services: BTreeSet<NamespacedName>,
-    /// The nodes that have a [`GatewayLease`](landbridge_kvstore_schema::GatewayLease).
+    /// The nodes whose agent is running and serves Gateways, as shown by their
+    /// [`GatewayLease`](landbridge_kvstore_schema::GatewayLease).
     pub(crate) nodes_with_agent: &'a BTreeSet<ObjectName>,
-    /// The endpoints of this node.
+    /// The pods on this node, keyed by IP address.
     pub(crate) endpoints: &'a BTreeMap<IpAddr, LocalEndpoint>,
 }
 
@@ -72,8 +73,10 @@ impl Services<'_> {
                 continue;
             }
             let is_gateway = gateways.services.contains(name);
-            // After the agent and the proxy have died, the store still lists the Gateway backend
-            // that disappeared with the proxy's network namespace.
+
+            // Skip a Gateway that has no endpoint on this node. The store alone is not reliable: if
+            // the agent and the proxy have died, it still lists the backend that vanished with the
+            // proxy's network namespace.
             let is_own_backend =
                 |(address, _): (&IpAddr, _)| gateways.endpoints.contains_key(address);
             if is_gateway && !service.all_backends().any(is_own_backend) {
@@ -82,18 +85,18 @@ impl Services<'_> {
 
             let candidates = self.candidates_for_addresses(name, service);
             for &address in &service.external.announced {
-                let is_best_among = |is_eligible: &dyn Fn(&NodeRef) -> bool| {
-                    candidates
-                        .iter()
-                        .filter(|(node, _)| is_eligible(node))
-                        .min_by_key(|(node, rank)| (*rank, Reverse(preference(node, address))))
-                        .is_some_and(|(node, _)| is_this_node(node))
-                };
-                let kind = match (is_best_among(&|_| true), is_gateway) {
-                    (true, false) => ClaimKind::Service,
-                    (true, true) => ClaimKind::Gateway,
-                    (false, true) if is_best_among(&has_agent) => ClaimKind::GatewayStandby,
-                    (false, _) => continue,
+                let is_owner = best_node(&candidates, address, |_| true).is_some_and(is_this_node);
+                let kind = if is_owner && is_gateway {
+                    ClaimKind::Gateway
+                } else if is_owner {
+                    ClaimKind::Service
+                } else if is_gateway
+                    && best_node(&candidates, address, has_agent).is_some_and(is_this_node)
+                {
+                    // The agent is down on all better-ranked nodes, so this node is the standby.
+                    ClaimKind::GatewayStandby
+                } else {
+                    continue;
                 };
                 claims.insert(address, kind);
             }
@@ -101,7 +104,8 @@ impl Services<'_> {
         claims
     }
 
-    /// Returns the nodes that may announce the addresses of a service. A smaller rank comes first.
+    /// Returns the nodes that may announce the load balancer addresses of a service, each with its
+    /// rank. With `externalTrafficPolicy: Local`, only nodes that run a backend are eligible.
     fn candidates_for_addresses(
         &self,
         name: &NamespacedName,
@@ -114,6 +118,7 @@ impl Services<'_> {
             .topology
             .local_nodes()
             .map(|MeshNode { name, .. }| name);
+
         let rank = |node: &NodeRef| {
             let has_no_ready_backend = match &backends {
                 None => false,
@@ -147,9 +152,23 @@ impl Services<'_> {
     }
 }
 
+/// Returns the eligible node that is best suited to announce a load balancer address.
+fn best_node<'a>(
+    candidates: &[(&'a NodeRef, Rank)],
+    address: IpAddr,
+    is_eligible: impl Fn(&NodeRef) -> bool,
+) -> Option<&'a NodeRef> {
+    candidates
+        .iter()
+        .filter(|(node, _)| is_eligible(node))
+        .min_by_key(|(node, rank)| (*rank, Reverse(preference(node, address))))
+        .map(|(node, _)| *node)
+}
+
 /// Hashes a node and an address. Among nodes of equal rank, the highest hash gets the address.
 fn preference(node: &NodeRef, address: IpAddr) -> u32 {
-    // Names differ in their last characters, which change few bits of a hash. The multiplication spreads them.
+    // Node names often differ only in their last characters, which affect few bits of the hash. Mix
+    // the bits, so that addresses are spread evenly over the nodes.
     let spread = |number: u32| (number ^ (number >> 16)).wrapping_mul(0x7feb_352d);
     spread(spread(hash(format!("{address} {}", node.node).as_bytes())))
 }

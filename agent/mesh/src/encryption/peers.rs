@@ -1,10 +1,13 @@
-//! Reconciles the peers of the WireGuard device with the plan. It makes as few changes as possible,
-//! because every change can drop packets.
+//! Reconciles the peers of the WireGuard device with the desired configuration. It makes as few
+//! changes as possible, because every change can drop packets.
 //!
-//! - The next key of a node is a peer without an address. It gets the address with its first handshake.
-//! - WireGuard repeats a handshake after 5 s, when connections are closed already. A peer that is added again starts one at once.
-//!   Two handshakes that cross each other both fail, so both sides wait for different times.
-//! - Each attempt goes to another endpoint of the node. WireGuard then follows the source of its packets.
+//! - During a key rotation, a node's next key is configured as a peer without an allowed IP. The
+//!   node's address moves to that peer after its first handshake.
+//! - WireGuard retries a handshake only after 5 s, by which time connections have been closed.
+//!   Removing a peer and adding it again forces an immediate handshake. Simultaneous handshakes
+//!   from both sides fail, so the two sides use different timeouts.
+//! - Handshake attempts cycle through the node's endpoints. After that, WireGuard sends to the
+//!   endpoint from which it receives the node's packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -21,9 +24,10 @@ use crate::{NodeRef, Reachability};
 pub const KEEPALIVE_SECONDS: u16 = 25;
 /// A session ends after this time (WireGuard paper, section 6.1: Reject-After-Time).
 const SESSION_LIFETIME: Duration = Duration::from_mins(3);
-/// The initial handshake timeout of the node with the lower key. It doubles up to [`MAX_DELAY`].
+/// The initial handshake timeout on the side of a WireGuard session that has the lower public key.
+/// It doubles with each attempt, up to [`MAX_DELAY`].
 const LOWER_KEY_DELAY: Duration = Duration::from_millis(400);
-/// The initial handshake timeout of the node with the higher key.
+/// The initial handshake timeout on the side of a WireGuard session that has the higher public key.
 const HIGHER_KEY_DELAY: Duration = Duration::from_millis(700);
 const MAX_DELAY: Duration = Duration::from_secs(6);
 /// The number of attempts that force a handshake by adding the peer again. Later attempts leave
@@ -42,7 +46,7 @@ const MAX_REPORTED: usize = 3;
 #[serde(rename_all = "camelCase")]
 pub struct DevicePeer {
     pub key: PublicKey,
-    /// The only allowed IP of the peer.
+    /// The only address in the WireGuard peer's list of allowed IPs.
     pub address: Option<IpAddr>,
     pub endpoint: Option<SocketAddr>,
     pub handshake_age: Option<Duration>,
@@ -51,8 +55,8 @@ pub struct DevicePeer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum PeerChange {
-    /// Adds or updates a peer. The address is taken away from any other peer that has it. If
-    /// `endpoint` is `None`, the peer keeps its current endpoint.
+    /// Adds or updates a WireGuard peer. `address` becomes its allowed IP, and is removed from any
+    /// other peer. If `endpoint` is `None`, the peer keeps its current endpoint.
     Set {
         key: PublicKey,
         address: Option<IpAddr>,
@@ -67,10 +71,10 @@ pub enum PeerChange {
 #[derive(Clone, Debug, Default)]
 pub struct Peers {
     nodes: BTreeMap<NodeRef, Session>,
-    /// The node that owns each key on the device.
+    /// The node that owns each public key that is configured on the WireGuard device.
     owners: BTreeMap<PublicKey, NodeRef>,
-    /// The endpoint of the last session, by underlay address. For a node behind NAT, it is the only
-    /// endpoint that works.
+    /// The UDP endpoint of the last WireGuard session with each node, keyed by node IP. For a node
+    /// behind NAT, it is the only endpoint that works.
     learned: BTreeMap<IpAddr, SocketAddr>,
     key_change: Option<KeyChange>,
     problems: BTreeSet<String>,
@@ -80,7 +84,7 @@ pub struct Peers {
 #[derive(Clone, Copy, Debug)]
 struct KeyChange {
     changed_at: Instant,
-    /// Whether handshakes with all peers have been started since the change.
+    /// Whether handshakes with all peers have been started since this node's private key changed.
     has_started_handshakes: bool,
 }
 
@@ -98,6 +102,251 @@ struct Attempt {
     number: u32,
     endpoint: SocketAddr,
     deadline: Instant,
+}
+
+impl Attempt {
+    /// Starts a handshake attempt, whose timeout grows exponentially with `number`.
+    fn start(now: Instant, first_delay: Duration, number: u32, endpoint: SocketAddr) -> Self {
+        let delay = first_delay * (1 << number.min(FAST_ATTEMPTS));
+        Self {
+            number,
+            endpoint,
+            deadline: now + delay.min(MAX_DELAY),
+        }
+    }
+}
+
+impl Session {
+    /// Whether the device uses a different endpoint than the current handshake attempt, which
+    /// happens when the peer's packets arrive from another address.
+    fn has_roamed(&self, device_endpoint: Option<SocketAddr>) -> bool {
+        self.attempt
+            .is_some_and(|attempt| Some(attempt.endpoint) != device_endpoint)
+    }
+}
+
+/// How the WireGuard device should try to reach one node.
+#[derive(Clone, Copy)]
+struct PeerSetup {
+    endpoint: SocketAddr,
+    /// Whether to force a handshake by removing the node's WireGuard peers and adding them again.
+    must_restart: bool,
+}
+
+/// The inputs and the accumulated device changes of one reconciliation of the WireGuard peers.
+struct Reconciliation<'a> {
+    now: Instant,
+    /// The public key that this node currently uses.
+    local_key: PublicKey,
+    /// When this node's private key last changed.
+    key_changed_at: Option<Instant>,
+    /// Whether this node's private key has changed since the previous reconciliation.
+    has_new_key: bool,
+    device_peers: &'a DevicePeers<'a>,
+    /// The number of nodes whose WireGuard peers this reconciliation removes and adds again.
+    restarts: usize,
+    changes: Vec<PeerChange>,
+}
+
+impl Reconciliation<'_> {
+    /// Returns the endpoint that the WireGuard device currently uses for a public key.
+    fn device_endpoint(&self, key: PublicKey) -> Option<SocketAddr> {
+        self.device_peers.get(&key)?.endpoint
+    }
+
+    /// Updates a WireGuard session from the last handshake that the device reports. A session is
+    /// valid if its handshake is recent and happened after this node's last key change.
+    fn refresh_session(&self, session: &mut Session, key: PublicKey) {
+        let age = self
+            .device_peers
+            .get(&key)
+            .and_then(|peer| peer.handshake_age);
+        let max_age = self.key_changed_at.map_or(Duration::MAX, |changed_at| {
+            self.now - changed_at + CLOCK_TOLERANCE
+        });
+
+        session.is_valid =
+            !self.has_new_key && age.is_some_and(|age| age < max_age.min(SESSION_LIFETIME));
+        session.last_handshake = age
+            .and_then(|age| self.now.checked_sub(age))
+            .unwrap_or(session.last_handshake);
+    }
+
+    /// Starts, retries or ends the handshake attempts with a node, and returns how the device
+    /// should try to reach the node. `learned_endpoint` is the endpoint that worked last.
+    fn advance_handshake(
+        &mut self,
+        session: &mut Session,
+        node: &EncryptedNode,
+        key: PublicKey,
+        learned_endpoint: Option<SocketAddr>,
+    ) -> PeerSetup {
+        let device_endpoint = self.device_endpoint(key);
+        let mut setup = PeerSetup {
+            endpoint: device_endpoint.unwrap_or(candidate(node, learned_endpoint, 0)),
+            must_restart: false,
+        };
+        if session.is_valid {
+            session.attempt = None;
+            return setup;
+        }
+
+        let running_attempt = if self.device_peers.contains_key(&key) {
+            session.attempt
+        } else {
+            None
+        };
+        let attempt_number = match running_attempt {
+            None => 0,
+            // The peer's handshake has arrived from another endpoint. Restart the timeout, so that
+            // the handshake can finish.
+            Some(attempt) if session.has_roamed(device_endpoint) => attempt.number,
+            // The handshake has timed out, so try the node's next endpoint.
+            Some(attempt) if attempt.deadline <= self.now && self.restarts < MAX_RESTARTS => {
+                setup.endpoint = candidate(node, learned_endpoint, attempt.number + 1);
+                setup.must_restart = attempt.number < FAST_ATTEMPTS;
+                self.restarts += usize::from(setup.must_restart);
+                attempt.number + 1
+            }
+            Some(_) => return setup,
+        };
+
+        // Simultaneous handshakes from both sides fail, so each side uses a different timeout.
+        let first_delay = if self.local_key > key {
+            HIGHER_KEY_DELAY
+        } else {
+            LOWER_KEY_DELAY
+        };
+        session.attempt = Some(Attempt::start(
+            self.now,
+            first_delay,
+            attempt_number,
+            setup.endpoint,
+        ));
+        setup
+    }
+
+    /// Queues the device changes for one node. Each of the node's keys is a separate WireGuard
+    /// peer, but only the current key has the node IP as its allowed IP.
+    fn configure_peers(&mut self, node: &EncryptedNode, keys: NodeKeys, setup: PeerSetup) {
+        let has_new_endpoint = self.device_endpoint(keys.current) != Some(setup.endpoint);
+
+        for (key, address) in keys.all().zip([Some(node.underlay), None]) {
+            let mut peer = self.device_peers.get(&key);
+            if setup.must_restart && peer.is_some() {
+                self.changes.push(PeerChange::Remove(key));
+                peer = None;
+            }
+
+            // Do not change the endpoint of the node's next key. That key may have just been used
+            // from another endpoint, and be about to become the current key.
+            let is_current_key = address.is_some();
+            let needs_endpoint = peer.is_none() || (is_current_key && has_new_endpoint);
+            if needs_endpoint || peer.is_some_and(|peer| peer.address != address) {
+                self.changes.push(PeerChange::Set {
+                    key,
+                    address,
+                    endpoint: needs_endpoint.then_some(setup.endpoint),
+                });
+            }
+            if peer.is_none() || self.has_new_key {
+                self.changes.push(PeerChange::Handshake(key));
+            }
+        }
+    }
+}
+
+/// Decides which node owns a WireGuard public key that several nodes have published.
+struct KeyClaims<'a> {
+    this_node: &'a NodeRef,
+    plan: &'a EncryptionPlan,
+    /// The nodes that have published each public key.
+    claimants: BTreeMap<PublicKey, BTreeSet<&'a NodeRef>>,
+    /// The node that owned each public key after the previous reconciliation.
+    previous_owners: &'a BTreeMap<PublicKey, NodeRef>,
+    /// The public keys that are configured on the WireGuard device, keyed by allowed IP.
+    device_keys: BTreeMap<IpAddr, PublicKey>,
+}
+
+impl<'a> KeyClaims<'a> {
+    fn new(
+        this_node: &'a NodeRef,
+        own_keys: NodeKeys,
+        plan: &'a EncryptionPlan,
+        previous_owners: &'a BTreeMap<PublicKey, NodeRef>,
+        device_peers: &DevicePeers<'_>,
+    ) -> Self {
+        let mut claimants: BTreeMap<PublicKey, BTreeSet<&NodeRef>> = own_keys
+            .all()
+            .map(|key| (key, [this_node].into()))
+            .collect();
+        for (name, node) in &plan.nodes {
+            for key in node.keys.into_iter().flat_map(NodeKeys::all) {
+                claimants.entry(key).or_default().insert(name);
+            }
+        }
+
+        let device_keys = device_peers
+            .values()
+            .filter_map(|peer| Some((peer.address?, peer.key)))
+            .collect();
+        Self {
+            this_node,
+            plan,
+            claimants,
+            previous_owners,
+            device_keys,
+        }
+    }
+
+    /// Whether the WireGuard device already uses `key` for the node `name`.
+    fn holds(&self, name: &NodeRef, key: PublicKey) -> bool {
+        match self.previous_owners.get(&key) {
+            Some(owner) => owner == name,
+            None => self
+                .plan
+                .nodes
+                .get(name)
+                .is_some_and(|node| self.device_keys.get(&node.underlay) == Some(&key)),
+        }
+    }
+
+    /// Returns the node that may use a public key. Another cluster must not be able to disconnect a
+    /// node by copying its key, so a contested key goes to its current holder, or else to the only
+    /// claimant in the local cluster.
+    fn owner(&self, key: PublicKey) -> Option<&'a NodeRef> {
+        let claimants = self.claimants.get(&key)?;
+        let (local_claimants, remote_claimants): (Vec<&NodeRef>, Vec<&NodeRef>) = claimants
+            .iter()
+            .copied()
+            .partition(|name| name.cluster == self.this_node.cluster);
+        let holder = claimants
+            .get(self.this_node)
+            .or_else(|| claimants.iter().find(|name| self.holds(name, key)));
+
+        match (holder, &local_claimants[..], &remote_claimants[..]) {
+            (Some(owner), ..) | (_, [owner], _) | (_, [], [owner]) => Some(*owner),
+            _ => None,
+        }
+    }
+
+    /// Returns another node whose claim prevents the node `name` from using its published `key`.
+    fn rival(&self, name: &NodeRef, key: PublicKey) -> Option<&'a NodeRef> {
+        self.owner(key)
+            .or_else(|| {
+                self.claimants[&key]
+                    .iter()
+                    .copied()
+                    .find(|other| *other != name)
+            })
+            .filter(|other| *other != name)
+    }
+
+    /// Returns the key that the WireGuard device uses for a node, if no node publishes that key.
+    fn unpublished_key(&self, name: &NodeRef, node: &EncryptedNode) -> Option<PublicKey> {
+        let key = *self.device_keys.get(&node.underlay)?;
+        (self.holds(name, key) && !self.claimants.contains_key(&key)).then_some(key)
+    }
 }
 
 type DevicePeers<'a> = BTreeMap<PublicKey, &'a DevicePeer>;
@@ -135,7 +384,8 @@ impl Peers {
             .for_each(|session| session.attempt = None);
     }
 
-    /// Returns the changes that the device needs now. `own_keys` are the keys of the node `this_node`.
+    /// Reconciles the WireGuard device: returns the changes that turn its `actual` peers into the
+    /// peers in `plan`, and that retry overdue handshakes. `own_keys` are this node's public keys.
     pub fn step(
         &mut self,
         now: Instant,
@@ -148,112 +398,24 @@ impl Peers {
         let keys = self.accepted_keys(this_node, own_keys, plan, &actual);
         self.nodes.retain(|name, _| plan.nodes.contains_key(name));
 
-        let mut changes = Vec::new();
-        let mut restarts = 0;
         let has_new_key = self
             .key_change
             .as_mut()
             .is_some_and(|change| !std::mem::replace(&mut change.has_started_handshakes, true));
-
+        let mut reconciliation = Reconciliation {
+            now,
+            local_key: own_keys.current,
+            key_changed_at: self.key_change.map(|change| change.changed_at),
+            has_new_key,
+            device_peers: &actual,
+            restarts: 0,
+            changes: Vec::new(),
+        };
         for (name, node) in &plan.nodes {
-            let session = Session {
-                last_handshake: now,
-                is_valid: false,
-                attempt: None,
-            };
-            let session = self.nodes.entry(name.clone()).or_insert(session);
-            let Some(&keys) = keys.get(name) else {
-                session.is_valid = false;
-                session.attempt = None;
-                continue;
-            };
-
-            // A session is valid if its handshake is recent and happened after the last key change.
-            let peer = actual.get(&keys.current);
-            let age = peer.and_then(|peer| peer.handshake_age);
-            let device_endpoint = peer.and_then(|peer| peer.endpoint);
-            let max_age = self.key_change.map_or(Duration::MAX, |change| {
-                now - change.changed_at + CLOCK_TOLERANCE
-            });
-            session.is_valid =
-                !has_new_key && age.is_some_and(|age| age < max_age.min(SESSION_LIFETIME));
-            session.last_handshake = age
-                .and_then(|age| now.checked_sub(age))
-                .unwrap_or(session.last_handshake);
-
-            let has_roamed = session
-                .attempt
-                .is_some_and(|attempt| Some(attempt.endpoint) != device_endpoint);
-            if (session.is_valid || has_roamed)
-                && let Some(endpoint) = device_endpoint
-            {
-                self.learned.insert(node.underlay, endpoint);
-            }
-
-            // Without a valid session, start a handshake attempt, or start the next attempt if the
-            // current attempt has timed out.
-            let learned = self.learned.get(&node.underlay).copied();
-            let first_delay = if own_keys.current > keys.current {
-                HIGHER_KEY_DELAY
-            } else {
-                LOWER_KEY_DELAY
-            };
-            let attempt = |number: u32, endpoint| {
-                let delay = first_delay * (1 << number.min(FAST_ATTEMPTS));
-                Attempt {
-                    number,
-                    endpoint,
-                    deadline: now + delay.min(MAX_DELAY),
-                }
-            };
-            let mut endpoint = device_endpoint.unwrap_or(candidate(node, learned, 0));
-            let mut starts_again = false;
-            let running_attempt = if peer.is_some() {
-                session.attempt
-            } else {
-                None
-            };
-            session.attempt = match running_attempt {
-                _ if session.is_valid => None,
-                None => Some(attempt(0, endpoint)),
-                // The peer's handshake has arrived from another endpoint. Give it time to finish.
-                Some(Attempt { number, .. }) if has_roamed => Some(attempt(number, endpoint)),
-                Some(Attempt {
-                    number, deadline, ..
-                }) if deadline <= now && restarts < MAX_RESTARTS => {
-                    endpoint = candidate(node, learned, number + 1);
-                    starts_again = number < FAST_ATTEMPTS;
-                    restarts += usize::from(starts_again);
-                    Some(attempt(number + 1, endpoint))
-                }
-                waiting => waiting,
-            };
-
-            // Each key is a peer of the device, but only the current key has the node's address.
-            for (key, address) in keys.all().zip([Some(node.underlay), None]) {
-                let mut peer = actual.get(&key);
-                if starts_again && peer.is_some() {
-                    changes.push(PeerChange::Remove(key));
-                    peer = None;
-                }
-
-                // Leave the endpoint of the next key alone. That key may have just been used from
-                // another endpoint, and be about to become the current key.
-                let moves = address.is_some() && device_endpoint != Some(endpoint);
-                let endpoint = (peer.is_none() || moves).then_some(endpoint);
-                if endpoint.is_some() || peer.is_some_and(|peer| peer.address != address) {
-                    changes.push(PeerChange::Set {
-                        key,
-                        address,
-                        endpoint,
-                    });
-                }
-                if peer.is_none() || has_new_key {
-                    changes.push(PeerChange::Handshake(key));
-                }
-            }
+            self.reconcile_node(&mut reconciliation, name, node, keys.get(name).copied());
         }
 
+        // Remember which node owns each key, and forget the endpoints of nodes that are gone.
         self.owners = keys
             .iter()
             .flat_map(|(name, keys)| keys.all().map(|key| (key, (*name).clone())))
@@ -262,16 +424,53 @@ impl Peers {
         self.learned
             .retain(|address, _| addresses.contains(address));
 
-        // Remove peers last, so that an address that moves between keys always has a peer.
+        // Remove WireGuard peers last, so that a node IP that moves to a new key stays reachable.
         let unwanted = actual.keys().filter(|key| !self.owners.contains_key(key));
-        changes
+        reconciliation
+            .changes
             .into_iter()
             .chain(unwanted.copied().map(PeerChange::Remove))
             .collect()
     }
 
-    /// Returns the keys that each node may use. In the result, `current` is the key in use, even if
-    /// the node record still lists that key as `next`.
+    /// Updates the WireGuard session with one node, and queues the device changes that the node
+    /// needs. `keys` is `None` if the node has no usable key.
+    fn reconcile_node(
+        &mut self,
+        reconciliation: &mut Reconciliation<'_>,
+        name: &NodeRef,
+        node: &EncryptedNode,
+        keys: Option<NodeKeys>,
+    ) {
+        let session = self.nodes.entry(name.clone()).or_insert(Session {
+            last_handshake: reconciliation.now,
+            is_valid: false,
+            attempt: None,
+        });
+        let Some(keys) = keys else {
+            session.is_valid = false;
+            session.attempt = None;
+            return;
+        };
+        reconciliation.refresh_session(session, keys.current);
+
+        // Remember the endpoint from which the node was heard, so that later handshakes try it
+        // first.
+        let device_endpoint = reconciliation.device_endpoint(keys.current);
+        if (session.is_valid || session.has_roamed(device_endpoint))
+            && let Some(endpoint) = device_endpoint
+        {
+            self.learned.insert(node.underlay, endpoint);
+        }
+
+        let learned_endpoint = self.learned.get(&node.underlay).copied();
+        let setup = reconciliation.advance_handshake(session, node, keys.current, learned_endpoint);
+        reconciliation.configure_peers(node, keys, setup);
+    }
+
+    /// Returns the WireGuard keys that each node may use, and records a problem for each key that
+    /// is refused because another node claims it. In the result, `current` is the key in use, even
+    /// if the node record still lists that key as `next`.
     fn accepted_keys<'a>(
         &mut self,
         this_node: &NodeRef,
@@ -279,57 +478,18 @@ impl Peers {
         plan: &'a EncryptionPlan,
         actual: &DevicePeers<'_>,
     ) -> BTreeMap<&'a NodeRef, NodeKeys> {
-        let mut claims: BTreeMap<PublicKey, BTreeSet<&NodeRef>> = own_keys
-            .all()
-            .map(|key| (key, [this_node].into()))
-            .collect();
-        for (name, node) in &plan.nodes {
-            for key in node.keys.into_iter().flat_map(NodeKeys::all) {
-                claims.entry(key).or_default().insert(name);
-            }
-        }
-
-        let by_address: BTreeMap<_, _> = actual
-            .values()
-            .filter_map(|peer| Some((peer.address?, peer.key)))
-            .collect();
-        let holds = |name: &NodeRef, key: PublicKey| match self.owners.get(&key) {
-            Some(owner) => owner == name,
-            None => plan
-                .nodes
-                .get(name)
-                .is_some_and(|node| by_address.get(&node.underlay) == Some(&key)),
-        };
-
-        // A peer must not be able to disconnect a node by copying its key. A contested key goes to
-        // its current holder, or else to the only claimant in the local cluster.
-        let owner = |key: PublicKey| {
-            let claimants = claims.get(&key)?;
-            let (own_cluster, others): (Vec<_>, Vec<_>) = claimants
-                .iter()
-                .partition(|name| name.cluster == this_node.cluster);
-            let holder = claimants
-                .get(this_node)
-                .or_else(|| claimants.iter().find(|name| holds(name, key)));
-            match (holder, &own_cluster[..], &others[..]) {
-                (Some(only), ..) | (_, [only], _) | (_, [], [only]) => Some(*only),
-                _ => None,
-            }
-        };
+        let claims = KeyClaims::new(this_node, own_keys, plan, &self.owners, actual);
 
         let mut accepted = BTreeMap::new();
         let mut problems = BTreeSet::new();
         for (name, node) in &plan.nodes {
-            // A rebuilt store briefly has no keys, so fall back to the key that is on the device.
-            let device_key = by_address
-                .get(&node.underlay)
-                .filter(|key| holds(name, **key) && !claims.contains_key(key));
             let Some(keys) = node.keys else {
-                if let Some(key) = device_key {
+                // A rebuilt store briefly has no WireGuard keys, so keep the key on the device.
+                if let Some(key) = claims.unpublished_key(name, node) {
                     accepted.insert(
                         name,
                         NodeKeys {
-                            current: *key,
+                            current: key,
                             next: None,
                         },
                     );
@@ -337,21 +497,23 @@ impl Peers {
                 continue;
             };
 
-            let mut check = |key: PublicKey| {
-                let other = owner(key)
-                    .or_else(|| claims[&key].iter().copied().find(|other| *other != name))
-                    .filter(|other| *other != name);
-                problems.extend(other.map(|other| {
-                    format!("the key of node {name} is refused, because node {other} claims it, too: replace it with clusterctl rotate-keys")
-                }));
-                other.is_none().then_some(key)
+            let mut accept_key = |key: PublicKey| {
+                let Some(other) = claims.rival(name, key) else {
+                    return Some(key);
+                };
+                problems.insert(format!(
+                    "the key of node {name} is refused, because node {other} claims it, too: replace it with clusterctl rotate-keys"
+));
+                None
             };
-            let current = check(keys.current);
+            let current = accept_key(keys.current);
             let next = keys
                 .next
                 .filter(|next| *next != keys.current)
-                .and_then(check);
+                .and_then(accept_key);
 
+            // Switch to the node's next key once the node has started to use it, or if its current
+            // key was refused.
             let is_used = |key: &PublicKey| {
                 actual
                     .get(key)
@@ -391,7 +553,8 @@ impl Peers {
         })
     }
 
-    /// Returns a message for each of the first few refused keys.
+    /// Returns messages about the first few WireGuard keys that were refused because several nodes
+    /// claim them.
     pub fn problems(&self) -> impl Iterator<Item = String> {
         self.problems.iter().take(MAX_REPORTED).cloned()
     }
@@ -414,6 +577,7 @@ impl Peers {
             .map(|(name, mode)| (name.clone(), empty(mode)))
             .collect();
 
+        // Only a few nodes without a session are reported by name, so list reachable nodes first.
         let mut nodes: Vec<_> = plan.nodes.iter().collect();
         nodes.sort_by_key(|(name, _)| !reachability.is_reachable(name));
         for (name, node) in nodes {

@@ -5,7 +5,8 @@
 //! publish the next key ─► ask each agent whether its device has it ─► all say yes ─► switch
 //! ```
 //!
-//! An agent has to run at that moment, because it moves the address to the new key. So answers have to be fresh.
+//! The other agents must be running at the moment of the switch, because they have to move this
+//! node's allowed IP to the new key. Their confirmations therefore expire after a short time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -30,7 +31,8 @@ pub struct Rotation {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RotationStep {
-    /// Ask these nodes whether they have the next key. The set may be empty.
+    /// Ask these nodes whether they have installed this node's next WireGuard key. The set may be
+    /// empty.
     Ask(BTreeSet<NodeRef>),
     Switch,
 }

@@ -1,4 +1,4 @@
-//! The last probes of one path: how many were lost, and how long the others took.
+//! Tracks the packet loss and the round-trip times of the recent health probes to one node.
 //!
 //! ```text
 //!  ✓✓✓✓✓✗✗✗✗✗✗✗✗✗✓✓✓✓✓    one gap: an outage, which the health checks handle
@@ -19,7 +19,7 @@ const ROUND_TRIPS: usize = 4;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct History {
-    /// Number of probes so far.
+    /// The number of health probes that have been recorded for this path.
     sent: u32,
     /// A bitmap of the recent probes that have no reply. The lowest bit is the newest probe.
     unanswered: u64,
@@ -30,7 +30,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Adds a probe, and returns its number. Large probes do not belong here, because they may not fit into the path.
+    /// Records that a probe was sent, and returns its number. Do not record path MTU probes, which
+    /// may be lost because of their size.
     pub(super) const fn on_probe(&mut self) -> u32 {
         self.unanswered = self.unanswered << 1 | 1;
         self.sent = self.sent.wrapping_add(1);

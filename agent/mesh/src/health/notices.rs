@@ -9,20 +9,21 @@ use landbridge_kvstore_schema::{ClusterName, ObjectName};
 
 use crate::NodeRef;
 
-/// The maximum number of notices to send at once. A larger batch would overflow the socket buffer.
+/// The maximum number of notices (node failure or recovery messages) to send at once. A larger
+/// batch would overflow the socket buffer.
 const BATCH_LEN: usize = 128;
-/// The pause between two batches of notices.
+/// The pause between two batches of node failure or recovery messages.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
-/// How many times each notice is sent, in case packets are lost.
+/// How many times each node failure or recovery message is sent, in case packets are lost.
 const COPIES: u8 = 2;
 
 /// A message that asks other nodes to probe a node or a cluster at once. Its text format is
 /// `CLUSTER/NODE` or `CLUSTER`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// The node has stopped or started to reply.
+    /// The node has stopped or resumed answering health probes.
     Node(NodeRef),
-    /// Several nodes of the cluster have stopped or started to reply.
+    /// Several nodes of the cluster have stopped or resumed answering health probes.
     Cluster(ClusterName),
 }
 
@@ -54,8 +55,8 @@ impl fmt::Display for Notice {
     }
 }
 
-/// The notices that wait to be sent. Each notice is queued at most once, so the number of targets
-/// bounds the length of the queue.
+/// The node failure and recovery messages that are waiting to be sent. Each message is queued at
+/// most once, so the number of probed nodes bounds the length of the queue.
 #[derive(Clone, Debug, Default)]
 pub(super) struct NoticeQueue {
     broadcasts: VecDeque<Broadcast>,
@@ -66,7 +67,7 @@ pub(super) struct NoticeQueue {
 struct Broadcast {
     notice: Notice,
     receivers: Vec<NodeRef>,
-    /// The number of receivers to which the current repetition of the notice has been sent.
+    /// The number of nodes to which the current copy of the message has already been sent.
     sent: usize,
     copies_left: u8,
 }
@@ -74,7 +75,7 @@ struct Broadcast {
 impl NoticeQueue {
     pub(super) fn push(&mut self, now: Instant, notice: Notice, receivers: Vec<NodeRef>) {
         self.broadcasts.retain(|queued| queued.notice != notice);
-        // A new notice goes ahead of the repetitions of older notices.
+        // Queue the new message ahead of the retransmissions of older messages.
         let place = self
             .broadcasts
             .partition_point(|queued| queued.copies_left == COPIES);
@@ -94,6 +95,8 @@ impl NoticeQueue {
         self.next_batch
     }
 
+    /// Returns the next batch of at most [`BATCH_LEN`] messages with their receivers, or an empty
+    /// list if the pause after the previous batch is not over yet.
     pub(super) fn due(&mut self, now: Instant) -> Vec<(NodeRef, Notice)> {
         let mut batch = Vec::new();
         if self.next_batch.is_none_or(|due| now < due) {
@@ -112,10 +115,12 @@ impl NoticeQueue {
             broadcast.sent += batch.len() - previous_len;
 
             if broadcast.sent < broadcast.receivers.len() {
+                // The batch is full, so leave the remaining receivers for the next batch.
                 self.broadcasts.push_front(broadcast);
                 break;
             }
             if broadcast.copies_left > 1 {
+                // Send the message to all receivers again later, in case packets were lost.
                 self.broadcasts.push_back(Broadcast {
                     sent: 0,
                     copies_left: broadcast.copies_left - 1,

@@ -1,7 +1,8 @@
 //! Finds the largest packet that a path forwards.
 //!
-//! Some networks forward small packets only, and drop the fragments of others without an error. TCP connections open
-//! there, and then hang. Others fragment them, which is slow. Probes must not be fragmented, so that both kinds drop them.
+//! Some networks forward only small packets, and silently drop the fragments of larger packets, so
+//! that TCP connections open and then hang. Other networks fragment large packets, which is slow.
+//! Probes must not be fragmented, so that both kinds of network drop an oversized probe.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use crate::NodeRef;
 const SMALLEST: u16 = 576;
 /// The number of consecutive losses after which a probe size is considered too large.
 const LOST: u8 = 3;
-/// The precision at which the search ends, in bytes.
+/// The precision at which the binary search for the path MTU ends, in bytes.
 const STEP: u16 = 8;
 
 /// The largest packet in bytes that all paths to a cluster forward, for clusters with a limit.
@@ -49,13 +50,13 @@ pub(super) struct PathMtu {
     full: u16,
     /// The largest probe size that got a reply, in bytes.
     works: u16,
-    /// The smallest size that was not answered. It is larger than `full` if no size has failed.
+    /// The smallest probe size that got no reply, in bytes. It exceeds `full` if no size has failed.
     fails: u16,
     lost: u8,
     /// Whether full-size probes were lost again after the search. Without this confirmation, random
     /// loss could be mistaken for an MTU limit.
     is_confirmed: bool,
-    /// Whether a packet of the full size was ever answered.
+    /// Whether a probe as large as the expected path MTU was ever answered.
     has_passed: bool,
 }
 
@@ -71,8 +72,8 @@ impl PathMtu {
         }
     }
 
-    /// Sets the size that the path should forward. If the size has changed, restarts the search and
-    /// returns `true`.
+    /// Sets the expected path MTU in bytes. If the value has changed, restarts path MTU discovery
+    /// and returns `true`.
     pub(super) const fn set_full(&mut self, full: u16) -> bool {
         let is_new = self.full != full;
         if is_new {
@@ -116,7 +117,7 @@ impl PathMtu {
         }
     }
 
-    /// The largest packet that the path forwards, if it is smaller than it should be.
+    /// Returns the discovered path MTU in bytes, if it is confirmed to be lower than expected.
     pub(super) const fn limit(self) -> Option<u16> {
         if self.is_confirmed {
             Some(self.works)

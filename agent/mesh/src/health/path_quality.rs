@@ -1,9 +1,12 @@
 //! Decides which reachable nodes new connections avoid, and how long a handshake may take.
 //!
 //! - A node is avoided if its path is [lossy or slow](super::history).
-//! - In a large mesh, few nodes of a cluster are watched. If most of them are avoided, the others are, too.
-//! - If nearly all paths are bad, also within the cluster, the cause is this node. Then none is avoided.
-//! - A new peer is avoided until a probe of the full size has passed both ways, or the MTU of the path is known.
+//! - In a large mesh, only a few nodes of each cluster are probed continuously. If most of these
+//!   nodes are avoided, so are the cluster's nodes that are not probed continuously.
+//! - If nearly all paths are bad, including the paths within the local cluster, this node itself is
+//!   the cause, and no node is avoided.
+//! - A newly connected cluster is avoided until a full-size probe has been answered, or the path
+//!   MTU is known.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,10 +22,11 @@ use crate::NodeRef;
 pub struct PathQuality {
     /// Nodes with a lossy or slow path.
     pub degraded: BTreeMap<NodeRef, PathFault>,
-    /// The clusters whose paths have been tested. `None` treats all clusters as tested.
+    /// The clusters whose network paths have been verified by health probes. `None` treats all
+    /// clusters as verified.
     pub proven: Option<BTreeSet<ClusterName>>,
-    /// The [`ServiceSettings::timeout_shift`] of each cluster. Nearby clusters have the maximum
-    /// shift and are omitted.
+    /// For each cluster, how many times the one-second connect timeout is halved
+    /// ([`ServiceSettings::timeout_shift`]). Nearby clusters use the maximum and are omitted.
     pub timeout_shifts: BTreeMap<ClusterName, u8>,
     /// Whether this node itself is the cause of its lossy or slow paths to other nodes.
     pub is_own_fault: bool,
@@ -37,7 +41,8 @@ impl PathQuality {
         }
     }
 
-    /// Returns the quality of `paths`, for a node of the cluster `local_cluster`. `self` is the last result.
+    /// Derives from the probe results in `paths` which nodes new connections should avoid, and the
+    /// connect timeout for each cluster. `self` is the previous result.
     #[must_use]
     pub fn next(&self, local_cluster: &ClusterName, paths: &BTreeMap<NodeRef, NodePath>) -> Self {
         let mut clusters: BTreeMap<&ClusterName, Vec<(&NodeRef, &NodePath)>> = BTreeMap::new();
@@ -52,59 +57,31 @@ impl PathQuality {
         let mut total_faults = Faults::default();
         let mut local_faults = Faults::default();
         for (cluster, paths) in clusters {
-            let reachable = || paths.iter().filter(|(_, path)| path.reachable);
-            let has_passed = reachable().any(|(_, path)| path.has_known_mtu)
-                && reachable().all(|(_, path)| path.round_trip.is_some());
+            // A remote cluster is used only after probes have found its path MTU and all its
+            // reachable nodes have replied. From then on, the cluster stays verified.
+            let has_passed = reachable(&paths).any(|path| path.has_known_mtu)
+                && reachable(&paths).all(|path| path.round_trip.is_some());
             if has_passed || cluster == local_cluster || self.is_proven(cluster) {
                 next.proven.get_or_insert_default().insert(cluster.clone());
             }
 
-            let watched = || {
-                reachable()
-                    .filter(|(_, path)| path.is_watched)
-                    .map(|(_, path)| path.fault)
-            };
-            let faults = Faults {
-                bad: watched().flatten().count(),
-                paths: watched().count(),
-            };
-            let most_are_bad = faults.bad >= 2 && faults.bad * 2 > faults.paths;
-            let cluster_fault = if most_are_bad {
-                watched().flatten().min()
-            } else {
-                None
-            };
-            let fault = |path: &NodePath| {
-                if path.is_watched {
-                    path.fault
-                } else {
-                    cluster_fault
-                }
-            };
-            next.degraded.extend(
-                reachable().filter_map(|(node, path)| Some(((*node).clone(), fault(path)?))),
-            );
+            let faults = next.add_degraded_nodes(&paths);
             total_faults.bad += faults.bad;
             total_faults.paths += faults.paths;
             if cluster == local_cluster {
                 local_faults = faults;
             }
 
-            // Use the median, so that one slow node does not delay all connection retries.
-            let mut delays: Vec<Duration> =
-                reachable().filter_map(|(_, path)| path.delay).collect();
-            delays.sort_unstable();
             let previous_shift = self.timeout_shift(cluster);
-            let shift = delays
-                .get(delays.len() / 2)
-                .map_or(previous_shift, |delay| {
-                    timeout_shift(*delay, previous_shift)
-                });
+            let shift = median_delay(&paths)
+                .map_or(previous_shift, |delay| timeout_shift(delay, previous_shift));
             if shift < ServiceSettings::MAX_TIMEOUT_SHIFT {
                 next.timeout_shifts.insert(cluster.clone(), shift);
             }
         }
 
+        // If nearly all paths are bad, even within the local cluster, this node is the cause, and
+        // avoiding other nodes would not help.
         next.is_own_fault =
             total_faults.bad >= 2 && total_faults.is_nearly_all() && local_faults.is_nearly_all();
         if next.is_own_fault {
@@ -113,13 +90,50 @@ impl PathQuality {
         next
     }
 
+    /// Marks the reachable nodes of one cluster whose paths are lossy or slow as degraded. Returns
+    /// how many of the continuously probed paths are bad.
+    fn add_degraded_nodes(&mut self, paths: &[(&NodeRef, &NodePath)]) -> Faults {
+        let watched_faults = || {
+            reachable(paths)
+                .filter(|path| path.is_watched)
+                .map(|path| path.fault)
+        };
+        let faults = Faults {
+            bad: watched_faults().flatten().count(),
+            paths: watched_faults().count(),
+        };
+
+        // The measurements of rarely probed nodes may be stale, so judge these nodes by the
+        // majority of the continuously probed nodes in their cluster.
+        let most_are_bad = faults.bad >= 2 && faults.bad * 2 > faults.paths;
+        let cluster_fault = if most_are_bad {
+            watched_faults().flatten().min()
+        } else {
+            None
+        };
+
+        for (node, path) in paths {
+            let fault = if path.is_watched {
+                path.fault
+            } else {
+                cluster_fault
+            };
+            if path.reachable
+                && let Some(fault) = fault
+            {
+                self.degraded.insert((*node).clone(), fault);
+            }
+        }
+        faults
+    }
+
     pub fn is_proven(&self, cluster: &ClusterName) -> bool {
         self.proven
             .as_ref()
             .is_none_or(|proven| proven.contains(cluster))
     }
 
-    /// Why new connections avoid a reachable node.
+    /// Returns the reason why new connections avoid a reachable node, or `None` if they do not.
     pub fn fault(&self, node: &NodeRef) -> Option<PathFault> {
         if self.is_proven(&node.cluster) {
             self.degraded.get(node).copied()
@@ -146,6 +160,22 @@ impl Faults {
     const fn is_nearly_all(self) -> bool {
         self.bad * 3 > self.paths * 2
     }
+}
+
+/// Returns the network paths that lead to reachable nodes.
+fn reachable<'a>(paths: &[(&NodeRef, &'a NodePath)]) -> impl Iterator<Item = &'a NodePath> {
+    paths
+        .iter()
+        .map(|(_, path)| *path)
+        .filter(|path| path.reachable)
+}
+
+/// Returns the median round-trip time to the reachable nodes. With the median, one slow node does
+/// not delay all connection retries.
+fn median_delay(paths: &[(&NodeRef, &NodePath)]) -> Option<Duration> {
+    let mut delays: Vec<Duration> = reachable(paths).filter_map(|path| path.delay).collect();
+    delays.sort_unstable();
+    delays.get(delays.len() / 2).copied()
 }
 
 /// Returns how many times a timeout of one second can be halved and still cover two round trips

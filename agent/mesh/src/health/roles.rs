@@ -1,19 +1,21 @@
-//! Decides which targets a node watches, which means probes at every interval. All nodes of a
-//! cluster apply the same rules, so they do not need to coordinate.
+//! Decides which other nodes this node *watches*, which means that it probes them at every
+//! interval. All nodes of a cluster apply the same rules, so they do not need to coordinate.
 //!
-//! - In its own cluster, a node watches the next nodes by name. So each node has several watchers.
-//! - The nodes of a cluster share the other clusters: each takes the next *slots* of a list that has all clusters in turn.
+//! - In its own cluster, a node watches the nodes that follow it in name order, so every node has
+//!   several watchers.
+//! - The local nodes divide the remote clusters among themselves. The remote clusters are repeated
+//!   in a round-robin list, and each local node takes a consecutive run of list entries (*slots*).
 
 use crate::NodeRef;
 
-/// Up to this number of targets, every target is probed at every interval, which takes fewer than
-/// 100 probes per second.
+/// If there are at most this many other nodes, all of them are probed at every interval, which
+/// takes fewer than 100 probes per second.
 const WATCH_ALL: usize = 28;
 /// Within its own cluster, a node continuously probes this many reachable nodes that follow it in
 /// name order. The same number of immediate successors are probed even if they are unreachable.
 const SUCCESSORS: usize = 4;
-/// The number of slots that a node takes, each of which assigns it a node of another cluster to
-/// probe continuously. A node takes more slots if a cluster would otherwise be left out.
+/// How many times each node picks a remote cluster's node to probe continuously. A node picks more
+/// if a remote cluster would otherwise be left out.
 const SLOTS: usize = 12;
 /// The number of local nodes that notify the others when a given node of another cluster fails or
 /// recovers.
@@ -24,9 +26,9 @@ pub(super) enum Role {
     /// The target is probed only in the round-robin sweep and when another node asks for it. Other
     /// nodes are notified of a change that these probes find, because they do not know of it yet.
     Swept,
-    /// The target is probed at every interval, and sending notices is left to other nodes.
+    /// The node is probed at every interval, but reporting its failure is left to other nodes.
     Watched,
-    /// The target is probed at every interval, and other nodes are notified when it changes.
+    /// The node is probed at every interval, and its failure or recovery is reported to other nodes.
     Reported,
 }
 
@@ -41,7 +43,7 @@ pub(super) fn assign(this_node: &NodeRef, targets: &[(&NodeRef, bool)]) -> Vec<R
     };
     let mut roles = vec![default_role; targets.len()];
 
-    // Group the indexes of the targets by cluster.
+    // Group the nodes to probe by cluster. Each node is represented by its index in `targets`.
     let is_reachable = |index: &&usize| targets[**index].1;
     let indexes: Vec<usize> = (0..targets.len()).collect();
     let clusters =
@@ -50,15 +52,13 @@ pub(super) fn assign(this_node: &NodeRef, targets: &[(&NodeRef, bool)]) -> Vec<R
         clusters.partition(|nodes| targets[nodes[0]].0.cluster == this_node.cluster);
     let local_nodes = local_nodes.first().copied().unwrap_or_default();
 
-    // In the local cluster, watch this node's successors on a ring that is ordered by name.
+    // In the local cluster, continuously probe the nodes that follow this node in name order.
     let (earlier_nodes, later_nodes) =
         local_nodes.split_at(local_nodes.partition_point(|index| targets[*index].0 < this_node));
     let ring = later_nodes.iter().chain(earlier_nodes);
-    for index in ring
-        .clone()
-        .take(SUCCESSORS)
-        .chain(ring.filter(is_reachable).take(SUCCESSORS))
-    {
+    let successors = ring.clone().take(SUCCESSORS);
+    let reachable_successors = ring.filter(is_reachable).take(SUCCESSORS);
+    for index in successors.chain(reachable_successors) {
         roles[*index] = Role::Reported;
     }
 
@@ -69,28 +69,38 @@ pub(super) fn assign(this_node: &NodeRef, targets: &[(&NodeRef, bool)]) -> Vec<R
     // This node's index among the reachable local nodes determines which nodes of other clusters it
     // probes continuously.
     let rank = earlier_nodes.iter().filter(is_reachable).count();
-    let slots = SLOTS.max(
-        peer_clusters
-            .len()
-            .div_ceil(1 + local_nodes.iter().filter(is_reachable).count()),
-    );
-    for slot in rank * slots..(rank + 1) * slots {
-        let nodes = peer_clusters[slot % peer_clusters.len()];
-        let turn = slot / peer_clusters.len();
-        let (earlier_nodes, later_nodes) = nodes.split_at(turn % nodes.len());
-
-        // Prefer a reachable node, because a dead node cannot reveal that its cluster is failing.
-        let index = *later_nodes
-            .iter()
-            .chain(earlier_nodes)
-            .find(is_reachable)
-            .unwrap_or(&later_nodes[0]);
-        let role = if turn < nodes.len() * REPORTERS {
-            Role::Reported
-        } else {
-            Role::Watched
-        };
+    let local_node_count = 1 + local_nodes.iter().filter(is_reachable).count();
+    let slots_per_node = SLOTS.max(peer_clusters.len().div_ceil(local_node_count));
+    for slot in rank * slots_per_node..(rank + 1) * slots_per_node {
+        let (index, role) = remote_assignment(slot, &peer_clusters, targets);
         roles[index] = roles[index].max(role);
     }
     roles
+}
+
+/// Picks a remote node to probe continuously, and returns its index in `targets` and its role.
+/// Consecutive values of `slot` cycle through the remote clusters, and each cycle moves on to the
+/// next node of every cluster.
+fn remote_assignment(
+    slot: usize,
+    peer_clusters: &[&[usize]],
+    targets: &[(&NodeRef, bool)],
+) -> (usize, Role) {
+    let nodes = peer_clusters[slot % peer_clusters.len()];
+    let cycle = slot / peer_clusters.len();
+    let (earlier_nodes, later_nodes) = nodes.split_at(cycle % nodes.len());
+
+    // Prefer a reachable node, because a dead node cannot reveal that its cluster is failing.
+    let is_reachable = |index: &&usize| targets[**index].1;
+    let index = *later_nodes
+        .iter()
+        .chain(earlier_nodes)
+        .find(is_reachable)
+        .unwrap_or(&later_nodes[0]);
+    let role = if cycle < nodes.len() * REPORTERS {
+        Role::Reported
+    } else {
+        Role::Watched
+    };
+    (index, role)
 }

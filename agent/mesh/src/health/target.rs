@@ -13,14 +13,14 @@ use super::{HealthOptions, NodePath};
 /// The number of recent probes whose replies are accepted. It covers 4.8 s, or 1.6 s at the fast
 /// probe rate.
 const MAX_PENDING: usize = 16;
-/// One of this many probes tests which packet size the path forwards.
+/// One in this many health probes is enlarged to test the path MTU.
 const SIZED_PROBES: u16 = 4;
 
 #[derive(Clone, Debug)]
 pub(super) struct Target {
     address: IpAddr,
     role: Role,
-    /// The probing role that replaces `role` when the target next replies.
+    /// How closely the node will be monitored after its next reply, when this value replaces `role`.
     next_role: Role,
     state: State,
     /// When the next probe is due, or `None` while the target waits for its turn in the round-robin
@@ -32,7 +32,8 @@ pub(super) struct Target {
     pending: Vec<PendingProbe>,
     history: History,
     last_reply: Option<Instant>,
-    /// When the current silence began: at the last reply, or at the first probe after a pause.
+    /// The start of the period without probe replies: the time of the last reply, or of the first
+    /// probe after a pause in probing.
     silent_since: Instant,
     /// Number of probes since the last reply.
     lost: u32,
@@ -40,7 +41,7 @@ pub(super) struct Target {
     first_lost: Option<Instant>,
     /// When the number of unanswered probes reached the threshold [`HealthOptions::lost`].
     limit_reached: Option<Instant>,
-    /// There is a sign that the node has failed, so it gets less time to reply.
+    /// Whether the node is suspected to have failed, in which case its probes time out sooner.
     is_suspect: bool,
     /// When another node announced the failure or recovery that the next probes may find. An
     /// announced change is not reported to other nodes again.
@@ -69,7 +70,7 @@ struct SizedProbe {
     sent_at: Instant,
 }
 
-/// A probe that the target counts as sent, and that the caller has to transmit.
+/// A health probe that is already recorded as sent, and that the caller has to transmit.
 pub(super) struct SentProbe {
     pub(super) sequence: u16,
     /// The size of the IP packet in bytes, or `None` for the smallest size.
@@ -78,15 +79,33 @@ pub(super) struct SentProbe {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// The target has not replied yet, and counts as reachable.
+    /// The node has not answered a probe yet, but counts as reachable until it times out.
     New,
     Reachable,
     Unreachable,
-    /// The target has been replying again since this time, but still counts as unreachable.
+    /// The node has been answering probes again since this time, but still counts as unreachable.
     Recovering(Instant),
 }
 
-/// The first sign that a target changes between reachable and unreachable.
+impl State {
+    /// Returns a node's health state after a probe reply that ends a period of `silence`. An
+    /// unreachable node must reply without long gaps for the hold-down time to become reachable.
+    fn after_reply(self, now: Instant, silence: Duration, options: &HealthOptions) -> Self {
+        match self {
+            Self::New | Self::Reachable => Self::Reachable,
+            Self::Unreachable => Self::Recovering(now),
+            Self::Recovering(_) if silence > options.recovery_timeout() => Self::Recovering(now),
+            Self::Recovering(since)
+                if now.saturating_duration_since(since) >= options.hold_down =>
+            {
+                Self::Reachable
+            }
+            Self::Recovering(since) => Self::Recovering(since),
+        }
+    }
+}
+
+/// A failure or recovery of a node that health probes have just detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Failed,
@@ -162,7 +181,7 @@ impl Target {
 
     pub(super) fn set_address(&mut self, address: IpAddr, now: Instant) {
         if self.address != address {
-            // Replies from the old address do not count. The new address gets the full time to reply.
+            // Ignore replies to probes of the old address, and restart the timeout for the new one.
             self.address = address;
             self.pending.clear();
             self.reset_silence(now);
@@ -225,8 +244,9 @@ impl Target {
     }
 
     pub(super) fn on_notice(&mut self, probe_time: Instant, options: &HealthOptions) {
-        // If a continuously probed target still replies, it can only fail after the other nodes
-        // have probed it for this notice. Such a failure does not count as already announced.
+        // Remember that another node has reported this node, to avoid a duplicate report. Skip this
+        // for a continuously probed node that still replies: if it fails, that happens after the
+        // other nodes have checked it, so the failure needs a new report.
         if self.role == Role::Swept || self.lost >= 2 {
             self.announced_at = Some(probe_time);
         }
@@ -247,7 +267,8 @@ impl Target {
         has_failed
     }
 
-    /// Returns the sequence number and the size of a probe, if one is due.
+    /// If a health probe is due, records it as sent, schedules the next probe, and returns the
+    /// probe for the caller to transmit.
     pub(super) fn send_if_due(
         &mut self,
         now: Instant,
@@ -262,6 +283,8 @@ impl Target {
         if self.pending.len() == MAX_PENDING {
             self.pending.remove(0);
         }
+
+        // Keep path MTU probes out of the loss statistics, since their size may cause their loss.
         let is_sized = sequence.is_multiple_of(SIZED_PROBES);
         let history_number = if is_sized {
             None
@@ -274,15 +297,10 @@ impl Target {
             history_number,
         });
 
-        if self.last_probe.replace(now).is_none() {
-            self.silent_since = now;
-        }
-        self.lost = self.lost.saturating_add(1);
-        self.first_lost.get_or_insert(now);
-        if self.lost >= options.lost {
-            self.limit_reached.get_or_insert(now);
-        }
+        self.count_unanswered_probe(now, options);
 
+        // Probe faster while the node may be failing, so that a few lost packets do not make it
+        // unreachable.
         let is_in_doubt = (self.lost >= 2 || self.is_suspect) && self.state != State::Unreachable;
         let interval = if is_in_doubt {
             options.fast_interval()
@@ -295,14 +313,28 @@ impl Target {
         Some(SentProbe { sequence, len })
     }
 
+    /// Counts a probe that was just sent as lost. The count is reset when the node replies.
+    fn count_unanswered_probe(&mut self, now: Instant, options: &HealthOptions) {
+        let is_first_probe = self.last_probe.replace(now).is_none();
+        if is_first_probe {
+            self.silent_since = now;
+        }
+
+        self.lost = self.lost.saturating_add(1);
+        self.first_lost.get_or_insert(now);
+        if self.lost >= options.lost {
+            self.limit_reached.get_or_insert(now);
+        }
+    }
+
     /// Whether the target needs further probes, because it is monitored continuously or its
     /// reachability is about to change.
     fn needs_probes(&self, now: Instant, options: &HealthOptions) -> bool {
         let is_stable = match self.state {
             State::New | State::Recovering(_) => false,
             State::Reachable => self.lost == 0,
-            // Keep probing for a while after a notice. A single probe may be lost, or the node may
-            // return a moment later.
+            // Keep probing an unreachable node for a while after another node has reported on it. A
+            // single probe may be lost, or the node may return a moment later.
             State::Unreachable => {
                 self.is_lost
                     && self
@@ -333,13 +365,14 @@ impl Target {
         len
     }
 
-    /// Returns [`Change::Returned`] for the first reply after a failure, unless a notice has announced it.
-    pub(super) fn on_reply(
+    /// Updates the loss, round-trip and MTU measurements with a probe reply. Returns when the probe
+    /// was sent, or `None` if the probe is unknown or was already answered.
+    fn measure_reply(
         &mut self,
         now: Instant,
         sequence: u16,
         options: &HealthOptions,
-    ) -> Option<Change> {
+    ) -> Option<Instant> {
         let index = self
             .pending
             .iter()
@@ -358,38 +391,43 @@ impl Target {
         if let Some(probe) = self.sized.take_if(|probe| probe.sequence == sequence) {
             self.mtu.on_reply(probe.len);
         }
+        self.round_trip = Some(now.saturating_duration_since(sent_at));
+        Some(sent_at)
+    }
+
+    /// Handles a probe reply: updates the node's reachability and schedules its next probe.
+    ///
+    /// Returns [`Change::Returned`] for the first reply of an unreachable node, unless another node
+    /// has already reported the recovery.
+    pub(super) fn on_reply(
+        &mut self,
+        now: Instant,
+        sequence: u16,
+        options: &HealthOptions,
+    ) -> Option<Change> {
+        let sent_at = self.measure_reply(now, sequence, options)?;
 
         let is_announced = self
             .announced_at
             .take()
             .is_some_and(|announced_at| sent_at <= announced_at + options.interval);
-        let gap = now.saturating_duration_since(self.silent_since);
-        if self.is_suspect && gap < options.timeout() {
-            // The path has only become slower. With the normal timeout of a continuously probed
-            // target, the node would still count as reachable.
+        let silence = now.saturating_duration_since(self.silent_since);
+        if self.is_suspect && silence < options.timeout() {
+            // A node that is suspected to have failed has a shortened timeout. This reply is within
+            // the normal timeout, so treat the node as reachable without a recovery period.
             self.state = State::Reachable;
         }
         let change =
             (self.state == State::Unreachable && !is_announced).then_some(Change::Returned);
 
-        self.round_trip = Some(now.saturating_duration_since(sent_at));
         self.last_reply = Some(now);
         self.role = self.next_role;
         self.is_lost = false;
         self.reset_silence(now);
 
-        self.state = match self.state {
-            State::New | State::Reachable => State::Reachable,
-            State::Unreachable => State::Recovering(now),
-            State::Recovering(_) if gap > options.recovery_timeout() => State::Recovering(now),
-            State::Recovering(since)
-                if now.saturating_duration_since(since) >= options.hold_down =>
-            {
-                State::Reachable
-            }
-            State::Recovering(since) => State::Recovering(since),
-        };
+        self.state = self.state.after_reply(now, silence, options);
 
+        // The node has replied, so return to the normal probe interval.
         let next_probe = self
             .next_probe
             .unwrap_or(now)
@@ -427,7 +465,7 @@ impl Target {
         }
     }
 
-    /// When the next probe or the timeout is due.
+    /// Returns when the node has to be probed next or times out, whichever comes first.
     pub(super) fn deadline(&self, options: &HealthOptions) -> Option<Instant> {
         self.times_out_at(options)
             .into_iter()

@@ -1,4 +1,4 @@
-//! The targets of a prober, indexed so that handling a probe does not require a scan of all nodes.
+//! Stores the probe state of all nodes, indexed so that handling a probe needs no full scan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -8,7 +8,8 @@ use super::target::Target;
 use super::{HealthOptions, Reachability};
 use crate::NodeRef;
 
-/// Targets by node. It can be read as a map; all changes go through its methods, which update the indexes.
+/// The probe state of each node. It can be read like a map, but all changes go through methods that
+/// keep the indexes up to date.
 #[derive(Clone, Debug)]
 pub(super) struct Targets {
     options: HealthOptions,
@@ -18,15 +19,15 @@ pub(super) struct Targets {
 
 #[derive(Clone, Debug, Default)]
 struct Indexes {
-    /// The targets that have a [`Target::deadline`].
+    /// The probed nodes, ordered by the time of their next probe or timeout ([`Target::deadline`]).
     schedule: BTreeSet<(Instant, NodeRef)>,
     reachability: Reachability,
     reachability_changes: u64,
-    /// Number of targets that have neither replied nor timed out.
+    /// The number of newly added nodes that have neither answered a probe nor timed out.
     new: usize,
 }
 
-/// The indexed properties of a target. The default value describes an unknown node.
+/// The parts of a node's probe state that are indexed. The default value describes an unknown node.
 #[derive(Clone, Copy, Default)]
 struct Indexed {
     deadline: Option<Instant>,
@@ -89,7 +90,7 @@ impl Targets {
         Some(result)
     }
 
-    /// Changes the selected targets, in the order of their names.
+    /// Applies `change` to the probe state of each node that `is_selected` accepts, in name order.
     pub(super) fn update_each(
         &mut self,
         is_selected: impl Fn(&NodeRef, &Target) -> bool,
@@ -130,7 +131,7 @@ impl Targets {
         self.indexes.reachability_changes
     }
 
-    /// Whether a target has neither replied nor timed out.
+    /// Whether any newly added node has neither answered a probe nor timed out.
     pub(super) const fn has_new(&self) -> bool {
         self.indexes.new > 0
     }
@@ -148,6 +149,8 @@ impl Indexed {
 }
 
 impl Indexes {
+    /// Updates the probe schedule, the sets of unreachable and lost nodes, and the count of new
+    /// nodes after the probe state of `node` has changed.
     fn replace(&mut self, node: &NodeRef, old_entry: Indexed, new_entry: Indexed) {
         if old_entry.deadline != new_entry.deadline {
             if let Some(deadline) = old_entry.deadline {

@@ -1,7 +1,7 @@
 //! Shares the BPF maps of a node among all tenants.
 //!
-//! If their objects need more entries than a map has, the largest policies and services of the namespaces
-//! that need most are left out. The order in which the objects were created does not matter.
+//! If policies or services need more entries than a map can hold, the largest objects of the
+//! namespaces with the highest usage are left out. The order of creation does not matter.
 //!
 //! - A policy that is left out blocks the pods that it selects.
 //! - A service that is left out cannot be reached.
@@ -44,8 +44,8 @@ impl MapLimits {
 
     /// Returns the number of entries that services may use in each map.
     ///
-    /// The rest of `services` is for addresses of nodes. The rest of `backends` and `tables` is for changes: a
-    /// service gets its new backends before it loses the old ones.
+    /// The rest of the `services` map is reserved for node addresses. The rest of `backends` and
+    /// `tables` is reserved for updates, which add the new backends before deleting the old backends.
     pub(crate) const fn for_services(self) -> Self {
         let Self {
             services,
@@ -62,7 +62,7 @@ impl MapLimits {
     }
 }
 
-/// A map without room for an object, with its maximum number of entries.
+/// The name and capacity of a BPF map that is too full for a policy or a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FullMap {
     /// The map's name in the agent's `--map-size`.

@@ -81,7 +81,8 @@ impl<'a> Ipcache<'a> {
         }
     }
 
-    /// The entry that [`Ipcache::add_nodes`] adds for an address.
+    /// Returns the ipcache entry for `ip` if it is a node's own address. The result is the same
+    /// entry that [`Ipcache::add_nodes`] adds.
     pub(crate) fn entry_of_node(
         &self,
         ip: IpAddr,
@@ -98,7 +99,8 @@ impl<'a> Ipcache<'a> {
         node_entry.or_else(|| local_ips.contains(&ip.to_canonical()).then_some(HOST))
     }
 
-    /// Returns the entries for a node's own addresses. For a duplicate address, the first entry wins.
+    /// Returns the ipcache entries for a node's own addresses. If an address appears twice, callers
+    /// use the first entry.
     fn addresses_of(
         &self,
         node: &'a MeshNode,
@@ -128,16 +130,20 @@ impl<'a> Ipcache<'a> {
             .map(move |(ip, node)| (Address::from(ip), IpcacheEntry { identity, node }))
     }
 
-    /// Adds the IP records of a cluster.
+    /// Adds ipcache entries for the IP records of a cluster. Existing entries take precedence.
+    /// Records that claim another cluster's addresses are reported together as one problem.
     pub(crate) fn add_records(&mut self, cluster: &ClusterName, records: &Records) {
         let mut conflicting_ips = Vec::new();
         for (ip, owner) in records.ips() {
             self.has_cidr_records |= !is_single(*ip);
-            let Ok(Some(entry)) = self
-                .entry(cluster, *ip, owner)
-                .inspect_err(|()| conflicting_ips.push(ip))
-            else {
-                continue;
+            let entry = match self.entry(cluster, *ip, owner) {
+                Ok(Some(entry)) => entry,
+                // Skip the address until the node that hosts it is known.
+                Ok(None) => continue,
+                Err(()) => {
+                    conflicting_ips.push(ip);
+                    continue;
+                }
             };
 
             let existing = if is_single(*ip) {
@@ -181,7 +187,7 @@ impl<'a> Ipcache<'a> {
     ) -> Result<Option<IpcacheEntry>, ()> {
         let node_by_range = match self.topology.claim(cluster, Range::prefix(ip.covered())) {
             Claim::Foreign(_) => return Err(()),
-            // A range can include addresses of several nodes.
+            // A CIDR may span several nodes, so infer the node only for a single address.
             Claim::Own(node) => is_single(ip).then_some(node),
             Claim::Free => None,
         };
@@ -190,6 +196,7 @@ impl<'a> Ipcache<'a> {
             .and_then(|host| self.topology.node_at(cluster, host));
 
         let node = match (node_by_host.or(node_by_range), owner.host) {
+            // A local pod outside the pod CIDRs belongs to the other CNI, and needs no tunnel.
             (Some(node), _)
                 if self.has_other_cni
                     && node_by_range.is_none()
@@ -200,7 +207,7 @@ impl<'a> Ipcache<'a> {
             // The local node has no index in the `NODES` map, so its pods yield `None`. They
             // already have ipcache entries.
             (Some(node), _) => self.numbers.get(&node.name),
-            // If the IP record names no host, the underlay network routes the address.
+            // If the IP record names no node, use no tunnel and let the underlay network route it.
             (None, None) => Some(NodeNumber::NONE),
             (None, Some(_)) => None,
         };
@@ -240,7 +247,8 @@ pub(crate) const UNUSED: IpcacheEntry = IpcacheEntry {
     node: NodeNumber::NONE,
 };
 
-/// Marks the service CIDRs, in which only services have addresses. They override the smaller CIDRs of policies.
+/// Adds ipcache entries that reserve the service CIDRs for services. These entries also override
+/// any policy CIDRs that lie within a service CIDR.
 pub(crate) fn add_service_cidrs(
     cidrs: &mut BTreeMap<CidrKey, IpcacheEntry>,
     services: &[IpPrefix],

@@ -22,34 +22,37 @@ pub(crate) struct NodeNumbers {
     /// The node numbers that were found in the `NODES` map at startup and are not yet matched to a
     /// node, because the map stores no node names.
     found: BTreeSet<(NodeEntry, NodeNumber)>,
-    /// The free numbers below `end`. All numbers from `end` upwards are free as well.
+    /// The unassigned node numbers below `end`. All numbers from `end` upwards are unassigned too.
     gaps: BTreeSet<NodeNumber>,
     end: u32,
 }
 
 impl NodeNumbers {
-    pub(crate) fn new(found: &BTreeMap<NodeNumber, NodeEntry>) -> Self {
-        let mut found = found.clone();
-        found.retain(|number, entry| *number != NodeNumber::NONE && !entry.underlay.is_none());
-        let end = found.last_key_value().map_or(1, |(last, _)| last.0 + 1);
+    pub(crate) fn new(startup_entries: &BTreeMap<NodeNumber, NodeEntry>) -> Self {
+        let mut startup_entries = startup_entries.clone();
+        startup_entries
+            .retain(|number, entry| *number != NodeNumber::NONE && !entry.underlay.is_none());
+        let end = startup_entries
+            .last_key_value()
+            .map_or(1, |(last, _)| last.0 + 1);
         Self {
             used: BTreeMap::new(),
             gaps: (1..end)
                 .map(NodeNumber)
-                .filter(|number| !found.contains_key(number))
+                .filter(|number| !startup_entries.contains_key(number))
                 .collect(),
             end,
-            found: found
+            found: startup_entries
                 .into_iter()
                 .map(|(number, entry)| (NodeEntry { mtu: 0, ..entry }, number))
                 .collect(),
         }
     }
 
-    /// Assigns a number to each of `nodes` and releases the numbers of other nodes. Returns the nodes without
-    /// a number.
+    /// Assigns each of `nodes` an index in the `NODES` map, and releases the indexes of all other
+    /// nodes. Returns the nodes for which no index was free.
     ///
-    /// With `keep`, it releases no numbers. Use it while `nodes` may be incomplete.
+    /// If `keep` is true, no indexes are released. Use this while `nodes` may be incomplete.
     pub(crate) fn assign<'a>(&mut self, nodes: &[&'a MeshNode], keep: bool) -> Vec<&'a MeshNode> {
         let unnumbered_nodes = nodes
             .iter()
@@ -72,8 +75,8 @@ impl NodeNumbers {
         unnumbered_nodes
     }
 
-    /// Returns the number of a node, assigning a number to a new node. Returns `None` if no number
-    /// is free.
+    /// Returns a node's index in the `NODES` map, and assigns an index if the node is new. Returns
+    /// `None` if the map is full.
     pub(crate) fn add(&mut self, node: &MeshNode) -> Option<NodeNumber> {
         if let Some(number) = self.get(&node.name) {
             return Some(number);
@@ -84,13 +87,13 @@ impl NodeNumbers {
         Some(number)
     }
 
-    /// Releases the number of a node. Within one update, [add](Self::add) all new nodes first, so
-    /// that the number is not reused too early.
+    /// Releases a node's index in the `NODES` map. Within one map update, [add](Self::add) all new
+    /// nodes first, so that the index is not reused while other entries still refer to it.
     pub(crate) fn release(&mut self, node: &NodeRef) {
         self.gaps.extend(self.used.remove(node));
     }
 
-    /// Takes the number that a node with this entry had in the maps when the agent started.
+    /// Reclaims the index at which the `NODES` map held `entry` when the agent started.
     fn take_found(&mut self, entry: NodeEntry) -> Option<NodeNumber> {
         let found = *self
             .found

@@ -35,7 +35,7 @@ pub struct MeshNode {
     /// Where tunnels to the node end: its first internal IPv4 address, else an internal IPv6 address, else an
     /// external one. If this node has no IPv4 address, internal IPv6 addresses come first.
     pub underlay: IpAddr,
-    /// All internal addresses.
+    /// The node's addresses of the Kubernetes type `InternalIP`.
     pub internal: Vec<IpAddr>,
     pub pod_cidrs: Vec<IpPrefix>,
     /// The gateway addresses of the node's pods, one for each IP family with a pod CIDR.
@@ -69,49 +69,29 @@ impl MeshNode {
             .or(internal.first())
             .copied();
         let pod_cidrs: Vec<_> = node.pod_cidrs().collect();
-        // An address from the record counts only within the node's own pod CIDRs. Otherwise the address has a
-        // fixed offset there (DESIGN, node addresses).
-        let in_pod_cidrs = |declared: &[IpAddr], offset| -> Vec<IpAddr> {
-            let address_in_family = |is_v4: bool| {
-                let cidrs = || {
-                    pod_cidrs
-                        .iter()
-                        .filter(move |cidr| cidr.network().is_ipv4() == is_v4)
-                };
-                let declared = declared
-                    .iter()
-                    .copied()
-                    .find(|ip| cidrs().any(|cidr| cidr.contains(*ip)));
-                declared.or_else(|| {
-                    cidrs()
-                        .next()
-                        .and_then(|cidr| Range::prefix(*cidr).nth(offset))
-                })
-            };
-            [true, false]
-                .into_iter()
-                .filter_map(address_in_family)
-                .collect()
-        };
 
-        let routers = in_pod_cidrs(
-            &ips_of_type(AddressType::CiliumInternalIp).collect::<Vec<_>>(),
-            ROUTER_OFFSET,
-        );
+        let declared_routers: Vec<_> = ips_of_type(AddressType::CiliumInternalIp).collect();
+        let routers = addresses_in_pod_cidrs(&pod_cidrs, &declared_routers, ROUTER_OFFSET);
         let health =
             (node.ipv4_health.map(IpAddr::V4).into_iter()).chain(node.ipv6_health.map(IpAddr::V6));
         let mut health: Vec<_> = health.collect();
-        let is_cilium = routers != in_pod_cidrs(&[], ROUTER_OFFSET)
-            || in_pod_cidrs(&health, HEALTH_OFFSET) != in_pod_cidrs(&[], HEALTH_OFFSET);
+
+        // Landbridge puts the router and health addresses at fixed offsets in the pod CIDR, so a
+        // node that declares other addresses is assumed to run Cilium.
+        let fixed_addresses = |offset| addresses_in_pod_cidrs(&pod_cidrs, &[], offset);
+        let is_cilium = routers != fixed_addresses(ROUTER_OFFSET)
+            || addresses_in_pod_cidrs(&pod_cidrs, &health, HEALTH_OFFSET)
+                != fixed_addresses(HEALTH_OFFSET);
+
         if pod_cidrs.is_empty() {
-            // The node runs behind another CNI, so it answers probes at an internal address.
+            // A node without pod CIDRs uses another CNI, so probe it at an internal node IP.
             health.retain(|ip| internal.contains(ip));
         } else if is_cilium {
             // Cilium's health endpoint stops with its agent, although pods keep running. Probe the
             // router address instead, where the kernel answers.
             health.clone_from(&routers);
         } else {
-            health = in_pod_cidrs(&health, HEALTH_OFFSET);
+            health = addresses_in_pod_cidrs(&pod_cidrs, &health, HEALTH_OFFSET);
         }
 
         Some(Self {
@@ -131,7 +111,7 @@ impl MeshNode {
         })
     }
 
-    /// Addresses of the node in its pod CIDRs.
+    /// Returns the node's own addresses in the pod network: its router and health addresses.
     pub(crate) fn overlay_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let health: &[IpAddr] = if self.is_cilium { &[] } else { &self.health };
         self.routers.iter().chain(health).copied()
@@ -175,6 +155,31 @@ impl MeshNode {
     }
 }
 
+/// Returns a node's router or health address for each IP family that has a pod CIDR, IPv4 first.
+///
+/// An address that the node has `declared` is accepted only if it lies in the node's pod CIDRs.
+/// Otherwise, the address at `offset` in the first pod CIDR is used (DESIGN, node addresses).
+fn addresses_in_pod_cidrs(
+    pod_cidrs: &[IpPrefix],
+    declared: &[IpAddr],
+    offset: u128,
+) -> Vec<IpAddr> {
+    let mut addresses = Vec::new();
+    for is_ipv4 in [true, false] {
+        let cidrs = || {
+            pod_cidrs
+                .iter()
+                .filter(move |cidr| cidr.network().is_ipv4() == is_ipv4)
+        };
+        let declared_address = declared
+            .iter()
+            .copied()
+            .find(|ip| cidrs().any(|cidr| cidr.contains(*ip)));
+        addresses.extend(declared_address.or_else(|| Range::prefix(*cidrs().next()?).nth(offset)));
+    }
+    addresses
+}
+
 /// Whether other machines can send packets to `ip`.
 pub(crate) fn is_unicast(ip: IpAddr) -> bool {
     let is_special = match ip.to_canonical() {
@@ -184,7 +189,8 @@ pub(crate) fn is_unicast(ip: IpAddr) -> bool {
     !(is_special || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast())
 }
 
-/// The accepted nodes and their addresses.
+/// The nodes of all clusters, indexed by name and by address. Nodes that have no usable address or
+/// that lose an address conflict are ignored.
 #[derive(Clone, Debug)]
 pub(crate) struct Topology {
     /// Name of this cluster.
@@ -194,9 +200,9 @@ pub(crate) struct Topology {
     /// Whether tunnels end at a node's IPv6 address if it has one. See [`Topology::new`].
     prefers_ipv6: bool,
     nodes: BTreeMap<ClusterName, BTreeMap<ObjectName, Arc<MeshNode>>>,
-    /// Pod CIDRs and underlay addresses, with their node.
+    /// Maps each pod CIDR and node IP to the node that owns it.
     ranges: Ranges<Arc<MeshNode>>,
-    /// Nodes that are not accepted, and the addresses that they claim.
+    /// The nodes that are ignored because they have no usable address or lost an address conflict.
     ignored: BTreeSet<NodeRef>,
     ignored_claims: Ranges<()>,
     problems: Vec<Problem>,
@@ -205,14 +211,15 @@ pub(crate) struct Topology {
 /// Owner of an address range, from the perspective of a cluster that publishes a record about it.
 pub(crate) enum Claim<'a> {
     Free,
-    /// The range belongs to this node of the same cluster.
+    /// The address range belongs to the given node, which is in the cluster that claims the range.
     Own(&'a MeshNode),
-    /// The cluster may not use the range.
+    /// The address range has an owner outside the claiming cluster, which therefore may not use it.
     Foreign(AddressOwner),
 }
 
 impl Topology {
-    /// Accepts `nodes` in their order, unless their addresses belong to an earlier node or to `services`.
+    /// Builds the topology from `nodes`, given in order of precedence. A node is ignored and
+    /// reported if it has no address, or if its addresses belong to an earlier node or to `services`.
     ///
     /// With `prefers_ipv6`, tunnels end at an IPv6 address of a node, if it has one.
     pub(crate) fn new<'a>(
@@ -262,7 +269,7 @@ impl Topology {
         topology
     }
 
-    /// Replaces single nodes by their present records, which are `None` for nodes that are gone.
+    /// Updates individual nodes from their current store records. `None` removes a node.
     ///
     /// Returns `None` if the precedence of nodes matters: a changed node is ignored before or after
     /// the change, or has an address that an ignored node claims. The caller must then
@@ -297,7 +304,7 @@ impl Topology {
         Some(())
     }
 
-    /// Replaces the addresses of services, of which only `changed` are new or gone.
+    /// Replaces the set of cluster IPs. `changed` lists the addresses that were added or removed.
     ///
     /// Returns `None` if a node claims a changed address. The caller must then
     /// [rebuild](Self::new) the topology.
@@ -316,7 +323,7 @@ impl Topology {
         Some(())
     }
 
-    /// Whether an ignored node claims any address of `node`.
+    /// Whether an address of `node` is also claimed by a node that lost an address conflict.
     fn is_contested(&self, node: &MeshNode) -> bool {
         node.ranges()
             .any(|range| self.ignored_claims.overlaps(range))
@@ -341,7 +348,7 @@ impl Topology {
         }
 
         let node = Arc::new(node);
-        // A record may have an address twice, or one range within another.
+        // A node's ranges may repeat or nest. Insert the largest first, to cover all its addresses.
         for range in largest_first(node.ranges().collect()) {
             self.ranges.insert_if_free(range, Arc::clone(&node));
         }
@@ -353,7 +360,8 @@ impl Topology {
 
     fn remove(&mut self, name: &NodeRef) -> Option<Arc<MeshNode>> {
         let node = self.nodes.get_mut(&name.cluster)?.remove(&name.node)?;
-        // No other node has an address in these ranges, including the ranges that `insert` skipped.
+        // All of the node's address ranges can be removed safely, because none overlaps another
+        // node's range.
         for range in node.ranges() {
             self.ranges.remove(range);
         }
@@ -381,7 +389,7 @@ impl Topology {
         }
     }
 
-    /// The accepted nodes: first those of this cluster, then all others by name.
+    /// Returns all usable nodes: first the local cluster's nodes, then the others in name order.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = &MeshNode> {
         let others = self
             .nodes
@@ -391,7 +399,7 @@ impl Topology {
             .chain(others.flat_map(|(_, nodes)| nodes.values().map(Arc::as_ref)))
     }
 
-    /// The accepted nodes of this cluster.
+    /// Returns the nodes of the local cluster, except for nodes without a usable, unique address.
     pub(crate) fn local_nodes(&self) -> impl Iterator<Item = &MeshNode> {
         self.nodes
             .get(&self.local)
@@ -429,7 +437,7 @@ impl Topology {
         self.nodes_in(Range::address(ip)).next()
     }
 
-    /// Whether a pod of `cluster` may have `address`.
+    /// Whether a pod of `cluster` may use `address`, because nothing outside that cluster owns it.
     pub(crate) fn may_have(&self, cluster: &ClusterName, address: IpAddr) -> bool {
         !matches!(
             self.claim(cluster, Range::address(address)),
