@@ -200,7 +200,7 @@ fn a_pod_reaches_the_addresses_of_its_names_and_no_others() {
     );
     scene.expect(
         "why a/shop/client-a1 ads.example.com:443",
-        "no rule for DNS allows",
+        "no DNS rule allows",
     );
     scene.expect("nodes a -o wide", "running");
 }

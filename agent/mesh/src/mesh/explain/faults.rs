@@ -13,7 +13,7 @@ use crate::names::NodeRef;
 use crate::nodes::numbers;
 use crate::records::RemoteService;
 
-/// A cluster, or a part of it.
+/// The target of an injected fault: a whole cluster, or one of its nodes or services.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterPart {
     pub cluster: ClusterName,
@@ -25,7 +25,7 @@ pub struct ClusterPart {
 pub enum Part {
     AllNodes,
     Node(ObjectName),
-    /// The backends of a service in the cluster.
+    /// The fault affects the backends that this service has in the targeted cluster.
     Service(NamespacedName),
 }
 

@@ -1,7 +1,8 @@
 //! Evaluates the connections that this node has observed against changed policies, for
 //! `clusterctl policy preview`.
 //!
-//! It computes the rule sets twice on copies of the policies, so the maps and the mesh stay as they are.
+//! The old and new rule sets are computed on copies of the policies, so a preview changes neither
+//! the BPF maps nor the mesh state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,8 +11,11 @@ use landbridge_bpf_maps::{Direction, Exemption, PolicySet, PolicyVerdict, identi
 use landbridge_kvstore_schema::{LocalPod, NamespacedName, Policy, RateLimits, RecordError};
 
 use crate::mesh::Mesh;
+use crate::nodes::topology::Topology;
 use crate::policy::{EndpointRules, HOST, Policies, Subject};
-use crate::{FirstPacket, MeshNode, PolicyLookup, PolicyName, ProxyRuleSet, Request};
+use crate::{
+    FirstPacket, MeshNode, PolicyExplanation, PolicyLookup, PolicyName, ProxyRuleSet, Request,
+};
 
 /// The client or the server of a [`SeenConnection`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,7 +24,7 @@ pub struct SeenEndpoint {
     pub identity: u32,
 }
 
-/// A connection, or an attempt to open one.
+/// A connection or connection attempt that this node has observed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SeenConnection {
     pub client: SeenEndpoint,
@@ -56,7 +60,7 @@ pub struct ChangedVerdict {
     pub effect: Effect,
     /// Whether the ingress or the egress policies cause the verdict to change.
     pub direction: Direction,
-    /// The policies that decide now.
+    /// The policies that determine the connection's verdict after the policy change.
     pub policies: Vec<PolicyName>,
 }
 
@@ -78,24 +82,139 @@ struct Version {
 }
 
 impl Version {
+    /// Returns the ID of the rule set that applies to a pod or to the node in one direction.
+    fn rule_set(&self, subject: &NamespacedName, direction: Direction) -> Option<PolicySet> {
+        let rules = self.rules.get(self.policies.subject(subject)?)?;
+        Some(match direction {
+            Direction::Ingress => rules.ingress,
+            Direction::Egress => rules.egress,
+        })
+    }
+
     /// Whether the host firewall is enforced in a direction.
     fn has_host_rules(&self, direction: Direction) -> bool {
-        let rules = self
-            .policies
-            .subject(&HOST)
-            .and_then(|subject| self.rules.get(subject));
-        rules.is_some_and(|rules| {
-            let set = if direction == Direction::Egress {
-                rules.egress
-            } else {
-                rules.ingress
-            };
-            set != PolicySet::NOT_ENFORCED
-        })
+        self.rule_set(&HOST, direction)
+            .is_some_and(|set| set != PolicySet::NOT_ENFORCED)
     }
 }
 
-/// The policy subjects at the two ends of a connection. An end is `None` unless it is on this node.
+/// The evaluation of one observed connection against the policies at one of its ends.
+struct Evaluation<'a> {
+    version: &'a Version,
+    seen: &'a SeenConnection,
+    /// The pod or node whose policies are evaluated.
+    subject: &'a NamespacedName,
+    set: PolicySet,
+    lookup: PolicyLookup,
+    /// Whether the other end of the connection is outside the mesh.
+    is_peer_external: bool,
+    identity_bits: u32,
+}
+
+impl Evaluation<'_> {
+    /// Evaluates the L3 and L4 rules for a peer identity or a `toFQDNs` selector number.
+    fn explain(&self, peer: u32) -> Option<PolicyExplanation> {
+        let lookup = PolicyLookup {
+            peer,
+            ..self.lookup
+        };
+        self.version
+            .policies
+            .explain(self.subject, &lookup, self.identity_bits)
+    }
+
+    /// Whether a policy rule requires mTLS for the connection.
+    fn requires_mtls(&self) -> bool {
+        self.version
+            .proxied
+            .get(&self.set)
+            .and_then(|proxied| proxied.find(&self.lookup, &[], self.identity_bits))
+            .is_some_and(|allowed| allowed.is_authenticated)
+    }
+
+    /// Returns the L7 policies that apply to the observed request if none of them allows it.
+    fn policies_denying_request(&self) -> Option<Vec<PolicyName>> {
+        let request = self.seen.request.as_ref()?;
+        let proxied = self.version.proxied.get(&self.set)?;
+        let selectors = self
+            .seen
+            .server_name
+            .as_ref()
+            .map(|name| self.version.policies.matching_selectors(self.set, name))
+            .unwrap_or_default();
+        let allowed = proxied
+            .find(&self.lookup, &selectors, self.identity_bits)
+            .filter(|allowed| !allowed.everything)?;
+
+        let lists: Vec<_> = allowed
+            .lists
+            .iter()
+            .map(|index| &proxied.lists[*index])
+            .collect();
+        let is_denied = !lists.is_empty()
+            && lists
+                .iter()
+                .all(|list| request.allowed_by(&list.rules).is_none());
+        is_denied.then(|| lists.iter().filter_map(|list| list.policy()).collect())
+    }
+
+    /// Returns the policies that allow the connection through one of the given `toFQDNs` selectors.
+    /// These selectors match only addresses outside the mesh.
+    fn policies_allowing_name(&self, selectors: Vec<u32>) -> Option<Vec<PolicyName>> {
+        if !self.is_peer_external {
+            return None;
+        }
+        selectors
+            .into_iter()
+            .filter_map(|selector| self.explain(selector))
+            .find(|explanation| explanation.verdict == Some(PolicyVerdict::Allow))
+            .map(|explanation| explanation.policies)
+    }
+
+    /// Combines the verdict of the L3 and L4 rules with the DNS policies. Returns the effect on the
+    /// connection and the policies that cause it.
+    fn effect_with_dns_policies(
+        &self,
+        explanation: PolicyExplanation,
+    ) -> (Effect, Vec<PolicyName>) {
+        let policies = &self.version.policies;
+        let direction = self.lookup.direction;
+        // DNS policies apply only to egress traffic, so consult no rule set for ingress.
+        let egress_set = if direction == Direction::Egress {
+            self.set
+        } else {
+            PolicySet::default()
+        };
+
+        let allows_by_default = policies.allow_by_default(self.subject, direction);
+        let mut dns_names = self.seen.query.iter().chain(&self.seen.server_name);
+        let is_query_refused = !allows_by_default
+            && dns_names.any(|name| policies.allows_query(egress_set, name) == Some(false));
+        if explanation.verdict == Some(PolicyVerdict::Deny) || is_query_refused {
+            return (Effect::Dropped, explanation.policies);
+        }
+        if explanation.verdict.is_some() || allows_by_default {
+            return (Effect::Allowed, explanation.policies);
+        }
+
+        // No L3 or L4 rule matches, so only a `toFQDNs` rule can still allow the connection.
+        let Some(name) = &self.seen.server_name else {
+            return match self.policies_allowing_name(policies.name_selectors(egress_set)) {
+                Some(names) => (Effect::DependsOnName, names),
+                None => (Effect::Dropped, explanation.policies),
+            };
+        };
+
+        // A `toFQDNs` rule also needs a DNS rule, through which the node learns the addresses.
+        let has_dns_rules = policies.allows_query(egress_set, name).is_some();
+        match self.policies_allowing_name(policies.matching_selectors(egress_set, name)) {
+            Some(names) if has_dns_rules => (Effect::Allowed, names),
+            _ => (Effect::Dropped, explanation.policies),
+        }
+    }
+}
+
+/// The pod or node at each end of a connection. An end is `None` unless it is on this node.
 struct LocalEnds {
     client: Option<NamespacedName>,
     server: Option<NamespacedName>,
@@ -142,23 +261,8 @@ impl Mesh {
             )?;
         }
 
-        let compute_version = |mut policies: Policies| {
-            let (rules, _) = self.rule_sets_of(&mut policies, &pods, &topology);
-            let sets = rules
-                .values()
-                .flat_map(|rules| [rules.ingress, rules.egress]);
-            let proxied = sets
-                .filter_map(|set| Some((set, policies.for_proxy(set)?)))
-                .collect();
-            Version {
-                exemptions: self.exemptions(&policies, &topology),
-                policies,
-                rules,
-                proxied,
-            }
-        };
-        let old_version = compute_version(self.policies.clone());
-        let new_version = compute_version(new_policies);
+        let old_version = self.compile_version(self.policies.clone(), &pods, &topology);
+        let new_version = self.compile_version(new_policies, &pods, &topology);
 
         let mut changes = Vec::new();
         for (index, (seen, ends)) in connections.iter().zip(&local_ends).enumerate() {
@@ -184,7 +288,30 @@ impl Mesh {
         })
     }
 
-    /// Returns the new verdict on a connection, or `None` if the effect stays the same.
+    /// Computes the rule sets and host firewall exemptions for the old or new policies of a preview.
+    fn compile_version(
+        &self,
+        mut policies: Policies,
+        pods: &BTreeMap<NamespacedName, LocalPod>,
+        topology: &Topology,
+    ) -> Version {
+        let (rules, _) = self.rule_sets_of(&mut policies, pods, topology);
+        let sets = rules
+            .values()
+            .flat_map(|rules| [rules.ingress, rules.egress]);
+        let proxied = sets
+            .filter_map(|set| Some((set, policies.for_proxy(set)?)))
+            .collect();
+        Version {
+            exemptions: self.exemptions(&policies, topology),
+            policies,
+            rules,
+            proxied,
+        }
+    }
+
+    /// Returns a connection's verdict under the new policies, or `None` if the old policies have the
+    /// same effect.
     fn changed_verdict(
         &self,
         old_version: &Version,
@@ -223,8 +350,8 @@ impl Mesh {
         })
     }
 
-    /// Returns the policy subject with the given address and identity, if it is this node or one of
-    /// its pods. For a pod that has terminated, a placeholder is added to `pods`.
+    /// Returns the name under which policies are evaluated for one end of a connection, if that end
+    /// is this node or one of its pods. For a terminated pod, a placeholder is added to `pods`.
     fn subject_at(
         &self,
         address: IpAddr,
@@ -247,11 +374,13 @@ impl Mesh {
             return Some(pod.clone());
         }
 
-        node?
-            .pod_cidrs
-            .iter()
-            .find(|cidr| cidr.contains(address))
-            .and(self.identity_labels(identity))?;
+        // An address in this node's pod CIDRs belonged to a pod that has terminated. Its policies
+        // can still be evaluated if the labels of its identity are known.
+        let is_local_address = node?.pod_cidrs.iter().any(|cidr| cidr.contains(address));
+        if !is_local_address || self.identity_labels(identity).is_none() {
+            return None;
+        }
+
         let name = NamespacedName::new("ended.pods", &identity.to_string()).ok()?;
         pods.entry(name.clone()).or_insert_with(|| LocalPod {
             node: self.local.node.clone(),
@@ -300,161 +429,98 @@ impl Mesh {
             .unwrap_or(allowed)
     }
 
-    /// Returns the effect of one subject's policies on a connection, and the deciding policies.
+    /// Evaluates a connection against the policies of `subject`, the pod or node at one of its ends.
+    /// Returns the effect on the connection and the policies that cause it.
     fn verdict_of(
         &self,
-        Version {
-            policies,
-            rules,
-            proxied,
-            exemptions,
-        }: &Version,
+        version: &Version,
         seen: &SeenConnection,
         subject: &NamespacedName,
         direction: Direction,
     ) -> (Effect, Vec<PolicyName>) {
-        let SeenConnection {
-            client,
-            server,
-            protocol,
-            port,
-            ..
-        } = *seen;
-        let (subject_end, peer_end) = if direction == Direction::Egress {
-            (client, server)
-        } else {
-            (server, client)
-        };
-        let peer = peer_end.identity;
-
-        let packet = FirstPacket {
-            source: client.address.into(),
-            destination: server.address.into(),
-            protocol,
-            port,
-        };
-        if *subject == *HOST && packet.is_exempt(exemptions, self.settings.ports, direction, peer) {
+        if *subject == *HOST && self.is_exempt_from_host_firewall(version, seen, direction) {
             return (Effect::Allowed, Vec::new());
         }
 
-        // An external address may match a CIDR of the new rules. That does not apply if a node has
-        // replaced the address with its own.
-        let is_outside = peer >= identity::FIRST_LOCAL
-            || peer == identity::WORLD && !self.is_in_mesh()(peer_end.address);
-        let pod = subject_end.address.into();
-        let peer_address = self.address_in_policies(peer_end.address).into();
-        let lookup = |peer| PolicyLookup {
-            pod,
-            direction,
-            peer,
-            peer_address,
-            protocol,
-            port: port.to_be_bytes(),
-        };
-        let explain = |peer| policies.explain(subject, &lookup(peer), self.identity_bits());
-        let peer = if is_outside {
-            identity::FIRST_LOCAL
-        } else {
-            peer
-        };
-
-        let sets = policies
-            .subject(subject)
-            .and_then(|subject| rules.get(subject))
-            .copied()
-            .unwrap_or_default();
-        let set = if direction == Direction::Egress {
-            sets.egress
-        } else {
-            sets.ingress
-        };
+        let evaluation = self.prepare_evaluation(version, seen, subject, direction);
+        let peer = evaluation.lookup.peer;
+        let explanation = evaluation.explain(peer);
 
         // A rule that requires mTLS drops peers whose cluster has no known trust domain.
-        let allowed = proxied
-            .get(&set)
-            .and_then(|proxied| proxied.find(&lookup(peer), &[], self.identity_bits()));
-        if allowed.is_some_and(|allowed| allowed.is_authenticated)
-            && self.caches.proxy_rules.trust_domain(peer).is_none()
-        {
-            return (
-                Effect::Dropped,
-                explain(peer)
-                    .map(|explanation| explanation.policies)
-                    .unwrap_or_default(),
-            );
+        if evaluation.requires_mtls() && self.caches.proxy_rules.trust_domain(peer).is_none() {
+            let policies = explanation.map(|explanation| explanation.policies);
+            return (Effect::Dropped, policies.unwrap_or_default());
         }
 
-        let Some(explanation) = explain(peer) else {
+        let Some(explanation) = explanation else {
+            // No policy selects the pod or node in this direction, so the connection is allowed.
             return (Effect::Allowed, Vec::new());
         };
-
-        // If L7 rules apply, at least one of them must allow the request.
-        if let Some((request, proxied)) = seen.request.as_ref().zip(proxied.get(&set)) {
-            let selectors = seen
-                .server_name
-                .as_ref()
-                .map(|name| policies.matching_selectors(set, name))
-                .unwrap_or_default();
-            let allowed = proxied
-                .find(&lookup(peer), &selectors, self.identity_bits())
-                .filter(|allowed| !allowed.everything);
-            let lists: Vec<_> = allowed
-                .iter()
-                .flat_map(|allowed| &allowed.lists)
-                .map(|index| &proxied.lists[*index])
-                .collect();
-            if !lists.is_empty()
-                && lists
-                    .iter()
-                    .all(|list| request.allowed_by(&list.rules).is_none())
-            {
-                return (
-                    Effect::Dropped,
-                    lists.iter().filter_map(|list| list.policy()).collect(),
-                );
-            }
+        if let Some(policies) = evaluation.policies_denying_request() {
+            return (Effect::Dropped, policies);
         }
+        evaluation.effect_with_dns_policies(explanation)
+    }
 
-        // DNS policies apply to egress only, and `toFQDNs` rules only to external addresses.
-        let egress = if direction == Direction::Egress {
-            set
+    /// Whether the host firewall lets a connection pass regardless of the host policies.
+    fn is_exempt_from_host_firewall(
+        &self,
+        version: &Version,
+        seen: &SeenConnection,
+        direction: Direction,
+    ) -> bool {
+        let packet = FirstPacket {
+            source: seen.client.address.into(),
+            destination: seen.server.address.into(),
+            protocol: seen.protocol,
+            port: seen.port,
+        };
+        let peer = match direction {
+            Direction::Ingress => seen.client.identity,
+            Direction::Egress => seen.server.identity,
+        };
+        packet.is_exempt(&version.exemptions, self.settings.ports, direction, peer)
+    }
+
+    /// Builds the policy lookup for a connection from the point of view of `subject`, which is the
+    /// client for egress and the server for ingress.
+    fn prepare_evaluation<'a>(
+        &self,
+        version: &'a Version,
+        seen: &'a SeenConnection,
+        subject: &'a NamespacedName,
+        direction: Direction,
+    ) -> Evaluation<'a> {
+        let (subject_end, peer_end) = match direction {
+            Direction::Ingress => (seen.server, seen.client),
+            Direction::Egress => (seen.client, seen.server),
+        };
+
+        // Give an external peer a CIDR identity, because it may match a CIDR in the new rules. This
+        // does not apply if a node has masqueraded the peer's address.
+        let is_peer_external = peer_end.identity >= identity::FIRST_LOCAL
+            || peer_end.identity == identity::WORLD && !self.is_in_mesh()(peer_end.address);
+        let peer = if is_peer_external {
+            identity::FIRST_LOCAL
         } else {
-            PolicySet::default()
+            peer_end.identity
         };
-        let allowing_policies = |selectors: Vec<u32>| {
-            if !is_outside {
-                return None;
-            }
-            selectors
-                .into_iter()
-                .filter_map(explain)
-                .find(|explanation| explanation.verdict == Some(PolicyVerdict::Allow))
-                .map(|explanation| explanation.policies)
-        };
-        let allows_by_default = policies.allow_by_default(subject, direction);
-        let is_refused = |name: &String| {
-            !allows_by_default && policies.allows_query(egress, name) == Some(false)
-        };
-        match (explanation.verdict, &seen.server_name) {
-            (Some(PolicyVerdict::Deny), _) => (Effect::Dropped, explanation.policies),
-            _ if seen.query.iter().chain(&seen.server_name).any(is_refused) => {
-                (Effect::Dropped, explanation.policies)
-            }
-            (verdict, _) if verdict.is_some() || allows_by_default => {
-                (Effect::Allowed, explanation.policies)
-            }
-            (_, Some(name)) => {
-                let may_ask = policies.allows_query(egress, name);
-                let selectors = policies.matching_selectors(egress, name);
-                match allowing_policies(selectors) {
-                    Some(names) if may_ask.is_some() => (Effect::Allowed, names),
-                    _ => (Effect::Dropped, explanation.policies),
-                }
-            }
-            (_, None) => match allowing_policies(policies.name_selectors(egress)) {
-                Some(names) => (Effect::DependsOnName, names),
-                None => (Effect::Dropped, explanation.policies),
+
+        Evaluation {
+            version,
+            seen,
+            subject,
+            set: version.rule_set(subject, direction).unwrap_or_default(),
+            lookup: PolicyLookup {
+                pod: subject_end.address.into(),
+                direction,
+                peer,
+                peer_address: self.address_in_policies(peer_end.address).into(),
+                protocol: seen.protocol,
+                port: seen.port.to_be_bytes(),
             },
+            is_peer_external,
+            identity_bits: self.identity_bits(),
         }
     }
 }

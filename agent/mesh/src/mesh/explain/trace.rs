@@ -47,11 +47,11 @@ pub struct Question {
     pub uses_standby: bool,
 }
 
-/// The sender, on this node.
+/// The local pod or node that opens a traced connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Sender {
     Pod(NamespacedName),
-    /// The node itself.
+    /// The connection is opened by the node itself rather than by a pod.
     Node,
 }
 
@@ -65,7 +65,7 @@ pub enum Destination {
         pod: NamespacedName,
     },
     Node(NodeRef),
-    /// A service of this cluster.
+    /// The traced connection goes to a service of the local cluster.
     Service {
         service: NamespacedName,
         /// Restricts the trace to the backends in one cluster. `None` traces all backends.
@@ -73,7 +73,7 @@ pub enum Destination {
     },
 }
 
-/// What the sender's node does with the connection.
+/// The part of a connection trace that takes place on the sender's node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Departure {
     /// The trace steps that lead up to resolving the destination to an address.
@@ -81,30 +81,30 @@ pub struct Departure {
     /// One path for each backend of a service, or a single path for other destinations. The list is
     /// empty if one of `steps` fails.
     pub ways: Vec<Way>,
-    /// The number of backends that were left out of `ways`.
+    /// The number of service backends that were not traced, because a trace covers only a sample.
     pub omitted: usize,
-    /// Where L7 routes send the traffic. For a Gateway, these hops follow `ways`. For routes that
-    /// apply at the sender, they replace `ways`.
+    /// The backends to which L7 routes forward the traffic. For a Gateway, these hops come after the
+    /// paths in `ways`. For routes that apply at the sender, they replace these paths.
     pub next_hops: Vec<NextHop>,
 }
 
-/// The path to one receiver.
+/// The traced path of a connection to one receiver, such as one backend of a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Way {
     pub packet: FirstPacket,
     pub receiver: Option<AddressName>,
-    /// The node of the receiver.
+    /// The node that hosts the receiver of the traced connection, if it is in the mesh.
     pub node: Option<NodeRef>,
     pub steps: Vec<Step>,
     /// How the packet reaches the receiver's node. `None` if the receiver is not a pod in the mesh.
     pub arrival: Option<Arrival>,
 }
 
-/// A step of the connection, with its result.
+/// One check in a connection trace, such as a policy or route lookup, with its result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     pub kind: StepKind,
-    /// What happens, in one clause.
+    /// A short description for the user of what happens to the connection at this trace step.
     pub text: String,
     /// The reason why the connection fails at this step, or `None` if it passes.
     pub obstacle: Option<Obstacle>,
@@ -116,29 +116,29 @@ pub enum StepKind {
     Source,
     /// The step that resolves the destination to its address.
     Destination,
-    /// The selection of a backend.
+    /// The trace step that selects a backend of the destination service.
     Service,
-    /// The selection of a service by a route.
+    /// The trace step in which an L7 route selects the destination service.
     Routing,
-    /// The DNS policies of the sender.
+    /// The trace step that checks the sender's DNS policies.
     Dns,
-    /// The policies of the sender.
+    /// The trace step that checks the sender's egress policies.
     Egress,
-    /// The network path between the nodes.
+    /// The trace step that checks the network path between the sender's and the receiver's node.
     Route,
     /// The prefilter, which drops packets by source address at the uplinks.
     Prefilter,
     /// The step in which the receiver's node checks that the source is not spoofed.
     Arrival,
-    /// The policies of the receiver.
+    /// The trace step that checks the receiver's ingress policies.
     Ingress,
-    /// The L7 policies of the sender or the receiver.
+    /// The trace step that checks the L7 policies of the sender or the receiver.
     Proxy,
     /// The step that checks the mTLS certificates of the sender and the receiver.
     Mtls,
 }
 
-/// Why a connection fails.
+/// The reason why a traced connection fails, with advice on how to fix it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Obstacle {
     /// The drop reason of the BPF programs, if they drop the packet.

@@ -2,14 +2,15 @@
 
 use std::net::IpAddr;
 
-use landbridge_bpf_maps::{Direction, Reason, identity};
+use landbridge_bpf_maps::{Direction, Endpoint, Reason, identity};
 
 use super::first_packet::{identity_of, service_at};
 use super::{Arrival, FirstPacket, LiveMaps, Named, Step, StepKind};
 use crate::{Mesh, Request};
 
 impl Mesh {
-    /// Follows a connection from its arrival at this node to the pod.
+    /// Traces a connection on the receiver's node: verifies that the source is not spoofed, and then
+    /// checks the receiver's ingress policies and its mTLS and L7 rules.
     pub fn arrive(
         &self,
         maps: &impl LiveMaps,
@@ -41,16 +42,34 @@ impl Mesh {
             ));
         }
 
-        let address = IpAddr::from(destination);
         let endpoint = maps.endpoint(&destination);
+        steps.push(self.ingress_step(maps, endpoint.as_ref(), packet, sender));
+        if let Some(endpoint) = &endpoint {
+            steps.extend(self.proxy_steps(endpoint, Direction::Ingress, packet, sender, request));
+        }
+        steps
+    }
+
+    /// Checks the ingress policies of the pod or node that receives a packet from the identity
+    /// `sender`. The trace step fails if nothing on this node has the destination address.
+    fn ingress_step(
+        &self,
+        maps: &impl LiveMaps,
+        endpoint: Option<&Endpoint>,
+        packet: &FirstPacket,
+        sender: u32,
+    ) -> Step {
+        let destination = packet.destination;
+        let address = IpAddr::from(destination);
         let pod = self
             .observed
             .endpoints
             .get(&address)
             .map(|endpoint| &endpoint.pod);
-        steps.push(match (endpoint, pod) {
+
+        match (endpoint, pod) {
             (Some(endpoint), Some(pod)) => {
-                self.policy_step(maps, pod, &endpoint, Direction::Ingress, packet, sender)
+                self.policy_step(maps, pod, endpoint, Direction::Ingress, packet, sender)
             }
             _ if identity_of(maps, &destination) == identity::HOST => {
                 let step = self.host_step(maps, Direction::Ingress, packet, sender);
@@ -68,14 +87,10 @@ impl Mesh {
                     advice,
                 )
             }
-        });
-
-        steps.extend(endpoint.iter().flat_map(|endpoint| {
-            self.proxy_steps(endpoint, Direction::Ingress, packet, sender, request)
-        }));
-        steps
+        }
     }
 
+    /// Returns the failed trace step for a packet whose source this node considers spoofed.
     fn unknown_sender(&self, packet: &FirstPacket, arrival: Arrival, reason: Reason) -> Step {
         let source = IpAddr::from(packet.source);
         let text = match arrival {

@@ -58,14 +58,15 @@ impl Mesh {
         }
     }
 
-    /// Selects at most [`MAX_WAYS`] targets to trace, taking one target from each node in turn.
+    /// Selects at most [`MAX_WAYS`] backends to trace, taking one backend from each node in turn.
     fn spread_over_nodes(&self, targets: Targets) -> Targets {
         if targets.len() <= MAX_WAYS {
             return targets;
         }
 
         let mut targets_per_node: BTreeMap<Option<NodeRef>, usize> = BTreeMap::new();
-        // Backends are sorted by address, so the backends of one node are adjacent.
+        // Sample the backends at even intervals to cover many nodes. The backends are sorted by
+        // address, so the backends of one node are adjacent.
         let interval = targets.len().div_ceil(SAMPLE_LEN);
         let numbered = targets.into_iter().step_by(interval).map(|target| {
             let count = targets_per_node
@@ -84,7 +85,9 @@ impl Mesh {
             .collect()
     }
 
-    /// Traces the path to one target: its source address, the egress policies and the route.
+    /// Traces a connection to one address and port on the sender's node: selects the source address,
+    /// checks the egress policies and the route, and determines how the packet reaches the receiver.
+    /// `is_direct` says whether the node uses direct routing instead of tunnels.
     fn way(
         &self,
         maps: &impl LiveMaps,
@@ -111,26 +114,9 @@ impl Mesh {
             arrival: None,
         };
 
-        let is_from_pod = question.sender != Sender::Node;
-        let is_encrypted = self.is_encrypted(address);
-        let route = match way
-            .packet
-            .route(maps, is_direct && !is_encrypted, is_from_pod)
-        {
-            Ok(Route::Outside) if is_encrypted && is_from_pod => Ok(Route::Tunnel(destination)),
-            Ok(Route::Outside) if self.is_guarded(address) => Err(Reason::UNENCRYPTED),
-            route => route,
-        };
-
+        let route = self.route_with_encryption(maps, is_direct, &question.sender, &way.packet);
         let Some(source) = self.source_address(&question.sender, address, route.ok()) else {
-            let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
-            let text = format!("the sender has no {family} address, and {address} is one");
-            way.steps.push(Step::failed(
-                StepKind::Source,
-                None,
-                text,
-                "use an address of the other family",
-            ));
+            way.steps.push(missing_family_step(address));
             return way;
         };
         way.packet.source = Address::from(source);
@@ -142,61 +128,99 @@ impl Mesh {
             return way;
         }
 
-        let mut sender_identity = identity::REMOTE_NODE;
-        if let Sender::Pod(pod) = &question.sender {
-            let Some(endpoint) = maps.endpoint(&way.packet.source) else {
-                let text = format!(
-                    "the node has not yet pod {pod} in its BPF maps, and drops its packets"
-                );
-                let advice = format!("clusterctl status {}", self.local.cluster);
-                let reason = Some(Reason::INVALID_SOURCE);
-                way.steps
-                    .push(Step::failed(StepKind::Source, reason, text, advice));
-                return way;
-            };
-            sender_identity = endpoint.identity;
-            if route != Err(Reason::NO_SERVICE_BACKEND) {
-                self.add_egress_steps(maps, question, pod, &endpoint, &mut way);
-            }
-        }
-
-        if question.sender == Sender::Node && route != Ok(Route::SameNode) {
-            way.steps.extend(self.host_step(
-                maps,
-                Direction::Egress,
-                &way.packet,
-                identity_of(maps, &destination),
-            ));
-        }
+        let Some(sender_identity) = self.add_sender_steps(maps, question, route, &mut way) else {
+            return way;
+        };
 
         let step = self.route_step(&way, route);
         let is_reachable = step.obstacle.is_none();
         way.steps.push(step);
         way.steps.extend(self.prefilter_step(address));
+        if is_reachable && let Ok(route) = route {
+            self.set_arrival(&mut way, route, is_direct, sender_identity);
+        }
+        way
+    }
 
+    /// Returns how a packet leaves this node. Packets from pods to encrypted nodes always use the
+    /// tunnel, and packets that would reach an encrypted pod CIDR in plain text are dropped.
+    fn route_with_encryption(
+        &self,
+        maps: &impl LiveMaps,
+        is_direct: bool,
+        sender: &Sender,
+        packet: &FirstPacket,
+    ) -> Result<Route, Reason> {
+        let address = IpAddr::from(packet.destination);
+        let is_from_pod = *sender != Sender::Node;
+        let is_encrypted = self.is_encrypted(address);
+
+        match packet.route(maps, is_direct && !is_encrypted, is_from_pod) {
+            Ok(Route::Outside) if is_encrypted && is_from_pod => {
+                Ok(Route::Tunnel(packet.destination))
+            }
+            Ok(Route::Outside) if self.is_guarded(address) => Err(Reason::UNENCRYPTED),
+            route => route,
+        }
+    }
+
+    /// Adds the trace steps for the sending pod's or node's egress policies, and returns the identity
+    /// that other nodes see for the sender. Returns `None` if the pod is not in the BPF maps yet.
+    fn add_sender_steps(
+        &self,
+        maps: &impl LiveMaps,
+        question: &Question,
+        route: Result<Route, Reason>,
+        way: &mut Way,
+    ) -> Option<u32> {
+        let Sender::Pod(pod) = &question.sender else {
+            if route != Ok(Route::SameNode) {
+                let peer = identity_of(maps, &way.packet.destination);
+                way.steps
+                    .extend(self.host_step(maps, Direction::Egress, &way.packet, peer));
+            }
+            return Some(identity::REMOTE_NODE);
+        };
+
+        let Some(endpoint) = maps.endpoint(&way.packet.source) else {
+            let text =
+                format!("pod {pod} is not in the node's BPF maps yet, so its packets are dropped");
+            let advice = format!("clusterctl status {}", self.local.cluster);
+            let reason = Some(Reason::INVALID_SOURCE);
+            way.steps
+                .push(Step::failed(StepKind::Source, reason, text, advice));
+            return None;
+        };
+        if route != Err(Reason::NO_SERVICE_BACKEND) {
+            self.add_egress_steps(maps, question, pod, &endpoint, way);
+        }
+        Some(endpoint.identity)
+    }
+
+    /// Records how a traced packet arrives at the receiver's node, and with which source address.
+    fn set_arrival(&self, way: &mut Way, route: Route, is_direct: bool, sender_identity: u32) {
         way.arrival = match route {
-            Ok(Route::SameNode) => Some(Arrival::SameNode),
-            Ok(Route::Direct) => Some(Arrival::Underlay),
-            Ok(Route::Tunnel(_)) => self.this_node().map(|node| Arrival::Tunnel {
+            Route::SameNode => Some(Arrival::SameNode),
+            Route::Direct => Some(Arrival::Underlay),
+            Route::Tunnel(_) => self.this_node().map(|node| Arrival::Tunnel {
                 source: Address::from(node.underlay),
                 identity: sender_identity,
             }),
-            Ok(Route::Outside) if matches!(way.receiver, Some(AddressName::Node(_))) => {
-                if !is_direct && way.steps.iter().all(|step| step.obstacle.is_none()) {
-                    // The node masquerades the packet.
-                    way.packet.source = self
-                        .source_address(&Sender::Node, address, None)
-                        .unwrap_or(source)
-                        .into();
+            Route::Outside if matches!(way.receiver, Some(AddressName::Node(_))) => {
+                // In tunnel mode, packets to another node's IP are masqueraded, so the receiver sees
+                // this node's IP as the source.
+                let destination = IpAddr::from(way.packet.destination);
+                let is_masqueraded =
+                    !is_direct && way.steps.iter().all(|step| step.obstacle.is_none());
+                if is_masqueraded
+                    && let Some(node_ip) = self.source_address(&Sender::Node, destination, None)
+                {
+                    way.packet.source = node_ip.into();
                 }
                 Some(Arrival::Underlay)
             }
-            Ok(Route::Outside) | Err(_) => None,
+            Route::Outside => None,
         };
-        if !is_reachable {
-            way.arrival = None;
-        }
-        way
     }
 
     /// Adds the steps for the sending pod's DNS policies, egress policies and proxy to `way`.
@@ -256,7 +280,8 @@ impl Mesh {
         ))
     }
 
-    /// The address that a sender uses for a destination.
+    /// Returns the source IP that a pod or this node uses to reach `to`, or `None` if the sender has
+    /// no address in that IP family.
     fn source_address(&self, sender: &Sender, to: IpAddr, route: Option<Route>) -> Option<IpAddr> {
         let is_same_family = |address: &&IpAddr| address.is_ipv4() == to.is_ipv4();
         match sender {
@@ -287,21 +312,22 @@ impl Mesh {
     /// Describes the route of a packet. The step fails if there is no route, or if health probes
     /// show that the receiver's node is unreachable or that its path is degraded.
     fn route_step(&self, way: &Way, route: Result<Route, Reason>) -> Step {
-        let FirstPacket {
-            destination,
-            protocol,
-            port,
-            ..
-        } = way.packet;
-        let address = IpAddr::from(destination);
-        let receiver = Named(way.receiver.as_ref(), destination);
-        let passed = |text: String| Step::passed(StepKind::Route, text);
-        let is_encrypted = self.is_encrypted(address);
+        if let Some(step) = self.unhealthy_path_step(way, route) {
+            return step;
+        }
+        match route {
+            Ok(route) => Step::passed(StepKind::Route, self.describe_route(way, route)),
+            Err(reason) => self.unroutable_step(way, reason),
+        }
+    }
 
-        if let Some(node) = &way.node
-            && !self.local.is_this_node(node)
-            && !self.observed.reachability.is_reachable(node)
-        {
+    /// Returns a failed trace step if health probes show that the receiver's node is unreachable, or
+    /// that the path to it is lossy or slow.
+    fn unhealthy_path_step(&self, way: &Way, route: Result<Route, Reason>) -> Option<Step> {
+        let node = way.node.as_ref()?;
+        let is_encrypted = self.is_encrypted(way.packet.destination.into());
+
+        if !self.local.is_this_node(node) && !self.observed.reachability.is_reachable(node) {
             let text = format!("node {node} does not answer the health probes of this node");
             let advice = format!(
                 "check that {node} runs, and that the network between the nodes forwards its packets{}",
@@ -314,22 +340,26 @@ impl Mesh {
                     _ => String::new(),
                 }
             );
-            return Step::failed(StepKind::Route, None, text, advice);
+            return Some(Step::failed(StepKind::Route, None, text, advice));
         }
 
-        if let Some(node) = way.node.as_ref()
-            && let Some(fault) = self.observed.quality.degraded.get(node)
-        {
-            let text = format!(
-                "the path to node {node} is {}, so that connections may time out",
-                fault.name()
-            );
-            let advice = format!(
-                "look at the network between the nodes: clusterctl nodes {} -o wide",
-                self.local.cluster
-            );
-            return Step::failed(StepKind::Route, None, text, advice);
-        }
+        let fault = self.observed.quality.degraded.get(node)?;
+        let text = format!(
+            "the path to node {node} is {}, so that connections may time out",
+            fault.name()
+        );
+        let advice = format!(
+            "look at the network between the nodes: clusterctl nodes {} -o wide",
+            self.local.cluster
+        );
+        Some(Step::failed(StepKind::Route, None, text, advice))
+    }
+
+    /// Describes for the user how a packet reaches its receiver, including encryption and path MTU.
+    fn describe_route(&self, way: &Way, route: Route) -> String {
+        let address = IpAddr::from(way.packet.destination);
+        let receiver = Named(way.receiver.as_ref(), way.packet.destination);
+        let is_encrypted = self.is_encrypted(address);
 
         let limit = way
             .node
@@ -338,11 +368,7 @@ impl Mesh {
         let limit = limit
             .map(|mtu| format!("; the path forwards packets of up to {mtu} bytes"))
             .unwrap_or_default();
-        let node = way
-            .node
-            .as_ref()
-            .map(|node| format!("node {node}"))
-            .unwrap_or_default();
+        let node = node_text(way);
         let encryption = match self.encryption.device {
             _ if !is_encrypted => "not encrypted".to_owned(),
             Some(device) => format!("encrypted with WireGuard ({})", device.name()),
@@ -350,21 +376,30 @@ impl Mesh {
         };
 
         match route {
-            Ok(Route::SameNode) => passed(format!("{receiver} is on the same node")),
-            Ok(Route::Tunnel(underlay)) => passed(format!(
+            Route::SameNode => format!("{receiver} is on the same node"),
+            Route::Tunnel(underlay) => format!(
                 "tunnel to {node} at {} for {receiver}, {encryption}{limit}",
                 IpAddr::from(underlay)
-            )),
-            Ok(Route::Direct) => passed(format!(
-                "direct routing to {node} for {receiver}, {encryption}{limit}"
-            )),
-            Ok(Route::Outside) if matches!(way.receiver, Some(AddressName::Node(_))) => passed(
-                format!("through the network of the nodes to {receiver}, not encrypted"),
             ),
-            Ok(Route::Outside) => passed(format!(
-                "{address} is outside of the mesh: the node's network forwards it"
-            )),
-            Err(Reason::NO_SERVICE_BACKEND) => {
+            Route::Direct => {
+                format!("direct routing to {node} for {receiver}, {encryption}{limit}")
+            }
+            Route::Outside if matches!(way.receiver, Some(AddressName::Node(_))) => {
+                format!("through the node network to {receiver}, not encrypted")
+            }
+            Route::Outside => {
+                format!("{address} is outside of the mesh: the node's network forwards it")
+            }
+        }
+    }
+
+    /// Returns the failed trace step for a packet that the BPF programs drop while routing it.
+    fn unroutable_step(&self, way: &Way, reason: Reason) -> Step {
+        let FirstPacket { protocol, port, .. } = way.packet;
+        let address = IpAddr::from(way.packet.destination);
+
+        match reason {
+            Reason::NO_SERVICE_BACKEND => {
                 let text = match &way.receiver {
                     Some(AddressName::Service(service)) => {
                         format!("service {service} has no {}", port_text(protocol, port))
@@ -379,18 +414,41 @@ impl Mesh {
                     advice,
                 )
             }
-            Err(Reason::UNENCRYPTED) => {
+            Reason::UNENCRYPTED => {
                 let text = format!(
-                    "no node has {address}, and its pod CIDR gets no plain packets: it is or was that of an encrypted cluster"
+                    "no node has {address}, and unencrypted packets to its pod CIDR are dropped: the CIDR belongs or belonged to an encrypted cluster"
                 );
                 let advice = format!("clusterctl peers {}", self.local.cluster);
                 Step::failed(StepKind::Route, Some(Reason::UNENCRYPTED), text, advice)
             }
-            Err(reason) => {
-                let text = format!("the node has no address of {node} for a tunnel");
+            _ => {
+                let text = format!(
+                    "the node does not know the tunnel address of {}",
+                    node_text(way)
+                );
                 let advice = format!("clusterctl status {}", self.local.cluster);
                 Step::failed(StepKind::Route, Some(reason), text, advice)
             }
         }
     }
+}
+
+/// Returns the failed trace step for a sender that has no address in the destination's IP family.
+fn missing_family_step(address: IpAddr) -> Step {
+    let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
+    let text = format!("the sender has no {family} address, so it cannot reach {address}");
+    Step::failed(
+        StepKind::Source,
+        None,
+        text,
+        "use an address of the other family",
+    )
+}
+
+/// Names the receiver's node for a trace message. The text is empty if the node is unknown.
+fn node_text(way: &Way) -> String {
+    way.node
+        .as_ref()
+        .map(|node| format!("node {node}"))
+        .unwrap_or_default()
 }

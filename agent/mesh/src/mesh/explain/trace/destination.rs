@@ -1,4 +1,4 @@
-//! Finds the addresses that a connection goes to: those of a pod, a node, or the backends of a service.
+//! Resolves the destination of a traced connection to pod, node or service backend addresses.
 
 use std::net::IpAddr;
 
@@ -15,8 +15,8 @@ use crate::{AddressName, Mesh, NodeRef};
 /// The addresses and ports that a connection may go to.
 pub(super) type Targets = Vec<(Address, u16)>;
 
-/// The steps that resolve a destination, and its targets. If the last step fails, there are no
-/// targets.
+/// The result of resolving a traced destination: the trace steps, and the addresses and ports that
+/// were found. If the last step fails, there are no addresses.
 pub(super) type Resolved = (Vec<Step>, Targets);
 
 fn fail(reason: Option<Reason>, text: String, advice: impl Into<String>) -> Resolved {
@@ -27,6 +27,8 @@ fn fail(reason: Option<Reason>, text: String, advice: impl Into<String>) -> Reso
 }
 
 impl Mesh {
+    /// Resolves the destination of a traced connection to the addresses and ports that may receive
+    /// it. An unknown pod, node or cluster results in a failed trace step.
     pub(super) fn resolve_destination(
         &self,
         maps: &impl LiveMaps,
@@ -142,7 +144,7 @@ impl Mesh {
         } else {
             &[]
         };
-        // The standby backends come first, because only the first backends are traced.
+        // List the standby backends first, because a trace covers only a limited number of backends.
         let backends: Vec<&Backend> = standby
             .iter()
             .chain(&service.backends)
@@ -197,7 +199,7 @@ impl Mesh {
 
         let Some(service) = self.records.services.get(name) else {
             let text = format!(
-                "cluster {local} has no service {name}, by which its pods could call the backends"
+                "cluster {local} has no service {name} through which its pods could reach the backends"
             );
             let advice = format!(
                 "create Service {name} in cluster {local}, with the annotation service.cilium.io/global: \"true\""
@@ -205,40 +207,13 @@ impl Mesh {
             return fail(None, text, advice);
         };
         if let Some(other) = cluster
-            && !service.global
+            && let Some(failure) = self.remote_backends_failure(name, service, other)
         {
-            let text = format!(
-                "service {name} of cluster {local} has no backends of cluster {other}: it is not global"
-            );
-            return fail(None, text, global_advice(name, local));
+            return failure;
         }
-        if let Some(other) = cluster.filter(|other| *other != local)
-            && service.addresses.is_empty()
-        {
-            let text = format!(
-                "service {name} of cluster {local} has no backends of cluster {other}: it is headless"
-            );
-            return fail(
-                None,
-                text,
-                format!("create Service {name} again, without `clusterIP: None`"),
-            );
-        }
-
-        let is_asked = |port: &&LocalPort| {
-            question.port == 0 || protocol_numbers(port.protocol).contains(&question.protocol)
-        };
-        let matching_ports: Vec<&LocalPort> = service.ports.iter().filter(is_asked).collect();
-        let port = match (question.port, &matching_ports[..]) {
-            (0, [only]) => *only,
-            (0, _) => {
-                let text = format!("service {name} has several ports: {}", ports(service));
-                return fail(None, text, format!("name one of them, such as {name}:80"));
-            }
-            (number, ports) => match ports.iter().find(|port| port.port.get() == number) {
-                Some(port) => *port,
-                None => return undeclared_port(name, service, question),
-            },
+        let port = match select_port(name, service, question) {
+            Ok(port) => port,
+            Err(failure) => return failure,
         };
 
         let question = Question {
@@ -250,26 +225,57 @@ impl Mesh {
         };
         let (steps, targets) = self.at_address(maps, &question, *address, cluster);
         if steps.is_empty() {
-            // The port is declared, but the maps have no such service.
-            let mentions_service = |problem: &&crate::Problem| {
-                problem.to_string().contains(&format!("service {name} "))
-            };
-            let reason = self
-                .problems_of_maps()
-                .find(mentions_service)
-                .map(ToString::to_string);
-            let reason = reason
-                .unwrap_or_else(|| format!("the node has not yet service {name} in its BPF maps"));
-            return fail(
-                Some(Reason::NO_SERVICE_BACKEND),
-                reason,
-                format!("clusterctl status {local}"),
-            );
+            // No service step means that the BPF maps lack this service port, although it is declared.
+            return self.missing_from_maps(name);
         }
         (steps, targets)
     }
 
-    /// Says how many backends are in which cluster.
+    /// Returns a failed trace if a service cannot use the backends of the remote cluster `other`,
+    /// because it is not global or is headless.
+    fn remote_backends_failure(
+        &self,
+        name: &NamespacedName,
+        service: &LocalService,
+        other: &ClusterName,
+    ) -> Option<Resolved> {
+        let local = &self.local.cluster;
+        if !service.global {
+            let text = format!(
+                "service {name} of cluster {local} has no backends of cluster {other}: it is not global"
+            );
+            return Some(fail(None, text, global_advice(name, local)));
+        }
+        if service.addresses.is_empty() {
+            let text = format!(
+                "service {name} of cluster {local} has no backends of cluster {other}: it is headless"
+            );
+            let advice = format!("create Service {name} again, without `clusterIP: None`");
+            return Some(fail(None, text, advice));
+        }
+        None
+    }
+
+    /// Returns a failed trace for a service that is missing from the BPF maps. A reported problem
+    /// that mentions the service is quoted as the reason.
+    fn missing_from_maps(&self, name: &NamespacedName) -> Resolved {
+        let local = &self.local.cluster;
+        let mentions_service =
+            |problem: &&crate::Problem| problem.to_string().contains(&format!("service {name} "));
+        let reason = self
+            .problems_of_maps()
+            .find(mentions_service)
+            .map(ToString::to_string);
+        let reason =
+            reason.unwrap_or_else(|| format!("service {name} is not in the node's BPF maps yet"));
+        fail(
+            Some(Reason::NO_SERVICE_BACKEND),
+            reason,
+            format!("clusterctl status {local}"),
+        )
+    }
+
+    /// Formats the number of backends, in total and per cluster, for a trace message.
     fn count_backends(&self, backends: &[&Backend]) -> String {
         let mut clusters: Vec<u16> = backends.iter().map(|backend| backend.cluster).collect();
         clusters.sort_unstable();
@@ -305,7 +311,7 @@ impl Mesh {
         cluster.map_or_else(|| format!("with ID {id}"), |(name, _)| name.to_string())
     }
 
-    /// Returns the node of an address, if it belongs to the mesh.
+    /// Returns the node that hosts an address, or `None` if the address is outside the mesh.
     pub(super) fn node_of_address(&self, address: IpAddr) -> Option<NodeRef> {
         if self.observed.endpoints.contains_key(&address) {
             return Some(NodeRef {
@@ -327,6 +333,33 @@ pub(super) fn global_advice(service: &NamespacedName, cluster: &ClusterName) -> 
     format!(
         "add the annotation service.cilium.io/global: \"true\" to Service {service} in cluster {cluster}"
     )
+}
+
+/// Returns the service port that a traced connection uses, or a failed trace if the port is not
+/// declared or is ambiguous. Port 0 selects the only port of the service.
+fn select_port<'a>(
+    name: &NamespacedName,
+    service: &'a LocalService,
+    question: &Question,
+) -> Result<&'a LocalPort, Resolved> {
+    match (question.port, &service.ports[..]) {
+        (0, [only_port]) => Ok(only_port),
+        (0, _) => {
+            let text = format!("service {name} has several ports: {}", ports(service));
+            Err(fail(
+                None,
+                text,
+                format!("name one of them, such as {name}:80"),
+            ))
+        }
+        (number, ports) => ports
+            .iter()
+            .find(|port| {
+                port.port.get() == number
+                    && protocol_numbers(port.protocol).contains(&question.protocol)
+            })
+            .ok_or_else(|| undeclared_port(name, service, question)),
+    }
 }
 
 fn undeclared_port(name: &NamespacedName, service: &LocalService, question: &Question) -> Resolved {

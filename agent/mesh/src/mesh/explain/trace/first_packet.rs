@@ -16,7 +16,7 @@ use crate::{PortSettings, ServiceSpec};
 
 /// The maps that determine the verdict on a connection: the kernel's maps, or a copy in tests.
 pub trait LiveMaps: Rules + Ipcache {
-    /// Returns the pod of this node with an address.
+    /// Returns the endpoint of the local pod that has the given address.
     fn endpoint(&self, address: &Address) -> Option<Endpoint>;
     fn service(&self, key: &ServiceKey) -> Option<ServiceSpec>;
 }
@@ -122,6 +122,7 @@ impl<M> Fragments for ForNewConnection<'_, M> {
 }
 
 impl FirstPacket {
+    /// Builds the parsed packet that the BPF programs would see at the start of the connection.
     fn flow(&self) -> Flow {
         let Self {
             source,
@@ -130,7 +131,7 @@ impl FirstPacket {
             port,
         } = *self;
         let port = port.to_be_bytes();
-        let [_, kind] = port;
+        let [_, icmp_type] = port;
         let is_icmp = matches!(protocol, protocol::ICMP | protocol::ICMP6);
 
         Flow {
@@ -138,7 +139,8 @@ impl FirstPacket {
             destination,
             origin: source,
             destination_port: if is_icmp { [0; 2] } else { port },
-            // If a rule requires mTLS, the client's proxy opens the connection.
+            // Use a source port of the proxy, because the client's proxy opens the connection if a
+            // rule requires mTLS.
             source_port: if protocol == protocol::TCP {
                 Proxy::FIRST_PORT.to_be_bytes()
             } else {
@@ -154,7 +156,7 @@ impl FirstPacket {
                 0
             },
             icmp_kind: if is_icmp {
-                IcmpKind::of(protocol, kind)
+                IcmpKind::of(protocol, icmp_type)
             } else {
                 IcmpKind::OTHER
             },
@@ -162,7 +164,7 @@ impl FirstPacket {
         }
     }
 
-    /// Whether no host policy applies to the packet. `peer` is the identity of the other side.
+    /// Whether the packet bypasses the host firewall. `peer` is the identity of the remote end.
     pub(in crate::mesh) fn is_exempt(
         &self,
         exemptions: &BTreeSet<Exemption>,
@@ -175,8 +177,9 @@ impl FirstPacket {
             || host::is_exempt(&flow, direction, peer, |key| exemptions.contains(key))
     }
 
-    /// Checks the policies of a pod of this node. `peer` is the identity of the other side, `shift` the number of
-    /// identity bits below the cluster ID. Returns whether only audit mode lets the packet through.
+    /// Checks the packet against a local pod's policies, and returns whether it passes only because
+    /// of audit mode. `peer` is the identity of the remote end, and `shift` is the bit position of
+    /// the cluster ID within an identity.
     ///
     /// # Errors
     /// The reason for which the BPF programs would drop the packet.
@@ -200,7 +203,8 @@ impl FirstPacket {
         Ok(status.contains(ConntrackStatus::AUDITED))
     }
 
-    /// Returns how the packet leaves the sender's node.
+    /// Returns how the packet leaves the sender's node, according to the ipcache. `is_direct` says
+    /// whether direct routing is used instead of tunnels.
     ///
     /// # Errors
     /// [`Reason::NO_SERVICE_BACKEND`] for an unused address in a service CIDR, and
@@ -218,6 +222,8 @@ impl FirstPacket {
         let Some(mut entry) = ipcache_entry(maps, &self.destination) else {
             return Ok(Route::Outside);
         };
+
+        // In tunnel mode, pods reach a node that has a host firewall through the tunnel.
         if let Some(host) = maps
             .node_address(&self.destination)
             .filter(|host| host.has_policy != 0 && is_from_pod && !is_direct)
@@ -266,7 +272,7 @@ impl FirstPacket {
             }
             Arrival::Underlay => Ok(match identity_of(maps, &self.source) {
                 identity::HOST => return Err(Reason::INVALID_SOURCE),
-                // The sender is an external host whose address lies in a service CIDR.
+                // Treat a sender whose address lies in a service CIDR as an external host.
                 identity::UNKNOWN => identity::WORLD,
                 known_identity => known_identity,
             }),
@@ -299,17 +305,20 @@ pub(super) fn service_at(
     };
 
     match maps.service(&key) {
-        // In a node port key, the wildcard address stands for all nodes. A client that connects to
-        // this address means its own host.
+        // Node ports are stored under the wildcard address. Do not match a client that connects to
+        // the wildcard address itself, which refers to the client's own host.
         Some(_) if key.is_node_port() => None,
         Some(service) => Some(service),
         None if ports.node_ports.contains(port) => {
+            // A node port is served at this node's addresses, and at addresses that the service map
+            // lists as node addresses.
             let service = maps.service(&key.as_node_port())?;
             let is_for_this_node = service.settings.is_for_this_node;
-            let mark = maps.service(&ServiceKey::node_address(address));
-            let is_marked =
-                mark.is_some_and(|mark| !is_for_this_node || mark.settings.is_for_this_node);
-            (is_marked || identity_of(maps, &address) == identity::HOST).then_some(service)
+            let node_entry = maps.service(&ServiceKey::node_address(address));
+            let is_node_address = node_entry.is_some_and(|node_entry| {
+                !is_for_this_node || node_entry.settings.is_for_this_node
+            });
+            (is_node_address || identity_of(maps, &address) == identity::HOST).then_some(service)
         }
         None => None,
     }

@@ -11,12 +11,12 @@ use super::{FirstPacket, LiveMaps};
 use crate::nodes::topology::Topology;
 use crate::{Inquiry, InquiryClient, Mesh, NodeRef};
 
-/// What a node can say about the policies between a client and a backend.
+/// The result of checking whether this node's policies block a client's traffic to a backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PolicyFinding {
     Denied,
     Allowed,
-    /// The backend and its policies are on this other node.
+    /// The backend runs on the given remote node, so only that node can check its policies.
     Elsewhere(NodeRef),
     /// The result is unknown, because the backend is outside the mesh or the requesting node is not
     /// allowed to ask about this client.
@@ -24,10 +24,11 @@ pub enum PolicyFinding {
 }
 
 impl Mesh {
-    /// Checks for each inquiry whether a policy of this node drops the packets of its client.
+    /// Checks for each inquiry, which names a client and an unresponsive backend, whether a policy
+    /// on this node drops the client's packets.
     ///
-    /// An inquiry comes with the node of its client, or with `None` for this node. `is_direct` says whether this node uses direct
-    /// routing.
+    /// Each inquiry is paired with the client's node, or with `None` if that is this node.
+    /// `is_direct` says whether this node uses direct routing.
     pub fn check_inquiries(
         &self,
         maps: &impl LiveMaps,
@@ -43,14 +44,15 @@ impl Mesh {
             .collect()
     }
 
-    fn check_inquiry(
+    /// Returns the source address with which a client's packets reach a backend. `asker` is the
+    /// client's node, or `None` for this node. Returns `None` if the address is unknown, or if
+    /// `asker` may not ask about this client.
+    fn source_seen_by_backend(
         &self,
-        maps: &impl LiveMaps,
         topology: &Topology,
-        is_direct: bool,
         inquiry: &Inquiry,
         asker: Option<&NodeRef>,
-    ) -> PolicyFinding {
+    ) -> Option<IpAddr> {
         let backend = Address::from(inquiry.backend.ip());
         let router_of = |node: &NodeRef| {
             let routers = &topology.node(node)?.routers;
@@ -58,10 +60,10 @@ impl Mesh {
             routers.iter().find(has_family).copied()
         };
 
-        // The source address that the backend's node sees.
-        let source = match (inquiry.client, asker) {
+        match (inquiry.client, asker) {
             (InquiryClient::Direct(client), Some(asker)) => {
-                // A cluster may learn only what its own pods could find out by trying.
+                // Refuse to answer for another cluster's clients. A cluster may learn only what its
+                // own pods could find out by connecting.
                 let node = topology.node_with(client);
                 let is_foreign = node.is_some_and(|node| node.name.cluster != asker.cluster);
                 (!is_foreign).then_some(client)
@@ -74,11 +76,26 @@ impl Mesh {
                 cluster: self.local.cluster.clone(),
                 node: self.local.node.clone(),
             }),
-        };
+        }
+    }
+
+    /// Checks whether a policy on this node drops the packets from the client to the backend named
+    /// in `inquiry`. `asker` is the client's node, or `None` if that is this node.
+    fn check_inquiry(
+        &self,
+        maps: &impl LiveMaps,
+        topology: &Topology,
+        is_direct: bool,
+        inquiry: &Inquiry,
+        asker: Option<&NodeRef>,
+    ) -> PolicyFinding {
+        let backend = Address::from(inquiry.backend.ip());
+        let source = self.source_seen_by_backend(topology, inquiry, asker);
         let Some(source) = source.map(Address::from) else {
             return PolicyFinding::Unknown;
         };
 
+        // External traffic that another node forwards through the tunnel has the world identity.
         let is_forwarded = matches!(inquiry.client, InquiryClient::Forwarded(_)) && asker.is_some();
         let client_identity = if is_forwarded && !is_direct {
             identity::WORLD
@@ -96,6 +113,8 @@ impl Mesh {
             step.is_some_and(|step| step.obstacle.is_some())
         };
 
+        // Check the host firewall's egress rules if this node is the client, and then the ingress
+        // rules of the backend if it is a local pod or the node itself.
         let backend_identity = identity_of(maps, &backend);
         let is_from_this_node = inquiry.client == InquiryClient::Node && asker.is_none();
         let is_denied = if is_from_this_node && host_denies(Direction::Egress, backend_identity) {

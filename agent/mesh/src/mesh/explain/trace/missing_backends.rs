@@ -45,7 +45,13 @@ impl Mesh {
                 ),
             );
         }
+        self.why_none_healthy(name, service)
+    }
 
+    /// Explains that no cluster offers a healthy backend for a service. Returns the description and
+    /// advice, which is to make the service global if another cluster has backends.
+    fn why_none_healthy(&self, name: &NamespacedName, service: &LocalService) -> (String, String) {
+        let local = &self.local.cluster;
         let text = format!("has no healthy backend: {}", local_backends(service, local));
         let peer_with_backends = self.records.peers.iter().find(|(_, peer)| {
             peer.records
@@ -79,7 +85,8 @@ impl Mesh {
         (format!("{text}{peers_text}"), advice)
     }
 
-    /// Returns why a service uses no backend in the peer `cluster`, followed by advice.
+    /// Returns why a service uses no backend in the remote `cluster`, followed by advice on how to
+    /// fix it. `has_others` says whether the service uses backends in other clusters.
     fn why_none_of(
         &self,
         name: &NamespacedName,
@@ -120,7 +127,7 @@ impl Mesh {
             Some(_) => (
                 format!("does not use the backends of cluster {cluster} now{elsewhere}"),
                 format!(
-                    "clusterctl status {cluster} shows if its nodes are reachable; look also at the affinity and weights of Service {name}"
+                    "clusterctl status {cluster} shows if its nodes are reachable; also check the affinity and weights of Service {name}"
                 ),
             ),
         }

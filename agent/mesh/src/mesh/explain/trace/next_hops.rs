@@ -1,4 +1,4 @@
-//! Finds where routes send the traffic to a Gateway, or to a service.
+//! Finds the backends to which Gateway API routes forward a traced connection.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +14,12 @@ use crate::{
 /// The maximum number of route backends to trace.
 const MAX_HOPS: usize = 8;
 
-/// A backend of a route.
+/// The next hop of a traced connection, as selected by a Gateway API route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NextHop {
     pub step: Step,
-    /// The pod that stands for the Gateway on this node. `None` for the route of a service.
+    /// The pod that represents the Gateway on this node, or `None` if the route is attached to a
+    /// service instead of a Gateway.
     pub gateway: Option<NamespacedName>,
     /// The service port that the route forwards to, or `None` if the traffic ends at the route.
     pub backend: Option<BackendPort>,
@@ -27,14 +28,14 @@ pub struct NextHop {
 }
 
 impl Mesh {
-    /// Returns the backends to which routes send a connection. If the question has an HTTP request,
-    /// only the route that matches the request is followed. The request is matched without headers.
+    /// Returns the backends to which routes forward a traced connection. If the trace includes an
+    /// HTTP request, only the matching route is used. The request is matched without headers.
     pub(super) fn next_hops(&self, question: &Question) -> Vec<NextHop> {
         let Some(called) = self.called_port(question) else {
             return Vec::new();
         };
 
-        let tables = RouteTables::new(&self.records.routing);
+        // Split the HTTP request, if there is one, into the parts that routes match on.
         let (target, authority) = match &question.request {
             Some(Request::Http {
                 method,
@@ -61,40 +62,38 @@ impl Mesh {
             }
         });
 
-        // Use the routes of the Gateway behind the service, or else the routes of the service itself.
+        self.hops_of_routes(&question.sender, &called, request.as_ref(), &authority)
+    }
+
+    /// Returns up to [`MAX_HOPS`] distinct backends of the routes that apply to the service port
+    /// `called`, or a failed hop if no route matches. `authority` is the request's `Host` header.
+    fn hops_of_routes(
+        &self,
+        sender: &Sender,
+        called: &BackendPort,
+        request: Option<&RoutedRequest<'_>>,
+        authority: &str,
+    ) -> Vec<NextHop> {
+        // Use the routes of the Gateway behind the service, or else the service's own routes.
+        let tables = RouteTables::new(&self.records.routing);
         let mut gateways = self.records.routing.gateways.iter();
         let gateway = gateways.find(|(name, gateway)| {
             name.namespace == called.service.namespace
                 && gateway.service == called.service.name.as_str()
         });
-        let port = if called.is_udp {
-            ListenerPort::Udp(called.port)
-        } else {
-            ListenerPort::Tcp(called.port)
-        };
-        let (owner, routes): (_, Vec<&RouteTable>) = match (gateway, &question.sender) {
-            (Some((name, _)), _) => {
-                let host_listener = request.and_then(|_| tables.listener(name, port, &host));
-                let is_used = |protocol| request.is_none() || protocol == ListenerProtocol::Tcp;
-                let port_listeners = tables
-                    .listeners(name, port)
-                    .filter(|routed| is_used(routed.listener.protocol));
-                (
-                    format!("Gateway {name}"),
-                    port_listeners
-                        .chain(host_listener)
-                        .map(|listener| &listener.routes)
-                        .collect(),
-                )
-            }
-            (None, Sender::Pod(pod)) => match tables.of_service(&called, Some(&pod.namespace)) {
+        let (owner, routes) = match (gateway, sender) {
+            (Some((name, _)), _) => (
+                format!("Gateway {name}"),
+                gateway_routes(&tables, name, called, request),
+            ),
+            (None, Sender::Pod(pod)) => match tables.of_service(called, Some(&pod.namespace)) {
                 Some(routes) => (format!("service {}", called.service), vec![routes]),
                 None => return Vec::new(),
             },
             (None, Sender::Node) => return Vec::new(),
         };
 
-        let entries: Vec<_> = match &request {
+        let entries: Vec<_> = match request {
             Some(request) => routes
                 .iter()
                 .filter_map(|routes| routes.find(request, |_| None))
@@ -124,12 +123,14 @@ impl Mesh {
             }];
         }
 
-        let mut seen = BTreeSet::new();
+        // Deduplicate the hops by backend, or by message if a hop has no backend.
+        let mut seen_hops = BTreeSet::new();
         let hops = entries
             .into_iter()
-            .flat_map(|entry| hops_of_rule(entry, &owner, &advice, request.as_ref(), &authority));
-        let hops = hops
-            .filter(|hop| seen.insert(hop.backend.clone().ok_or_else(|| hop.step.text.clone())));
+            .flat_map(|entry| hops_of_rule(entry, &owner, &advice, request, authority));
+        let hops = hops.filter(|hop| {
+            seen_hops.insert(hop.backend.clone().ok_or_else(|| hop.step.text.clone()))
+        });
         hops.take(MAX_HOPS)
             .map(|hop| NextHop {
                 gateway: gateway.clone(),
@@ -138,6 +139,8 @@ impl Mesh {
             .collect()
     }
 
+    /// Returns the service port that a traced connection goes to. Returns `None` if the destination
+    /// is not a service port, or if the cluster has neither routes nor Gateways.
     fn called_port(&self, question: &Question) -> Option<BackendPort> {
         let (name, service) = match &question.destination {
             _ if self.records.routing.routes.is_empty()
@@ -170,7 +173,59 @@ impl Mesh {
     }
 }
 
-/// Returns one hop for each backend of a route rule. `authority` is the request's `Host` header.
+/// Returns the route tables of a Gateway's listeners on the called port. For an HTTP request, only
+/// TCP listeners and the listener for the request's host are used.
+fn gateway_routes<'a>(
+    tables: &'a RouteTables,
+    gateway: &NamespacedName,
+    called: &BackendPort,
+    request: Option<&RoutedRequest<'_>>,
+) -> Vec<&'a RouteTable> {
+    let port = if called.is_udp {
+        ListenerPort::Udp(called.port)
+    } else {
+        ListenerPort::Tcp(called.port)
+    };
+    let host_listener = request.and_then(|request| tables.listener(gateway, port, request.host));
+    let port_listeners = tables
+        .listeners(gateway, port)
+        .filter(|routed| request.is_none() || routed.listener.protocol == ListenerProtocol::Tcp);
+
+    port_listeners
+        .chain(host_listener)
+        .map(|listener| &listener.routes)
+        .collect()
+}
+
+/// Formats an HTTP request as the backend receives it, after a route's host and path rewrites.
+fn rewritten_request(entry: &RouteEntry, request: &RoutedRequest<'_>, authority: &str) -> String {
+    let RoutedRequest {
+        method,
+        path,
+        query,
+        ..
+    } = *request;
+    let rewrite = entry
+        .rule()
+        .filters
+        .as_ref()
+        .map(|filters| &filters.rewrite);
+    let host = rewrite
+        .and_then(|rewrite| rewrite.hostname.as_deref())
+        .unwrap_or(authority);
+    let path = changed_path(
+        path,
+        rewrite.and_then(|rewrite| rewrite.path.as_ref()),
+        &entry.condition().path.value,
+    );
+
+    let scheme = if host.is_empty() { "" } else { "http://" };
+    let separator = if query.is_empty() { "" } else { "?" };
+    format!("{method} {scheme}{host}{path}{separator}{query}")
+}
+
+/// Returns one trace hop for each backend of a route rule. A redirect or an invalid backend ends the
+/// trace. `owner` names the route's Gateway or service, and `authority` is the `Host` header.
 fn hops_of_rule(
     entry: &RouteEntry,
     owner: &str,
@@ -206,28 +261,7 @@ fn hops_of_rule(
         ))];
     }
 
-    let rewrite = rule.filters.as_ref().map(|filters| &filters.rewrite);
-    let request = request.map(
-        |RoutedRequest {
-             method,
-             path,
-             query,
-             ..
-         }| {
-            let host = rewrite
-                .and_then(|rewrite| rewrite.hostname.as_deref())
-                .unwrap_or(authority);
-            let path = changed_path(
-                path,
-                rewrite.and_then(|rewrite| rewrite.path.as_ref()),
-                &entry.condition().path.value,
-            );
-            let scheme = if host.is_empty() { "" } else { "http://" };
-            let separator = if query.is_empty() { "" } else { "?" };
-            format!("{method} {scheme}{host}{path}{separator}{query}")
-        },
-    );
-
+    let request = request.map(|request| rewritten_request(entry, request, authority));
     if rule.backends.is_empty() {
         return vec![invalid_hop()];
     }

@@ -1,4 +1,4 @@
-//! The verdict of the policies on a connection, with its reasons and the rule that is missing.
+//! Explains the policy verdict on a traced connection, and suggests a rule that would allow it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ use crate::{Mesh, PolicyLookup, PolicyName};
 /// that adding it does not isolate any other pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MissingRule {
-    /// The direction that the rule is about, from the perspective of its pods.
+    /// Whether the suggested rule is an ingress or an egress rule of the pods that it selects.
     pub direction: Direction,
     pub cluster: String,
     pub namespace: String,
@@ -91,7 +91,7 @@ impl Mesh {
         Some(self.policy_step(maps, &HOST, &host, direction, packet, peer))
     }
 
-    /// The name of a pod, or of the node.
+    /// Returns the name of a pod, or of this node, as shown in trace messages.
     fn subject_name(&self, pod: &NamespacedName) -> String {
         if *pod == *HOST {
             format!("node {}", self.local.node)
@@ -100,7 +100,8 @@ impl Mesh {
         }
     }
 
-    /// Checks the policies of a pod of this node. `peer` is the identity of the other side.
+    /// Checks a packet against a local pod's policies, and describes the verdict as a trace step.
+    /// `peer` is the security identity of the other end of the connection.
     pub(super) fn policy_step(
         &self,
         maps: &impl LiveMaps,
@@ -144,15 +145,15 @@ impl Mesh {
                 kind,
                 format!("{subject} always accepts connections of its own node"),
             ),
-            Ok(true) => Step::passed(
+            Ok(passes_by_audit) if passes_by_audit => Step::passed(
                 kind,
                 format!("{names} deny it, but audit mode lets it through"),
             ),
-            Ok(false) if policies.is_empty() => Step::passed(
+            Ok(_) if policies.is_empty() => Step::passed(
                 kind,
                 format!("no policy restricts {} of {subject}", kind.name()),
             ),
-            Ok(false) => Step::passed(kind, format!("allowed by {names}")),
+            Ok(_) => Step::passed(kind, format!("allowed by {names}")),
             Err(reason) => {
                 let (text, obstacle) = self.denial(pod, &lookup, reason, policies);
                 Step {
@@ -162,6 +163,39 @@ impl Mesh {
                 }
             }
         }
+    }
+
+    /// Returns the `toFQDNs` selector that allows a packet to the external host `name`. Returns
+    /// `None` if there is no such selector, or if other rules already decide the packet's verdict.
+    fn allowing_name_selector(
+        &self,
+        maps: &impl LiveMaps,
+        endpoint: &Endpoint,
+        packet: &FirstPacket,
+        name: &str,
+        peer: u32,
+    ) -> Option<u32> {
+        // The policy check returns `Ok(true)` if the packet passes only because of audit mode.
+        let check = |peer| {
+            packet.check(
+                maps,
+                endpoint,
+                Direction::Egress,
+                peer,
+                self.identity_bits(),
+            )
+        };
+        let is_external = peer == identity::WORLD || peer >= identity::FIRST_LOCAL;
+        let needs_selector =
+            is_external && matches!(check(peer), Err(Reason::POLICY_DENIED) | Ok(true));
+        if !needs_selector {
+            return None;
+        }
+
+        self.policies
+            .matching_selectors(endpoint.egress, name)
+            .into_iter()
+            .find(|selector| check(*selector) == Ok(false))
     }
 
     /// Checks a pod's DNS policies for `name`. Also returns the peer to use in the egress check: a
@@ -175,23 +209,8 @@ impl Mesh {
         name: &str,
         peer: u32,
     ) -> (u32, Option<Step>) {
-        let check = |peer| {
-            packet.check(
-                maps,
-                endpoint,
-                Direction::Egress,
-                peer,
-                self.identity_bits(),
-            )
-        };
         let may_ask = self.policies.allows_query(endpoint.egress, name);
-        let selectors = self.policies.matching_selectors(endpoint.egress, name);
-        let is_outside = peer == identity::WORLD || peer >= identity::FIRST_LOCAL;
-        let needs_selector =
-            is_outside && matches!(check(peer), Err(Reason::POLICY_DENIED) | Ok(true));
-        let selector = selectors
-            .into_iter()
-            .find(|selector| needs_selector && check(*selector) == Ok(false));
+        let selector = self.allowing_name_selector(maps, endpoint, packet, name, peer);
 
         let advice = format!("allow {name} in rules.dns of the egress rule for the DNS server");
         let step = match may_ask {
@@ -201,17 +220,18 @@ impl Mesh {
             )),
             Some(false) if endpoint.flags & Endpoint::AUDIT != 0 => Some(Step::passed(
                 StepKind::Dns,
-                format!("no rule for DNS allows {name}, but audit mode lets it through"),
+                format!("no DNS rule allows {name}, but audit mode lets it through"),
             )),
             Some(false) => Some(Step::failed(
                 StepKind::Dns,
                 None,
-                format!("no rule for DNS allows {pod} to ask for {name}"),
+                format!("no DNS rule allows {pod} to ask for {name}"),
                 advice,
             )),
+            // A pod without DNS rules fails this step only if it relies on a `toFQDNs` rule.
             None => selector.map(|_| {
                 let text = format!(
-                    "{pod} has no rule for DNS, so the node does not learn the addresses of {name}"
+                    "{pod} has no DNS rule, so the node does not learn the addresses of {name}"
                 );
                 Step::failed(StepKind::Dns, None, text, advice)
             }),
@@ -219,8 +239,74 @@ impl Mesh {
         (selector.unwrap_or(peer), step)
     }
 
-    /// Explains why policies deny a connection. Returns the text of the step and its obstacle.
+    /// Explains why policies deny a traced connection. Returns the message for the user, and the
+    /// responsible policies with advice. Special causes are checked before a missing allow rule.
     fn denial(
+        &self,
+        pod: &NamespacedName,
+        lookup: &PolicyLookup,
+        reason: Reason,
+        policies: Vec<PolicyName>,
+    ) -> (String, Obstacle) {
+        let local = &self.local.cluster;
+        let subject = self.subject_name(pod);
+        let names = list(&policies);
+        let obstacle = |policies: Vec<PolicyName>, advice: String| Obstacle {
+            reason: Some(reason),
+            policies,
+            advice,
+            ..Obstacle::default()
+        };
+
+        if policies.is_empty() {
+            let text =
+                format!("the node does not know the labels of {pod} yet, and blocks it until then");
+            return (
+                text,
+                obstacle(policies, format!("clusterctl status {local}")),
+            );
+        }
+
+        let unusable = self.policies.unusable(pod);
+        if !unusable.is_empty() {
+            let text = format!(
+                "{} cannot be evaluated, and therefore blocks {subject}",
+                list(&unusable)
+            );
+            let advice = format!("clusterctl status {local} lists the reason");
+            return (text, obstacle(unusable, advice));
+        }
+
+        // A policy that exceeds its namespace's budget may have a rule for this connection, so
+        // report the budget instead of suggesting a new rule.
+        let refused = self.policies.refused(pod);
+        if let Some(policy) = refused.iter().find(|policy| policies.contains(policy)) {
+            let text =
+                format!("{policy} exceeds a budget of its namespace, and therefore allows nothing");
+            let advice = format!("clusterctl status {local} names the budget");
+            return (text, obstacle(policies, advice));
+        }
+
+        if reason == Reason::POLICY_DENIED_BY_DENYLIST {
+            let advice =
+                format!("a deny rule wins over all others: change {names} in cluster {local}");
+            return (format!("denied by {names}"), obstacle(policies, advice));
+        }
+
+        if reason == Reason::AUTHENTICATION_REQUIRED {
+            let advice =
+                format!("let the rules with authentication in cluster {local} select only pods");
+            let text =
+                format!("{subject} requires mTLS at this port, and only pods have certificates");
+            return (text, obstacle(policies, advice));
+        }
+
+        self.default_denial(pod, lookup, reason, policies)
+    }
+
+    /// Explains that a connection is denied because no rule allows it. The result includes the rule
+    /// that comes closest to matching, and a suggested rule that would allow the connection.
+    fn default_denial(
         &self,
         pod: &NamespacedName,
         lookup: &PolicyLookup,
@@ -235,74 +321,6 @@ impl Mesh {
             "egress"
         };
         let names = list(&policies);
-        let obstacle = |advice: String| Obstacle {
-            reason: Some(reason),
-            advice,
-            ..Obstacle::default()
-        };
-
-        if policies.is_empty() {
-            let text =
-                format!("the node does not know the labels of {pod} yet, and blocks it until then");
-            return (text, obstacle(format!("clusterctl status {local}")));
-        }
-
-        let unusable = self.policies.unusable(pod);
-        if !unusable.is_empty() {
-            let text = format!(
-                "{} cannot be evaluated, and therefore blocks {subject}",
-                list(&unusable)
-            );
-            let advice = format!("clusterctl status {local} lists the reason");
-            return (
-                text,
-                Obstacle {
-                    policies: unusable,
-                    ..obstacle(advice)
-                },
-            );
-        }
-
-        // A refused policy may well have a rule for this connection, so advice about a missing rule would mislead.
-        let refused = self.policies.refused(pod);
-        if let Some(policy) = refused.iter().find(|policy| policies.contains(policy)) {
-            let text =
-                format!("{policy} exceeds a budget of its namespace, and therefore allows nothing");
-            let advice = format!("clusterctl status {local} names the budget");
-            return (
-                text,
-                Obstacle {
-                    policies,
-                    ..obstacle(advice)
-                },
-            );
-        }
-
-        if reason == Reason::POLICY_DENIED_BY_DENYLIST {
-            let advice =
-                format!("a deny rule wins over all others: change {names} in cluster {local}");
-            return (
-                format!("denied by {names}"),
-                Obstacle {
-                    policies,
-                    ..obstacle(advice)
-                },
-            );
-        }
-
-        if reason == Reason::AUTHENTICATION_REQUIRED {
-            let advice =
-                format!("let the rules with authentication in cluster {local} select only pods");
-            let text =
-                format!("{subject} requires mTLS at this port, and only pods have certificates");
-            return (
-                text,
-                Obstacle {
-                    policies,
-                    ..obstacle(advice)
-                },
-            );
-        }
 
         let labels = self.identity_labels(lookup.peer);
         let shift = self.identity_bits();
@@ -310,7 +328,7 @@ impl Mesh {
             let cluster = self.cluster_name(lookup.peer >> shift);
             let address = IpAddr::from(lookup.peer_address);
             format!(
-                "no rule allows it: of {address}, the node knows only the cluster, {cluster}, and not the pod"
+                "no rule allows it: the node knows only that {address} is in cluster {cluster}, and not which pod it is"
             )
         } else {
             format!(
@@ -328,10 +346,11 @@ impl Mesh {
             policies,
             nearest: self.policies.nearest_rule(pod, lookup, labels, local),
             missing_rule,
-            ..obstacle(format!(
+            reason: Some(reason),
+            advice: format!(
                 "allow it in cluster {local}: {}",
                 port_text(lookup.protocol, port(lookup))
-            ))
+            ),
         };
         (text, obstacle)
     }

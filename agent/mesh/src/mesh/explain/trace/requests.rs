@@ -1,4 +1,4 @@
-//! The verdict of the proxy on a connection with mTLS, and on a request.
+//! Traces the checks that the proxy performs on a connection: mTLS and L7 policies.
 
 use landbridge_bpf_maps::{Direction, Endpoint, Reason, identity};
 use landbridge_bpf_verdict::identity::{cluster_of, is_allocated};
@@ -89,7 +89,8 @@ impl Mesh {
         Some((set, set.find(&lookup, &[], self.identity_bits())?))
     }
 
-    /// Checks a request against the layer 7 rules of a pod. Returns `None` if no such rule applies to the connection.
+    /// Checks a request against a pod's L7 rules, and describes the verdict as a trace step. Without
+    /// a request, the step lists what the rules allow. Returns `None` if no L7 rule applies.
     fn request_step(
         &self,
         endpoint: &Endpoint,
@@ -115,20 +116,7 @@ impl Mesh {
             );
         }
 
-        let mut rules: Vec<String> = lists
-            .iter()
-            .flat_map(|list| describe(&list.rules))
-            .collect();
-        if rules.len() > MAX_LISTED {
-            let more = rules.drain(MAX_LISTED..).count();
-            rules.push(format!("{more} more"));
-        }
-        let rules = if rules.is_empty() {
-            "nothing".to_owned()
-        } else {
-            format!("only: {}", rules.join("; "))
-        };
-
+        let rules = summarize(&lists);
         let Some(request) = request else {
             return passed(format!("the proxy allows {rules}"));
         };
@@ -144,7 +132,23 @@ impl Mesh {
             ));
         }
 
-        let advice = match request {
+        let obstacle = Obstacle {
+            reason: Some(Reason::POLICY_DENIED),
+            policies: lists.iter().filter_map(|list| list.policy()).collect(),
+            advice: self.denied_request_advice(request, &lists),
+            ..Obstacle::default()
+        };
+        let text = format!("no rule allows {request}. The proxy allows {rules}");
+        Some(Step {
+            kind: StepKind::Proxy,
+            text,
+            obstacle: Some(obstacle),
+        })
+    }
+
+    /// Returns advice on how to allow a request that none of the given L7 rules allows.
+    fn denied_request_advice(&self, request: &Request, lists: &[&RuleList]) -> String {
+        match request {
             Request::Http { target, .. } if RequestTarget::new(target).is_none() => {
                 "change the path: it is invalid or ambiguous, so that no rule can allow it"
                     .to_owned()
@@ -160,19 +164,25 @@ impl Mesh {
                 "add it to rules.http in cluster {}; a path has to match as a whole, with the query",
                 self.local.cluster
             ),
-        };
-        let obstacle = Obstacle {
-            reason: Some(Reason::POLICY_DENIED),
-            policies: lists.iter().filter_map(|list| list.policy()).collect(),
-            advice,
-            ..Obstacle::default()
-        };
-        let text = format!("no rule allows {request}. The proxy allows {rules}");
-        Some(Step {
-            kind: StepKind::Proxy,
-            text,
-            obstacle: Some(obstacle),
-        })
+        }
+    }
+}
+
+/// Summarizes for a trace message what L7 rules allow, listing at most [`MAX_LISTED`] rules.
+fn summarize(lists: &[&RuleList]) -> String {
+    let mut rules: Vec<String> = lists
+        .iter()
+        .flat_map(|list| describe(&list.rules))
+        .collect();
+    if rules.len() > MAX_LISTED {
+        let more = rules.drain(MAX_LISTED..).count();
+        rules.push(format!("{more} more"));
+    }
+
+    if rules.is_empty() {
+        "nothing".to_owned()
+    } else {
+        format!("only: {}", rules.join("; "))
     }
 }
 
