@@ -88,11 +88,11 @@ pub struct Mesh {
     /// The epochs, which are markers in a cluster's stream of records. They identify the nodes that
     /// may still attribute a reused address to its previous pod.
     epochs: Epochs,
-    /// The drains and traffic shares that operators have set.
+    /// The drains and traffic shifts with which operators move service traffic away from backends.
     traffic: Traffic,
-    /// The backends that have recently become healthy.
+    /// The backends that have recently become healthy, and whose traffic is still ramping up.
     slow_start: SlowStart,
-    /// The numbers of the other nodes in the `NODES` map.
+    /// The index of each other node in the `NODES` map.
     numbers: NodeNumbers,
     /// What has changed since the map contents were last computed, or `None` if everything has to
     /// be recomputed.
@@ -100,24 +100,25 @@ pub struct Mesh {
     /// Whether the external addresses of a service may have changed since the last call of
     /// [`Mesh::take_external_change`].
     are_external_ranges_changed: bool,
-    /// Whether the reported problems may be outdated until everything is recomputed.
+    /// Whether the list of problems in the agent's status may be outdated until all map contents
+    /// are recomputed.
     has_old_problems: bool,
 }
 
 /// The records that have been read from this cluster's store.
 #[derive(Clone, Debug)]
 struct StoreRecords {
-    /// Whether all keys of the store are currently known.
+    /// Whether the agent currently has a complete copy of the store's keys.
     complete: bool,
     /// Whether the store has been read completely at least once.
     was_complete: bool,
     /// The nodes, identities, IPs and shared services of this cluster.
     own: Records,
-    /// Which records in `own` are hidden from other clusters.
+    /// Tracks which of this cluster's records are private, and so hidden from other clusters.
     private_keys: PrivateKeys,
     /// The configuration and records of the other clusters.
     peers: BTreeMap<ClusterName, Peer>,
-    /// The peers whose records may be outdated.
+    /// The remote clusters whose cached records may be outdated.
     stale_peers: BTreeSet<ClusterName>,
     /// The pods of this cluster.
     pods: BTreeMap<NamespacedName, LocalPod>,
@@ -138,7 +139,8 @@ struct StoreRecords {
     routing: Arc<Routing>,
     /// The nodes whose agents are running and serve Gateways.
     gateway_leases: BTreeSet<ObjectName>,
-    /// The keys with rejected values, except for the keys that [`Records`] tracks itself.
+    /// The store keys whose values were rejected, each with its error. Keys whose rejection
+    /// [`Records`] tracks itself are not included.
     rejected: BTreeMap<String, ApplyError>,
 }
 
@@ -172,7 +174,7 @@ struct Observations {
     node_addresses: BTreeSet<IpAddr>,
     /// The pods of this node, by address.
     endpoints: BTreeMap<IpAddr, LocalEndpoint>,
-    /// The pods on this node that have no endpoint.
+    /// The pods on this node that Landbridge does not manage, because another CNI connects them.
     unmanaged: UnmanagedPods,
     /// Which nodes answer health probes.
     reachability: Reachability,
@@ -198,7 +200,8 @@ struct Caches {
     block_users: BlockUsers,
     /// The service ports that routes refer to, computed on first use.
     route_needs: OnceLock<RouteNeeds>,
-    /// The topology of this cluster alone, against which other clusters' records are checked.
+    /// The nodes and addresses of this cluster alone, used to detect records of other clusters that
+    /// claim a local address.
     own_topology: Option<Topology>,
     /// The nodes and address owners from which the map contents were last computed.
     last_topology: Option<Topology>,
@@ -218,10 +221,10 @@ struct Peer {
 }
 
 impl Mesh {
-    /// Creates a mesh without records.
+    /// Creates the mesh state before any store records have been read.
     ///
-    /// Nodes in the `actual` maps keep their numbers, so that a restart of the agent changes
-    /// nothing.
+    /// `actual` holds the current contents of the BPF maps. Nodes keep their indexes in the `NODES`
+    /// map, so that an agent restart does not change the maps.
     pub fn new(local: LocalNode, settings: MeshSettings, actual: &MapContents) -> Self {
         let in_use_at_start = actual
             .services
@@ -294,12 +297,16 @@ impl Mesh {
         self.records.complete
     }
 
-    /// Sets the pods of this node by address.
+    /// Replaces the pods of this node, keyed by IP address, and marks the map entries that depend
+    /// on them for recomputation.
     pub fn set_endpoints(&mut self, endpoints: BTreeMap<IpAddr, LocalEndpoint>) {
         let endpoints = endpoints
             .into_iter()
             .map(|(ip, endpoint)| (ip.to_canonical(), endpoint))
             .collect();
+
+        // During a CNI migration, whether the node translates service addresses can depend on
+        // whether it has pods. Recompute everything if that changes.
         let served_before = self.serves();
         let old_endpoints = std::mem::replace(&mut self.observed.endpoints, endpoints);
         if served_before != self.serves() {
@@ -316,6 +323,8 @@ impl Mesh {
                 .extend(changed_endpoints.map(|(ip, _)| ip));
         }
 
+        // Keep a copy of each local pod's record, because the store may delete the record before
+        // the pod has terminated.
         let pods: BTreeSet<_> = self
             .observed
             .endpoints
@@ -339,6 +348,9 @@ impl Mesh {
     /// Sets the measured quality of the paths to reachable nodes. Returns whether it has changed.
     pub fn set_path_quality(&mut self, quality: &PathQuality) -> bool {
         let mut quality = quality.clone();
+
+        // Treat the paths to clusters that already had backends in the maps at startup as verified,
+        // so that an agent restart does not take these backends out of use.
         let was_in_use = |peer: &Peer| {
             peer.records
                 .id()
@@ -355,7 +367,7 @@ impl Mesh {
         }
 
         if self.records.complete {
-            // Forget disconnected clusters, so that a cluster that reconnects counts as a new peer.
+            // Forget disconnected clusters, so that their paths are verified again on reconnecting.
             let ids: BTreeSet<u16> = self
                 .records
                 .peers
@@ -411,8 +423,8 @@ impl Mesh {
         has_changed
     }
 
-    /// Sets the time in milliseconds since 1970. Shares of traffic depend on it while an operator shifts traffic,
-    /// and after a backend has become healthy.
+    /// Sets the current time in milliseconds since the Unix epoch. It drives gradual traffic shifts
+    /// and the slow start of backends that have just become healthy.
     pub fn set_time(&mut self, now: i64) {
         let was_set_back = now < self.traffic.now();
         if self.traffic.set_time(now) {
@@ -447,7 +459,8 @@ impl Mesh {
         .min()
     }
 
-    /// Global services whose preferred clusters do not get all new connections from this node.
+    /// Returns the global services that are failing over: this node sends some or all of their new
+    /// connections to clusters other than the preferred clusters.
     pub const fn failovers(&self) -> &BTreeMap<NamespacedName, FailoverReport> {
         &self.caches.services_in_maps.failovers
     }
@@ -457,16 +470,20 @@ impl Mesh {
         &self.caches.services_in_maps.without_backends
     }
 
-    /// Returns one problem for each cluster and reason for which records were rejected.
+    /// Summarizes the rejected store records as one problem per cluster and rejection reason, with
+    /// the number of records and an example key.
     fn rejected_record_problems(&self) -> impl Iterator<Item = Problem> {
         let mut rejected: BTreeMap<(ClusterName, &'static str), (usize, String)> = BTreeMap::new();
         let mut count = |cluster: &ClusterName, reason, key: &str| {
-            let entry = rejected
+            let (record_count, _example_key) = rejected
                 .entry((cluster.clone(), reason))
                 .or_insert_with(|| (0, key.to_owned()));
-            entry.0 += 1;
+            *record_count += 1;
         };
+
         for (key, reason) in &self.records.rejected {
+            // Attribute a rejected cluster configuration to the cluster that it describes, and any
+            // other key to the local cluster.
             let cluster = cluster_of_config_key(key.as_bytes());
             count(
                 cluster.as_ref().unwrap_or(&self.local.cluster),
@@ -495,6 +512,7 @@ impl Mesh {
     /// Returns all current problems: rejected store records, and everything that had to be ignored
     /// when the map contents were last computed.
     pub fn problems(&self) -> Vec<Problem> {
+        // A configured cluster without an assigned ID has lost that ID to another cluster.
         let id_conflicts = self
             .records
             .peers
@@ -556,19 +574,20 @@ impl Mesh {
             .map(landbridge_kvstore_schema::DnsPattern::as_str)
     }
 
-    /// The record of this node.
+    /// Returns this node's record from the store, if the record is known.
     pub fn own_node(&self) -> Option<&Node> {
         self.records.own.nodes().get(&self.local.node)
     }
 
-    /// This node with its addresses.
+    /// Returns this node's name and addresses, or `None` if its record is missing or has no usable
+    /// address.
     pub fn this_node(&self) -> Option<MeshNode> {
         self.own_node()
             .and_then(|node| MeshNode::new(&self.local.cluster, self.local.id, node))
     }
 
-    /// Returns all other nodes that are not ignored. The nodes of this cluster come first, followed
-    /// by the nodes of the other clusters in the order of the cluster names.
+    /// Returns all other nodes, except for nodes without a usable, unique address. The nodes of this
+    /// cluster come first, followed by the other clusters in name order.
     pub fn remote_nodes(&self) -> Vec<MeshNode> {
         self.other_nodes(&self.current_topology())
             .cloned()
@@ -643,8 +662,8 @@ impl Mesh {
             .applied_drains(&self.records.services, &actual.services)
     }
 
-    /// Returns the generation of this cluster's drains and the affected backends on this node, or
-    /// `None` if there are no drains.
+    /// Returns the backends on this node that operators have drained, with the version of the drain
+    /// configuration. Returns `None` if this cluster has no drains.
     pub fn drained_backends(&self) -> Option<DrainedBackends> {
         let topology = self.caches.last_topology.as_ref()?;
         let no_peers = BTreeMap::new();
@@ -690,12 +709,12 @@ impl Mesh {
         )
     }
 
-    /// Number of identity bits below the cluster ID.
+    /// Returns how many low bits of a security identity precede the bits that hold the cluster ID.
     pub(crate) const fn identity_bits(&self) -> u32 {
         self.local.id.max_clusters().local_bits()
     }
 
-    /// The records of all clusters: first this cluster, then others by name.
+    /// Returns the store records of each cluster: this cluster first, then the others in name order.
     fn clusters(&self) -> impl Iterator<Item = (&ClusterName, &Records)> {
         let peers = self
             .records
@@ -759,7 +778,7 @@ impl Mesh {
             .into_iter()
             .chain(nodes.filter(|(cluster, _, node)| !is_this_node(cluster, node)));
 
-        // Without an IPv4 address, this node can send tunnels to IPv6 addresses only.
+        // If this node has no IPv4 address, its tunnels must use the IPv6 addresses of other nodes.
         let prefers_ipv6 = self.this_node().is_some_and(|node| node.underlay.is_ipv6());
         Topology::new(
             &self.local.cluster,

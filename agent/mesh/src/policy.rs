@@ -6,24 +6,27 @@
 //!        └─ CIDRs ─────► numbers for CIDRs (`address_rules`) ──┘
 //! ```
 //!
-//! - Without a policy for a direction, everything is allowed there. Otherwise only what a rule allows, and no
-//!   rule denies.
-//! - Pods with the same rules share a rule set, also for different directions.
-//! - A pod gets empty rule sets, which allow nothing, if its labels are unknown, because any policy may
-//!   select it. The same applies if a policy that may select it cannot be read (`subject`) or has no room in
-//!   the maps (`map_limits`), because this policy may deny what others allow. The pod's own node can still
-//!   reach it.
-//! - Selectors match labels of pods. Nodes and the world have no labels: rules select them by entity, and the
-//!   world also by CIDR.
-//! - A rule set has its own CIDRs in `IP_BLOCKS`, so that the policies of other pods do not change it. A CIDR in a Kubernetes
-//!   policy also selects pods and nodes.
-//! - A rule that denies pods by labels also denies those whose identity is unknown, in the clusters that it may select. The map
-//!   then lists the known identities of these clusters.
-//! - The node itself is one more subject while a host policy selects it (`hosts`).
-//! - A rule with mTLS also adds keys to the rule sets of the pods at the other end (`authentication`).
-//! - Ports by name are resolved for each pod (`named_ports`).
-//! - Selectors may use labels that identities leave out: pods with different ones have their own rule sets, and rules name such
-//!   peers by address (`peer_addresses`).
+//! A *subject* is a group of local pods with the same rules.
+//!
+//! - If no policy selects a pod in a direction, all traffic in that direction is allowed.
+//!   Otherwise, traffic is allowed only if a rule allows it and no rule denies it.
+//! - Pods with the same rules share a rule set, even across directions.
+//! - A pod whose labels are unknown gets empty rule sets, which allow nothing, because any policy
+//!   may select it. The same applies if a policy that may select the pod cannot be decoded
+//!   (`subject`) or does not fit into the maps (`maps::limits`), because that policy may deny what
+//!   other policies allow. The pod's own node can still reach it.
+//! - Selectors match pod labels. Nodes and external addresses have no labels, so rules select them
+//!   by entity. External addresses can also be selected by CIDR.
+//! - Each rule set has its own CIDRs in `IP_BLOCKS`, so that the policies of other pods do not
+//!   affect it. A CIDR in a Kubernetes policy also selects pods and nodes.
+//! - A rule that denies pods by label also denies pods with an unknown identity, in all clusters
+//!   that it may select. The policy map then lists the known identities of these clusters.
+//! - The node itself is an additional subject while a host policy selects it (`hosts`).
+//! - An mTLS rule also adds entries to the rule sets of the pods at the other end of the connection
+//!   (`authentication`).
+//! - Named ports are resolved for each pod (`named_ports`).
+//! - Selectors may use labels that are not part of identities. Pods that differ in such labels get
+//!   separate rule sets, and rules match such peers by address (`peer_addresses`).
 
 mod address_rules;
 mod authentication;
@@ -106,15 +109,15 @@ pub(crate) struct Policies {
     /// The IP families of local pods ([`PolicyContext::pod_families`]) for which the rules in
     /// `resolved` were computed.
     pod_families: IpFamilies,
-    /// The selectors of the rules in `resolved`.
+    /// A cache of the identities that each label selector in the resolved policy rules matches.
     selectors: SelectorCache,
-    /// The identities that the selectors in `by_address` match, considering only their conditions
-    /// on identity labels.
+    /// For policies that match peers by address, a cache of the identities that each selector may
+    /// match. Only conditions on identity labels are considered.
     selectors_by_address: SelectorCache,
     /// A cache of the policies that select each subject (group of local pods with the same rules).
     /// A node has few subjects, but a cluster may have many policies.
     selected: BTreeMap<Subject, SelectedPolicies>,
-    /// Policies that have changed since `selected` was updated.
+    /// The policies that have changed since they were last matched against the local pods.
     changed: BTreeSet<NamespacedName>,
     /// The subject (group of pods with the same rules) of each local pod, as of the last
     /// [`Policies::rule_sets_of`].
@@ -123,11 +126,12 @@ pub(crate) struct Policies {
     active: BTreeMap<Subject, ActivePolicies>,
     /// The ports of destination pods that egress rules refer to by name.
     receivers: Receivers,
-    /// Identities for the CIDRs in rules for this node's pods.
+    /// The security identities assigned to the CIDRs that the rules of this node's pods refer to.
     pub(crate) cidr_identities: CidrIdentities,
     pub(crate) authentication: Authentication,
     rule_sets: RuleSets,
-    /// The identities listed in the policy map, for each cluster whose unknown pods a rule denies.
+    /// The identities that the policy map lists as known, by cluster. A cluster has such a list only
+    /// if a deny rule also applies to its pods with unknown identities.
     known: BTreeMap<ClusterName, BTreeSet<u32>>,
 }
 
@@ -139,7 +143,8 @@ struct SelectedPolicies {
     names: BTreeSet<NamespacedName>,
 }
 
-/// The rules of a policy; `None` for a direction without rules.
+/// A policy's ingress and egress rules, with selectors resolved to identities. A direction is `None`
+/// if the policy has no rules for it.
 #[derive(Clone, Debug, Default)]
 struct ResolvedPolicy {
     ingress: Option<RuleSet>,
@@ -158,16 +163,16 @@ pub(crate) struct IpFamilies {
     pub(crate) ipv6: bool,
 }
 
-/// Clusters and identities that selectors can match.
+/// The mesh state against which policies are resolved: clusters, identities, pods and backends.
 pub(crate) struct PolicyContext<'a> {
     pub(crate) local: &'a LocalNode,
-    /// Pods and other records of this cluster.
+    /// The pods of the local cluster, by namespace and name.
     pub(crate) pods: &'a BTreeMap<NamespacedName, LocalPod>,
     pub(crate) records: &'a Records,
-    /// Records of other clusters.
+    /// The node, identity, IP and service records of each remote cluster.
     pub(crate) peers: BTreeMap<&'a ClusterName, &'a Records>,
     pub(crate) topology: &'a Topology,
-    /// Addresses of the backends of services in rules, see [`Policies::refer_to`].
+    /// The backend addresses of each service that a policy rule [refers to](Policies::refer_to).
     pub(crate) backends: BTreeMap<&'a NamespacedName, BTreeSet<IpAddr>>,
     /// Whether pods of this node have IPv4 and IPv6 addresses.
     pub(crate) pod_families: IpFamilies,
@@ -175,7 +180,7 @@ pub(crate) struct PolicyContext<'a> {
 }
 
 impl<'a> PolicyContext<'a> {
-    /// The records of all clusters.
+    /// Returns the store records of each cluster, starting with the local cluster.
     fn all_records(&self) -> impl Iterator<Item = (&'a ClusterName, &'a Records)> {
         let peers = self
             .peers
@@ -185,7 +190,7 @@ impl<'a> PolicyContext<'a> {
     }
 }
 
-/// The rule sets of a pod.
+/// The IDs of a pod's ingress and egress rule sets, with hints that speed up rule lookups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EndpointRules {
     pub(crate) ingress: PolicySet,
@@ -198,12 +203,14 @@ pub(crate) struct EndpointRules {
 }
 
 impl Policies {
-    /// Returns what the rules of a pod depend on, as of the last [`Policies::rule_sets_of`].
+    /// Returns the identity, named ports and labels that determine a pod's policy rules, as of the
+    /// last [`Policies::rule_sets_of`].
     pub(crate) fn subject(&self, pod: &NamespacedName) -> Option<&Subject> {
         self.subjects.get(pod)
     }
 
-    /// Returns the rules for the proxy, for these entries of `ENDPOINTS`.
+    /// Returns the L7 and mTLS rules that the proxy enforces, together with the pods in `endpoints`
+    /// that use these rules.
     pub(crate) fn proxy_rules(
         &self,
         endpoints: &BTreeMap<Address, Endpoint>,
@@ -267,7 +274,7 @@ impl Policies {
             .find(|selector| proxy_rules::number_of(selector) == number)
     }
 
-    /// Whether a pod that comes, goes or changes may have an effect on egress rules with port names.
+    /// Whether adding, removing or changing a pod may affect egress rules that use named ports.
     pub(crate) fn depend_on(
         &self,
         cluster: &ClusterName,
@@ -299,7 +306,8 @@ impl Policies {
             .any(|policy| peer_addresses::depend_on(policy, labels, owner))
     }
 
-    /// Whether these labels of an identity matter for pods of this node, or for peers that rules name by address.
+    /// Whether policy rules depend on an identity's labels, because a local pod has the identity or
+    /// because a rule may match its pods by address.
     pub(crate) fn need_labels_of(&self, identity: NumericIdentity, labels: &Labels) -> bool {
         self.subjects
             .values()
@@ -334,15 +342,17 @@ impl Policies {
             || self.known.contains_key(cluster)
     }
 
-    /// Notes that rules [depend on](Self::depend_on) a changed record of a cluster.
+    /// Records that a store record of `cluster` has changed which policy rules
+    /// [depend on](Self::depend_on), such as a pod with named ports.
     pub(crate) fn note_cluster(&mut self, cluster: &ClusterName) {
         self.receivers.note_cluster(cluster);
     }
 
-    /// Sets a policy, or deletes it if there is no value.
+    /// Adds or updates a policy from its store record, or deletes the policy if `value` is `None`.
     ///
     /// # Errors
-    /// [`RecordError`] if it cannot be read. All pods that it may select are blocked until its key changes.
+    /// [`RecordError`] if the policy cannot be decoded. All pods that it may select are then blocked
+    /// until its record changes.
     pub(crate) fn apply(
         &mut self,
         name: NamespacedName,
@@ -380,7 +390,8 @@ impl Policies {
         self.receivers = Receivers::default();
     }
 
-    /// Returns the rule sets of the pods of this node, and their entries in the maps.
+    /// Compiles the policies into rule sets for `pods` and for the node itself. Returns the rule set
+    /// IDs of each subject (a group of pods with the same rules), and the BPF map entries.
     ///
     /// A pod with unknown labels gets empty rule sets, which allow nothing.
     pub(crate) fn rule_sets_of(
@@ -391,74 +402,25 @@ impl Policies {
         self.peer_problems.clear();
         self.resolve_peer_addresses(context);
 
-        let selectors = self
-            .records
-            .values()
-            .map(|policy| &policy.subject)
-            .chain(self.unreadable.values());
-        self.subjects = named_ports::subjects(pods, self.records.values(), selectors);
-        self.subjects.extend(
-            self.host_subject(context)
-                .map(|subject| (HOST.clone(), subject)),
-        );
-
-        let identities = context.records.identities();
+        // Find the policies that select each group of pods, and resolve their rules.
+        self.update_subjects(pods, context);
         let no_labels = Labels::default();
-        let labels = |subject: &Subject| {
-            if subject.is_host() {
-                Some(&no_labels)
-            } else {
-                identities.get(&subject.identity)
-            }
-        };
-        let subjects: BTreeMap<Subject, Option<&Labels>> = self
-            .subjects
-            .values()
-            .map(|subject| (subject.clone(), labels(subject)))
-            .collect();
+        let subjects = self.subjects_with_labels(context.records, &no_labels);
         self.update_selected(&subjects);
-
-        let applying: BTreeSet<_> = self
-            .selected
-            .values()
-            .flat_map(|selected| &selected.names)
-            .collect();
-        self.resolved.retain(|name, _| applying.contains(name));
-        let applying = applying
-            .into_iter()
-            .filter_map(|name| self.records.get_key_value(name));
-        let applying: Vec<_> = applying.collect();
-        self.selectors.retain(
-            &applying
-                .iter()
-                .flat_map(|(_, policy)| selectors_of(policy))
-                .collect(),
-        );
-
-        let has_other_receivers = self
-            .receivers
-            .update(applying.iter().map(|(_, policy)| *policy), context);
-        let has_other_families =
-            std::mem::replace(&mut self.pod_families, context.pod_families) != context.pod_families;
-        let problems = applying
-            .iter()
-            .filter_map(|(name, policy)| context.receiver_problem(name, policy, &self.receivers));
-        self.peer_problems.extend(problems);
+        self.refresh_caches(context);
         self.without_room.clear();
-        if has_other_receivers || has_other_families {
-            self.resolved.clear();
-        }
-
         self.active = subjects
             .iter()
             .filter(|(_, labels)| labels.is_some())
             .map(|(subject, _)| (subject.clone(), self.selecting(subject, context)))
             .collect();
 
+        // Merge each group's policies, and assign IDs to the resulting rule sets and their CIDRs.
         let merged = self.merge_within_limits(subjects.keys(), context);
-        let used = merged.values().flat_map(ResolvedPolicy::rule_sets);
-        self.cidr_identities = CidrIdentities::new(used.clone().flat_map(RuleSet::cidrs).collect());
-        self.rule_sets.assign(used.cloned());
+        let used_sets = merged.values().flat_map(ResolvedPolicy::rule_sets);
+        self.cidr_identities =
+            CidrIdentities::new(used_sets.clone().flat_map(RuleSet::cidrs).collect());
+        self.rule_sets.assign(used_sets.cloned());
 
         let rules_by_subject = merged
             .iter()
@@ -469,7 +431,79 @@ impl Policies {
         (rules_by_subject, rule_maps)
     }
 
-    /// Updates `records` with the current addresses of the peers that are matched by address.
+    /// Groups the local pods by the properties that determine their policy rules. The node itself
+    /// forms an additional group if a host policy selects it.
+    fn update_subjects(
+        &mut self,
+        pods: &BTreeMap<NamespacedName, LocalPod>,
+        context: &PolicyContext<'_>,
+    ) {
+        let selectors = self
+            .records
+            .values()
+            .map(|policy| &policy.subject)
+            .chain(self.unreadable.values());
+        self.subjects = named_ports::subjects(pods, self.records.values(), selectors);
+        self.subjects.extend(
+            self.host_subject(context)
+                .map(|subject| (HOST.clone(), subject)),
+        );
+    }
+
+    /// Returns the identity labels of each group of local pods, or `None` for a group whose labels
+    /// are not known yet. The node itself is given `host_labels`.
+    fn subjects_with_labels<'a>(
+        &self,
+        records: &'a Records,
+        host_labels: &'a Labels,
+    ) -> BTreeMap<Subject, Option<&'a Labels>> {
+        let mut subjects = BTreeMap::new();
+        for subject in self.subjects.values() {
+            let labels = if subject.is_host() {
+                Some(host_labels)
+            } else {
+                records.identities().get(&subject.identity)
+            };
+            subjects.insert(subject.clone(), labels);
+        }
+        subjects
+    }
+
+    /// Drops the cached rules and selectors of policies that no longer select a local pod. Drops all
+    /// cached rules if the named ports of destination pods or the local IP families have changed.
+    fn refresh_caches(&mut self, context: &PolicyContext<'_>) {
+        let used_policies: BTreeSet<_> = self
+            .selected
+            .values()
+            .flat_map(|selected| &selected.names)
+            .collect();
+        self.resolved.retain(|name, _| used_policies.contains(name));
+        let used_policies = used_policies
+            .into_iter()
+            .filter_map(|name| self.records.get_key_value(name));
+        let used_policies: Vec<_> = used_policies.collect();
+        self.selectors.retain(
+            &used_policies
+                .iter()
+                .flat_map(|(_, policy)| selectors_of(policy))
+                .collect(),
+        );
+
+        let has_other_receivers = self
+            .receivers
+            .update(used_policies.iter().map(|(_, policy)| *policy), context);
+        let has_other_families =
+            std::mem::replace(&mut self.pod_families, context.pod_families) != context.pod_families;
+        let problems = used_policies
+            .iter()
+            .filter_map(|(name, policy)| context.receiver_problem(name, policy, &self.receivers));
+        self.peer_problems.extend(problems);
+        if has_other_receivers || has_other_families {
+            self.resolved.clear();
+        }
+    }
+
+    /// Rewrites the policies that match peers by address, so that they list the current addresses.
     fn resolve_peer_addresses(&mut self, context: &PolicyContext<'_>) {
         for (name, policy) in &self.by_address {
             let (resolved, problem) = peer_addresses::with_addresses(
@@ -486,7 +520,7 @@ impl Policies {
         }
     }
 
-    /// Returns the rule set IDs and lookup hints for a subject's merged policy.
+    /// Returns the rule set IDs and lookup hints for the merged policies of a group of pods.
     fn endpoint_rules(&self, policy: &ResolvedPolicy) -> EndpointRules {
         let ingress = policy.ingress.as_ref();
         let egress = policy.egress.as_ref();
@@ -524,30 +558,21 @@ impl Policies {
             );
         }
 
+        // Block the pods whose policy CIDRs do not fit into the CIDR map.
         for subject in
             self.without_room_of(&merged, |rules| rules.cidrs().len(), limits.policy_cidrs())
         {
             merged.insert(subject.clone(), self.block(&subject, cidr_map));
         }
 
-        // Reserve map entries for the list of known identities. Deny rules also match unlisted
-        // identities, so they would otherwise deny too much in all namespaces.
-        let denied = denied_clusters(
-            merged
-                .values()
-                .flat_map(ResolvedPolicy::rule_sets)
-                .flat_map(RuleSet::keys),
-            context,
-        );
-        let known_identities: usize = denied
-            .iter()
-            .map(|(_, records)| records.identities().len())
-            .sum();
-        let room = limits.policy - known_identities.min(limits.policy / 2);
+        // Block the pods whose rules do not fit into the policy map.
+        let room = room_for_rules(&merged, context);
         for subject in self.without_room_of(&merged, RuleSet::len, room) {
             merged.insert(subject.clone(), self.block(&subject, policy_map));
         }
 
+        // Use the remaining space for the entries that mTLS rules add at the other end of a
+        // connection.
         let used_entries: usize = merged
             .values()
             .flat_map(ResolvedPolicy::rule_sets)
@@ -591,8 +616,8 @@ impl Policies {
             .collect()
     }
 
-    /// Adds the keys of known identities until the map is full. Deny rules treat the identities
-    /// that do not fit as unknown.
+    /// Lists the known identities in the policy map, for each cluster whose unknown pods a rule
+    /// denies. If the map fills up, deny rules treat the remaining identities as unknown.
     fn add_known_identities(
         &mut self,
         entries: &mut BTreeMap<PolicyKey, PolicyEntry>,
@@ -621,27 +646,17 @@ impl Policies {
     }
 
     /// Finds the policies that select each subject, which is a group of local pods with the same
-    /// rules.
+    /// rules. Where possible, the previous result is reused and only changed policies are rechecked.
     fn update_selected(&mut self, subjects: &BTreeMap<Subject, Option<&Labels>>) {
         let changed = std::mem::take(&mut self.changed);
         let mut previous_selection = std::mem::take(&mut self.selected);
         // If many policies have changed, a full scan is faster than looking up each of them.
         let are_many_new = changed.len() > self.records.len() / 8;
 
-        let selector_of = |name: &NamespacedName| {
-            let readable = self.records.get(name).map(|policy| &policy.subject);
-            readable.or_else(|| self.unreadable.get(name))
-        };
-        let all_selectors = || {
-            let readable = self
-                .records
-                .iter()
-                .map(|(name, policy)| (name, &policy.subject));
-            readable.chain(&self.unreadable)
-        };
-
-        let selected = subjects.iter().filter_map(|(subject, labels)| {
-            let labels = (*labels)?;
+        for (subject, labels) in subjects {
+            let Some(labels) = *labels else {
+                continue;
+            };
             let selects = |selector: &Selector| {
                 if subject.is_host() {
                     selector.selects_node(&subject.labels)
@@ -650,39 +665,52 @@ impl Policies {
                 }
             };
 
-            let known = previous_selection
+            let reusable_selection = previous_selection
                 .remove(subject)
-                .filter(|known| known.labels == *labels && !are_many_new);
-            let names = if let Some(SelectedPolicies { mut names, .. }) = known {
+                .filter(|selection| selection.labels == *labels && !are_many_new);
+            let names = if let Some(SelectedPolicies { mut names, .. }) = reusable_selection {
                 names.retain(|name| !changed.contains(name));
                 names.extend(
                     changed
                         .iter()
-                        .filter(|name| selector_of(name).is_some_and(selects))
+                        .filter(|name| self.subject_selector(name).is_some_and(selects))
                         .cloned(),
                 );
                 names
             } else {
-                all_selectors()
+                self.subject_selectors()
                     .filter(|(_, selector)| selects(selector))
                     .map(|(name, _)| name.clone())
                     .collect()
             };
 
-            Some((
+            self.selected.insert(
                 subject.clone(),
                 SelectedPolicies {
                     labels: labels.clone(),
                     names,
                 },
-            ))
-        });
-        let selected = selected.collect();
-        self.selected = selected;
+            );
+        }
     }
 
-    /// Returns the policies that select a subject, which is a group of local pods with the same
-    /// rules.
+    /// Returns the selector for the pods that a policy applies to, even if the policy is unreadable.
+    fn subject_selector(&self, name: &NamespacedName) -> Option<&Selector> {
+        let readable = self.records.get(name).map(|policy| &policy.subject);
+        readable.or_else(|| self.unreadable.get(name))
+    }
+
+    /// Returns every policy, readable or not, with the selector for the pods that it applies to.
+    fn subject_selectors(&self) -> impl Iterator<Item = (&NamespacedName, &Selector)> {
+        let readable = self
+            .records
+            .iter()
+            .map(|(name, policy)| (name, &policy.subject));
+        readable.chain(&self.unreadable)
+    }
+
+    /// Returns the resolved rules of the policies that select a subject, which is a group of local
+    /// pods with the same rules.
     ///
     /// A policy that cannot be decoded or does not fit into the maps blocks all traffic of these
     /// pods, so the other policies do not matter.
@@ -698,11 +726,13 @@ impl Policies {
 
         let mut resolved = ActivePolicies::new();
         for (name, policy) in names().filter_map(|name| self.records.get_key_value(name)) {
-            let names = named_ports::ingress_names([policy].into_iter());
+            // Resolved rules depend on the pod's named ports that the policy's ingress rules use, so
+            // cache the rules per set of these ports.
+            let port_names = named_ports::ingress_names([policy].into_iter());
             let ports = subject
                 .ports
                 .iter()
-                .filter(|port| names.contains(port.name.as_str()));
+                .filter(|port| port_names.contains(port.name.as_str()));
             let ports: BTreeSet<NamedPort> = ports.cloned().collect();
             let by_ports = self.resolved.entry(name.clone()).or_default();
             let rules = by_ports.entry(ports).or_insert_with_key(|ports| {
@@ -710,6 +740,7 @@ impl Policies {
                     .resolve(name, policy, ports, &self.receivers, &mut self.selectors)
                     .map(Arc::new)
             });
+
             if let Some(rules) = rules {
                 resolved.push((name.clone(), Arc::clone(rules)));
             } else {
@@ -741,7 +772,8 @@ impl Policies {
         ResolvedPolicy::deny_all()
     }
 
-    /// Problems with policies that allow less than they should.
+    /// Returns a problem for each policy that allows less traffic than it should, for example
+    /// because it cannot be decoded or does not fit into the maps.
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
         let unreadable = self.unreadable.keys();
         let without_room = self.without_room.iter();
@@ -759,7 +791,27 @@ impl Policies {
     }
 }
 
-/// The selectors of peers in the rules of a policy.
+/// Returns how many policy map entries are available for rules. Up to half of the map is reserved
+/// for the list of known identities: deny rules also match unlisted identities, so an incomplete
+/// list would deny too much in all namespaces.
+fn room_for_rules(
+    merged: &BTreeMap<Subject, ResolvedPolicy>,
+    context: &PolicyContext<'_>,
+) -> usize {
+    let rules = merged
+        .values()
+        .flat_map(ResolvedPolicy::rule_sets)
+        .flat_map(RuleSet::keys);
+    let known_identities: usize = denied_clusters(rules, context)
+        .iter()
+        .map(|(_, records)| records.identities().len())
+        .sum();
+
+    let map_size = context.limits.policy;
+    map_size - known_identities.min(map_size / 2)
+}
+
+/// Returns the label selectors with which a policy's rules match peer pods.
 fn selectors_of(policy: &Policy) -> impl Iterator<Item = &Selector> {
     let peers = peer_addresses::rules(policy)
         .filter_map(PolicyRule::own_peers)
@@ -770,7 +822,7 @@ fn selectors_of(policy: &Policy) -> impl Iterator<Item = &Selector> {
     })
 }
 
-/// The peer in rules that stands for the pods of a cluster whose identity is unknown.
+/// Returns the pseudo-identity with which rules match a cluster's pods whose identity is unknown.
 fn unknown_pods_of(cluster: ClusterId) -> u32 {
     identity::FIRST_UNKNOWN_POD + u32::from(cluster.get())
 }
@@ -807,14 +859,14 @@ impl ResolvedPolicy {
         self.ingress.iter().chain(&self.egress)
     }
 
-    /// Number of rules and CIDRs in both directions.
+    /// Returns the total number of rules and CIDRs in the policy's ingress and egress rule sets.
     fn len(&self) -> usize {
         self.rule_sets()
             .map(|rules| rules.len() + rules.by_address.len())
             .sum()
     }
 
-    /// Rule sets without rules, which deny everything.
+    /// Returns a policy with empty ingress and egress rule sets, which denies all traffic.
     fn deny_all() -> Self {
         Self {
             ingress: Some(RuleSet::default()),
@@ -824,9 +876,11 @@ impl ResolvedPolicy {
     }
 }
 
-/// Merges the rules of policies. Denies everything if the policies are unknown.
+/// Merges the policies of a pod into one rule set per direction. A direction allows unmatched
+/// traffic only if all policies for that direction do. If `policies` is `None`, because the pod's
+/// labels are unknown, all traffic is denied.
 ///
-/// Returns `None` as soon as there are more than `limit` rules, which have no room in the map.
+/// Returns `None` as soon as there are more than `limit` rules, which would not fit into the map.
 fn merge(policies: Option<&ActivePolicies>, limit: usize) -> Option<ResolvedPolicy> {
     let Some(policies) = policies else {
         return Some(ResolvedPolicy::deny_all());

@@ -13,7 +13,7 @@ use crate::policy::{HOST, PolicyExplanation, PolicyLookup};
 use crate::records::IpOwner;
 use crate::{MeshNode, NodeRef};
 
-/// Name of the object that an address belongs to.
+/// The pod, node, service or external host that an IP address belongs to, for display to users.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum AddressName {
     Pod {
@@ -22,7 +22,7 @@ pub enum AddressName {
         pod: Option<NamespacedName>,
     },
     Node(NodeRef),
-    /// A service of this cluster.
+    /// The address belongs to a service of the local cluster.
     Service(NamespacedName),
     /// An address outside the mesh that lies in a CIDR which a policy refers to.
     Range(IpPrefix),
@@ -179,6 +179,7 @@ impl Mesh {
             .collect()
     }
 
+    /// Returns the pod or node that owns an address, or `None` if the address is outside the mesh.
     fn owner_name(&self, address: IpAddr) -> Option<AddressName> {
         if let Some(endpoint) = self.observed.endpoints.get(&address) {
             let cluster = self.local.cluster.clone();
@@ -195,8 +196,8 @@ impl Mesh {
             .as_ref()
             .and_then(|topology| topology.node_with(address))
         else {
-            // An address outside of all pod CIDRs belongs to the first cluster with a record for it, as in
-            // the maps.
+            // Attribute an address outside all pod CIDRs to the first cluster that has an IP record
+            // for it, as the ipcache does.
             let mut owners = self
                 .clusters()
                 .filter_map(|(cluster, records)| Some((cluster, records.ips().get(&key)?)));
@@ -211,6 +212,7 @@ impl Mesh {
             return Some(AddressName::Node(node.name.clone()));
         }
 
+        // The address lies in a node's pod CIDR, so look up the pod in that node's cluster.
         let cluster = &node.name.cluster;
         let records = self
             .clusters()

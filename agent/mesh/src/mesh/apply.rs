@@ -6,7 +6,7 @@ use std::sync::Arc;
 use landbridge_kvstore_schema::{
     Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, Epoch, GatewayLease,
     IpOrPrefix, KeyError, Keyspace, Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod,
-    LocalService, NamespacedName, NumericIdentity, RecordName, RetiredKeys, RoutingKey,
+    LocalService, NamespacedName, NumericIdentity, ObjectName, RecordName, RetiredKeys, RoutingKey,
     ServiceCidrs, TrustBundle, cluster_of_config_key,
 };
 
@@ -17,7 +17,7 @@ use crate::address_ranges::Range;
 use crate::nodes::topology::{Claim, MeshNode, Topology};
 use crate::records::{Records, own_record, set_record};
 
-/// The key prefixes that agents read.
+/// The prefixes of the store keys that agents read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum KeyPrefix {
     State,
@@ -68,10 +68,12 @@ impl Mesh {
             None => Ok(()),
         };
         if value.is_none() {
-            // The deletion of an invalid key is not an error.
+            // Ignore errors for a deleted key, because an invalid key no longer matters once it is
+            // gone.
             return Ok(());
         }
 
+        // Remember the error for `Mesh::problems`, unless that method already finds it elsewhere.
         applied.inspect_err(|error| {
             let is_counted_elsewhere = match error {
                 ApplyError::Record(_) => {
@@ -105,12 +107,16 @@ impl Mesh {
         let Some(name) = parse_record_name(&keyspace, key)? else {
             return Ok(());
         };
-        if !self.records.private_keys.update(
-            &name,
-            layout,
-            value.is_some(),
-            self.records.own.contains(&name),
-        ) {
+
+        // A record can briefly have both a public and a private key. Ignore the deletion of one key
+        // while the other key remains.
+        let key_exists = value.is_some();
+        let was_known = self.records.own.contains(&name);
+        let must_apply = self
+            .records
+            .private_keys
+            .update(&name, layout, key_exists, was_known);
+        if !must_apply {
             return Ok(());
         }
 
@@ -118,6 +124,7 @@ impl Mesh {
             self.caches.own_topology = None;
         }
 
+        // Compare the state before and after the update, to find the map entries to recompute.
         let cluster = self.local.cluster.clone();
         let old_backend_node = self.backend_node(&cluster, &name);
         let was_in_rules = self.is_in_rules(&cluster, &name);
@@ -127,20 +134,19 @@ impl Mesh {
         Ok(applied?)
     }
 
-    /// Applies a change of a record that is cached from another cluster.
+    /// Applies a change to a remote cluster's record that is cached in the local store, and marks
+    /// the affected map entries for recomputation. Fails if the record is invalid or claims an
+    /// address of the local cluster.
     fn apply_cached(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
         if let Some(peer) = Epoch::peer_of(key) {
             return self.epochs.apply_copy(peer, key, value);
         }
 
-        // The key has the format `cilium/cache/<kind>/v1/<cluster>/…`.
+        // Extract the cluster name from the key `cilium/cache/<kind>/v1/<cluster>/…`.
         let Some(cluster) = key.split('/').nth(4) else {
             return Ok(());
         };
-        let cluster = ClusterName::new(cluster).map_err(|_| ApplyError::Name {
-            key: key.to_owned(),
-            part: "cluster",
-        })?;
+        let cluster = cluster_in_key(key, cluster)?;
         if cluster == self.local.cluster {
             return Err(ApplyError::OwnCluster {
                 key: key.to_owned(),
@@ -152,6 +158,8 @@ impl Mesh {
             return Ok(());
         };
 
+        // Compare the state before and after the update, to find the map entries to recompute. Do
+        // so even if the new value is invalid, because the record then counts as absent.
         let old_backend_node = self.backend_node(&cluster, &name);
         let was_in_rules = self.is_in_rules(&cluster, &name);
         let applied = self.peer(&cluster).records.apply(name.clone(), value);
@@ -182,8 +190,8 @@ impl Mesh {
             .transpose();
         let config = decoded.as_ref().ok().and_then(Option::as_ref);
 
-        // If the configuration of this cluster disappears, its nodes remain, so they keep their
-        // encryption mode.
+        // Keep the local cluster's encryption mode if its configuration disappears, because its
+        // nodes still exist.
         if config.is_some() || cluster != self.local.cluster {
             self.set_encryption(
                 &cluster,
@@ -205,6 +213,7 @@ impl Mesh {
         self.update_synced_clusters();
         self.forget_if_empty(&cluster);
 
+        // Report a decoding error or a cluster ID conflict only now that the state is updated.
         let Some(ClusterConfig { id, .. }) = decoded? else {
             return Ok(());
         };
@@ -253,104 +262,111 @@ impl Mesh {
         self.caches.synced_clusters = synced.map(|(cluster, _)| cluster.clone()).collect();
     }
 
-    /// Applies a change of a key under `landbridge/local`.
+    /// Applies a change to a store key under `landbridge/local`, by passing it to the handler for
+    /// its kind of record. Unknown keys are ignored.
     fn apply_local(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
         let parsed_key = LandbridgeKey::parse(key.as_bytes())?;
         if parsed_key == ServiceCidrs::key() {
-            self.recompute();
-            let decoded = value
-                .map(|value| ServiceCidrs::decode(key, value))
-                .transpose()?;
-            let record = decoded.unwrap_or_default();
-            self.records.service_cidrs = record.cidrs;
-            self.records.load_balancer_pool = record.load_balancer_pool;
-            return Ok(());
+            return self.apply_service_cidrs(key, value);
         }
-
         if parsed_key == RetiredKeys::key() {
-            self.recompute();
-            self.encryption.retired = value
-                .map(|value| RetiredKeys::decode(key, value))
-                .transpose()?
-                .unwrap_or_default();
-            return Ok(());
+            return self.apply_retired_keys(key, value);
         }
-
         if parsed_key == ClientTraffic::key() {
-            let applied = set_record(key, value, |clients| {
-                self.traffic.set_clients(clients.unwrap_or_default());
-            });
-            self.note_traffic();
-            return Ok(applied?);
+            return self.apply_client_traffic(key, value);
         }
-
         if let Some(node) = GatewayLease::node_of(key) {
-            if value.is_some() {
-                self.records.gateway_leases.insert(node);
-            } else {
-                self.records.gateway_leases.remove(&node);
-            }
-            self.note_gateway_addresses();
+            self.apply_gateway_lease(node, value);
             return Ok(());
         }
 
         let segments: Vec<_> = parsed_key.segments().collect();
-        if let [
-            folder @ ("confirmations"
-            | "stale-peers"
-            | "peer-drains"
-            | "peer-trust-bundles"
-            | "peer-authentication-rules"),
-            peer,
-        ] = segments[..]
-        {
-            let peer = ClusterName::new(peer).map_err(|_| ApplyError::Name {
-                key: key.to_owned(),
-                part: "cluster",
-            })?;
-            return match folder {
-                "confirmations" => self.epochs.apply_confirmations(peer, key, value),
-                "stale-peers" => {
-                    self.set_stale(peer, value.is_some());
-                    Ok(())
-                }
-                "peer-drains" => self.apply_drains(&peer, key, value),
-                "peer-trust-bundles" => self.apply_trust_bundle(&peer, key, value),
-                _ => self.apply_authentication_rules(&peer, key, value),
-            };
-        }
-
-        if let ["prefilters", name] = segments[..] {
-            return self.apply_prefilter(name, key, value);
-        }
-
-        if segments.first() == Some(&"routing")
-            && let Some(name) = RoutingKey::parse(key)
-        {
-            self.caches.route_needs.take();
-            let is_gateway = matches!(name, RoutingKey::Gateway(_));
-            let applied = Arc::make_mut(&mut self.records.routing).apply(name, key, value);
-            if is_gateway {
-                self.note_gateway_addresses();
+        match segments[..] {
+            ["confirmations", peer] => {
+                self.epochs
+                    .apply_confirmations(cluster_in_key(key, peer)?, key, value)
             }
-            return Ok(applied?);
-        }
-
-        let [folder @ ("pods" | "services" | "policies"), namespace, name] = segments[..] else {
-            return Ok(());
-        };
-        let name = NamespacedName::new(namespace, name).map_err(|_| ApplyError::Name {
-            key: key.to_owned(),
-            part: "object",
-        })?;
-        match folder {
-            "pods" => self.apply_pod(name, key, value),
-            "services" => self.apply_service(&name, key, value),
-            _ => {
+            ["stale-peers", peer] => {
+                self.set_stale(cluster_in_key(key, peer)?, value.is_some());
+                Ok(())
+            }
+            ["peer-drains", peer] => self.apply_drains(&cluster_in_key(key, peer)?, key, value),
+            ["peer-trust-bundles", peer] => {
+                self.apply_trust_bundle(&cluster_in_key(key, peer)?, key, value)
+            }
+            ["peer-authentication-rules", peer] => {
+                self.apply_authentication_rules(&cluster_in_key(key, peer)?, key, value)
+            }
+            ["prefilters", name] => self.apply_prefilter(name, key, value),
+            ["routing", ..] => self.apply_routing(key, value),
+            ["pods", namespace, name] => {
+                self.apply_pod(object_in_key(key, namespace, name)?, key, value)
+            }
+            ["services", namespace, name] => {
+                self.apply_service(&object_in_key(key, namespace, name)?, key, value)
+            }
+            ["policies", namespace, name] => {
+                let name = object_in_key(key, namespace, name)?;
                 self.note_policies();
                 Ok(self.policies.apply(name, key, value)?)
             }
+            _ => Ok(()),
         }
+    }
+
+    /// Updates this cluster's service CIDRs and load balancer address pool from their store record.
+    fn apply_service_cidrs(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
+        self.recompute();
+        let decoded = value
+            .map(|value| ServiceCidrs::decode(key, value))
+            .transpose()?;
+        let record = decoded.unwrap_or_default();
+        self.records.service_cidrs = record.cidrs;
+        self.records.load_balancer_pool = record.load_balancer_pool;
+        Ok(())
+    }
+
+    /// Updates the retired WireGuard keys from their store record.
+    fn apply_retired_keys(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
+        self.recompute();
+        self.encryption.retired = value
+            .map(|value| RetiredKeys::decode(key, value))
+            .transpose()?
+            .unwrap_or_default();
+        Ok(())
+    }
+
+    fn apply_client_traffic(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
+        let applied = set_record(key, value, |clients| {
+            self.traffic.set_clients(clients.unwrap_or_default());
+        });
+        self.note_traffic();
+        Ok(applied?)
+    }
+
+    /// Records whether a node holds the lease which shows that its agent serves Gateways.
+    fn apply_gateway_lease(&mut self, node: ObjectName, value: Option<&[u8]>) {
+        if value.is_some() {
+            self.records.gateway_leases.insert(node);
+        } else {
+            self.records.gateway_leases.remove(&node);
+        }
+        self.note_gateway_addresses();
+    }
+
+    /// Applies a change to the store record of a Gateway, a route or a certificate.
+    fn apply_routing(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
+        let Some(name) = RoutingKey::parse(key) else {
+            return Ok(());
+        };
+
+        self.caches.route_needs.take();
+        let is_gateway = matches!(name, RoutingKey::Gateway(_));
+        let applied = Arc::make_mut(&mut self.records.routing).apply(name, key, value);
+        if is_gateway {
+            self.note_gateway_addresses();
+        }
+        Ok(applied?)
     }
 
     fn set_stale(&mut self, peer: ClusterName, is_stale: bool) {
@@ -386,6 +402,8 @@ impl Mesh {
         Ok(applied?)
     }
 
+    /// Applies a change to a service of the local cluster, and invalidates the state that depends
+    /// on its cluster IPs, external addresses and announced load balancer addresses.
     fn apply_service(
         &mut self,
         name: &NamespacedName,
@@ -414,6 +432,7 @@ impl Mesh {
                 .as_ref()
                 .map(|service| &service.external.addresses);
 
+        // Incremental map updates cannot handle changes to announced load balancer addresses.
         let announced = |service: Option<&LocalService>| {
             service.map(|service| service.external.announced.clone())
         };
@@ -430,6 +449,8 @@ impl Mesh {
         Ok(applied?)
     }
 
+    /// Applies a change to a pod of the local cluster. A pod whose security identity does not
+    /// belong to this cluster is rejected.
     fn apply_pod(
         &mut self,
         name: NamespacedName,
@@ -444,6 +465,8 @@ impl Mesh {
         let old_pod = self.records.pods.get(&name).cloned();
         let applied = own_record(&mut self.records.pods, name.clone(), key, value);
 
+        // Recompute the policy rules if they depend on the old or new version of the pod, or if the
+        // pod runs on this node.
         let mut pod_versions = old_pod.iter().chain(self.records.pods.get(&name));
         let is_in_rules = |pod: &LocalPod| {
             self.policies.depend_on(
@@ -473,15 +496,16 @@ impl Mesh {
             });
         }
 
+        // Keep a copy of a local pod's record, which may be deleted before the pod has terminated.
         if is_on_this_node {
             self.records.last_pods.insert(name, pod.clone());
         }
         Ok(())
     }
 
-    /// Reports records that claim an address of this cluster.
+    /// Returns an error if a remote cluster's record claims an address of the local cluster.
     ///
-    /// Such a record is kept but not used, because this cluster may release the address later.
+    /// Such a record is kept but not used, because the local cluster may release the address later.
     fn check_claim(
         &mut self,
         cluster: &ClusterName,
@@ -495,10 +519,36 @@ impl Mesh {
                 .nodes()
                 .values()
                 .map(|node| (&self.local.cluster, self.local.id, node));
-            Topology::new(&self.local.cluster, false, self.service_addresses(), nodes)
+            let prefers_ipv6 = false;
+            Topology::new(
+                &self.local.cluster,
+                prefers_ipv6,
+                self.service_addresses(),
+                nodes,
+            )
         });
 
-        let claims: Vec<IpOrPrefix> = match (name, self.records.peers.get(cluster)) {
+        let claims = self.claimed_addresses(cluster, name);
+        let conflict = claims.into_iter().find_map(|claim| {
+            match own_topology.claim(cluster, Range::prefix(claim.covered())) {
+                Claim::Foreign(owner) => Some((claim.to_string(), owner)),
+                Claim::Own(_) | Claim::Free => None,
+            }
+        });
+        self.caches.own_topology = Some(own_topology);
+
+        conflict.map_or(Ok(()), |(address, owner)| {
+            Err(ApplyError::Claim {
+                key: key.to_owned(),
+                address,
+                owner,
+            })
+        })
+    }
+
+    /// Returns the addresses and CIDRs that a remote cluster's IP, node or service record uses.
+    fn claimed_addresses(&self, cluster: &ClusterName, name: &RecordName) -> Vec<IpOrPrefix> {
+        match (name, self.records.peers.get(cluster)) {
             (RecordName::Ip(ip), _) => vec![*ip],
             (RecordName::Node(node), Some(Peer { records, .. })) => records
                 .id()
@@ -517,26 +567,11 @@ impl Mesh {
                 })
                 .unwrap_or_default(),
             _ => Vec::new(),
-        };
-
-        let conflict = claims.into_iter().find_map(|claim| {
-            match own_topology.claim(cluster, Range::prefix(claim.covered())) {
-                Claim::Foreign(owner) => Some((claim.to_string(), owner)),
-                Claim::Own(_) | Claim::Free => None,
-            }
-        });
-        self.caches.own_topology = Some(own_topology);
-
-        conflict.map_or(Ok(()), |(address, owner)| {
-            Err(ApplyError::Claim {
-                key: key.to_owned(),
-                address,
-                owner,
-            })
-        })
+        }
     }
 
-    /// Returns the entry of a peer, and creates it if the peer is unknown.
+    /// Returns the configuration and records of a remote cluster, which start out empty if the
+    /// cluster is new.
     fn peer(&mut self, cluster: &ClusterName) -> &mut Peer {
         self.records
             .peers
@@ -612,8 +647,9 @@ impl Mesh {
 pub(super) struct PrivateKeys(BTreeMap<RecordName, bool>);
 
 impl PrivateKeys {
-    /// Tracks that a key was written or deleted. `is_known` says whether the record existed before.
-    /// Returns `false` if a deletion must be ignored because the record still has its other key.
+    /// Tracks that a record's public or private store key was written or deleted. `is_known` says
+    /// whether the record existed before. Returns `false` if a deletion must be ignored because the
+    /// record still exists under its other key.
     fn update(&mut self, name: &RecordName, layout: Layout, exists: bool, is_known: bool) -> bool {
         if layout != Layout::Private {
             return self.0.get_mut(name).is_none_or(|is_public| {
@@ -630,7 +666,23 @@ impl PrivateKeys {
     }
 }
 
-/// Parses a key; `None` if it is outside of `keyspace`.
+/// Validates a cluster name that is part of the store key `key`.
+fn cluster_in_key(key: &str, cluster: &str) -> Result<ClusterName, ApplyError> {
+    ClusterName::new(cluster).map_err(|_| ApplyError::Name {
+        key: key.to_owned(),
+        part: "cluster",
+    })
+}
+
+/// Validates the namespace and name of a Kubernetes object that are part of the store key `key`.
+fn object_in_key(key: &str, namespace: &str, name: &str) -> Result<NamespacedName, ApplyError> {
+    NamespacedName::new(namespace, name).map_err(|_| ApplyError::Name {
+        key: key.to_owned(),
+        part: "object",
+    })
+}
+
+/// Parses a store key into the name of its record. Returns `None` if the key is outside `keyspace`.
 fn parse_record_name(keyspace: &Keyspace, key: &str) -> Result<Option<RecordName>, KeyError> {
     match keyspace.parse(key.as_bytes()) {
         Ok(name) => Ok(Some(name)),

@@ -10,10 +10,10 @@ use super::Mesh;
 use crate::records::set_record;
 use crate::{ApplyError, TrustDomain};
 
-/// The certificates that the node should have.
+/// The mTLS certificates that this node needs for its pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WantedCertificates {
-    /// For each numeric identity, one pod that has the identity.
+    /// The security identities that need a certificate, each with one local pod of that identity.
     pub pods: BTreeMap<u32, NamespacedName>,
     /// The signing CA in PEM format. It is empty until the cluster has published its CA.
     pub ca: String,
@@ -30,8 +30,8 @@ impl Mesh {
             .iter()
             .filter(|(_, pod)| rules.needs_certificate(pod))
         {
-            // The apiserver signs a certificate only for a pod that still has a record in the
-            // store.
+            // To represent an identity, prefer a pod that still has a store record, because the
+            // apiserver signs certificates only for such pods.
             if let Some(endpoint) = self.observed.endpoints.get(address)
                 && (self.records.pods.contains_key(&endpoint.pod)
                     || !pods.contains_key(&pod.identity))

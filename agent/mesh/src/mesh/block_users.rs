@@ -1,5 +1,5 @@
-//! An index of the peers that have records in each address block. It avoids looking up a changed
-//! address in every cluster.
+//! An index of the remote clusters that have IP records in each /16 or /64 address block. It avoids
+//! looking up a changed address in every cluster.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,8 @@ impl BlockUsers {
         users
     }
 
-    /// Updates the index after the record for `address` has changed in the `records` of `peer`.
+    /// Updates whether a remote cluster uses the /16 or /64 block of `address`, after the cluster's
+    /// IP record for that address has changed.
     pub(super) fn update(&mut self, peer: &ClusterName, records: &Records, address: IpAddr) {
         let users = self.0.entry(Range::block(address));
         if records.may_have(address) {
@@ -39,12 +40,12 @@ impl BlockUsers {
         }
     }
 
-    /// The peers that may have a record about `address`, ordered by name.
+    /// Returns the remote clusters that may have an IP record for `address`, in name order.
     pub(super) fn of(&self, address: IpAddr) -> impl Iterator<Item = &ClusterName> {
         self.0.get(&Range::block(address)).into_iter().flatten()
     }
 
-    /// The peers that may have a record about an address in `range`.
+    /// Returns the remote clusters that may have an IP record for an address in `range`.
     pub(super) fn within(&self, range: Range) -> BTreeSet<&ClusterName> {
         self.0
             .range(range.blocks())

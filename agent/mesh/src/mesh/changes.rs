@@ -21,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{
-    ClusterName, IpPrefix, LocalPod, LocalService, NamespacedName, NumericIdentity, PathFault,
-    RecordName,
+    ClusterName, IpOrPrefix, IpPrefix, LocalPod, LocalService, NamespacedName, NumericIdentity,
+    PathFault, RecordName,
 };
 
 use super::Mesh;
@@ -33,14 +33,15 @@ use crate::{NodeRef, PathQuality, Reachability};
 /// The inputs that have changed since the map contents were last computed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Changes {
-    /// The records of these remote nodes have changed.
+    /// The other nodes whose store records have changed since the last map update.
     pub(super) nodes: BTreeSet<NodeRef>,
     /// Whether the pods of this node, or anything that their policy rules depend on, have changed.
     pub(super) policies: bool,
     pub(super) all_services: bool,
     /// Addresses whose ipcache entry may have changed.
     pub(super) addresses: BTreeSet<IpAddr>,
-    /// Addresses that may have moved to a different node, which matters if they are backends.
+    /// The addresses that may have moved to a different node. Services with backends at these
+    /// addresses have to be recomputed.
     pub(super) moved: BTreeSet<IpPrefix>,
     pub(super) services: BTreeSet<NamespacedName>,
     /// The previous definitions of the services in which more than the backends has changed. The
@@ -140,8 +141,9 @@ impl Mesh {
         }));
     }
 
-    /// Marks for recomputation the map entries that depend on a changed record of `cluster`.
-    /// `old_node` is the result of [`Mesh::backend_node`] before the change.
+    /// Marks for recomputation the map entries that depend on a changed store record of `cluster`.
+    /// For an IP record, `old_node` is the state of the node that hosted the address before the
+    /// change (see [`Mesh::backend_node`]).
     pub(super) fn note_change(
         &mut self,
         cluster: &ClusterName,
@@ -173,10 +175,12 @@ impl Mesh {
                     .services
                     .insert(local_name(&self.records.services, service).clone());
             }
-            // Only policies depend on identities, see `is_in_rules`.
+            // These records need no map update here. Identities affect only policy rules, which
+            // `note_rules` handles.
             RecordName::EndpointSlice(_)
             | RecordName::ServiceExport(_)
             | RecordName::Identity(_) => {}
+            // An IP record for a whole CIDR, or this node's own record, needs a full recomputation.
             RecordName::Ip(_) | RecordName::Node(_) => self.recompute(),
         }
     }
@@ -212,41 +216,18 @@ impl Mesh {
         }
     }
 
-    /// Whether policy rules depend on a record. Label selectors are not considered here, because
-    /// [`Mesh::note_rules`] checks them.
+    /// Whether this node's policy rules depend on a store record, and must be recomputed when it
+    /// changes. Label selectors are not considered here, because [`Mesh::note_rules`] checks them.
     pub(super) fn is_in_rules(&self, cluster: &ClusterName, name: &RecordName) -> bool {
         match name {
             RecordName::Service(service) => self
                 .policies
                 .refer_to(local_name(&self.records.services, service)),
             RecordName::Node(_) => *cluster == self.local.cluster && self.policies.are_for_nodes(),
-            RecordName::Ip(ip) if *cluster == self.local.cluster => {
-                let pod = || {
-                    self.records
-                        .own
-                        .ips()
-                        .get(ip)?
-                        .pod()
-                        .and_then(|pod| self.records.pods.get(&pod))
-                };
-                self.policies.depend_on_addresses(cluster)
-                    || pod().is_some_and(|pod| self.needs_address_of(pod))
-            }
-            RecordName::Ip(ip) => {
-                let Some(records) = self.records.peers.get(cluster).map(|peer| &peer.records)
-                else {
-                    return false;
-                };
-                let Some(owner) = records.ips().get(ip) else {
-                    return false;
-                };
-                let labels = records.identities().get(&owner.identity);
-                self.policies
-                    .depend_on(cluster, owner.identity, owner.named_ports())
-                    || labels.is_some_and(|labels| self.policies.need_remote_address(labels, owner))
-            }
-            // Skip the check if the rules will be recomputed anyway. During the initial list, it
-            // would otherwise run for every identity.
+            RecordName::Ip(ip) if *cluster == self.local.cluster => self.is_local_ip_in_rules(ip),
+            RecordName::Ip(ip) => self.is_remote_ip_in_rules(cluster, ip),
+            // Do not match an identity's labels against the policies if the rules will be
+            // recomputed anyway. The initial sync would otherwise do so for every identity.
             RecordName::Identity(identity) if !self.needs_policies() => {
                 let labels = self
                     .records_of(cluster)
@@ -257,7 +238,36 @@ impl Mesh {
         }
     }
 
-    /// Whether rules need the address of a pod of this cluster.
+    /// Whether policy rules depend on the local cluster's IP record for `ip`.
+    fn is_local_ip_in_rules(&self, ip: &IpOrPrefix) -> bool {
+        let pod = || {
+            self.records
+                .own
+                .ips()
+                .get(ip)?
+                .pod()
+                .and_then(|pod| self.records.pods.get(&pod))
+        };
+        self.policies.depend_on_addresses(&self.local.cluster)
+            || pod().is_some_and(|pod| self.needs_address_of(pod))
+    }
+
+    /// Whether policy rules depend on the named ports or the address of a remote cluster's pod.
+    fn is_remote_ip_in_rules(&self, cluster: &ClusterName, ip: &IpOrPrefix) -> bool {
+        let Some(records) = self.records.peers.get(cluster).map(|peer| &peer.records) else {
+            return false;
+        };
+        let Some(owner) = records.ips().get(ip) else {
+            return false;
+        };
+
+        let labels = records.identities().get(&owner.identity);
+        self.policies
+            .depend_on(cluster, owner.identity, owner.named_ports())
+            || labels.is_some_and(|labels| self.policies.need_remote_address(labels, owner))
+    }
+
+    /// Whether any policy rule matches the given pod of this cluster by its IP address.
     pub(super) fn needs_address_of(&self, pod: &LocalPod) -> bool {
         let labels = self
             .records
@@ -267,7 +277,8 @@ impl Mesh {
         labels.is_some_and(|labels| self.policies.need_address_of(labels, pod))
     }
 
-    /// Records a change of a service of this cluster.
+    /// Marks a changed service of the local cluster for recomputation, together with the policy
+    /// rules and other services that may depend on it.
     pub(super) fn note_service(
         &mut self,
         name: &NamespacedName,
@@ -278,14 +289,15 @@ impl Mesh {
         };
 
         let new_service = self.records.services.get(name);
-        changes.policies |= self.policies.refer_to(name)
-            || self.policies.are_for_nodes() && *name == *KUBERNETES_API;
+        let affects_host_firewall = self.policies.are_for_nodes() && *name == *KUBERNETES_API;
+        changes.policies |= self.policies.refer_to(name) || affects_host_firewall;
         changes.all_services |= [old_service, new_service]
             .into_iter()
             .flatten()
             .any(|service| self.caches.services_in_maps.has_external_backend(service));
         changes.services.insert(name.clone());
 
+        // If more than the backends has changed, remember the definition that the maps still hold.
         let without_backends = |service: &LocalService| LocalService {
             backends: BTreeMap::new(),
             more_backends: BTreeMap::new(),
@@ -353,7 +365,8 @@ impl Mesh {
     }
 }
 
-/// Returns the name of the service in this cluster that uses the records with the name `shared`.
+/// Maps the name under which a service is shared between clusters to the name of the corresponding
+/// Service in the local cluster.
 pub(super) fn local_name<'a>(
     services: &'a BTreeMap<NamespacedName, LocalService>,
     shared: &'a NamespacedName,
@@ -362,7 +375,7 @@ pub(super) fn local_name<'a>(
         return shared;
     }
 
-    // Only the services in the same namespace can match.
+    // Search only the services in the same namespace, which are adjacent in the sorted map.
     let later_services = services
         .range::<NamespacedName, _>(shared..)
         .take_while(|(name, _)| name.namespace == shared.namespace);

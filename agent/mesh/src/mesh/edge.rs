@@ -14,11 +14,12 @@ use crate::address_ranges::cidr_key;
 use crate::prefilter::{Needed, Prefilter};
 use crate::{ApplyError, DsrSettings, MeshNode};
 
-/// The number of nodes to which each node sends [`ReturnProbe`]s.
+/// The number of other nodes that each node probes to test whether direct server return works.
 const PROBED_NODES: usize = 3;
 
-/// A pair of echo requests to another node. If only the request from `own` is answered, the
-/// network drops packets with a foreign source address.
+/// A test of whether the network permits direct server return. Two echo requests are sent to
+/// another node, one from the node IP and one from an address that the network does not know. If
+/// only the first is answered, the network drops packets with foreign source addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReturnProbe {
     pub to: IpAddr,
@@ -94,10 +95,10 @@ impl Mesh {
         })
     }
 
-    /// Returns the probes that a node in tunnel mode should send. The list is empty unless a
-    /// service may use direct server return.
+    /// Returns the probes with which a node in tunnel mode tests whether the network permits direct
+    /// server return (DSR). The list is empty unless a service may use DSR.
     pub fn return_probes(&self) -> Vec<ReturnProbe> {
-        let is_used = |dsr: &DsrSettings| {
+        let uses_dsr = |dsr: &DsrSettings| {
             dsr.mode != ForwardingMode::Snat
                 || self
                     .records
@@ -107,13 +108,14 @@ impl Mesh {
         };
         let Some(this_node) = self
             .dsr()
-            .filter(|dsr| is_used(dsr))
+            .filter(|dsr| uses_dsr(dsr))
             .and_then(|_| self.this_node())
         else {
             return Vec::new();
         };
 
         let topology = self.current_topology();
+
         // Start with the nodes whose names sort after this node, so that nodes probe different targets.
         let (earlier_nodes, later_nodes): (Vec<_>, Vec<_>) = topology
             .local_nodes()
@@ -144,8 +146,8 @@ impl Mesh {
             part: "object",
         })?;
 
-        // Marking the policies as changed makes the next computation of the map contents report a
-        // larger scope than `PassScope::Entries`.
+        // Mark the policies as changed, so that the next map update is reported as more than a
+        // change of individual addresses and services (`PassScope::Entries`).
         self.note_policies();
         self.records.prefilters.remove(&name);
         if let Some(value) = value {
@@ -174,7 +176,8 @@ impl Mesh {
         }
     }
 
-    /// Returns the prefilters, with the addresses that they must not drop.
+    /// Returns the CIDRs whose packets are dropped at the uplinks, together with the addresses that
+    /// must never be dropped: nodes, Kubernetes API servers and the servers that the agent needs.
     pub fn prefilter(&self) -> Prefilter {
         if self.records.prefilters.is_empty() || self.settings.other_cni == OtherCni::Chained {
             return Prefilter::default();

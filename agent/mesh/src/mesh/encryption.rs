@@ -68,12 +68,15 @@ impl Mesh {
         }
     }
 
+    /// Builds the WireGuard peer configuration for another node: its keys, its tunnel addresses and
+    /// the UDP endpoints to try.
     fn encrypted_node(
         &self,
         topology: &Topology,
         this_node: Option<&MeshNode>,
         node: &MeshNode,
     ) -> EncryptedNode {
+        // Reject endpoints at addresses within the mesh, except for the node's own tunnel address.
         let is_usable = |endpoint: &SocketAddr| {
             let owner = topology.node_with(endpoint.ip());
             endpoint.port() != 0
@@ -81,6 +84,7 @@ impl Mesh {
                 && owner.is_none_or(|owner| owner == node && endpoint.ip() == node.underlay)
         };
 
+        // Published endpoints are used only between clusters. The node IP is always a candidate.
         let is_remote = node.name.cluster != self.local.cluster;
         let mut endpoints: Vec<_> = node
             .endpoints
@@ -133,7 +137,8 @@ impl Mesh {
             .extend(settings.map(|settings| (cluster.clone(), settings)));
 
         if was_required && !self.encryption.is_required(cluster) {
-            // Established connections from pods to these nodes must keep using the tunnel.
+            // Encryption was turned off for this cluster. Add its nodes to `NODE_ADDRESSES`, so that
+            // established connections from pods to these nodes keep using the tunnel.
             let nodes = self
                 .caches
                 .last_topology
@@ -149,7 +154,8 @@ impl Mesh {
 
     /// Computes the `ENCRYPTED` map. The nodes must already have their indexes in the `NODES` map.
     pub(super) fn all_encrypted(&mut self, topology: &Topology) -> BTreeMap<CidrKey, u32> {
-        // A pod CIDR may be as wide as the network of the nodes, such as 10.0.0.0/8.
+        // A pod CIDR such as 10.0.0.0/8 may also contain node IPs or the store's address. Do not
+        // block unencrypted packets to such a CIDR.
         let is_needed = |cidr: IpPrefix| {
             let mut node_ips = topology
                 .nodes_in(Range::prefix(cidr))

@@ -22,7 +22,7 @@ use crate::{ApplyError, MeshNode, NodeRef, Problem};
 pub(super) struct Epochs {
     own: Epoch,
     of_peers: BTreeMap<ClusterName, u64>,
-    /// How far the nodes of each cluster have applied this cluster's records, expressed as epochs.
+    /// For each cluster, how far its nodes have applied this cluster's stream of record changes.
     confirmations: BTreeMap<ClusterName, Confirmations>,
     /// The epoch (marker in the record stream) that other nodes must confirm to reach each pod. See
     /// [`Mesh::set_required_epochs`].
@@ -72,8 +72,8 @@ impl Epochs {
         Ok(())
     }
 
-    /// Updates how far the nodes of a cluster have confirmed this cluster's records. The
-    /// confirmations are kept if the store loses them, because the nodes are as stale as before.
+    /// Updates how far the nodes of the cluster `reader` have applied this cluster's record changes.
+    /// If the key is deleted, the last value is kept, because lagging nodes have not caught up.
     pub(super) fn apply_confirmations(
         &mut self,
         reader: ClusterName,
@@ -153,9 +153,12 @@ impl Mesh {
         fences
     }
 
-    /// Returns the other nodes that have not confirmed this cluster's records as far as a pod on
-    /// this node requires.
+    /// Returns the other nodes that may still attribute a local pod's address to an earlier pod.
+    /// These nodes have not yet confirmed the epoch (a marker in this cluster's stream of record
+    /// changes) that the pod requires.
     fn stale_nodes(&self) -> Vec<StaleNode<'_>> {
+        // Ignore pods whose address is still published for an earlier pod. They are isolated no
+        // matter what other nodes have confirmed.
         let epochs = self.epochs.required.values().copied();
         let Some(required) = epochs.filter(|epoch| *epoch != NOT_WITHDRAWN).max() else {
             return Vec::new();
@@ -166,6 +169,8 @@ impl Mesh {
 
         let mut stale_nodes = Vec::new();
         for (cluster, confirmations) in &self.epochs.confirmations {
+            // If a cluster as a whole lags, check all its nodes. Otherwise, only its stalled nodes
+            // can lag.
             let names: Vec<_> = match self.records_of(cluster) {
                 Some(records) if confirmations.epoch < required => records.nodes().keys().collect(),
                 _ => confirmations.stalled.keys().collect(),

@@ -20,8 +20,10 @@ const ETCD_PEER_PORT: u16 = 2380;
 /// The etcd ports must stay open, because the Kubernetes API depends on them.
 const ETCD_PORTS: [u16; 2] = [ETCD_CLIENT_PORT, ETCD_PEER_PORT];
 const API_PORT: u16 = 6443;
+/// The maximum number of Kubernetes API server endpoints that are exempt from the host firewall.
+const MAX_API_SERVERS: usize = EXEMPTIONS_LEN as usize / 8;
 
-/// Settings of an agent for host policies.
+/// The agent's host firewall settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostSettings {
     /// Whether traffic that host policies would deny is only reported, and not dropped.
@@ -47,7 +49,8 @@ impl Hosts {
 }
 
 impl Mesh {
-    /// Returns the ports that are exempt from the host firewall under the given policies.
+    /// Returns the traffic that the host firewall must never block: the exempt ports of `policies`,
+    /// the agent's own connections, etcd, and the Kubernetes API servers.
     pub(super) fn exemptions(
         &self,
         policies: &Policies,
@@ -69,7 +72,7 @@ impl Mesh {
                 .values()
                 .map(move |port| (*ip, port.port.get()))
         });
-        let servers: Vec<(IpAddr, u16)> = servers.take(EXEMPTIONS_LEN as usize / 8).collect();
+        let servers: Vec<(IpAddr, u16)> = servers.take(MAX_API_SERVERS).collect();
         if servers.is_empty() {
             // The last API server removes itself when it stops. Keep the previous exemptions, or
             // the node could never learn that the server has returned.
@@ -82,7 +85,8 @@ impl Mesh {
                 continue;
             };
             exemptions.insert(Exemption::between_nodes(port));
-            // An API server on this node may use an etcd outside the cluster.
+            // An API server on this node may use an external etcd, so allow the etcd client port to
+            // any destination.
             if self.local.is_this_node(&node.name) {
                 exemptions.insert(Exemption::to_any(ETCD_CLIENT_PORT));
             }
@@ -90,15 +94,16 @@ impl Mesh {
         exemptions
     }
 
-    /// Computes the `NODE_ADDRESSES` map. A node stays in the map after its last policy is deleted,
-    /// so that established connections keep working.
+    /// Computes the `NODE_ADDRESSES` map, which lists the other nodes that have a host firewall. A
+    /// node stays in the map after its last host policy is deleted, so that established connections
+    /// keep working.
     pub(super) fn addresses_of_hosts(&self, topology: &Topology) -> BTreeMap<Address, NodeAddress> {
         let previous_entries = &self.hosts.node_addresses;
         if previous_entries.is_empty() && !self.policies.are_for_nodes() {
             return BTreeMap::new();
         }
 
-        let entries = self
+        let local_nodes = self
             .with_numbers(topology.local_nodes())
             .filter_map(|(number, node)| {
                 let record = self.records.own.nodes().get(&node.name.node);
@@ -114,7 +119,8 @@ impl Mesh {
                 (has_policy || previous_entries.contains_key(&address)).then_some((address, entry))
             });
 
-        // Nodes of other clusters are in the map because their traffic used to be encrypted.
+        // Keep the existing entries for nodes of other clusters. They were added when encryption
+        // was turned off, so that established connections stay in the tunnel.
         let peer_nodes = previous_entries
             .keys()
             .filter_map(|address| topology.node_with((*address).into()));
@@ -132,7 +138,7 @@ impl Mesh {
             )
         });
 
-        entries
+        local_nodes
             .chain(peer_nodes)
             .take(NODE_ADDRESSES_LEN as usize / 2)
             .collect()

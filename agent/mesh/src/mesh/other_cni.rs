@@ -5,8 +5,10 @@
 //!             tunnels only                             new pods, and services
 //! ```
 //!
-//! - A node that is not moved changes nothing for its pods. It only forwards between them and the pods of moved nodes.
-//! - *Unmanaged* pods have no endpoint, so no policy applies to them. As peers, they have their identities.
+//! - On a node that is not migrated yet, Landbridge only forwards packets between the node's pods
+//!   and the pods of migrated nodes.
+//! - *Unmanaged* pods have no Landbridge endpoint, so no policy is enforced on them. The policies
+//!   of other pods can still match them by identity.
 
 use std::collections::BTreeSet;
 
@@ -26,8 +28,8 @@ pub enum OtherCni {
     Chained,
 }
 
-/// The pods without an endpoint. A pod is reported only after two consecutive checks, because a
-/// terminating pod also briefly has no endpoint.
+/// The pods on this node that have no Landbridge endpoint. A pod is reported only after two
+/// consecutive checks, because a terminating pod also briefly has no endpoint.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UnmanagedPods {
     seen: BTreeSet<NamespacedName>,
@@ -35,7 +37,7 @@ pub(super) struct UnmanagedPods {
 }
 
 impl Mesh {
-    /// Whether new pods of this node belong to Landbridge.
+    /// Whether Landbridge, rather than another CNI, sets up the network of new pods on this node.
     pub fn takes_pods(&self) -> bool {
         let label = || self.own_node()?.labels.get(MIGRATED_LABEL);
         self.settings.other_cni != OtherCni::Migration
@@ -57,7 +59,8 @@ impl Mesh {
         }
     }
 
-    /// Looks for unmanaged pods; call it every few seconds. Returns whether [`Mesh::problems`] has changed.
+    /// Looks for pods on this node that Landbridge does not manage. Call this method every few
+    /// seconds. Returns whether [`Mesh::problems`] has changed.
     pub fn check_unmanaged_pods(&mut self) -> bool {
         let mut seen = BTreeSet::new();
         if self.settings.other_cni != OtherCni::None && self.takes_pods() {

@@ -30,7 +30,7 @@ use crate::{MapContents, MapWrite, MeshNode, NodeRef, Problem};
 /// The result of one computation of the map contents by [`Mesh::pass`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pass {
-    /// The writes that lead to the desired contents, in the right order.
+    /// The writes that bring the BPF maps to their desired contents, in the order to apply them.
     pub writes: Vec<MapWrite>,
     pub scope: PassScope,
     /// The remote nodes that have changed. The list is empty after a full recomputation.
@@ -47,7 +47,7 @@ pub struct NodeChange {
 }
 
 impl NodeChange {
-    /// The node before and after the change.
+    /// Returns the old and the new version of a changed node, skipping a version that is absent.
     pub fn versions(&self) -> impl Iterator<Item = &MeshNode> {
         self.before.iter().chain(&self.after)
     }
@@ -88,10 +88,10 @@ struct Difference {
 }
 
 impl Mesh {
-    /// Computes the desired contents of the maps. They are empty until the store was complete for the first
-    /// time.
+    /// Computes the complete desired contents of the BPF maps. The result is empty until the store
+    /// has been read completely for the first time.
     ///
-    /// The method changes the mesh, because it assigns numbers to new nodes, rule sets and CIDRs.
+    /// The method takes `&mut self` because it assigns numeric IDs to new nodes, rule sets and CIDRs.
     pub fn desired(&mut self) -> MapContents {
         if !self.records.was_complete {
             return MapContents::default();
@@ -126,7 +126,7 @@ impl Mesh {
         }
     }
 
-    /// Computes the writes that turn `actual` into the desired contents.
+    /// Computes the writes that bring the BPF maps from `actual` to their desired contents.
     ///
     /// `actual` must be the result of the writes from the last call. If any of those writes failed,
     /// call [`Mesh::recompute`] first.
@@ -164,8 +164,9 @@ impl Mesh {
         problems.chain(address_problems).chain(service_problems)
     }
 
-    /// Recomputes only the map entries whose inputs have changed. Returns `None` if everything has
-    /// to be recomputed.
+    /// Performs an incremental update: collects the desired and actual values of only those map
+    /// entries whose inputs have changed, and returns the writes that make them equal. Returns
+    /// `None` if everything has to be recomputed.
     fn partial_pass(&mut self, actual: &MapContents) -> Option<Pass> {
         if !self.records.complete {
             return None;
@@ -182,19 +183,12 @@ impl Mesh {
         }
         self.compute_addresses(&topology, &changes, actual, &mut difference);
 
-        changes.all_services = changes.all_services
-            || self
-                .compute_changed_services(&topology, &changes, actual, &mut difference)
-                .is_none();
-        if changes.all_services {
-            (difference.desired.services, difference.desired.sources) =
-                self.all_services(&topology);
-            difference.actual.services.clone_from(&actual.services);
-            difference.actual.sources.clone_from(&actual.sources);
-        }
+        self.compute_services(&topology, &mut changes, actual, &mut difference);
+
         self.caches.last_topology = Some(topology);
 
-        // Only a full recomputation can tell whether these problems have been resolved.
+        // Only a full recomputation can tell whether address conflicts, port mismatches or a full
+        // node map have been resolved, so flag such problems as possibly outdated.
         let may_be_solved = |problem: &Problem| {
             matches!(
                 problem,
@@ -205,6 +199,21 @@ impl Mesh {
         };
         self.has_old_problems = self.has_old_problems || self.problems_of_maps().any(may_be_solved);
 
+        // The store has been read completely, so stale map entries can be deleted.
+        let deletions = true;
+        Some(Pass {
+            writes: difference.desired.writes_within(
+                &difference.actual,
+                deletions,
+                &self.settings.limits,
+            ),
+            scope: self.scope_of(&changes),
+            nodes,
+        })
+    }
+
+    /// Returns how much of the map contents an incremental update recomputes for `changes`.
+    fn scope_of(&self, changes: &Changes) -> PassScope {
         let mut services = changes
             .services
             .iter()
@@ -213,23 +222,39 @@ impl Mesh {
             || changes.policies
             || changes.all_services
             || services.any(depends_on_local_backends);
-        Some(Pass {
-            writes: difference.desired.writes_within(
-                &difference.actual,
-                true,
-                &self.settings.limits,
-            ),
-            scope: if has_parts {
-                PassScope::Parts
-            } else {
-                PassScope::Entries
-            },
-            nodes,
-        })
+        if has_parts {
+            PassScope::Parts
+        } else {
+            PassScope::Entries
+        }
     }
 
-    /// Adds the endpoints, policy rules and host firewall entries to the map entries to compare.
-    /// Also marks the addresses and host ports of changed endpoints in `changes`.
+    /// Adds the desired and actual service map entries to `difference`. If the changed services
+    /// cannot be updated in isolation, recomputes all services and records that in `changes`.
+    fn compute_services(
+        &mut self,
+        topology: &Topology,
+        changes: &mut Changes,
+        actual: &MapContents,
+        difference: &mut Difference,
+    ) {
+        if !changes.all_services
+            && self
+                .compute_changed_services(topology, changes, actual, difference)
+                .is_some()
+        {
+            return;
+        }
+
+        changes.all_services = true;
+        (difference.desired.services, difference.desired.sources) = self.all_services(topology);
+        difference.actual.services.clone_from(&actual.services);
+        difference.actual.sources.clone_from(&actual.sources);
+    }
+
+    /// Recomputes the endpoints, policy rules and host firewall entries, and stores their desired
+    /// and actual values for comparison. Also records in `changes` which ipcache entries and host
+    /// ports are outdated as a result.
     fn compute_policies(
         &mut self,
         topology: &Topology,
@@ -270,8 +295,8 @@ impl Mesh {
         changes.all_services |= self.host_ports() != self.caches.last_pass.host_ports;
     }
 
-    /// Adds the ipcache entries of the changed addresses to the map entries to compare. A local pod
-    /// takes precedence over a node address, and a node address over an IP record.
+    /// Adds the desired and actual ipcache entries of the changed addresses to `difference`. A local
+    /// pod takes precedence over a node address, and a node address over an IP record.
     fn compute_addresses(
         &mut self,
         topology: &Topology,
@@ -288,8 +313,11 @@ impl Mesh {
         for ip in &changes.addresses {
             let address = Address::from(*ip);
             let (record_entry, has_claims) = self.entry_of_records(topology, *ip);
-            self.has_old_problems |=
-                has_claims || (record_entry.is_some() && endpoints.contains_key(&address));
+
+            // Only a full recomputation reports address conflicts, so flag the problems as outdated.
+            let conflicts_with_local_pod =
+                record_entry.is_some() && endpoints.contains_key(&address);
+            self.has_old_problems |= has_claims || conflicts_with_local_pod;
 
             let node_entry = self
                 .ipcache(topology)
@@ -344,8 +372,44 @@ impl Mesh {
         (first_entry, has_claims)
     }
 
-    /// Adds the frontends of the changed services to the map entries to compare. Returns `None` if
-    /// all services have to be recomputed.
+    /// Recomputes the frontends of the changed services, and updates their cached state and slow
+    /// starts. Returns `None` if all services have to be recomputed.
+    fn recompute_frontends(
+        &mut self,
+        topology: &Topology,
+        changes: &Changes,
+        actual: &MapContents,
+    ) -> Option<ChangedFrontends> {
+        // Move the mutable state out of `self`, which the computation borrows immutably.
+        let mut in_maps = std::mem::take(&mut self.caches.services_in_maps);
+        let mut slow_start = std::mem::take(&mut self.slow_start);
+
+        let peer_records = self.peer_records();
+        let changed_services = changes
+            .services
+            .iter()
+            .filter_map(|name| self.records.services.get_key_value(name));
+        let changed_frontends = self
+            .service_parts(topology, &peer_records)
+            .changed_frontends(
+                changed_services,
+                &changes.redefined,
+                &actual.services,
+                &mut in_maps,
+                &mut slow_start,
+            );
+        if !changes.redefined.is_empty() {
+            // Forget the slow starts of services that were deleted.
+            slow_start.retain(|name| self.records.services.contains_key(name));
+        }
+
+        self.slow_start = slow_start;
+        self.caches.services_in_maps = in_maps;
+        changed_frontends
+    }
+
+    /// Adds the desired and actual frontends of the changed services to `difference`. Returns `None`
+    /// if all services have to be recomputed.
     fn compute_changed_services(
         &mut self,
         topology: &Topology,
@@ -354,32 +418,11 @@ impl Mesh {
         difference: &mut Difference,
     ) -> Option<()> {
         if !changes.services.is_empty() && self.serves() {
-            let mut in_maps = std::mem::take(&mut self.caches.services_in_maps);
-            let mut slow_start = std::mem::take(&mut self.slow_start);
-            let peer_records = self.peer_records();
-            let changed_frontends = self
-                .service_parts(topology, &peer_records)
-                .changed_frontends(
-                    changes
-                        .services
-                        .iter()
-                        .filter_map(|name| self.records.services.get_key_value(name)),
-                    &changes.redefined,
-                    &actual.services,
-                    &mut in_maps,
-                    &mut slow_start,
-                );
-            if !changes.redefined.is_empty() {
-                slow_start.retain(|name| self.records.services.contains_key(name));
-            }
-            self.slow_start = slow_start;
-            self.caches.services_in_maps = in_maps;
-
             let ChangedFrontends {
                 frontends,
                 removed,
                 has_problems,
-            } = changed_frontends?;
+            } = self.recompute_frontends(topology, changes, actual)?;
             self.has_old_problems |= has_problems;
 
             let keys: BTreeSet<_> = frontends.keys().chain(&removed).collect();
@@ -390,8 +433,8 @@ impl Mesh {
             difference.desired.services.extend(frontends);
         }
 
-        // Host ports get the space that services leave in the map. If the map is nearly full, they
-        // therefore depend on all other entries.
+        // Host ports use the space that services leave in the map. If the number of frontends
+        // changes while the map is nearly full, recompute all services and host ports.
         let old_count = difference.actual.services.len();
         let new_count = difference.desired.services.len();
         let peak_count = actual.services.len() + new_count.saturating_sub(old_count);

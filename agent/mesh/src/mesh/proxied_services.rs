@@ -9,7 +9,7 @@ use landbridge_kvstore_schema::{BackendPort, Gateway, NamespacedName};
 
 use super::Mesh;
 use crate::services::per_request::{
-    BalancedServices, GatewayEndpoint, RouteTarget, balanced_frontends,
+    BalancedFrontend, BalancedServices, GatewayEndpoint, RouteTarget, balanced_frontends,
 };
 use crate::{MapContents, NodeRef, Routing};
 
@@ -35,7 +35,8 @@ impl Mesh {
             .map(|(address, endpoint)| (*address, endpoint.interface))
     }
 
-    /// Returns the pods whose namespace has routes for services of other namespaces, by interface index, with the routed ports.
+    /// Returns the local pods whose namespace defines its own routes for services in other
+    /// namespaces. The result maps each pod's interface index to the routed service ports.
     pub fn consumer_pods(&self) -> BTreeMap<u32, &BTreeSet<BackendPort>> {
         let needs = self
             .caches
@@ -77,7 +78,8 @@ impl Mesh {
         let mut services = self.current_balanced_services(actual);
         services.follow_backends(previous, actual, self.is_in_mesh());
 
-        // The proxy needs the namespaces for its quotas even if it only enforces L7 policies.
+        // Always give the proxy each pod's namespace. It needs the namespaces for its quotas even
+        // if it only enforces L7 policies.
         services.pod_namespaces = self
             .observed
             .endpoints
@@ -88,11 +90,15 @@ impl Mesh {
         services
     }
 
+    /// Collects what the proxy needs for L7 load balancing: service frontends, Gateways, route
+    /// backends and failed nodes. The result is empty if there are no such frontends or Gateways.
     fn current_balanced_services(&self, actual: &MapContents) -> BalancedServices {
         let has_pods = !self.observed.endpoints.is_empty();
         let is_in_mesh = self.is_in_mesh();
         let ids = self.caches.services_in_maps.ids();
 
+        // The proxy handles a service if it uses L7 load balancing, or if the namespace of a local
+        // pod defines routes for it.
         let consumed_ports: BTreeSet<&BackendPort> =
             self.consumer_pods().into_values().flatten().collect();
         let consumed_services: BTreeSet<_> =
@@ -113,7 +119,30 @@ impl Mesh {
             return BalancedServices::default();
         }
 
-        // Resolve the backends of all routes, for each IP family that the pods of this node use.
+        let node_numbers = |nodes: &BTreeSet<NodeRef>| {
+            nodes
+                .iter()
+                .filter_map(|node| Some(self.numbers.get(node)?.0))
+                .collect()
+        };
+        BalancedServices {
+            frontends,
+            backends: self.resolve_route_backends(actual, &is_in_mesh),
+            gateways,
+            unreachable: node_numbers(&self.observed.reachability.unreachable),
+            lost: node_numbers(&self.observed.reachability.lost),
+            ..BalancedServices::default()
+        }
+    }
+
+    /// Resolves each service port that a route forwards to into its backends, once for each IP
+    /// family that this node's pods use. An unknown service resolves to no backends.
+    fn resolve_route_backends(
+        &self,
+        actual: &MapContents,
+        is_in_mesh: &impl Fn(IpAddr) -> bool,
+    ) -> Vec<(RouteTarget, BalancedFrontend)> {
+        let ids = self.caches.services_in_maps.ids();
         let needs = self
             .caches
             .route_needs
@@ -121,6 +150,7 @@ impl Mesh {
         let topology = self.current_topology();
         let peer_records = self.peer_records();
         let parts = self.service_parts(&topology, &peer_records);
+
         let families = [true, false].into_iter().filter(|is_ipv4| {
             self.observed
                 .endpoints
@@ -133,31 +163,18 @@ impl Mesh {
                 is_ipv4,
             })
         });
+
         let backends = targets.map(|target| {
             let service = ids
                 .get(&target.port.service)
                 .copied()
                 .zip(self.records.services.get(&target.port.service));
             let route_backends = service.and_then(|(id, service)| {
-                parts.route_backends(&target, id, service, actual, &is_in_mesh)
+                parts.route_backends(&target, id, service, actual, is_in_mesh)
             });
             (target, route_backends.unwrap_or_default())
         });
-
-        let node_numbers = |nodes: &BTreeSet<NodeRef>| {
-            nodes
-                .iter()
-                .filter_map(|node| Some(self.numbers.get(node)?.0))
-                .collect()
-        };
-        BalancedServices {
-            frontends,
-            backends: backends.collect(),
-            gateways,
-            unreachable: node_numbers(&self.observed.reachability.unreachable),
-            lost: node_numbers(&self.observed.reachability.lost),
-            ..BalancedServices::default()
-        }
+        backends.collect()
     }
 
     fn gateway_endpoints(&self) -> BTreeMap<NamespacedName, GatewayEndpoint> {

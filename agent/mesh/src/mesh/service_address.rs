@@ -10,7 +10,7 @@ use crate::maps::protocol_numbers;
 /// The IP protocol number of TCP.
 const TCP: u8 = 6;
 
-/// Why a service cannot be called.
+/// The reason why a service name and port cannot be resolved to a cluster IP and TCP port.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServiceAddressError {
     #[error("cluster {cluster} has no service {service}")]

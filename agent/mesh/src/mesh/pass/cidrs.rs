@@ -1,5 +1,5 @@
-//! Computes the `CIDRS` and `ROUTERS` maps. Most entries belong to nodes, and an incremental pass
-//! recomputes only a few of them.
+//! Computes the `CIDRS` and `ROUTERS` maps. Most entries belong to nodes, and an incremental update
+//! recomputes only the entries of the affected nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +30,7 @@ impl Mesh {
         );
         self.policies.cidr_identities.add_to(&mut cidrs);
         ipcache::add_service_cidrs(&mut cidrs, self.served_cidrs());
-        // Mark announced addresses as unused, because nothing answers on their non-service ports.
+        // Mark announced load balancer addresses as unused, because only their service ports answer.
         cidrs.extend(self.announced_keys().map(|key| (key, ipcache::UNUSED)));
         (
             cidrs,
@@ -50,9 +50,29 @@ impl Mesh {
         announced.map(|address| cidr_key(IpPrefix::host(*address)))
     }
 
-    /// Adds the affected entries of `CIDRS` and `ROUTERS` to the map entries to compare. Omits the
-    /// nodes that have not changed and overlap no relevant CIDR. `old_cidrs` holds the CIDRs that
-    /// policies referred to in the previous computation.
+    /// Returns the `CIDRS` keys that an incremental update always compares: the keys for
+    /// `policy_cidrs`, service CIDRs, CIDR records, load balancer addresses and changed nodes.
+    fn cidr_keys_to_compare<'a>(
+        &'a self,
+        policy_cidrs: impl Iterator<Item = &'a IpPrefix>,
+        changed_nodes: &[NodeChange],
+    ) -> BTreeSet<CidrKey> {
+        let cidrs = policy_cidrs.chain(&self.records.service_cidrs);
+        let mut keys: BTreeSet<CidrKey> = cidrs.copied().map(cidr_key).collect();
+        keys.extend(self.caches.last_pass.cidr_records.keys().copied());
+        keys.extend(self.announced_keys());
+        keys.extend(
+            changed_nodes
+                .iter()
+                .flat_map(NodeChange::versions)
+                .flat_map(keys_of),
+        );
+        keys
+    }
+
+    /// Collects the desired and actual entries of the `CIDRS` and `ROUTERS` maps for an incremental
+    /// update. Omits the nodes that have not changed and overlap no relevant CIDR. `old_cidrs`
+    /// holds the CIDRs that policies referred to in the previous update.
     pub(super) fn compute_cidrs(
         &self,
         topology: &Topology,
@@ -65,29 +85,13 @@ impl Mesh {
         }: &mut Difference,
     ) {
         let new_cidrs: BTreeSet<IpPrefix> = self.policies.cidr_identities.ranges().collect();
-        let ranges = old_cidrs
-            .union(&new_cidrs)
-            .chain(&self.records.service_cidrs);
-        let mut keys: BTreeSet<CidrKey> = ranges.copied().map(cidr_key).collect();
-        keys.extend(
-            self.caches
-                .last_pass
-                .cidr_records
-                .keys()
-                .copied()
-                .chain(self.announced_keys()),
-        );
-        keys.extend(
-            changed_nodes
-                .iter()
-                .flat_map(NodeChange::versions)
-                .flat_map(keys_of),
-        );
+        let mut keys = self.cidr_keys_to_compare(old_cidrs.union(&new_cidrs), changed_nodes);
 
         let nodes_with_keys = keys
             .iter()
             .filter_map(|key| topology.node_with(key.address.into()));
-        // A node in an added or removed CIDR may gain or lose the entries for its router addresses.
+        // Also recompute the nodes inside an added or removed policy CIDR, because they may gain or
+        // lose the entries for their router addresses.
         let nodes_in_changed_ranges = old_cidrs
             .symmetric_difference(&new_cidrs)
             .flat_map(|range| topology.nodes_in(Range::prefix(*range)));
@@ -103,9 +107,8 @@ impl Mesh {
             .keys()
             .filter(|key| !actual.ip_blocks.contains_key(key))
             .count();
-        if (actual.cidrs.len() + keys.len()).max(actual.ip_blocks.len() + new_blocks)
-            <= self.settings.limits.cidrs
-        {
+        let peak_len = (actual.cidrs.len() + keys.len()).max(actual.ip_blocks.len() + new_blocks);
+        if peak_len <= self.settings.limits.cidrs {
             actual_part.cidrs = keys
                 .iter()
                 .filter_map(|key| Some((*key, *actual.cidrs.get(key)?)))

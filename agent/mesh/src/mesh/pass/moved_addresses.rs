@@ -1,4 +1,5 @@
-//! Finds the pods and services that a changed node or cluster IP affects: their addresses may have another owner now.
+//! Finds the pods and services to recompute when a node or cluster IP changes, because their
+//! addresses may now have a different owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,9 +17,11 @@ use crate::{MapContents, Mesh};
 const MIN_ADDRESS_LIMIT: usize = 512;
 
 impl Mesh {
-    /// Returns the present topology and the changed nodes, and adds all that depends on them to `changes` and `difference`.
+    /// Applies changed nodes and cluster IPs to the cached topology, and returns the topology and
+    /// the changed nodes. The nodes' map entries are added to `difference`, and the affected pod
+    /// addresses and services are marked in `changes`.
     ///
-    /// Returns `None` if everything has to be computed.
+    /// Returns `None` if a full recomputation is needed instead.
     pub(super) fn follow_topology(
         &mut self,
         changes: &mut Changes,
@@ -30,6 +33,7 @@ impl Mesh {
         let mut cidrs = self.changed_cluster_ips(changes);
 
         if !changes.nodes.is_empty() || !cidrs.is_empty() {
+            // IP records that cover a whole CIDR cannot be updated incrementally.
             if self.caches.last_pass.has_cidr_records {
                 return None;
             }
@@ -37,28 +41,10 @@ impl Mesh {
             nodes = self.update_topology(&mut topology, changes, &cidrs);
             if !nodes.is_empty() {
                 self.compute_nodes(&nodes, actual, difference)?;
-                cidrs.extend(self.follow_nodes(&nodes, changes));
+                cidrs.extend(self.mark_node_changes(&nodes, changes));
             }
 
-            // If many addresses are affected, a full recomputation from all IP records is faster
-            // than an incremental update.
-            let limit =
-                (actual.ipcache.len() / (1 + self.records.peers.len())).max(MIN_ADDRESS_LIMIT);
-            if cidrs.len() > limit {
-                return None;
-            }
-
-            // Pods that arrive together with their node are already marked as changed, and do not
-            // count against the limit.
-            let limit = limit + changes.addresses.len();
-            for address in cidrs.iter().flat_map(|cidr| self.addresses_within(*cidr)) {
-                changes.addresses.insert(address);
-                // Rules may name these pods by address.
-                changes.policies = true;
-                if changes.addresses.len() > limit {
-                    return None;
-                }
-            }
+            self.mark_addresses_within(&cidrs, actual, changes)?;
             changes.moved.extend(cidrs);
         }
 
@@ -68,7 +54,36 @@ impl Mesh {
         Some((topology, nodes))
     }
 
-    /// Updates the cached node topology, and returns the nodes that have changed.
+    /// Marks the pod addresses in `cidrs` for recomputation. Returns `None` if so many addresses are
+    /// affected that a full recomputation is faster.
+    fn mark_addresses_within(
+        &self,
+        cidrs: &BTreeSet<IpPrefix>,
+        actual: &MapContents,
+        changes: &mut Changes,
+    ) -> Option<()> {
+        let addresses_per_cluster = actual.ipcache.len() / (1 + self.records.peers.len());
+        let limit = addresses_per_cluster.max(MIN_ADDRESS_LIMIT);
+        if cidrs.len() > limit {
+            return None;
+        }
+
+        // Pods that arrive together with their node are already marked as changed. Do not count
+        // them against the size limit of an incremental update.
+        let limit = limit + changes.addresses.len();
+        for address in cidrs.iter().flat_map(|cidr| self.addresses_within(*cidr)) {
+            changes.addresses.insert(address);
+            // Recompute the policy rules too, because they may match this pod by its address.
+            changes.policies = true;
+            if changes.addresses.len() > limit {
+                return None;
+            }
+        }
+        Some(())
+    }
+
+    /// Applies the changed node records and `cluster_ips` to the cached topology, and returns the
+    /// old and new version of each node that differs as a result.
     fn update_topology(
         &self,
         topology: &mut Topology,
@@ -88,12 +103,15 @@ impl Mesh {
             )
         });
 
-        let updated = topology.replace_services(cluster_ips, self.service_addresses());
-        if updated
-            .and_then(|()| topology.replace_nodes(&records.collect::<Vec<_>>()))
-            .is_none()
-        {
-            // The topology cannot be updated in place. Rebuild it and compare all nodes.
+        let is_updated_in_place = topology
+            .replace_services(cluster_ips, self.service_addresses())
+            .is_some()
+            && topology
+                .replace_nodes(&records.collect::<Vec<_>>())
+                .is_some();
+        if !is_updated_in_place {
+            // An address conflict may affect other nodes too. Rebuild the topology and compare all
+            // nodes.
             let old_topology = std::mem::replace(topology, self.topology());
             for node in old_topology.nodes().chain(topology.nodes()) {
                 old_nodes
@@ -145,9 +163,11 @@ impl Mesh {
         cluster_ips
     }
 
-    /// Adds the node numbers, encryption entries and node port marks of the changed nodes to the
-    /// map entries to compare. Returns `None` if node numbers have run out, or if the address
-    /// ranges that are blocked for unencrypted traffic may change.
+    /// Collects the old and new map entries of the changed nodes: their entries in `NODES` and
+    /// `ENCRYPTED`, and the service entries that enable node ports at their addresses.
+    ///
+    /// Returns `None` if a full recomputation is needed, because the `NODES` map is full or the
+    /// CIDRs that are blocked for unencrypted traffic may change.
     fn compute_nodes(
         &mut self,
         nodes: &[NodeChange],
@@ -175,7 +195,7 @@ impl Mesh {
                 .map(|(number, node)| (number, self.node_entry(node))),
         );
 
-        // Number the nodes of this cluster first, as a full recomputation does.
+        // Assign `NODES` indexes to the local cluster's nodes first, as a full recomputation does.
         let (local_nodes, peer_nodes): (Vec<_>, Vec<_>) =
             new_nodes().partition(|node| node.name.cluster == self.local.cluster);
         for node in local_nodes.into_iter().chain(peer_nodes) {
@@ -186,6 +206,8 @@ impl Mesh {
         desired
             .encrypted
             .extend(self.encrypted_entries(new_nodes()));
+
+        // Release the indexes of removed nodes last, so that this update does not reuse them.
         for removed_node in nodes.iter().filter(|change| change.after.is_none()) {
             self.numbers.release(&removed_node.name);
         }
@@ -200,8 +222,9 @@ impl Mesh {
         Some(())
     }
 
-    /// Returns the addresses and pod CIDRs of the changed nodes and of their pods.
-    fn follow_nodes(&self, nodes: &[NodeChange], changes: &mut Changes) -> BTreeSet<IpPrefix> {
+    /// Marks the addresses, policy rules and services that depend on the changed nodes for
+    /// recomputation. Returns the node IPs and pod CIDRs of these nodes, and their pods' addresses.
+    fn mark_node_changes(&self, nodes: &[NodeChange], changes: &mut Changes) -> BTreeSet<IpPrefix> {
         let mut hosts: BTreeMap<&ClusterName, BTreeSet<IpAddr>> = BTreeMap::new();
         let mut cidrs: BTreeSet<IpPrefix> = BTreeSet::new();
         for node in nodes.iter().flat_map(NodeChange::versions) {
@@ -216,7 +239,7 @@ impl Mesh {
             cidrs.extend(node.underlay_addresses().map(IpPrefix::host));
         }
 
-        // Pods may have addresses outside of the pod CIDRs of their node.
+        // Also include the pods on the changed nodes whose addresses lie outside the pod CIDRs.
         let covered = ranges_of(&cidrs);
         for (cluster, hosts) in hosts {
             let pods = self.records_of(cluster).into_iter().flat_map(Records::ips);
@@ -228,7 +251,8 @@ impl Mesh {
             );
         }
 
-        // A service at the address of a changed node may get or lose reserved ports.
+        // Some ports are reserved at node addresses, so recompute all services if any service uses
+        // an address of a changed node.
         let ranges = ranges_of(&cidrs);
         changes.all_services |= self
             .caches
@@ -266,6 +290,7 @@ impl Mesh {
 }
 
 fn ranges_of(cidrs: &BTreeSet<IpPrefix>) -> Ranges<()> {
-    // A CIDR sorts before the CIDRs that it contains.
+    // `Ranges` skips overlapping ranges. That loses no address here, because a CIDR sorts before the
+    // CIDRs that it contains.
     cidrs.iter().copied().map(Range::prefix).collect()
 }

@@ -41,7 +41,7 @@ impl Mesh {
         nodes.filter_map(|node| Some((self.numbers.get(&node.name)?, node)))
     }
 
-    /// Assigns numbers to new nodes, and computes the `NODES` map.
+    /// Assigns an index in the `NODES` map to each new node, and returns the contents of that map.
     pub(super) fn number_nodes(&mut self, topology: &Topology) -> BTreeMap<NodeNumber, NodeEntry> {
         let others: Vec<_> = self.other_nodes(topology).collect();
         let without_number = self
@@ -90,7 +90,8 @@ impl Mesh {
         addresses
     }
 
-    /// Computes the `SERVICES` and `SOURCES` maps, with host ports.
+    /// Computes the complete `SERVICES` and `SOURCES` maps, including node ports and host ports.
+    /// Both maps are empty if this node does not translate service addresses.
     pub(super) fn all_services(
         &mut self,
         topology: &Topology,
@@ -111,43 +112,12 @@ impl Mesh {
             &mut slow_start,
         );
 
-        let is_out_of_range = |key: &&ServiceKey| {
-            key.is_node_port()
-                && !self
-                    .settings
-                    .ports
-                    .node_ports
-                    .contains(u16::from_be_bytes(key.port))
-        };
-        let range = self.settings.ports.node_ports;
-        problems.extend(
-            services
-                .keys()
-                .find(is_out_of_range)
-                .map(|key| Problem::NodePortRange {
-                    port: u16::from_be_bytes(key.port),
-                    range,
-                }),
-        );
-
+        problems.extend(self.node_port_range_problem(&services));
         services.extend(self.node_marks(topology.local_nodes(), &services));
 
-        let this_node = topology
-            .local_nodes()
-            .filter(|node| self.local.is_this_node(&node.name));
-        let node_ips = this_node
-            .flat_map(MeshNode::underlay_addresses)
-            .chain(self.observed.node_addresses.iter().copied());
-        // Other programs may have cluster IPs on an interface of the node, such as the IPVS mode of kube-proxy.
-        let node_ips = node_ips.filter(|ip| {
-            !self
-                .records
-                .service_cidrs
-                .iter()
-                .any(|cidr| cidr.contains(*ip))
-        });
+        // Add host ports last, because they use the map space that services leave.
         let node = host_ports::ThisNode {
-            addresses: node_ips.collect(),
+            addresses: self.host_port_addresses(topology).collect(),
             reserved: parts.reserved,
             cluster: self.local.id.get(),
             limit: self.settings.limits.services,
@@ -164,6 +134,40 @@ impl Mesh {
         self.caches.last_pass.service_problems = problems;
         self.caches.last_pass.host_ports = self.host_ports();
         (services, sources)
+    }
+
+    /// Returns a problem for the first node port that lies outside the configured node port range.
+    fn node_port_range_problem(
+        &self,
+        services: &BTreeMap<ServiceKey, ServiceSpec>,
+    ) -> Option<Problem> {
+        let range = self.settings.ports.node_ports;
+        let port = services
+            .keys()
+            .filter(|key| key.is_node_port())
+            .map(|key| u16::from_be_bytes(key.port))
+            .find(|port| !range.contains(*port))?;
+        Some(Problem::NodePortRange { port, range })
+    }
+
+    /// Returns the addresses of this node at which the host ports of pods are served.
+    fn host_port_addresses(&self, topology: &Topology) -> impl Iterator<Item = IpAddr> {
+        let this_node = topology
+            .local_nodes()
+            .filter(move |node| self.local.is_this_node(&node.name));
+        let node_ips = this_node
+            .flat_map(MeshNode::underlay_addresses)
+            .chain(self.observed.node_addresses.iter().copied());
+
+        // Exclude cluster IPs, which programs such as kube-proxy in IPVS mode assign to an
+        // interface of the node.
+        node_ips.filter(move |ip| {
+            !self
+                .records
+                .service_cidrs
+                .iter()
+                .any(|cidr| cidr.contains(*ip))
+        })
     }
 
     /// Returns the service map entries that make node ports reachable at the addresses of other
@@ -223,7 +227,8 @@ impl Mesh {
                 .into_iter()
                 .flat_map(RemoteService::backends);
             for (address, _) in backends {
-                // Without this check, a peer could make a policy allow traffic to any address.
+                // Accept only backend addresses that the remote cluster may own. It could otherwise
+                // make a policy allow traffic to any address.
                 if topology.may_have(cluster, *address) {
                     addresses.insert(*address);
                 }
@@ -234,7 +239,7 @@ impl Mesh {
 
     /// Returns a problem for each pod on this node whose record or identity labels are unknown.
     fn endpoint_problems(&self) -> Vec<Problem> {
-        // The set reports a pod with two addresses only once.
+        // Collect the problems in a set, so that a pod with two addresses is reported only once.
         let mut problems = BTreeSet::new();
         for endpoint in self.observed.endpoints.values() {
             let Some(identity) = self
@@ -272,29 +277,60 @@ impl Mesh {
             self.rule_sets_of(&mut policies, &self.records.last_pods, topology);
         self.policies = policies;
 
-        let endpoint_with_rules = |name: &NamespacedName| {
-            let subject = self.policies.subject(name)?;
-            let EndpointRules {
-                ingress,
-                egress,
-                port_prefixes,
-                ingress_unused_forms,
-                egress_unused_forms,
-            } = *rules_by_subject.get(subject)?;
-            let rules = Endpoint {
-                ingress,
-                egress,
-                port_prefixes,
-                ingress_unused_forms,
-                egress_unused_forms,
-                ..Endpoint::default()
-            };
-            Some(Endpoint {
-                identity: subject.identity.0,
-                ..rules
-            })
-        };
+        let mut endpoints = self.pod_endpoints(&rules_by_subject);
+        let host_endpoint = self.host_endpoint(&rules_by_subject);
+        if let Some(host_endpoint) = host_endpoint {
+            endpoints.insert(Endpoint::HOST_KEY, host_endpoint);
+        }
 
+        self.caches.proxy_rules = Arc::new(self.policies.proxy_rules(
+            &endpoints,
+            self.identity_bits(),
+            self.trust_domains(),
+        ));
+        self.hosts.exemptions = if host_endpoint.is_some() {
+            self.exemptions(&self.policies, topology)
+        } else {
+            BTreeSet::new()
+        };
+        self.hosts.node_addresses = self.addresses_of_hosts(topology);
+        (endpoints, policy)
+    }
+
+    /// Returns an `ENDPOINTS` entry in which only the security identity and the policy rule sets of
+    /// a pod, or of the node, are filled in.
+    fn endpoint_with_rules(
+        &self,
+        name: &NamespacedName,
+        rules_by_subject: &BTreeMap<Subject, EndpointRules>,
+    ) -> Option<Endpoint> {
+        let subject = self.policies.subject(name)?;
+        let EndpointRules {
+            ingress,
+            egress,
+            port_prefixes,
+            ingress_unused_forms,
+            egress_unused_forms,
+        } = *rules_by_subject.get(subject)?;
+        let rules = Endpoint {
+            ingress,
+            egress,
+            port_prefixes,
+            ingress_unused_forms,
+            egress_unused_forms,
+            ..Endpoint::default()
+        };
+        Some(Endpoint {
+            identity: subject.identity.0,
+            ..rules
+        })
+    }
+
+    /// Returns the `ENDPOINTS` entries of this node's pods, except for pods without a known record.
+    fn pod_endpoints(
+        &self,
+        rules_by_subject: &BTreeMap<Subject, EndpointRules>,
+    ) -> BTreeMap<Address, Endpoint> {
         let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
         let pods = self.observed.endpoints.iter().filter_map(|(ip, endpoint)| {
             let entry = Endpoint {
@@ -308,33 +344,32 @@ impl Mesh {
                         Endpoint::AUDIT_WORLD,
                     )
                     | flag(endpoint.is_rate_limited, Endpoint::RATE_LIMITED),
-                ..endpoint_with_rules(&endpoint.pod)?
+                ..self.endpoint_with_rules(&endpoint.pod, rules_by_subject)?
             };
             Some((Address::from(*ip), entry))
         });
-
-        let flags = flag(self.settings.host_firewall.is_audited, Endpoint::AUDIT);
-        let host = endpoint_with_rules(&HOST).map(|rules| Endpoint {
-            interface: Endpoint::HOST_INTERFACE,
-            flags,
-            ..rules
-        });
-        let endpoints = pods.chain(host.map(|host| (Endpoint::HOST_KEY, host)));
-        let endpoints = endpoints.collect();
-
-        self.caches.proxy_rules = Arc::new(self.policies.proxy_rules(
-            &endpoints,
-            self.identity_bits(),
-            self.trust_domains(),
-        ));
-        self.hosts.exemptions = host
-            .map(|_| self.exemptions(&self.policies, topology))
-            .unwrap_or_default();
-        self.hosts.node_addresses = self.addresses_of_hosts(topology);
-        (endpoints, policy)
+        pods.collect()
     }
 
-    /// Computes the rule sets that `policies` give to `pods` and to the node.
+    /// Returns the `ENDPOINTS` entry of the node itself, or `None` if no host policy selects it.
+    fn host_endpoint(
+        &self,
+        rules_by_subject: &BTreeMap<Subject, EndpointRules>,
+    ) -> Option<Endpoint> {
+        let flags = if self.settings.host_firewall.is_audited {
+            Endpoint::AUDIT
+        } else {
+            0
+        };
+        Some(Endpoint {
+            interface: Endpoint::HOST_INTERFACE,
+            flags,
+            ..self.endpoint_with_rules(&HOST, rules_by_subject)?
+        })
+    }
+
+    /// Compiles `policies` into the rule sets of `pods` and of the node itself. Returns the rule set
+    /// IDs for each group of pods with the same rules, and the rule sets' BPF map entries.
     pub(in crate::mesh) fn rule_sets_of(
         &self,
         policies: &mut Policies,
