@@ -503,7 +503,7 @@ impl Peers {
                 };
                 problems.insert(format!(
                     "the key of node {name} is refused, because node {other} claims it, too: replace it with clusterctl rotate-keys"
-));
+                ));
                 None
             };
             let current = accept_key(keys.current);
