@@ -1,4 +1,4 @@
-//! What all parts of the agent share while they are being set up.
+//! The settings, channels and registries that the agent's components share during startup.
 
 pub(crate) mod plan;
 mod report_sections;
@@ -14,8 +14,8 @@ pub(crate) use self::settings::{NetworkArgs, NodeArgs, NodeSettings, PolicyArgs,
 use crate::host::node_network::{NodeNetwork, Uplinks};
 use crate::host::pod_network::PodNetwork;
 
-/// The first argument of each part's `start` function. A part reads the facts about the node from it, and
-/// adds its tasks, its metrics and its section of the node report.
+/// The context that is passed to each agent component's `start` function. The component reads the
+/// node's configuration from it, and registers its tasks, metrics and section of the node report.
 pub(crate) struct NodeContext<'a> {
     pub(crate) settings: &'a NodeSettings,
     pub(crate) store: KvClient,

@@ -23,7 +23,7 @@ const CGROUP2_MAGIC: i64 = 0x6367_7270;
 /// Type of a BPF filesystem in statfs(2).
 const BPF_FS_MAGIC: i64 = 0xcafe_4a11;
 
-/// All missing requirements.
+/// The error of a failed preflight check, which lists every requirement that the machine misses.
 #[derive(Debug, thiserror::Error)]
 #[error("this machine does not meet the requirements of the agent:{}", Missing::list(.0))]
 pub(crate) struct PreflightError(Vec<Missing>);
@@ -38,7 +38,7 @@ enum Missing {
     BpfFilesystem(PathBuf),
     Uplink(UplinkError),
     OverlayPort(u16),
-    /// The name of another CNI configuration that sorts first.
+    /// The container runtime would use this other CNI configuration file, whose name sorts first.
     FirstConfiguration(String),
 }
 
@@ -93,16 +93,17 @@ impl Missing {
     }
 }
 
-/// Why the checks are being run.
+/// Whether the preflight checks run as part of agent startup or on their own.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// The agent starts, and loads the programs in a moment.
+    /// The agent is starting, and will load the BPF programs right after the preflight checks.
     Start,
-    /// The agent only reports the result (`--check`).
+    /// The agent only reports the result of the preflight checks, and then exits (`--check`).
     CheckOnly,
 }
 
-/// Checks all requirements, and returns the uplinks. Changes nothing.
+/// Checks that this machine can run the agent, without changing anything. Returns the node's
+/// uplink interfaces.
 ///
 /// # Errors
 /// [`PreflightError`] with all missing requirements.
@@ -111,59 +112,28 @@ pub(crate) async fn check(
     netlink: &Netlink,
     purpose: Purpose,
 ) -> Result<Uplinks, PreflightError> {
-    let mut missing = Vec::new();
-    if !rustix::process::geteuid().is_root() {
-        missing.push(Missing::Root);
-    } else if let lacking @ [_, ..] = &missing_capabilities()[..] {
-        // Without these capabilities the verifier is stricter, and its error would be misleading.
-        missing.extend(lacking.iter().copied().map(Missing::Capability));
-    } else if let Err(error) = check_kernel(config, purpose) {
-        // Only root can probe the kernel. Features with a fallback are logged later, when the datapath is
-        // loaded.
-        missing.push(Missing::Kernel(error));
+    let ports = &config.node.ports;
+    let mut missing = missing_bpf_requirements(config, purpose);
+    if netlink.lacks_tunnels(ports.tunnel_protocol).await {
+        missing.push(Missing::Tunnels(ports.tunnel_protocol));
+    }
+    missing.extend(missing_filesystems(config));
+
+    // If the overlay interface already exists, the tunnel port is expected to be in use.
+    let overlay = netlink.interface(OVERLAY_INTERFACE).await;
+    let needs_new_overlay = overlay.is_ok_and(|interface| interface.is_none());
+    if needs_new_overlay && is_taken(ports.tunnel) {
+        missing.push(Missing::OverlayPort(ports.tunnel));
     }
 
-    if netlink
-        .lacks_tunnels(config.node.ports.tunnel_protocol)
-        .await
-    {
-        missing.push(Missing::Tunnels(config.node.ports.tunnel_protocol));
+    if let Some(file_name) = config.cni_dirs.as_ref().and_then(CniDirs::obstacle) {
+        missing.push(Missing::FirstConfiguration(file_name));
     }
-
-    if filesystem_type(&config.datapath.bpf.cgroup) != Some(CGROUP2_MAGIC) {
-        missing.push(Missing::CgroupV2(config.datapath.bpf.cgroup.clone()));
-    }
-    // The BPF directory is created later, so check its closest existing ancestor.
-    if config
-        .datapath
-        .bpf_dir
-        .ancestors()
-        .find_map(filesystem_type)
-        != Some(BPF_FS_MAGIC)
-    {
-        missing.push(Missing::BpfFilesystem(config.datapath.bpf_dir.clone()));
-    }
-
-    if netlink
-        .interface(OVERLAY_INTERFACE)
-        .await
-        .is_ok_and(|overlay| overlay.is_none())
-        && is_taken(config.node.ports.tunnel)
-    {
-        missing.push(Missing::OverlayPort(config.node.ports.tunnel));
-    }
-    missing.extend(
-        config
-            .cni_dirs
-            .as_ref()
-            .and_then(CniDirs::obstacle)
-            .map(Missing::FirstConfiguration),
-    );
 
     match Uplinks::find(netlink, &config.node.uplinks).await {
         Ok(uplinks) if missing.is_empty() => {
-            for missing in uplinks.missing() {
-                warn!(uplink = missing, used = %uplinks, "no interface has this name or address of --uplink");
+            for selector in uplinks.missing() {
+                warn!(uplink = selector, used = %uplinks, "no interface has this name or address of --uplink");
             }
             return Ok(uplinks);
         }
@@ -173,16 +143,56 @@ pub(crate) async fn check(
     Err(PreflightError(missing))
 }
 
-/// Checks all requirements, for `--check`.
+/// Checks that the agent has the privileges and the kernel support to load its BPF programs.
+///
+/// The kernel is checked only if the privileges are sufficient. Only root can probe the kernel, and
+/// without the capabilities the verifier is stricter, so its error would be misleading.
+fn missing_bpf_requirements(config: &Config, purpose: Purpose) -> Vec<Missing> {
+    if !rustix::process::geteuid().is_root() {
+        return vec![Missing::Root];
+    }
+
+    let capability_names = missing_capabilities();
+    if !capability_names.is_empty() {
+        return capability_names
+            .into_iter()
+            .map(Missing::Capability)
+            .collect();
+    }
+
+    // Missing kernel features that have a fallback are logged later, when the datapath is loaded.
+    match check_kernel(config, purpose) {
+        Ok(()) => Vec::new(),
+        Err(error) => vec![Missing::Kernel(error)],
+    }
+}
+
+/// Checks that the cgroup v2 and BPF filesystems are mounted at the configured paths.
+fn missing_filesystems(config: &Config) -> Vec<Missing> {
+    let mut missing = Vec::new();
+    let cgroup = &config.datapath.bpf.cgroup;
+    if filesystem_type(cgroup) != Some(CGROUP2_MAGIC) {
+        missing.push(Missing::CgroupV2(cgroup.clone()));
+    }
+
+    // The BPF directory is created later, so check its closest existing ancestor.
+    let bpf_dir = &config.datapath.bpf_dir;
+    if bpf_dir.ancestors().find_map(filesystem_type) != Some(BPF_FS_MAGIC) {
+        missing.push(Missing::BpfFilesystem(bpf_dir.clone()));
+    }
+    missing
+}
+
+/// Checks that this machine can run the agent, without starting it (`--check`).
 ///
 /// # Errors
-/// All missing requirements.
+/// If any requirement is not met. The error lists all unmet requirements.
 pub async fn check_only(config: &Config) -> anyhow::Result<()> {
     check(config, &Netlink::connect()?, Purpose::CheckOnly).await?;
     Ok(())
 }
 
-/// Loads the programs, because only the verifier knows whether a kernel accepts them.
+/// Test-loads the BPF programs, because only the verifier knows whether a kernel accepts them.
 ///
 /// When the agent starts on a tested kernel, the real load serves as the check. An older kernel is
 /// likely to reject the programs, which should happen before the agent changes the node's network.

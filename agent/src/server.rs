@@ -80,7 +80,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum number of concurrent connections from unauthorized clients. Such clients get an
 /// error message, but must not crowd out other clients.
 const MAX_REFUSED: usize = 8;
-/// Time for clients to get the end of their streams when the agent stops.
+/// How long the agent waits at shutdown for gRPC clients to receive the end of their streams.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Adds the task that serves the node API to the CNI plugin and to `landbridge-agent monitor`.
@@ -130,7 +130,7 @@ pub(crate) async fn start(
     Ok(())
 }
 
-/// Port 4244 and Hubble's socket, with what they serve.
+/// The gRPC server on TCP port 4244 and on Hubble's Unix socket, with the state its services need.
 pub(crate) struct GrpcServer {
     node: Arc<NodeRef>,
     view: NodeView,
@@ -147,7 +147,8 @@ pub(crate) struct GrpcServer {
 }
 
 impl GrpcServer {
-    /// Opens the sockets. Without `tls`, there is no port.
+    /// Binds Hubble's Unix socket if Hubble is enabled, and the TCP port if `tls` is set. Also
+    /// prepares the traffic statistics that are computed from the flow buffer `ring`.
     ///
     /// # Errors
     /// If a socket is in use.
@@ -159,10 +160,11 @@ impl GrpcServer {
         pods: PodNetwork,
         ring: watch::Receiver<FlowRing>,
     ) -> anyhow::Result<Self> {
-        let socket = args
-            .is_enabled
-            .then(|| NodeSocket::bind(&args.hubble_socket))
-            .transpose();
+        let socket = if args.is_enabled {
+            NodeSocket::bind(&args.hubble_socket).map(Some)
+        } else {
+            Ok(None)
+        };
         let socket = socket.context(
             "cannot serve Hubble's clients: change --hubble-socket, or set --hubble=false",
         )?;
@@ -176,13 +178,14 @@ impl GrpcServer {
         };
 
         let view = datapath.view.clone();
-        let pods = Box::new(move || {
+        // With CNI chaining, the local pod addresses change, so they are looked up on each use.
+        let local_pod_prefixes = Box::new(move || {
             pods.prefixes()
                 .chain(view.status().chained_pods.iter().copied())
                 .collect()
         });
         let (traffic, traffic_subscribers) =
-            TrafficReader::new(ring.clone(), node.cluster.clone(), pods);
+            TrafficReader::new(ring.clone(), node.cluster.clone(), local_pod_prefixes);
 
         Ok(Self {
             node: Arc::new(node),
@@ -198,7 +201,8 @@ impl GrpcServer {
         })
     }
 
-    /// Serves clients until `stop`. `store` has the revoked keys.
+    /// Serves gRPC clients on the Unix socket and on the mutual TLS port until `stop` is cancelled.
+    /// Watches `store` for revoked client keys, and disconnects the clients that use them.
     ///
     /// # Errors
     /// If a server fails.
@@ -208,7 +212,7 @@ impl GrpcServer {
         let local_routes = self.services(&stop, None);
         let remote_routes = self.services(&stop, Some(administrator.as_str()));
 
-        let traffic = self.traffic.run();
+        let count_traffic = self.traffic.run();
         let (listener, _path_and_lock) = self.socket.map(NodeSocket::into_listener).unzip();
         let local_server = async {
             let Some(listener) = listener else {
@@ -220,20 +224,24 @@ impl GrpcServer {
                 .serve_with_incoming_shutdown(local_clients(listener), stop.cancelled())
                 .await
         };
+
+        // Without certificates there is no TCP port, so serve only the Unix socket.
         let Some((listener, files)) = self.port else {
             return tokio::select! {
                 served = local_server => Ok(served?),
-                never = traffic => never,
+                never = count_traffic => never,
             };
         };
 
+        // On the TCP port, every request must come from the Hubble user or the administrator.
         let users = [format!("hubble-{}", self.node.cluster), administrator];
-        let allowed = users.clone();
-        let check = InterceptorLayer::new(move |request: Request<()>| {
-            check_user(&allowed, "read flows", request)
+        let allowed_users = users.clone();
+        let authorization = InterceptorLayer::new(move |request: Request<()>| {
+            check_user(&allowed_users, "read flows", request)
         });
-        let remote_server = server().layer(check).add_routes(remote_routes);
+        let remote_server = server().layer(authorization).add_routes(remote_routes);
 
+        // Connections go from the TLS acceptor through the revocation check to the gRPC server.
         let (sender, connections) = mpsc::channel(1);
         let revoked = watch::Sender::new(BTreeSet::new());
         let connections = mutual_tls::until_revoked(
@@ -249,17 +257,11 @@ impl GrpcServer {
         let remote_server =
             remote_server.serve_with_incoming_shutdown(connections, stop.clone().cancelled_owned());
 
-        let TlsFiles {
-            ca,
-            certificate,
-            key,
-            ..
-        } = files;
         let is_allowed = move |name: &str| users.iter().any(|user| user == name);
         let files = ServerFiles {
-            ca: Some(ca),
-            certificate,
-            key,
+            ca: Some(files.ca),
+            certificate: files.certificate,
+            key: files.key,
         };
         let accept = mutual_tls::accept(listener, files, is_allowed, MAX_REFUSED, sender);
 
@@ -267,7 +269,7 @@ impl GrpcServer {
             served = async { tokio::try_join!(local_server, remote_server) } => Ok(served.map(drop)?),
             never = accept => never,
             never = revoked::follow(store, revoked) => never,
-            never = traffic => never,
+            never = count_traffic => never,
             // Without a timeout, a client that stops reading would block the shutdown.
             () = async { stop.cancelled().await; sleep(STOP_TIMEOUT).await } => Ok(()),
         }
@@ -280,21 +282,18 @@ impl GrpcServer {
         stop: &CancellationToken,
         administrator: Option<&str>,
     ) -> tonic::service::Routes {
-        let allowed: Option<Arc<[String]>> = administrator.map(|user| [user.to_owned()].into());
-        let authorize = move |request: Request<()>| match &allowed {
-            Some(allowed) => check_user(allowed, "use this service", request),
-            None => Ok(request),
-        };
+        let mut routes = RoutesBuilder::default();
+        self.add_hubble_services(&mut routes, stop);
+        self.add_admin_services(&mut routes, stop, administrator);
+        routes.add_service(HealthServer::new(HealthService { stop: stop.clone() }));
+        routes.routes()
+    }
 
+    /// Adds the services for flows, peers and traffic statistics. They reject all requests if
+    /// Hubble is disabled.
+    fn add_hubble_services(&self, routes: &mut RoutesBuilder, stop: &CancellationToken) {
         let has_hubble = self.socket.is_some();
-        let require_hubble = move |request: Request<()>| {
-            let message = "Hubble is off: set --hubble=true for the agents";
-            if has_hubble {
-                Ok(request)
-            } else {
-                Err(Status::failed_precondition(translate_flags(message)))
-            }
-        };
+        let require_hubble = move |request: Request<()>| check_hubble(has_hubble, request);
 
         let observer = ObserverService {
             node: Arc::clone(&self.node),
@@ -310,15 +309,40 @@ impl GrpcServer {
             clients: ClientLimit::new(),
             stop: stop.clone(),
         };
-        let trace = TraceService {
-            node: Arc::clone(&self.node),
-            view: self.view.clone(),
-            flows: self.ring.clone(),
-        };
         let traffic = TrafficService {
             subscribers: self.traffic_subscribers.clone(),
             clients: ClientLimit::new(),
             stop: stop.clone(),
+        };
+
+        let observer = ObserverServer::new(observer).max_decoding_message_size(MAX_REQUEST_BYTES);
+        let peers = PeerServer::new(peers).max_decoding_message_size(MAX_REQUEST_BYTES);
+        let traffic = TrafficServer::new(traffic).max_decoding_message_size(MAX_REQUEST_BYTES);
+        routes
+            .add_service(InterceptedService::new(observer, require_hubble))
+            .add_service(InterceptedService::new(peers, require_hubble))
+            .add_service(InterceptedService::new(traffic, require_hubble));
+    }
+
+    /// Adds the services for tracing, BPF map listings, load tests, policy previews and fault
+    /// injection. If `administrator` is set, only that user may call them.
+    fn add_admin_services(
+        &self,
+        routes: &mut RoutesBuilder,
+        stop: &CancellationToken,
+        administrator: Option<&str>,
+    ) {
+        let allowed_users: Option<Arc<[String]>> =
+            administrator.map(|user| [user.to_owned()].into());
+        let authorize = move |request: Request<()>| match &allowed_users {
+            Some(users) => check_user(users, "use this service", request),
+            None => Ok(request),
+        };
+
+        let trace = TraceService {
+            node: Arc::clone(&self.node),
+            view: self.view.clone(),
+            flows: self.ring.clone(),
         };
         let maps = MapService {
             node: Arc::clone(&self.node),
@@ -336,34 +360,38 @@ impl GrpcServer {
             flows: self.ring.clone(),
         };
 
+        // A policy preview replays recent flows, so it also requires Hubble.
+        let has_hubble = self.socket.is_some();
         let preview =
             NodePoliciesServer::new(preview).max_decoding_message_size(preview::MAX_REQUEST_BYTES);
         let preview = InterceptedService::new(preview, {
             let authorize = authorize.clone();
-            move |request| require_hubble(authorize(request)?)
+            move |request| check_hubble(has_hubble, authorize(request)?)
         });
+
         let faults = FaultService(self.faults.clone());
-        let observer = ObserverServer::new(observer).max_decoding_message_size(MAX_REQUEST_BYTES);
-        let peers = PeerServer::new(peers).max_decoding_message_size(MAX_REQUEST_BYTES);
-        let traffic = TrafficServer::new(traffic).max_decoding_message_size(MAX_REQUEST_BYTES);
         let trace = TraceServer::new(trace).max_decoding_message_size(MAX_REQUEST_BYTES);
         let maps = MapsServer::new(maps).max_decoding_message_size(MAX_REQUEST_BYTES);
         let load = LoadServer::new(load).max_decoding_message_size(MAX_REQUEST_BYTES);
         let faults = FaultsServer::new(faults).max_decoding_message_size(MAX_REQUEST_BYTES);
 
-        let mut routes = RoutesBuilder::default();
         routes
-            .add_service(InterceptedService::new(observer, require_hubble))
-            .add_service(InterceptedService::new(peers, require_hubble))
-            .add_service(InterceptedService::new(traffic, require_hubble))
             .add_service(InterceptedService::new(trace, authorize.clone()))
             .add_service(InterceptedService::new(maps, authorize.clone()))
             .add_service(InterceptedService::new(load, authorize.clone()))
             .add_service(preview)
-            .add_service(InterceptedService::new(faults, authorize))
-            .add_service(HealthServer::new(HealthService { stop: stop.clone() }));
-        routes.routes()
+            .add_service(InterceptedService::new(faults, authorize));
     }
+}
+
+/// Rejects a request if Hubble is disabled on this agent.
+fn check_hubble(has_hubble: bool, request: Request<()>) -> Result<Request<()>, Status> {
+    if has_hubble {
+        return Ok(request);
+    }
+
+    let message = "Hubble is off: set --hubble=true for the agents";
+    Err(Status::failed_precondition(translate_flags(message)))
 }
 
 fn server() -> Server {
@@ -373,11 +401,12 @@ fn server() -> Server {
         // Hubble Relay uses one connection for all its clients. Allowing more streams than clients
         // leaves room for short calls.
         .max_concurrent_streams(u32::try_from(2 * MAX_CLIENTS).ok())
-        // All clients of a relay may go away at once. By default, that ends the connection after 20 of them.
+        // All clients of Hubble Relay may reset their streams at once. Raise the limit, because by
+        // default the server closes the connection after 20 pending resets.
         .http2_max_pending_accept_reset_streams(Some(2 * MAX_CLIENTS))
 }
 
-/// Listens at an address. Without IPv6 in the kernel, `[::]` stands for all IPv4 addresses.
+/// Binds a TCP listener. If the kernel has no IPv6 support, `[::]` falls back to `0.0.0.0`.
 async fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
     let listener = match TcpListener::bind(address).await {
         Err(error) if address.ip().is_unspecified() && is_without_ipv6(&error) => {

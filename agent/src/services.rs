@@ -42,7 +42,8 @@ pub(crate) struct ServiceArgs {
     kube_proxy_ports: bool,
 }
 
-/// Adds the tasks for services. Outlier detection uses `inquiries` to question the agents of other nodes.
+/// Adds the background tasks for service load balancing. Outlier detection uses `inquiries` to ask
+/// the agents on other nodes about their backends.
 ///
 /// # Errors
 /// If a netlink socket cannot be opened.
@@ -66,7 +67,7 @@ fn start_health_ports(node: &mut NodeContext<'_>, args: &ServiceArgs, datapath: 
         cilium_health::run(targets).await
     });
 
-    // If kube-proxy runs, it serves the ports for external load balancers.
+    // If kube-proxy runs, leave the health check ports for external load balancers to it.
     if node.settings.is_beside_kube_proxy {
         return;
     }

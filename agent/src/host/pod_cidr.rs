@@ -5,18 +5,20 @@
 //! unused (network) router    health    pods                   unused (broadcast)
 //! ```
 //!
-//! A node has an IPv4 `PodCIDR`, an IPv6 one, or both. Both addresses of a pod have the same offset in their range.
+//! A node has an IPv4 pod CIDR, an IPv6 pod CIDR, or both. The two addresses of a dual-stack pod
+//! have the same offset within their CIDRs.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use landbridge_kvstore_schema::{IpPrefix, Ipv4Prefix, Ipv6Prefix};
 
-/// One or two ranges with room for the router address, the health address and at least one pod.
+/// The node's pod CIDRs, at most one per IP family. Each CIDR has room for the router address, the
+/// health address and at least one pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PodCidr {
     /// The IPv4 range, or the IPv6 range of a node without IPv4.
     first: IpPrefix,
-    /// The IPv6 range of a dual-stack node. Has at least as many addresses as `first`.
+    /// The IPv6 pod CIDR of a dual-stack node. It is at least as large as the IPv4 pod CIDR.
     second: Option<Ipv6Prefix>,
 }
 
@@ -42,7 +44,7 @@ const MIN_HOST_BITS: u8 = 3;
 const FIRST_POD: u32 = 3;
 
 impl PodCidr {
-    /// Creates the `PodCIDR` of a node with one or two IP families; `None` without a range.
+    /// Validates and combines the node's IPv4 and IPv6 pod CIDRs. Returns `None` if it has neither.
     ///
     /// # Errors
     /// [`TooSmall`] if there is no room for pods, or if there are fewer IPv6 than IPv4 addresses.
@@ -93,14 +95,14 @@ impl PodCidr {
             .next()
     }
 
-    /// Whether pods have addresses of the family of `address`.
+    /// Returns whether the node has a pod CIDR in the same IP family as `address`.
     pub(crate) fn has_family_of(self, address: IpAddr) -> bool {
         self.prefixes()
             .any(|range| range.network().is_ipv4() == address.is_ipv4())
     }
 
-    /// Returns `address`, which is in the first range, followed by the IPv6 address at the same
-    /// offset if the node is dual-stack.
+    /// Returns `address`, which is in the node's primary pod CIDR. On a dual-stack node, also
+    /// returns the address at the same offset in the IPv6 pod CIDR.
     pub(crate) fn of_each_family(self, address: IpAddr) -> impl Iterator<Item = IpAddr> {
         let second = self.second.zip(self.offset(address));
         [
@@ -150,8 +152,8 @@ impl PodCidr {
         }
     }
 
-    /// Returns the offset of the last address, which is for broadcasts in an IPv4 range. No node has more pods than the
-    /// offsets of an IPv4 range allow.
+    /// Returns the offset of the pod CIDR's last address, which is the broadcast address in IPv4.
+    /// For large IPv6 CIDRs, the offset is capped at `u32::MAX`, which is more than any node needs.
     fn last(self) -> u32 {
         let unused = u32::BITS.saturating_sub(host_bits(&self.first).into());
         u32::MAX >> unused

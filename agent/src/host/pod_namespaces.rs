@@ -1,7 +1,8 @@
 //! Finds the pods that redirect their own connections with iptables or nftables, as the sidecars of a service mesh do.
 //!
-//! Such rules have to see the address of a service, so the sockets of these pods must keep it. The namespaces are polled: a socket
-//! that waited for notifications would keep the namespace of a deleted pod alive.
+//! Redirect rules need to see the service IP, so socket-level load balancing must not translate the
+//! connections of these pods. The namespaces are polled, because a socket that waited for
+//! notifications would keep the namespace of a deleted pod alive.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,8 +26,8 @@ use tracing::{debug, info};
 use crate::host::netlink::blocking::BlockingSocket;
 use crate::host::network_namespace;
 
-/// An init container or another CNI plugin adds the rules soon after a pod has got its network. New pods are checked often, so that the
-/// application usually starts after the check.
+/// How long a new pod is checked more frequently for redirect rules. An init container or another
+/// CNI plugin adds such rules early, and the agent should find them before the application starts.
 const STARTUP_TIME: Duration = Duration::from_mins(1);
 const STARTUP_INTERVAL: Duration = Duration::from_millis(250);
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -37,17 +38,66 @@ const MAX_CHAINS: usize = 256;
 /// The path of each pod's network namespace, by the index of the pod's interface.
 pub(crate) type NamespacePaths = BTreeMap<u32, PathBuf>;
 
-/// What is known about each pod's network namespace, by the index of the pod's interface.
+/// The result of inspecting each pod's network namespace, keyed by the pod's interface index.
 pub(crate) type PodNamespaces = BTreeMap<u32, PodNamespace>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PodNamespace {
-    /// The number by which socket programs identify the namespace.
+    /// The kernel's cookie for the network namespace, by which BPF socket programs identify it.
     pub(crate) cookie: u64,
     pub(crate) redirects_connections: bool,
 }
 
-/// Inspects the namespaces at `paths`, and publishes the results in `results`, until the future is dropped.
+/// Decides when each pod's network namespace is inspected.
+struct CheckSchedule {
+    /// When the namespaces of all pods are inspected next.
+    next_full_check: Instant,
+    /// When the frequent checks of each new pod end, keyed by the pod's interface index.
+    startup_ends: BTreeMap<u32, Instant>,
+}
+
+impl CheckSchedule {
+    /// Creates a schedule in which all pods are due. The `existing_pods` were set up by the
+    /// previous agent, so they do not count as starting.
+    fn new(now: Instant, existing_pods: &NamespacePaths) -> Self {
+        Self {
+            next_full_check: now,
+            startup_ends: existing_pods
+                .keys()
+                .map(|interface| (*interface, now))
+                .collect(),
+        }
+    }
+
+    /// Reduces `pods` from all current pods to the pods that must be inspected now. Returns the
+    /// time of the next check.
+    fn retain_due(&mut self, now: Instant, pods: &mut NamespacePaths) -> Instant {
+        self.startup_ends
+            .retain(|interface, _| pods.contains_key(interface));
+
+        let is_full_check = now >= self.next_full_check;
+        if is_full_check {
+            self.next_full_check = now + INTERVAL;
+        }
+
+        let mut next_check = self.next_full_check;
+        pods.retain(|interface, _| {
+            let startup_end = self
+                .startup_ends
+                .entry(*interface)
+                .or_insert(now + STARTUP_TIME);
+            let is_starting = now < *startup_end;
+            if is_starting {
+                next_check = now + STARTUP_INTERVAL;
+            }
+            is_starting || is_full_check
+        });
+        next_check
+    }
+}
+
+/// Periodically checks the pod network namespaces at `paths` for redirect rules, and publishes
+/// changed findings to `results`. Runs until the future is dropped.
 ///
 /// # Errors
 /// If the runtime shuts down.
@@ -56,34 +106,15 @@ pub(crate) async fn follow(
     results: watch::Sender<Option<PodNamespaces>>,
 ) -> anyhow::Result<()> {
     let mut namespaces = PodNamespaces::new();
-    let mut next_full_check = Instant::now();
-    // The pods of the previous agent have started already.
-    let mut startup_ends: BTreeMap<u32, Instant> = paths
-        .borrow()
-        .keys()
-        .map(|interface| (*interface, next_full_check))
-        .collect();
+    let mut schedule = CheckSchedule::new(Instant::now(), &paths.borrow());
 
     loop {
         let now = Instant::now();
-        let mut due = paths.borrow_and_update().clone();
-        namespaces.retain(|interface, _| due.contains_key(interface));
-        startup_ends.retain(|interface, _| due.contains_key(interface));
+        let mut pods = paths.borrow_and_update().clone();
+        namespaces.retain(|interface, _| pods.contains_key(interface));
+        let next_check = schedule.retain_due(now, &mut pods);
 
-        let is_full_check = now >= next_full_check;
-        if is_full_check {
-            next_full_check = now + INTERVAL;
-        }
-        let mut next_check = next_full_check;
-        due.retain(|interface, _| {
-            let is_starting = now < *startup_ends.entry(*interface).or_insert(now + STARTUP_TIME);
-            if is_starting {
-                next_check = now + STARTUP_INTERVAL;
-            }
-            is_starting || is_full_check
-        });
-
-        for (interface, namespace) in spawn_blocking(move || inspect_all(&due)).await? {
+        for (interface, namespace) in spawn_blocking(move || inspect_all(&pods)).await? {
             let previous_state = namespaces.insert(interface, namespace);
             if namespace.redirects_connections && previous_state != Some(namespace) {
                 info!(
@@ -123,7 +154,7 @@ fn inspect_all(paths: &NamespacePaths) -> PodNamespaces {
 fn inspect(path: &Path) -> io::Result<PodNamespace> {
     network_namespace::enter(path)?;
 
-    // The request fails if the kernel has no nftables.
+    // Listing chains fails if the kernel has no nftables, so an error counts as no redirection.
     let redirects_connections = has_legacy_table() || has_redirecting_chain().unwrap_or(false);
     Ok(PodNamespace {
         cookie: namespace_cookie()?,
@@ -151,15 +182,15 @@ fn has_redirecting_chain() -> io::Result<bool> {
     let request = NetfilterMessage::new(header, all_chains);
 
     let mut chains = 0;
-    let mut is_found = false;
+    let mut may_redirect = false;
     BlockingSocket::open(NETFILTER)?.request(request, NLM_F_DUMP, |reply: NetfilterMessage| {
         if let NetfilterMessageInner::NfTables(NfTablesMessage::NewChain(chain)) = reply.inner {
             chains += 1;
-            is_found = chains > MAX_CHAINS || can_redirect(&chain);
+            may_redirect = chains > MAX_CHAINS || can_redirect(&chain);
         }
-        !is_found
+        !may_redirect
     })?;
-    Ok(is_found)
+    Ok(may_redirect)
 }
 
 fn can_redirect(chain: &ChainMessage) -> bool {

@@ -9,7 +9,7 @@ use super::node_network::NodeNetworkError;
 use super::pod_cidr::PodCidr;
 use super::sysctl;
 
-/// Where the addresses of pods come from.
+/// How pod IPs are assigned on this node: from the node's pod CIDR, or by another CNI.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PodNetwork {
     Cidr(PodCidr),
@@ -43,7 +43,7 @@ impl PodNetwork {
         }
     }
 
-    /// The sources of the node's own packets to pods, one for each IP family.
+    /// Returns the source IPs that the node uses for its own packets to pods, one per IP family.
     pub(crate) fn routers(self) -> Vec<IpAddr> {
         match self {
             Self::Cidr(cidr) => cidr.of_each_family(cidr.router()).collect(),
@@ -51,7 +51,7 @@ impl PodNetwork {
         }
     }
 
-    /// The addresses that other nodes probe, one for each IP family.
+    /// Returns the addresses to which other nodes send health probes, one per IP family.
     pub(crate) fn health(self) -> Vec<IpAddr> {
         self.cidr().map_or_else(
             || self.routers(),
@@ -59,7 +59,7 @@ impl PodNetwork {
         )
     }
 
-    /// Whether pods may have addresses of the family of `address`.
+    /// Returns whether the pod network supports the IP family of `address`.
     pub(crate) fn has_family_of(self, address: IpAddr) -> bool {
         self.routers()
             .iter()
@@ -75,7 +75,7 @@ impl PodNetwork {
     }
 }
 
-/// Sets the node's end of a pod's veth pair up.
+/// Brings up the host end of a pod's veth pair, and adds a neighbour entry for each pod IP.
 ///
 /// # Errors
 /// If the kernel rejects one of the configuration steps.

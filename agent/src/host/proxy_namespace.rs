@@ -22,27 +22,27 @@ use super::sysctl;
 
 /// The name of the node's end of the veth pair that leads to the proxy's network namespace.
 pub(crate) const PROXY_INTERFACE: &str = "lb_proxy";
-/// The routing table that makes all addresses local.
+/// The routing table that delivers packets for any destination IP to the proxy's own sockets.
 const LOCAL_TABLE: u32 = 9;
-/// The routing table of the sockets that enforce ingress rules.
+/// The routing table for proxy sockets whose connections are subject to ingress policy rules.
 const INGRESS_TABLE: u32 = 10;
 /// A Gateway's routing table has this number plus the ID of the Gateway's endpoint.
 const FIRST_GATEWAY_TABLE: u32 = 1_000;
-/// The marks that identify a Gateway's sockets.
+/// The firewall marks by which routing rules recognize a Gateway's sockets.
 const GATEWAY_MARKS: [MarkMatch; 2] = [
-    // The socket has neither of the proxy's bits.
+    // Match sockets whose firewall mark has neither the proxy's egress bit nor its ingress bit.
     MarkMatch {
         mark: 0,
         mask: Proxy::EGRESS | Proxy::INGRESS,
     },
-    // An accepted connection may have inherited one of the datapath's own marks from its SYN.
+    // Also match accepted connections that inherited a datapath firewall mark from their SYN.
     MarkMatch {
         mark: 1 << 30,
         mask: 1 << 30,
     },
 ];
 
-/// The interface of a Gateway.
+/// The veth pair that connects a Gateway in the proxy's network namespace to the node.
 pub(crate) struct GatewayInterface<'a> {
     pub(crate) endpoint: u16,
     pub(crate) addresses: &'a [IpAddr],
@@ -59,8 +59,8 @@ fn gateways(number: u8) -> [IpAddr; 2] {
     ]
 }
 
-/// Creates the namespace, and returns it with its listening sockets. The interface [`PROXY_INTERFACE`] must not exist, and is down
-/// afterwards. It blocks.
+/// Creates the proxy's network namespace, and returns it together with its listening sockets. This
+/// call blocks. [`PROXY_INTERFACE`] must not exist yet, and is created in the down state.
 ///
 /// # Errors
 /// If the kernel rejects one of the configuration steps.
@@ -68,7 +68,7 @@ pub(crate) fn create(mtu: u32, has_ipv6: bool) -> anyhow::Result<(OwnedFd, Vec<O
     on_own_thread(async || {
         let node = Netlink::connect()?;
         #[expect(unsafe_code, reason = "only `FILES` makes this call unsafe")]
-        // SAFETY: the thread keeps the file descriptors of the process.
+        // SAFETY: only the network namespace is unshared, not the file descriptor table.
         unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) }
             .context("cannot create a network namespace")?;
         let namespace = File::open("/proc/thread-self/ns/net")?;
@@ -171,6 +171,8 @@ impl GatewayInterface<'_> {
         sysctl::set_ipv6(name, has_ipv6)?;
         netlink.set_up(veth.index, None).await?;
 
+        // Route packets from the Gateway's IPs through its own veth pair, and deliver everything
+        // that arrives there to local sockets.
         let table = self.routing_table();
         for &address in self.addresses {
             let next_hop = gateways(1)[usize::from(address.is_ipv6())];
@@ -212,6 +214,8 @@ impl GatewayInterface<'_> {
     }
 }
 
+/// Configures the kernel parameters, interfaces and routes of a new proxy namespace. The calling
+/// thread and `netlink` must both be in that namespace.
 async fn configure(netlink: &Netlink, has_ipv6: bool) -> anyhow::Result<()> {
     sysctl::prepare_for_proxy(Proxy::FIRST_PORT, has_ipv6)?;
     if has_ipv6 {
@@ -232,6 +236,7 @@ async fn configure(netlink: &Netlink, has_ipv6: bool) -> anyhow::Result<()> {
         .zip(gateways(2))
         .filter(|(gateway, _)| gateway.is_ipv4() || has_ipv6)
     {
+        // By default, all packets go to the node's end of the veth pair.
         netlink
             .set_neighbour(veth, gateway, Proxy::HOST_MAC)
             .await?;
@@ -239,6 +244,8 @@ async fn configure(netlink: &Netlink, has_ipv6: bool) -> anyhow::Result<()> {
             .add_default_route(veth, gateway, RouteHeader::RT_TABLE_MAIN.into())
             .await?;
 
+        // Sockets with the ingress firewall mark use another destination MAC address, so that the
+        // datapath can tell their packets apart.
         netlink
             .set_neighbour(veth, ingress_gateway, Proxy::INGRESS_MAC)
             .await?;
@@ -249,6 +256,7 @@ async fn configure(netlink: &Netlink, has_ipv6: bool) -> anyhow::Result<()> {
             .add_rule_for_mark(Proxy::INGRESS, gateway.is_ipv4(), INGRESS_TABLE)
             .await?;
 
+        // The proxy is transparent, so it must receive packets for any destination IP.
         netlink
             .accept_all_addresses(INTERFACE, loopback, gateway.is_ipv4(), LOCAL_TABLE)
             .await?;

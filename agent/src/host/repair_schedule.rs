@@ -1,10 +1,13 @@
-//! Decides when a task compares the node's network with its desired state, after the kernel has reported a change. Pure.
+//! Schedules repairs, which restore the node's desired network configuration after the kernel has
+//! reported a change. This module does no I/O.
 
 use std::time::{Duration, Instant};
 
-/// Changes come in bursts, so a repair starts this long after the first notification.
+/// The delay between the kernel's first change notification and the repair of the network
+/// configuration. Changes come in bursts, so the delay lets one repair cover several changes.
 const SETTLE_TIME: Duration = Duration::from_millis(100);
-/// A repair lists all routes. The pause after it is this many times its duration, which bounds its share of the CPU.
+/// The pause after a network repair, as a multiple of the time that the repair took. A repair lists
+/// all routes, so the pause is needed to limit CPU usage.
 const PAUSE_FACTOR: u32 = 10;
 
 #[derive(Debug, Default)]
@@ -14,7 +17,7 @@ pub(crate) struct RepairSchedule {
 }
 
 impl RepairSchedule {
-    /// Notes that the kernel has reported a change. Returns when the repair is due.
+    /// Schedules a network repair unless one is already pending, and returns when it is due.
     pub(crate) fn request(&mut self, now: Instant) -> Instant {
         let earliest = self.paused_until.unwrap_or(now).max(now + SETTLE_TIME);
         *self.due.get_or_insert(earliest)
@@ -24,7 +27,7 @@ impl RepairSchedule {
         self.due
     }
 
-    /// Returns whether a repair is due. If so, the caller has to run it.
+    /// Returns whether a network repair is due. If so, unschedules it, and the caller must run it.
     pub(crate) fn take_due(&mut self, now: Instant) -> bool {
         self.due.take_if(|due| *due <= now).is_some()
     }

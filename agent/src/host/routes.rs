@@ -1,4 +1,4 @@
-//! This agent's routes to pods in the kernel.
+//! Reads and writes the kernel routes that lead to local and remote pods.
 //!
 //! ```text
 //! 10.1.1.3 dev lb4f1b…                               a pod of this node
@@ -21,12 +21,13 @@ use rtnetlink::packet_route::route::{
 
 use crate::host::netlink::{Netlink, NetlinkError, PROTOCOL};
 
-/// The table of all routes to pods.
+/// The kernel's main routing table, which holds all routes to pods.
 pub(crate) const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
-    /// Index of the interface. `None` if the destination is unreachable: the kernel returns ICMP errors.
+    /// The index of the outgoing interface, or `None` for an `unreachable` route, for which the
+    /// kernel returns ICMP errors.
     pub(crate) interface: Option<u32>,
     /// Source address of packets that the node itself sends.
     pub(crate) source: Option<IpAddr>,
@@ -41,7 +42,7 @@ impl Route {
     }
 }
 
-/// Routes by destination.
+/// The agent's routes in one routing table, keyed by destination prefix.
 pub(crate) type RouteTable = BTreeMap<IpPrefix, Route>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +54,8 @@ pub(crate) enum RouteChange {
     Remove(IpPrefix, Route),
 }
 
-/// Returns the changes that turn `actual` into `desired`. Other routes stay, unless they `may_be_gone`.
+/// Returns the changes that turn the `actual` routes into the `desired` routes. A route that is not
+/// desired is removed only if `may_be_gone` returns true for it.
 ///
 /// Additions come first, so that an address that moves between prefixes always has a route.
 pub(crate) fn plan(
@@ -61,7 +63,7 @@ pub(crate) fn plan(
     actual: &RouteTable,
     may_be_gone: impl Fn(&IpPrefix, &Route) -> bool,
 ) -> Vec<RouteChange> {
-    let added = desired
+    let upserts = desired
         .iter()
         .filter_map(|(prefix, route)| match actual.get(prefix) {
             None => Some(RouteChange::Add(*prefix, *route)),
@@ -69,11 +71,11 @@ pub(crate) fn plan(
                 (current_route != route).then_some(RouteChange::Replace(*prefix, *route))
             }
         });
-    let gone = actual
+    let stale_routes = actual
         .iter()
         .filter(|(prefix, route)| may_be_gone(prefix, route) && !desired.contains_key(prefix));
-    added
-        .chain(gone.map(|(prefix, route)| RouteChange::Remove(*prefix, *route)))
+    upserts
+        .chain(stale_routes.map(|(prefix, route)| RouteChange::Remove(*prefix, *route)))
         .collect()
 }
 
@@ -86,7 +88,7 @@ impl RouteChange {
         }
     }
 
-    /// Records a change of the kernel's routes in `table`.
+    /// Applies this change to `table`, the in-memory copy of the kernel's routes.
     pub(crate) fn record(self, table: &mut RouteTable) {
         match self {
             Self::Add(prefix, route) | Self::Replace(prefix, route) => {
@@ -110,7 +112,7 @@ pub(crate) async fn read(netlink: &Netlink, table: u32) -> Result<RouteTable, Ne
         .collect())
 }
 
-/// Executes a change in the kernel.
+/// Adds, replaces or removes a route in the kernel routing table `table`.
 ///
 /// # Errors
 /// [`NetlinkError`] if the kernel refuses the request.
@@ -138,6 +140,7 @@ pub(crate) async fn apply(
     }
 }
 
+/// Builds the netlink message for a route to `prefix`, tagged with the agent's protocol number.
 fn message(table: u32, prefix: IpPrefix, route: Route) -> RouteMessage {
     let mut message = match prefix {
         IpPrefix::V4(prefix) => RouteMessageBuilder::<Ipv4Addr>::new()
@@ -151,7 +154,7 @@ fn message(table: u32, prefix: IpPrefix, route: Route) -> RouteMessage {
     };
 
     message.header.protocol = PROTOCOL;
-    // This attribute overrides the table number in the header, which has only 8 bits.
+    // Pass the table number as an attribute, because the header's table field has only 8 bits.
     message.attributes.push(RouteAttribute::Table(table));
     match route.interface {
         Some(interface) => message.attributes.push(RouteAttribute::Oif(interface)),
@@ -198,7 +201,8 @@ fn destination(message: &RouteMessage) -> Option<IpPrefix> {
     .ok()
 }
 
-/// Parses a route of this agent in a table.
+/// Parses a netlink route message into its destination and route. Returns `None` if the route does
+/// not belong to this agent, is not in `table`, or is incomplete.
 fn from_message(message: &RouteMessage, table: u32) -> Option<(IpPrefix, Route)> {
     if message.header.protocol != PROTOCOL
         || !message.attributes.contains(&RouteAttribute::Table(table))
@@ -224,10 +228,11 @@ fn from_message(message: &RouteMessage, table: u32) -> Option<(IpPrefix, Route)>
     }
 
     if message.header.kind == RouteType::Unreachable {
-        // For IPv6, the kernel adds the loopback interface.
+        // The kernel reports the loopback interface for unreachable IPv6 routes. Ignore it, so that
+        // the route equals the route that the agent wrote.
         interface = None;
-    } else {
-        interface?;
+    } else if interface.is_none() {
+        return None;
     }
 
     Some((

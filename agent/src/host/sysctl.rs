@@ -7,7 +7,7 @@ use std::{fs, io};
 use rustix::mount::{MountFlags, mount_remount};
 use tracing::info;
 
-/// IPv4 parameters of the calling thread's network namespace.
+/// The directory with the IPv4 sysctls of the calling thread's network namespace.
 const FOLDER: &str = "/proc/sys/net/ipv4";
 
 /// A kernel parameter cannot be read or written.
@@ -19,7 +19,8 @@ pub(crate) struct SysctlError {
     source: io::Error,
 }
 
-/// A packet must arrive at the interface that leads back to its source (Linux `ip-sysctl`, `rp_filter`).
+/// The strict mode of the reverse path filter, in which a packet must arrive on the interface that
+/// leads back to its source (Linux `ip-sysctl`, `rp_filter`).
 const STRICT: u8 = 1;
 /// The loose mode of the reverse path filter, in which any interface may lead back to a packet's
 /// source.
@@ -31,7 +32,7 @@ pub(crate) fn allow_forwarding() -> Result<(), SysctlError> {
     set(&setting("ip_forward"), 1, |current| current == 1)
 }
 
-/// Enables forwarding for the packets that arrive at one interface. Network managers set that for each interface.
+/// Enables IP forwarding on one interface, because network managers configure it per interface.
 pub(crate) fn allow_forwarding_at(interface: &str, has_ipv6: bool) -> Result<(), SysctlError> {
     set(
         &setting("conf").join(interface).join("forwarding"),
@@ -39,7 +40,7 @@ pub(crate) fn allow_forwarding_at(interface: &str, has_ipv6: bool) -> Result<(),
         |current| current == 1,
     )?;
 
-    // An interface with a small MTU has no IPv6.
+    // The IPv6 sysctl is missing if the interface's MTU is too small for IPv6. Skip it then.
     let forwarding6 = setting6(interface, "forwarding");
     if has_ipv6 && forwarding6.exists() {
         set(&forwarding6, 1, |current| current != 0)?;
@@ -47,15 +48,16 @@ pub(crate) fn allow_forwarding_at(interface: &str, has_ipv6: bool) -> Result<(),
     Ok(())
 }
 
-/// Whether the interface exists.
+/// Returns whether a network interface with this name exists in the current namespace.
 pub(crate) fn has_interface(interface: &str) -> bool {
     reverse_path(interface).exists()
 }
 
 /// Replaces the strict reverse path filter of an interface by a loose one.
 ///
-/// Without masquerading, packets from a pod to the address of another node leave through an uplink, but the replies arrive
-/// through the overlay. Clients behind one of several uplinks may call the address of another one.
+/// Routes can be asymmetric for two reasons. Without masquerading, packets from a pod to another
+/// node's IP leave through an uplink, but the replies arrive through the overlay. And on a node
+/// with several uplinks, clients behind one uplink may connect to the IP of another uplink.
 pub(crate) fn accept_asymmetric_routes(interface: &str) -> Result<(), SysctlError> {
     let all = read(&reverse_path("all"), LOOSE)?;
     set(&reverse_path(interface), LOOSE, |current| {
@@ -71,7 +73,7 @@ pub(crate) fn allow_forwarding6() -> Result<(), SysctlError> {
 /// Keeps an interface accepting router advertisements, which a forwarding node ignores by default.
 pub(crate) fn accept_router_advertisements(interface: &str) -> Result<(), SysctlError> {
     let accept = setting6(interface, "accept_ra");
-    // An interface with a small MTU has no IPv6.
+    // The sysctl is missing if the interface's MTU is too small for IPv6. Skip it then.
     if accept.exists() && read(&accept, ACCEPT_ALWAYS)? == Some(ACCEPT) {
         set(&accept, ACCEPT_ALWAYS, |_| false)?;
     }
@@ -99,7 +101,8 @@ pub(crate) fn set_ipv6(interface: &str, on: bool) -> Result<(), SysctlError> {
     }
 }
 
-/// Disables the automatic link-local address of an interface. Nothing on its link would reply to it.
+/// Stops the kernel from generating an IPv6 link-local address for an interface. Nothing on the
+/// link would reply to packets from that address.
 pub(crate) fn disable_link_local_address(interface: &str) -> Result<(), SysctlError> {
     const NONE: u8 = 1;
     set(&setting6(interface, "addr_gen_mode"), NONE, |current| {
@@ -107,7 +110,8 @@ pub(crate) fn disable_link_local_address(interface: &str) -> Result<(), SysctlEr
     })
 }
 
-/// Makes an interface answer for its proxy neighbours without the default delay of up to 800 ms.
+/// Makes an interface answer proxy ARP and proxy NDP requests immediately, instead of after the
+/// default delay of up to 800 ms.
 pub(crate) fn answer_for_proxy_neighbours(interface: &str) -> Result<(), SysctlError> {
     set(
         &setting("neigh").join(interface).join("proxy_delay"),
@@ -134,9 +138,10 @@ pub(crate) fn prepare_for_proxy(first_port: u16, has_ipv6: bool) -> Result<(), S
         &format!("{first_port} {}", u16::MAX),
     )?;
 
-    // A connection gets the mark of its SYN.
+    // Make each accepted socket inherit the firewall mark of its SYN packet.
     write(&setting("tcp_fwmark_accept"), "1")?;
-    // A TCP reset inherits the mark of the packet that caused it, and the mark selects the route.
+    // Make a TCP reset inherit the firewall mark of the packet that caused it, because the mark
+    // selects the route.
     write(&setting("fwmark_reflect"), "1")?;
     if has_ipv6 {
         write(Path::new("/proc/sys/net/ipv6/fwmark_reflect"), "1")?;
@@ -210,7 +215,8 @@ fn make_writable() -> io::Result<()> {
     Ok(mount_remount("/proc/sys", flags, "")?)
 }
 
-/// Reads a parameter before it is set to `value`, which the error names. `None` if it is not a small number.
+/// Reads a sysctl, and returns `None` if its content is not a `u8`. `value` is the value that the
+/// caller intends to set, and is used only in the error message.
 fn read(path: &Path, value: u8) -> Result<Option<u8>, SysctlError> {
     Ok(fs::read_to_string(path)
         .map_err(failed(path, value))?

@@ -15,7 +15,7 @@ struct InterfaceRequest {
     reserved: [u8; 22],
 }
 
-/// What the interface carries: `IFF_TUN` or `IFF_TAP`.
+/// Whether a virtual interface carries IP packets (`IFF_TUN`) or Ethernet frames (`IFF_TAP`).
 #[derive(Clone, Copy)]
 pub(crate) enum Kind {
     Ip = 1,
@@ -25,7 +25,8 @@ pub(crate) enum Kind {
 /// Tells the kernel not to prefix frames with a packet information header.
 const IFF_NO_PI: u16 = 0x1000;
 
-/// Creates an interface, whose name has less than 16 bytes. The file does not block.
+/// Creates a TUN or TAP interface, and returns its non-blocking file. `name` must be shorter than
+/// 16 bytes.
 #[expect(unsafe_code, reason = "rustix has no TUNSETIFF")]
 pub(crate) fn open(name: &str, kind: Kind) -> io::Result<File> {
     let mut options = OpenOptions::new();
@@ -43,7 +44,8 @@ pub(crate) fn open(name: &str, kind: Kind) -> io::Result<File> {
     };
     request.name[..name.len()].copy_from_slice(name.as_bytes());
 
-    // SAFETY: this is the number of `TUNSETIFF`, which reads and writes an `ifreq`, and the struct has its layout.
+    // SAFETY: the opcode is `TUNSETIFF`, which reads and writes a `struct ifreq`, and
+    // `InterfaceRequest` has the same layout.
     unsafe {
         ioctl(
             &file,

@@ -14,7 +14,8 @@ use tokio::sync::watch;
 
 use crate::host::pod_namespaces::NamespacePaths;
 
-/// One channel for each task, so that a task wakes up only when its own part of the plan changes.
+/// The node's desired state, split into one watch channel per task, so that a task wakes up only
+/// when the state that it applies has changed.
 ///
 /// The reconciler is the only writer. A value of `None` means that the reconciler has not read the store
 /// yet, and that the task must keep whatever the previous agent left in the kernel.
@@ -41,13 +42,13 @@ pub(crate) type WantedAddresses = Option<BTreeMap<IpAddr, ClaimKind>>;
 /// The response of each health check node port.
 pub(crate) type HealthChecks = BTreeMap<NonZeroU16, HealthCheck>;
 
-/// The nodes that get health probes.
+/// The remote nodes to which this node sends health probes, with their addresses.
 pub(crate) type Targets = BTreeMap<NodeRef, TargetAddresses>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TargetAddresses {
     pub(crate) health: IpAddr,
-    /// The address at which the node receives notices from other agents.
+    /// The node's router IP, on which its agent receives messages from other agents.
     pub(crate) router: IpAddr,
     /// The MTU of the path to the node, in bytes, if it is smaller than the pod MTU.
     pub(crate) packet_len: Option<u16>,
@@ -59,7 +60,8 @@ pub(crate) struct TargetAddresses {
 /// IPs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EpochReport {
-    /// The record is empty before the first pass, and with an older apiserver that has no epochs.
+    /// The node's confirmations of withdrawn pod IPs, as they are published to the store. Empty
+    /// before the first reconciliation, and if the apiserver is too old to support them.
     pub(crate) record: NodeEpochs,
     /// The number of nodes in this cluster.
     pub(crate) cluster_size: usize,

@@ -11,12 +11,13 @@ type Section = Box<dyn FnMut(&mut NodeReport) + Send + Sync>;
 pub(crate) struct ReportSections(Vec<Section>);
 
 impl ReportSections {
-    /// Adds a section that needs no state from a task, such as a setting.
+    /// Registers a function that fills in part of the node report without reading any task's state,
+    /// for example from a fixed setting.
     pub(crate) fn add(&mut self, fill_in: impl FnMut(&mut NodeReport) + Send + Sync + 'static) {
         self.0.push(Box::new(fill_in));
     }
 
-    /// Adds a section that shows the latest state of a task.
+    /// Registers a function that fills in part of the node report from a task's latest state.
     ///
     /// `fill_in` gets a copy of the state, so the report never holds a lock that a task waits for.
     pub(crate) fn follow<T>(&mut self, state: watch::Receiver<T>, fill_in: fn(&mut NodeReport, T))

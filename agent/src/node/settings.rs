@@ -169,6 +169,8 @@ pub(crate) struct PolicyArgs {
 }
 
 impl NodeSettings {
+    /// Validates the command-line flags, and derives the node's settings from them.
+    ///
     /// # Errors
     /// If flags contradict each other, or if the cluster ID is too large for the mesh.
     pub(crate) fn new(
@@ -192,7 +194,8 @@ impl NodeSettings {
             node_ports: network.node_port_range,
         };
 
-        // With CNI chaining, the other CNI routes and masquerades the traffic of pods.
+        // With CNI chaining, the other CNI routes and masquerades pod traffic, so turn off the
+        // overlay and masquerading regardless of the flags.
         let routing = if network.chained {
             Routing::Direct
         } else {

@@ -1,4 +1,4 @@
-//! Injects faults at this node, for the apiserver of its cluster.
+//! Injects network faults on this node at the request of the cluster's apiserver.
 
 use std::time::Duration;
 

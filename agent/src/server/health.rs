@@ -1,4 +1,4 @@
-//! The health service of gRPC, which `hubble status` asks first.
+//! The standard gRPC health service, which `hubble status` calls before any other service.
 
 use std::pin::Pin;
 
@@ -9,7 +9,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::Health;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-/// The server as a whole, and the name by which Hubble's clients ask for the observer.
+/// The service names that gRPC health checks may ask for. The empty name means the whole server.
 const SERVICES: [&str; 2] = ["", "hubble.server.Observer"];
 
 pub(super) struct HealthService {
@@ -43,7 +43,7 @@ impl Health for HealthService {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        // The status never changes, and the stream ends with the agent.
+        // The health status never changes, so send it once and keep the stream open until shutdown.
         let status = check(request.get_ref())?;
         let watch = stream::iter([Ok(status)]).chain(stream::pending());
         Ok(Response::new(Box::pin(

@@ -6,7 +6,8 @@
 //!                                          └──► NodeView: which cluster is it in?
 //! ```
 //!
-//! The stream owns all tasks. They end with it, and they wait while the client does not read.
+//! The response stream owns all tasks of a load test, so dropping the stream cancels them. No new
+//! calls start while the client is not reading.
 
 mod call;
 
@@ -39,13 +40,13 @@ use crate::datapath::view::{NameQuery, NodeView};
 const MAX_RUNS: usize = 4;
 /// The maximum number of concurrent service calls across all load tests.
 const MAX_OPEN_CALLS: usize = 2000;
-/// Calls may use the file descriptor limit divided by this number. The agent keeps the rest.
+/// Load tests may use at most the process's file descriptor limit divided by this number.
 const SHARE_OF_FILES: u64 = 4;
 const MAX_LONG_LIVED: u32 = 100;
 const MAX_RATE: u32 = 1000;
 const MAX_TIMEOUT: Duration = Duration::from_mins(1);
 const MAX_DURATION: Duration = Duration::from_hours(24);
-/// How often results are sent to the client.
+/// How often the results of a running load test are sent to the gRPC client.
 const RESPONSE_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct LoadService {
@@ -84,13 +85,15 @@ impl LoadService {
 impl Load for LoadService {
     type RunStream = Pin<Box<dyn Stream<Item = Result<RunResponse, Status>> + Send>>;
 
+    /// Starts a load test against a Kubernetes service, and streams the result of each call until
+    /// the requested duration has passed or the agent stops.
     async fn run(&self, request: Request<RunRequest>) -> Result<Response<Self::RunStream>, Status> {
         let request = request.into_inner();
         check_node(&self.node, &request.node)?;
         let settings = Settings::new(&request)?;
         let permit = Arc::clone(&self.runs).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
-                "{MAX_RUNS} runs call services from node {} already",
+                "node {} is already running {MAX_RUNS} load tests",
                 self.node
             ))
         })?;
@@ -126,7 +129,7 @@ impl Load for LoadService {
             _permit: permit,
         };
         for _ in 0..request.long_lived.min(MAX_LONG_LIVED) {
-            run.hold();
+            run.open_long_lived_connection();
         }
 
         let responses = stream::unfold(run, |mut run| async move {
@@ -151,6 +154,7 @@ struct Settings {
 }
 
 impl Settings {
+    /// Validates a load test request. Returns `INVALID_ARGUMENT` for the first invalid field.
     fn new(request: &RunRequest) -> Result<Self, Status> {
         let invalid = |text: String| Status::invalid_argument(text);
         let RunRequest {
@@ -162,18 +166,15 @@ impl Settings {
         } = request;
         let service = service.parse::<NamespacedName>();
         let service =
-            service.map_err(|_| invalid(format!("{:?} is no NAMESPACE/NAME", request.service)))?;
-        let port = u16::try_from(*port).map_err(|_| invalid(format!("{port} is no port")))?;
+            service.map_err(|_| invalid(format!("{:?} is not NAMESPACE/NAME", request.service)))?;
+        let port =
+            u16::try_from(*port).map_err(|_| invalid(format!("{port} is not a valid port")))?;
 
-        let path = http_path
-            .starts_with('/')
-            .then(|| http_path.parse::<PathAndQuery>().ok())
-            .flatten();
-        if path.is_none() && !http_path.is_empty() {
-            return Err(invalid(format!(
-                "{http_path:?} is no path; it starts with /"
-            )));
-        }
+        let path = if http_path.is_empty() {
+            None
+        } else {
+            Some(parse_http_path(http_path)?)
+        };
 
         if !(1..=MAX_RATE).contains(rate) {
             return Err(invalid(format!(
@@ -206,7 +207,16 @@ impl Settings {
     }
 }
 
-/// The load that is generated for one client.
+fn parse_http_path(text: &str) -> Result<PathAndQuery, Status> {
+    match text.parse::<PathAndQuery>() {
+        Ok(path) if text.starts_with('/') => Ok(path),
+        _ => Err(Status::invalid_argument(format!(
+            "{text:?} is not an HTTP path that starts with /"
+        ))),
+    }
+}
+
+/// The state of one running load test.
 struct Run {
     target: Arc<Target>,
     node: String,
@@ -219,19 +229,21 @@ struct Run {
     calls: JoinSet<CallResult>,
     /// One task per long-lived connection. A task ends when its connection breaks.
     long_lived: JoinSet<CallResult>,
-    /// The cluster of each backend so far. A backend that is removed after a failure keeps its cluster.
+    /// Caches the cluster name of each backend IP, so that results can still name the cluster after
+    /// a failed backend has been removed.
     clusters: BTreeMap<IpAddr, String>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Run {
-    /// Calls the service until the next response is due. Returns `None` once the run is over.
+    /// Generates load for one reporting interval, and returns the calls that finished and the
+    /// long-lived connections that broke in it. Returns `None` once the load test is over.
     async fn next(&mut self) -> Option<RunResponse> {
         if Instant::now() >= self.end && self.calls.is_empty() {
             return None;
         }
         let due = Instant::now() + RESPONSE_INTERVAL;
-        let mut ended = Vec::new();
+        let mut finished_calls = Vec::new();
         let mut broken = Vec::new();
         let mut skipped = 0;
 
@@ -239,35 +251,42 @@ impl Run {
             let is_over = Instant::now() >= self.end;
             tokio::select! {
                 () = sleep_until(due) => break,
-                _ = self.ticks.tick(), if !is_over => skipped += u32::from(!self.call()),
-                Some(call) = self.calls.join_next() => ended.extend(call.ok()),
+                _ = self.ticks.tick(), if !is_over => {
+                    if !self.try_start_call() {
+                        skipped += 1;
+                    }
+                }
+                Some(call) = self.calls.join_next() => finished_calls.extend(call.ok()),
                 Some(connection) = self.long_lived.join_next() => {
                     broken.extend(connection.ok());
-                    self.hold();
+                    self.open_long_lived_connection();
                 }
             }
         }
 
-        self.find_clusters(&ended).await;
+        self.find_clusters(&finished_calls).await;
         self.find_clusters(&broken).await;
         Some(RunResponse {
-            calls: ended.iter().map(|call| self.message(call)).collect(),
+            calls: finished_calls
+                .iter()
+                .map(|call| self.message(call))
+                .collect(),
             skipped,
             node: self.node.clone(),
             broken: broken.iter().map(|call| self.message(call)).collect(),
         })
     }
 
-    /// Opens a long-lived connection.
-    fn hold(&mut self) {
+    /// Spawns a task that keeps a connection to the service open until the connection breaks.
+    fn open_long_lived_connection(&mut self) {
         let target = Arc::clone(&self.target);
         let connected = Arc::clone(&self.connected);
         self.long_lived
             .spawn(async move { target.hold(&connected).await });
     }
 
-    /// Starts a call. Returns false if too many are open.
-    fn call(&mut self) -> bool {
+    /// Starts one call to the service. Returns false if the limit of concurrent calls is reached.
+    fn try_start_call(&mut self) -> bool {
         let Ok(permit) = Arc::clone(&self.open_calls).try_acquire_owned() else {
             return false;
         };
@@ -291,7 +310,7 @@ impl Run {
             return;
         }
 
-        // If the query fails, it is repeated for the next calls to these backends.
+        // Ignore a failed cluster lookup. It is retried after the next call to these backends.
         let names = self
             .view
             .names(NameQuery {
@@ -358,7 +377,7 @@ mod tests {
                     port: 65536,
                     ..valid.clone()
                 },
-                "65536 is no port",
+                "65536 is not a valid port",
             ),
             (
                 RunRequest {
@@ -372,7 +391,7 @@ mod tests {
                     http_path: "/a b\r\nX: y".to_owned(),
                     ..valid.clone()
                 },
-                "no path",
+                "not an HTTP path",
             ),
             (
                 RunRequest {

@@ -48,6 +48,8 @@ impl Maps for MapService {
     }
 }
 
+/// Validates a request to list a BPF map, and converts it to a query. Entries can be filtered by
+/// `pod` or by `about` (an IP, CIDR or object name), but not by both. A limit of 0 means the default.
 fn query(request: &ListRequest) -> Result<MapQuery, Status> {
     let ListRequest {
         node: _,

@@ -28,9 +28,10 @@ use crate::flows::monitor::LiveFlows;
 use crate::host::netlink::Mac;
 use crate::store::feeds::PREFIXES;
 
-/// The longest time that a call may wait, even if its deadline is later.
+/// The longest time that a node API call may wait, even if the client's deadline is later.
 const MAX_WAIT: Duration = Duration::from_mins(1);
-/// Time before the deadline that is reserved for the response.
+/// How long before the client's gRPC deadline the agent stops waiting, so that its error response
+/// still arrives in time.
 const RESPONSE_TIME: Duration = Duration::from_millis(500);
 /// The maximum number of digits in a `grpc-timeout` header.
 const MAX_TIMEOUT_DIGITS: usize = 8;
@@ -69,7 +70,8 @@ impl NodeService {
             .await
     }
 
-    /// Returns the error of a call that waited too long. `advice` applies if the store has been read.
+    /// Builds the error for a node API call that timed out. The message ends with `advice`, unless
+    /// the initial sync with the store is incomplete, in which case it points to the store.
     fn timed_out(&self, what: &str, waited: Duration, advice: &str) -> Status {
         let synced = self.view.status().synced_feeds;
         let total = PREFIXES.len();
@@ -117,6 +119,8 @@ impl Node for NodeService {
         )))
     }
 
+    /// Allocates an endpoint for a new pod, and returns the settings that the CNI plugin needs for
+    /// the pod's interface. Waits for the pod's security identity until shortly before the deadline.
     async fn allocate_endpoint(
         &self,
         request: Request<node::AllocateEndpointRequest>,
@@ -127,37 +131,25 @@ impl Node for NodeService {
         let pod = NamespacedName::new(&request.namespace, &request.pod)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let uid = request.pod_uid;
-        let with_uid = if uid.is_empty() {
+        let uid_description = if uid.is_empty() {
             String::new()
         } else {
             format!(" with the UID {uid:?}")
         };
 
-        let addresses = request
-            .chained_addresses
-            .iter()
-            .map(|address| address.parse())
-            .collect::<Result<Vec<_>, _>>();
-        let addresses = addresses
-            .map_err(|_| Status::invalid_argument("chained_addresses has an invalid address"))?;
-        let chained = (!addresses.is_empty()).then_some(ChainedInterface {
-            host_interface: request.chained_host_interface,
-            addresses,
-        });
+        let chained =
+            parse_chained_interface(request.chained_host_interface, &request.chained_addresses)?;
+        let endpoint = NewEndpoint {
+            attachment,
+            pod: pod.clone(),
+            uid,
+            chained,
+        };
 
-        let allocation = timeout(
-            wait,
-            self.endpoints.allocate(NewEndpoint {
-                attachment,
-                pod: pod.clone(),
-                uid,
-                chained,
-            }),
-        )
-        .await;
+        let allocation = timeout(wait, self.endpoints.allocate(endpoint)).await;
         let allocation = allocation.map_err(|_| {
             self.timed_out(
-                &format!("pod {pod}{with_uid} has no identity"),
+                &format!("pod {pod}{uid_description} has no identity"),
                 wait,
                 IDENTITY_ADVICE,
             )
@@ -230,6 +222,7 @@ impl Node for NodeService {
         Ok(Response::new(node::CheckEndpointResponse {}))
     }
 
+    /// Returns the agent's cluster, node name and version, and all endpoints on this node.
     async fn get_status(
         &self,
         _: Request<node::GetStatusRequest>,
@@ -260,6 +253,27 @@ impl Node for NodeService {
             endpoints: endpoints.collect(),
         }))
     }
+}
+
+/// Parses the pod interface that the primary CNI has set up in chaining mode. Returns `None` if
+/// there are no addresses, which means that the agent assigns the pod IPs.
+fn parse_chained_interface(
+    host_interface: String,
+    addresses: &[String],
+) -> Result<Option<ChainedInterface>, Status> {
+    if addresses.is_empty() {
+        return Ok(None);
+    }
+
+    let addresses = addresses
+        .iter()
+        .map(|address| address.parse())
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|_| Status::invalid_argument("chained_addresses has an invalid address"))?;
+    Ok(Some(ChainedInterface {
+        host_interface,
+        addresses,
+    }))
 }
 
 fn attachment(attachment: Option<node::Attachment>) -> Result<Attachment, Status> {

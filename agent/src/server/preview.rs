@@ -41,7 +41,7 @@ struct ConnectionId {
     protocol: u8,
 }
 
-/// What the connections in one row of the preview have in common. Rows are sorted by these fields.
+/// The fields by which connections are grouped and sorted into the rows of a policy preview.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ChangeKey {
     effect: Effect,
@@ -77,7 +77,7 @@ impl ChangeKey {
     }
 }
 
-/// Returns one connection ID for each client port in `similar`.
+/// Expands a group of connections that differ only in the client port into their connection IDs.
 fn connection_ids(
     seen: &SeenConnection,
     similar: &SimilarConnections,
@@ -96,24 +96,22 @@ fn connection_ids(
 
 #[tonic::async_trait]
 impl NodePolicies for PreviewService {
+    /// Evaluates this node's recent connections against the proposed policies, and returns the
+    /// connections whose verdict would change. The policies are not applied.
     async fn preview(
         &self,
         request: Request<NodePreviewRequest>,
     ) -> Result<Response<PreviewResponse>, Status> {
-        let records =
-            request
-                .into_inner()
-                .records
-                .into_iter()
-                .map(|PolicyRecord { name, value }| {
-                    let invalid =
-                        |_| Status::invalid_argument(format!("invalid name of a policy {name:?}"));
-                    Ok((name.parse().map_err(invalid)?, value))
-                });
+        let parse_record = |PolicyRecord { name, value }| {
+            let invalid = |_| Status::invalid_argument(format!("invalid policy name {name:?}"));
+            Ok((name.parse().map_err(invalid)?, value))
+        };
+        let records = request.into_inner().records.into_iter().map(parse_record);
         let records = records.collect::<Result<_, Status>>()?;
 
-        let (recent, oldest) = recent_connections(&self.flows).await;
-        let (seen, similar): (Vec<_>, Vec<_>) = recent.into_iter().unzip();
+        // Connections that differ only in the client port are evaluated once, as a group.
+        let (connection_groups, oldest_flow_time) = recent_connections(&self.flows).await;
+        let (seen, similar): (Vec<_>, Vec<_>) = connection_groups.into_iter().unzip();
         let preview = self
             .view
             .preview(records, seen.clone())
@@ -128,7 +126,7 @@ impl NodePolicies for PreviewService {
             .flat_map(|(seen, similar)| connection_ids(seen, similar))
             .collect();
 
-        let period = oldest.and_then(|time| time.elapsed().ok());
+        let period = oldest_flow_time.and_then(|time| time.elapsed().ok());
         let warning = "nodes report most of their own connections only while a host policy has rules for that direction: \
                        apply it with hostFirewall.auditMode=true to see those";
         Ok(Response::new(PreviewResponse {
@@ -149,8 +147,10 @@ impl NodePolicies for PreviewService {
 }
 
 impl PreviewService {
-    /// Groups changed verdicts into the rows of the preview. Each verdict has an index into both
-    /// `seen` and `similar`.
+    /// Groups the connections whose policy verdict would change into the rows of the preview.
+    ///
+    /// `seen` describes each evaluated group of connections, and `similar` holds the group's
+    /// endpoints and client ports at the same index. Each verdict refers to a group by that index.
     fn group_changes(
         &self,
         verdicts: Vec<ChangedVerdict>,

@@ -1,4 +1,5 @@
-//! The keys of clients that the cluster has revoked. None are known until the store has responded once.
+//! Tracks the client certificate keys that the cluster has revoked. No key counts as revoked until
+//! the store has responded for the first time.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +7,7 @@ use landbridge_kvstore_client::{FeedEvent, KvClient};
 use landbridge_kvstore_schema::ClientKey;
 use tokio::sync::watch;
 
-/// Keeps `revoked` up to date until the future is dropped.
+/// Watches the store and adds each revoked client key to `revoked`, until the future is dropped.
 pub(super) async fn follow(store: KvClient, revoked: watch::Sender<BTreeSet<ClientKey>>) -> ! {
     let prefix = ClientKey::revoked();
     let mut feed = store.feed(prefix.as_str());
@@ -15,7 +16,7 @@ pub(super) async fn follow(store: KvClient, revoked: watch::Sender<BTreeSet<Clie
             Some(FeedEvent::Upsert(record)) => {
                 revoked.send_modify(|keys| keys.extend(ClientKey::from_key(&prefix, &record.key)));
             }
-            // A revocation is permanent, even if its record disappears from the store.
+            // Ignore deletions from the store, because the revocation of a key is permanent.
             Some(_) => {}
             None => std::future::pending().await,
         }

@@ -43,8 +43,8 @@ pub(super) struct TraceService {
 }
 
 impl TraceService {
-    /// Completes a destination name or address from the DNS responses that the sending pod has
-    /// received. Returns `None` if no unexpired response matches.
+    /// Finds the IP for a traced DNS name, or the DNS name for a traced IP, in the DNS responses
+    /// that the sending pod has received. Returns `None` if no unexpired response matches.
     async fn destination_from_dns(&self, question: &Question) -> Option<Destination> {
         let (Sender::Pod(pod), Destination::Host(..) | Destination::Address(_)) =
             (&question.sender, &question.destination)
@@ -73,6 +73,7 @@ impl TraceService {
             let address = entry.address.parse().ok()?;
             let name = match &question.destination {
                 Destination::Host(name, _) => entry.names.iter().find(|known| *known == name),
+                // Name an IP only if a DNS policy selects the name.
                 Destination::Address(destination)
                     if *destination == address && !entry.selectors.is_empty() =>
                 {
@@ -92,6 +93,8 @@ impl TraceService {
 
 #[tonic::async_trait]
 impl Trace for TraceService {
+    /// Traces a connection on the sending node. For each possible receiver, returns the steps that
+    /// the first packet takes, recent drops of such packets, and any ejection by outlier detection.
     async fn depart(
         &self,
         request: Request<DepartRequest>,
@@ -111,6 +114,7 @@ impl Trace for TraceService {
 
         let mut departure = self.depart_in_view(question.clone()).await?;
         let is_ejected = |way: &Way| ejection_of(&way.packet).is_some();
+        // If every backend is ejected, trace again with the service's standby backends.
         if !departure.ways.is_empty() && departure.ways.iter().all(is_ejected) {
             question.uses_standby = true;
             departure = self.depart_in_view(question).await?;
@@ -131,6 +135,8 @@ impl Trace for TraceService {
         Ok(Response::new(response))
     }
 
+    /// Traces a connection's first packet on the receiving node. If the packet is for a pod, also
+    /// checks whether a process listens on the destination port.
     async fn arrive(
         &self,
         request: Request<ArriveRequest>,
@@ -173,7 +179,7 @@ impl Trace for TraceService {
     }
 }
 
-/// Refuses calls that are for another node.
+/// Rejects a gRPC request that names another node. An empty node name is accepted.
 pub(super) fn check_node(local_node: &NodeRef, node: &str) -> Result<(), Status> {
     if node.is_empty() || node == local_node.node.as_str() {
         return Ok(());
@@ -187,7 +193,8 @@ pub(super) fn unavailable(error: &QueryError) -> Status {
     Status::unavailable(chain(error))
 }
 
-/// Returns the key under which the receiver of a packet would be ejected. `None` for protocols without outlier detection.
+/// Returns the key under which outlier detection would record the ejection of the packet's backend.
+/// Returns `None` for protocols other than TCP and UDP, which have no outlier detection.
 fn ejection_key(packet: &FirstPacket, is_from_node: bool) -> Option<EjectionKey> {
     if !matches!(packet.protocol, TCP | UDP) {
         return None;
@@ -221,7 +228,8 @@ fn ejection_step(service: &NamespacedName, cause: EjectionCause) -> Step {
     }
 }
 
-/// Says whether a process of the pod listens at the port.
+/// Builds the trace step that reports whether a process in the pod listens on the packet's
+/// destination port, with troubleshooting advice if the port is not reachable.
 fn socket_step(pod: &NamespacedName, packet: &FirstPacket, listener: Listening) -> Step {
     let port = packet.port;
     let (text, advice) = match listener {

@@ -45,13 +45,13 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
 type AnyError = Box<dyn Error + Send + Sync>;
 
-/// The result of a call.
+/// The result of one load test call to a service, or of a long-lived connection that broke.
 #[derive(Debug)]
 pub(super) struct CallResult {
     pub(super) start: Instant,
     pub(super) duration: Duration,
     pub(super) outcome: Outcome,
-    /// Status of the HTTP response, 0 without one.
+    /// The HTTP status code, or 0 if no HTTP response was received.
     pub(super) status: u16,
     /// The backend that the kernel has selected.
     pub(super) backend: Option<SocketAddr>,
@@ -87,14 +87,14 @@ impl Target {
         let (mut sender, connection) = handshake(stream).await?;
         let mut response = pin!(self.request(&mut sender, path, "close"));
         tokio::select! {
-            biased;
-            response = &mut response => response,
-            ended = connection => {
-                ended?;
-                // The connection may have ended with the response.
-                response.await
-            }
-        }
+                    biased;
+                    response = &mut response => response,
+                    ended = connection => {
+                        ended?;
+        // The server may close the connection right after responding, so finish reading.
+                        response.await
+                    }
+                }
     }
 
     async fn request(
@@ -183,7 +183,7 @@ async fn established(stream: &TcpStream) -> Result<(), AnyError> {
     if let Some(error) = stream.take_error()? {
         return Err(error.into());
     }
-    // The connection ends with a reset: otherwise the node would soon have no free port.
+    // Close with a TCP reset, because sockets in `TIME_WAIT` would use up the node's ports.
     Ok(set_socket_linger(stream, Some(Duration::ZERO))?)
 }
 
@@ -199,8 +199,10 @@ async fn handshake(
         .await
 }
 
-/// Waits until the server closes a connection, or does not answer the keep-alive probes of the kernel. It sends no data, because
-/// the protocol is unknown.
+/// Waits until the server closes an idle connection or stops answering TCP keepalive probes. No
+/// data is sent, because the application protocol is unknown.
+///
+/// If the connection breaks, sets `last_alive` to the estimated time at which it last worked.
 async fn keep_idle(stream: &TcpStream, last_alive: &mut Instant) -> Result<(), AnyError> {
     const PROBES: u32 = 2;
     const SECOND: Duration = Duration::from_secs(1);
@@ -210,7 +212,7 @@ async fn keep_idle(stream: &TcpStream, last_alive: &mut Instant) -> Result<(), A
     set_socket_keepalive(stream, true)?;
 
     loop {
-        // An error alone does not make a socket readable.
+        // Wait for errors explicitly, because an error alone does not make a socket readable.
         stream.ready(Interest::READABLE | Interest::ERROR).await?;
         let read = stream
             .take_error()?
@@ -249,7 +251,7 @@ fn open(
     };
     let connecting = connect(&socket, &address);
 
-    // The kernel forgets the backend when the socket is closed.
+    // Look up the selected backend now, because the kernel forgets it when the socket is closed.
     let translation = socket_cookie(&socket).ok().and_then(|cookie| {
         connected
             .translation(cookie)
@@ -270,7 +272,7 @@ fn open(
     (stream, backend)
 }
 
-/// Returns the outcome of a call that has failed.
+/// Classifies the error of a failed service call, for example as refused, reset or timed out.
 fn outcome(error: &(dyn Error + 'static)) -> Outcome {
     let mut causes = std::iter::successors(Some(error), |&error| error.source());
     let known_outcome = causes.find_map(|error| {
@@ -281,7 +283,8 @@ fn outcome(error: &(dyn Error + 'static)) -> Outcome {
             return Some(Outcome::Reset);
         }
         match error.downcast_ref::<io::Error>()?.kind() {
-            // Without a backend, old kernels let the call fail with EPERM.
+            // On old kernels, connecting to a service without backends fails with `EPERM`, so count
+            // that error as a refused connection.
             io::ErrorKind::ConnectionRefused | io::ErrorKind::PermissionDenied => {
                 Some(Outcome::Refused)
             }

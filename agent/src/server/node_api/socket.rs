@@ -24,7 +24,7 @@ pub(crate) struct NodeSocket {
     file: SocketFile,
 }
 
-/// The file of the socket and its lock file.
+/// A guard that holds the Unix socket's lock file, and deletes the socket file when dropped.
 #[derive(Debug)]
 pub(crate) struct SocketFile {
     path: PathBuf,
@@ -32,10 +32,11 @@ pub(crate) struct SocketFile {
 }
 
 impl NodeSocket {
-    /// Listens at `path` and replaces the file of a previous agent.
+    /// Listens on a Unix socket at `path`, replacing any socket file that a previous agent left.
     ///
     /// # Errors
-    /// [`SocketError::Lock`] if another agent serves the socket, [`SocketError::Io`].
+    /// [`SocketError::Lock`] if another agent serves the socket, and [`SocketError::Io`] if the
+    /// socket cannot be created.
     pub(crate) fn bind(path: &Path) -> Result<Self, SocketError> {
         let failed = |source| SocketError::Io {
             path: path.to_owned(),
@@ -74,8 +75,8 @@ impl NodeSocket {
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        // The lock is still held, so this is not the file of another agent. On failure, the next agent
-        // replaces it.
+        // The lock is still held, so the socket file cannot belong to another agent. Ignore errors,
+        // because the next agent replaces a leftover file.
         let _ = fs::remove_file(&self.path);
     }
 }

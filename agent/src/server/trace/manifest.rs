@@ -9,17 +9,58 @@ use serde_json::{Value, json};
 
 use crate::flows::flow::{SCTP, UDP};
 
-/// Returns the manifest for the cluster of the rule's pods.
+/// The peer of a suggested `NetworkPolicy` rule.
+struct PolicyPeer {
+    /// The peer as an element of the rule's `from` or `to` list.
+    selector: Value,
+    /// A short description of the peer, for use in the policy name.
+    name: String,
+}
+
+/// Describes the rule's peer as an IP block or a pod selector. The selector names the peer's
+/// cluster and namespace only if they differ from the policy's.
+fn policy_peer(rule: &MissingRule) -> PolicyPeer {
+    match &rule.peer {
+        MissingPeer::Address(address) => {
+            let bits = if address.is_ipv4() { 32 } else { 128 };
+            PolicyPeer {
+                selector: json!({ "ipBlock": { "cidr": format!("{address}/{bits}") } }),
+                name: address.to_string(),
+            }
+        }
+        MissingPeer::Pods {
+            cluster,
+            namespace,
+            labels,
+        } => {
+            let mut labels = labels.clone();
+            let mut name = name_of(&labels, namespace);
+            if *cluster != rule.cluster {
+                labels.insert(CLUSTER_LABEL.to_owned(), cluster.clone());
+                name = format!("{name}-of-{cluster}");
+            }
+
+            let mut selector = json!({ "podSelector": { "matchLabels": labels } });
+            if *namespace != rule.namespace {
+                selector["namespaceSelector"] =
+                    json!({ "matchLabels": { "kubernetes.io/metadata.name": namespace } });
+            }
+            PolicyPeer { selector, name }
+        }
+    }
+}
+
+/// Returns a `NetworkPolicy` manifest that adds the missing rule. The manifest is meant for the
+/// cluster of the pods that the rule selects.
 pub(super) fn manifest(rule: &MissingRule) -> Value {
     let MissingRule {
         direction,
-        cluster,
         namespace,
         labels,
         expressions,
-        peer,
         protocol,
         port,
+        ..
     } = rule;
     let protocol = match *protocol {
         UDP => "UDP",
@@ -27,40 +68,10 @@ pub(super) fn manifest(rule: &MissingRule) -> Value {
         _ => "TCP",
     };
 
-    let (peer, peer_name) = match peer {
-        MissingPeer::Address(address) => {
-            let bits = if address.is_ipv4() { 32 } else { 128 };
-            (
-                json!({ "ipBlock": { "cidr": format!("{address}/{bits}") } }),
-                address.to_string(),
-            )
-        }
-        MissingPeer::Pods {
-            cluster: peer_cluster,
-            namespace: peer_namespace,
-            labels,
-        } => {
-            let mut labels = labels.clone();
-            let name = name_of(&labels, peer_namespace);
-            if peer_cluster != cluster {
-                labels.insert(CLUSTER_LABEL.to_owned(), peer_cluster.clone());
-            }
-
-            let mut peer = json!({ "podSelector": { "matchLabels": labels } });
-            if peer_namespace != namespace {
-                peer["namespaceSelector"] =
-                    json!({ "matchLabels": { "kubernetes.io/metadata.name": peer_namespace } });
-            }
-            (
-                peer,
-                if peer_cluster == cluster {
-                    name
-                } else {
-                    format!("{name}-of-{peer_cluster}")
-                },
-            )
-        }
-    };
+    let PolicyPeer {
+        selector: peer,
+        name: peer_name,
+    } = policy_peer(rule);
 
     let subject_name = name_of(labels, namespace);
     let mut selector = json!({ "matchLabels": labels });

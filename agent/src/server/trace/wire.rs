@@ -19,7 +19,8 @@ fn invalid(error: impl std::fmt::Display) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-/// Parses a request to this cluster.
+/// Parses a trace request into the connection to trace. Destination pods and nodes default to
+/// `local_cluster`, and the node itself is the sender if the request names no source pod.
 pub(super) fn question(
     request: DepartRequest,
     local_cluster: &ClusterName,
@@ -32,16 +33,39 @@ pub(super) fn question(
         port,
         http,
     } = request;
+    let destination = destination.ok_or_else(|| invalid("the request has no destination"))?;
+    let destination = parse_destination(destination, local_cluster)?;
+    let sender = if pod.is_empty() {
+        Sender::Node
+    } else {
+        Sender::Pod(parse_name(&pod)?)
+    };
+
+    Ok(Question {
+        sender,
+        destination,
+        protocol: parse_protocol(protocol)?,
+        port: parse_port(port)?,
+        request: parse_request(&http)?,
+        uses_standby: false,
+    })
+}
+
+/// Parses the destination of a trace: an IP with an optional DNS name, a pod, a node or a service.
+fn parse_destination(
+    destination: api::Destination,
+    local_cluster: &ClusterName,
+) -> Result<Destination, Status> {
     let api::Destination {
         cluster,
         kind,
         host,
-    } = destination.ok_or_else(|| invalid("the request has no destination"))?;
-
-    let parse_name = |name: &str| name.parse::<NamespacedName>().map_err(invalid);
-    let cluster = (!cluster.is_empty())
-        .then(|| ClusterName::new(&cluster).map_err(invalid))
-        .transpose()?;
+    } = destination;
+    let cluster = if cluster.is_empty() {
+        None
+    } else {
+        Some(ClusterName::new(&cluster).map_err(invalid)?)
+    };
     let cluster_or_local = || cluster.clone().unwrap_or_else(|| local_cluster.clone());
 
     let destination = match kind.ok_or_else(|| invalid("the destination has no name"))? {
@@ -63,20 +87,11 @@ pub(super) fn question(
             cluster,
         },
     };
+    Ok(destination)
+}
 
-    let sender = if pod.is_empty() {
-        Sender::Node
-    } else {
-        Sender::Pod(parse_name(&pod)?)
-    };
-    Ok(Question {
-        sender,
-        destination,
-        protocol: parse_protocol(protocol)?,
-        port: parse_port(port)?,
-        request: parse_request(&http)?,
-        uses_standby: false,
-    })
+fn parse_name(name: &str) -> Result<NamespacedName, Status> {
+    name.parse().map_err(invalid)
 }
 
 pub(super) fn parse_request(http: &str) -> Result<Option<landbridge_agent_mesh::Request>, Status> {
@@ -98,7 +113,7 @@ fn parse_port(number: u32) -> Result<u16, Status> {
     u16::try_from(number).map_err(|_| invalid(format!("there is no port {number}")))
 }
 
-/// Parses the packet that another node has sent.
+/// Parses the description of a traced packet, and of how the packet arrives at this node.
 pub(super) fn packet(packet: Option<Packet>) -> Result<(FirstPacket, Arrival), Status> {
     let packet = packet.ok_or_else(|| invalid("the request has no packet"))?;
     let arrival = match packet.carrier() {
@@ -149,6 +164,8 @@ fn next_hop(hop: &NextHop) -> api::NextHop {
     }
 }
 
+/// Converts the traced path to one possible receiver into its API message. If the packet reaches a
+/// node, the message describes the packet, so that the trace can continue on that node.
 fn way(way: &Way) -> api::Way {
     let text = |address: Address| IpAddr::from(address).to_string();
     let FirstPacket {
@@ -199,6 +216,8 @@ fn way(way: &Way) -> api::Way {
     }
 }
 
+/// Converts one step of a trace into its API message. If the step blocks the connection, the
+/// message includes the reason, the closest policy rule and a suggested `NetworkPolicy`.
 pub(super) fn step(step: &Step) -> api::Step {
     let obstacle = step.obstacle.as_ref().map(|obstacle| api::Obstacle {
         drop_reason: obstacle.reason.map_or(0, |reason| reason.0.into()),
