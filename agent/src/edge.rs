@@ -52,13 +52,15 @@ pub(crate) enum Acceleration {
 }
 
 impl EdgeArgs {
+    /// Validates the flags for external traffic.
+    ///
     /// # Errors
     /// If the node has another CNI that these settings do not work with.
     pub(crate) fn check(&self, other_cni: OtherCni) -> anyhow::Result<()> {
         ensure!(
             other_cni != OtherCni::Chained
                 || self.acceleration == Acceleration::Disabled && !self.bandwidth_manager,
-            "--chained: the other CNI has the uplinks; leave out --acceleration and --bandwidth-manager"
+            "--chained: the other CNI manages the uplinks; leave out --acceleration and --bandwidth-manager"
         );
         ensure!(
             other_cni == OtherCni::None || self.forwarding_mode == ForwardingMode::Snat,
@@ -79,7 +81,7 @@ impl EdgeArgs {
 /// Adds the tasks for the prefilter and for direct server return, and reports the settings.
 ///
 /// # Errors
-/// If another part has taken the prefilter map.
+/// Fails if another agent component has already taken the handle of the prefilter map.
 pub(crate) fn start(
     node: &mut NodeContext<'_>,
     args: &EdgeArgs,

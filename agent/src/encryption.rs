@@ -7,7 +7,7 @@
 //!                                           └─► key_checks ◄─► other agents
 //! ```
 //!
-//! - `agent/mesh` decides about peers and about the moment of a new key.
+//! - `agent/mesh` decides which peers to configure and when to switch to a new key.
 //! - The device, its peers and the routes stay when the agent stops. Nothing changes before the store is read.
 //! - A failure here stops traffic but leaks nothing, because the reconciler has attached programs
 //!   that drop unencrypted packets.
@@ -17,6 +17,7 @@ mod key_checks;
 mod keys;
 mod routes;
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -47,10 +48,11 @@ use crate::node::NodeContext;
 
 /// How often the WireGuard device is compared with its desired state while no input changes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-/// How often the device is read while a handshake is expected. A node with a new key has no traffic
-/// until its handshake is seen.
+/// How often the WireGuard device is polled while a handshake is expected. Traffic to a node with a
+/// new key is interrupted until the agent sees that node's handshake.
 const FAST_INTERVAL: Duration = Duration::from_millis(40);
-/// How long fast polling lasts after another agent asks about a key, or the local key changes.
+/// How long the WireGuard device is polled at the fast interval after another agent announces a key
+/// rotation, or after the local key changes.
 const FAST_POLLING_TIME: Duration = Duration::from_secs(4);
 /// The pause after each WireGuard update, as a multiple of the update's duration. This limits CPU
 /// use if many nodes change.
@@ -71,7 +73,8 @@ pub(crate) struct EncryptionArgs {
     key_lifetime: humantime::Duration,
 }
 
-/// Adds the task that runs WireGuard. `health` has the results of the health probes.
+/// Starts the task that manages WireGuard, and adds its state to the node report. `health` tells the
+/// task which nodes respond to health probes.
 ///
 /// # Errors
 /// If the state directory is not writable, or if a netlink socket cannot be opened.
@@ -140,7 +143,8 @@ pub(crate) struct Encryptor {
     rotation: Option<Rotation>,
     /// The last result of the health probes that this task has seen.
     reachability: Arc<Reachability>,
-    attentive_until: Instant,
+    fast_polling_until: Instant,
+    /// When the routes into the WireGuard device are next re-read from the kernel.
     next_audit: Instant,
     failure: Option<Failure>,
     /// True if no WireGuard state is left in the kernel.
@@ -149,7 +153,8 @@ pub(crate) struct Encryptor {
 }
 
 impl Encryptor {
-    /// Reads the node's keys, or creates the first one. A key is replaced after `lifetime`, unless that is zero.
+    /// Creates the encryption task and a receiver for its status. Loads the node's WireGuard keys, or
+    /// generates the first key. Keys are rotated after `lifetime`; zero disables rotation.
     ///
     /// # Errors
     /// If the state directory is not writable.
@@ -178,7 +183,7 @@ impl Encryptor {
             checks: KeyChecks::default(),
             rotation: None,
             reachability: Arc::default(),
-            attentive_until: now,
+            fast_polling_until: now,
             next_audit: now,
             failure: None,
             is_clean: false,
@@ -187,7 +192,8 @@ impl Encryptor {
         Ok((task, reports))
     }
 
-    /// Runs until the future is dropped.
+    /// Keeps the node's public keys in the store, and keeps WireGuard in line with the reconciler's
+    /// encryption plan. Runs until the future is dropped.
     pub(crate) async fn run(mut self, store: KvClient) -> anyhow::Result<()> {
         let publishing = self
             .keys
@@ -205,13 +211,13 @@ impl Encryptor {
                         self.step(&plan).await;
                         plan
                     }
+                    // The store has not been read yet, so the kernel state is left unchanged.
                     None => Arc::default(),
                 };
-                self.wait(
-                    &plan,
-                    Instant::now() + begin.elapsed().min(FAST_INTERVAL) * PAUSE_FACTOR,
-                )
-                .await;
+
+                // Pausing in proportion to the work done limits CPU use while many nodes change.
+                let pause = begin.elapsed().min(FAST_INTERVAL) * PAUSE_FACTOR;
+                self.wait(&plan, Instant::now() + pause).await;
             }
         };
         tokio::select! {
@@ -246,14 +252,17 @@ impl Encryptor {
         }
 
         let expects_handshake = next_attempt.is_some_and(|attempt| attempt.expects_handshake);
-        if expects_handshake || now < self.attentive_until {
+        if expects_handshake || now < self.fast_polling_until {
             due = due.min(now + FAST_INTERVAL);
         }
         due
     }
 
-    /// Answers other agents' questions about public keys until the next WireGuard update is due,
-    /// which is not before `earliest`.
+    /// Sleeps until the next WireGuard update is due, and handles key rotation messages from other
+    /// agents in the meantime.
+    ///
+    /// A new plan, a failed health probe or a network change can bring the update forward, but never
+    /// to before `earliest`.
     async fn wait(&mut self, plan: &EncryptionPlan, earliest: Instant) {
         let now = Instant::now();
         let mut due = self.next_step_time(now);
@@ -268,28 +277,54 @@ impl Encryptor {
                     }
                 }
                 change = self.notifications.changed() => {
-                    if self.is_clean || matches!(change, NetworkChange::Neighbour(_) | NetworkChange::Filter(_)) {
+                    let is_unrelated =
+                        matches!(change, NetworkChange::Neighbour(_) | NetworkChange::Filter(_));
+                    if self.is_clean || is_unrelated {
                         continue;
                     }
-                    // Every step checks the interface and the rules, but only a repair lists the routes.
-                    let repair = self.repairs.request(Instant::now());
-                    due = if change == NetworkChange::Setting { now } else { due.min(repair) };
+
+                    // Every update checks the interface and the routing rules, so a changed setting
+                    // is fixed at once. Routes are only re-read by the scheduled repair.
+                    let repair_time = self.repairs.request(Instant::now());
+                    due = if change == NetworkChange::Setting { now } else { due.min(repair_time) };
                 }
-                (from, message) = self.checks.receive() => {
-                    let Some((node, _)) = plan.required().find(|(_, node)| node.router == Some(from)) else { continue };
-                    match (message, &mut self.rotation) {
-                        (Message::Question(key), _) if self.failure.is_none() && self.peers.knows(node, key) => {
-                            self.attentive_until = Instant::now() + FAST_POLLING_TIME;
-                            self.checks.send(from, Message::Answer(key));
-                        }
-                        (Message::Answer(key), Some(rotation)) if self.keys.public().next == Some(key) => {
-                            rotation.on_answer(Instant::now(), node.clone());
-                        }
-                        _ => continue,
+                (sender, message) = self.checks.receive() => {
+                    if self.handle_key_check(plan, sender, message) {
+                        due = due.min(Instant::now() + FAST_INTERVAL);
                     }
-                    due = due.min(Instant::now() + FAST_INTERVAL);
                 }
             }
+        }
+    }
+
+    /// Confirms another node's next public key, or records that another node has confirmed ours.
+    /// Returns `false` if the message was ignored.
+    fn handle_key_check(
+        &mut self,
+        plan: &EncryptionPlan,
+        sender: IpAddr,
+        message: Message,
+    ) -> bool {
+        let Some((node, _)) = plan
+            .required()
+            .find(|(_, node)| node.router == Some(sender))
+        else {
+            return false;
+        };
+
+        match (message, &mut self.rotation) {
+            (Message::Question(key), _)
+                if self.failure.is_none() && self.peers.knows(node, key) =>
+            {
+                self.fast_polling_until = Instant::now() + FAST_POLLING_TIME;
+                self.checks.send(sender, Message::Answer(key));
+                true
+            }
+            (Message::Answer(key), Some(rotation)) if self.keys.public().next == Some(key) => {
+                rotation.on_answer(Instant::now(), node.clone());
+                true
+            }
+            _ => false,
         }
     }
 
@@ -309,8 +344,10 @@ impl Encryptor {
                 .is_subset(&previous.unreachable)
     }
 
+    /// Performs one WireGuard update: advances key rotation, applies `plan` and reports the result.
     async fn step(&mut self, plan: &EncryptionPlan) {
-        // A key that cannot be saved must not stop the traffic.
+        // The device is updated even if key rotation fails, so that a key that cannot be saved does
+        // not stop traffic.
         let rotated = self.rotate(plan);
         let updated = if plan.clusters.is_empty() {
             self.remove_device(plan).await
@@ -320,6 +357,12 @@ impl Encryptor {
 
         let now = Instant::now();
         let error = updated.and(rotated).err().map(|error| format!("{error:#}"));
+        self.record_outcome(error, now);
+        self.publish_report(plan, now);
+    }
+
+    /// Remembers whether the last WireGuard update failed. Logs a new error or a recovery.
+    fn record_outcome(&mut self, error: Option<String>, now: Instant) {
         match (&error, &self.failure) {
             (Some(error), failure)
                 if failure
@@ -333,7 +376,10 @@ impl Encryptor {
         }
         let since = self.failure.as_ref().map_or(now, |failure| failure.since);
         self.failure = error.map(|last_error| Failure { since, last_error });
+    }
 
+    /// Updates the encryption section of the node report.
+    fn publish_report(&self, plan: &EncryptionPlan, now: Instant) {
         let waits_for = self
             .rotation
             .iter()
@@ -355,7 +401,8 @@ impl Encryptor {
         });
     }
 
-    /// Creates the next key when it is due, and switches to it once the other nodes are ready.
+    /// Advances the rotation of the node's WireGuard key. Generates the next key when the current key
+    /// is old or retired, asks the other nodes whether they have installed it, and then switches.
     fn rotate(&mut self, plan: &EncryptionPlan) -> anyhow::Result<()> {
         let now = Instant::now();
         let current = self.keys.public().current;
@@ -365,6 +412,7 @@ impl Encryptor {
             block_in_place(|| self.keys.create_next())?;
         }
 
+        // Other nodes can only confirm the next key after it has been published in the store.
         let public_keys = self.keys.public();
         let next = match public_keys.next {
             Some(next) if plan.published == Some(public_keys) => next,
@@ -374,17 +422,15 @@ impl Encryptor {
             }
         };
 
+        // Unreachable nodes are not waited for, and a forced rotation waits for no node at all.
         let reachability = Arc::clone(&self.inputs.health.borrow().reachability);
         let is_forced = plan.retired.forced.contains(&current);
         let required_nodes = plan.required().filter(|(name, node)| {
             !is_forced && node.router.is_some() && reachability.is_reachable(name)
         });
 
-        match self
-            .rotation
-            .get_or_insert_with(|| Rotation::new(now))
-            .step(now, required_nodes.map(|(name, _)| name))
-        {
+        let rotation = self.rotation.get_or_insert_with(|| Rotation::new(now));
+        match rotation.step(now, required_nodes.map(|(name, _)| name)) {
             RotationStep::Ask(nodes) => {
                 let routers = nodes.iter().filter_map(|node| plan.nodes.get(node)?.router);
                 routers.for_each(|router| self.checks.send(router, Message::Question(next)));
@@ -393,15 +439,15 @@ impl Encryptor {
                 block_in_place(|| self.keys.use_next())?;
                 info!(key = %next, "the node has a new WireGuard key");
                 self.rotation = None;
-                self.attentive_until = now + FAST_POLLING_TIME;
+                self.fast_polling_until = now + FAST_POLLING_TIME;
             }
         }
         Ok(())
     }
 
-    async fn update_device(&mut self, plan: &EncryptionPlan) -> anyhow::Result<()> {
-        self.is_clean = false;
-        let is_audit = Instant::now() >= self.next_audit;
+    /// Drops the handle of the WireGuard device if its interface was deleted, replaced, set down or
+    /// given another MTU, so that the device is set up again.
+    async fn discard_broken_device(&mut self) -> anyhow::Result<()> {
         let link = self.netlink.interface(WIREGUARD_INTERFACE).await?;
         let link = link.filter(|link| link.up && link.mtu == self.opener.mtu());
         if self
@@ -414,8 +460,18 @@ impl Encryptor {
                 "interface is gone, down or has another MTU, setting it up again"
             );
         }
+        Ok(())
+    }
 
-        if is_audit || self.device.is_none() {
+    /// Brings the WireGuard device, its key, its peers and the routes into it in line with `plan`.
+    /// Creates the device if necessary.
+    async fn update_device(&mut self, plan: &EncryptionPlan) -> anyhow::Result<()> {
+        self.is_clean = false;
+        let is_audit_due = Instant::now() >= self.next_audit;
+        self.discard_broken_device().await?;
+
+        // Re-read the routes periodically, in case another program has changed them.
+        if is_audit_due || self.device.is_none() {
             let begin = Instant::now();
             self.next_audit = begin + IDLE_INTERVAL * 2;
             self.routes.reload(&self.netlink).await?;
@@ -423,8 +479,11 @@ impl Encryptor {
             block_in_place(|| self.keys.save_endpoints(self.peers.learned()));
         }
 
-        // An error here must not keep a removed node in the device.
+        // An error from the routes that block plaintext is returned only at the end, so that removed
+        // nodes are still deleted from the device.
         let blocked = self.routes.block_others(&self.netlink, plan).await;
+
+        // The device handle is only put back on success, so the next update reopens it after an error.
         let mut device = match self.device.take() {
             Some(device) => device,
             None => self.open_device().await?,
@@ -433,16 +492,15 @@ impl Encryptor {
             self.peers.restart(Instant::now());
         }
 
-        let actual = device.peers().await?;
-        device
-            .change(&self.peers.step(
-                Instant::now(),
-                &self.this,
-                self.keys.public(),
-                plan,
-                &actual,
-            ))
-            .await?;
+        let actual_peers = device.peers().await?;
+        let peer_changes = self.peers.step(
+            Instant::now(),
+            &self.this,
+            self.keys.public(),
+            plan,
+            &actual_peers,
+        );
+        device.change(&peer_changes).await?;
 
         let index = self.device.insert(device).index();
         self.routes.lead_into(&self.netlink, plan, index).await?;
@@ -461,7 +519,7 @@ impl Encryptor {
             reply,
         };
 
-        // The reconciler ends only with the agent.
+        // A send error is ignored, because the reconciler only stops when the agent shuts down.
         let _ = self.inputs.reconciler.send(request).await;
         attached.await??;
         Ok(device)
@@ -482,7 +540,8 @@ impl Encryptor {
     }
 }
 
-/// Removes the interface, and the routes and rules for it. A process that the agent has started ends then.
+/// Removes the WireGuard interface with its routes and routing rules. A userspace WireGuard process
+/// that the agent started exits when its interface is gone.
 pub(crate) async fn clean_up(netlink: &Netlink) -> Result<(), NetlinkError> {
     netlink.remove_link(WIREGUARD_INTERFACE).await?;
     routes::remove_all(netlink).await

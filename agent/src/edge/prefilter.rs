@@ -18,7 +18,7 @@ use crate::node::NodeContext;
 /// The number of keys written per batch. The task can be cancelled between batches.
 const BATCH_LEN: usize = 16_384;
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// The number of problems in the node report. The log has all problems.
+/// The maximum number of prefilter problems in the node report. All problems are logged.
 const MAX_REPORTED_PROBLEMS: usize = 5;
 
 /// The prefilter's section of the node report.
@@ -81,11 +81,12 @@ impl PrefilterWriter {
             }
 
             tokio::select! {
-                Ok(()) = self.desired.changed() => {}
-                () = sleep(RETRY_INTERVAL), if has_failed => {}
-                // The reconciler has ended, and its error is the one to report.
-                else => std::future::pending().await,
-            }
+                            Ok(()) = self.desired.changed() => {}
+                            () = sleep(RETRY_INTERVAL), if has_failed => {}
+            // The reconciler has stopped. Wait forever, so that the agent exits with the
+            // reconciler's error.
+                            else => std::future::pending().await,
+                        }
         }
     }
 

@@ -1,4 +1,5 @@
-//! Finds out whether the network forwards packets of this node with a foreign source. Direct server return needs that.
+//! Probes whether the network forwards packets whose source address does not belong to the sending
+//! node. Direct server return depends on such packets.
 
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
@@ -26,43 +27,57 @@ pub(crate) async fn run(
 ) -> ! {
     let mut previous_result = None;
     loop {
-        let current = probes.borrow_and_update().clone();
-        let pings = current.iter().map(|probe| {
-            join(
-                has_reply(probe.foreign, probe.to),
-                has_reply(probe.own, probe.to),
-            )
-        });
-        let replies = join_all(pings).await;
-        let has_return_path = replies
-            .into_iter()
-            .filter(|(foreign, own)| *foreign || *own)
-            .map(|(foreign, _)| foreign)
-            .max();
+        let current_probes = probes.borrow_and_update().clone();
+        let has_return_path = probe_return_path(&current_probes).await;
 
-        // A failure has to occur twice in a row, because a new node does not know the local node
-        // yet and has no tunnel for its reply.
-        let is_confirmed = std::mem::replace(&mut previous_result, has_return_path)
-            == has_return_path
-            || has_return_path != Some(false);
+        // A failure is only published if it occurs twice in a row, because a new node does not know
+        // the local node yet and has no tunnel for its reply.
+        let is_confirmed = has_return_path != Some(false) || previous_result == has_return_path;
+        previous_result = has_return_path;
         if is_confirmed {
-            match (result.send_replace(has_return_path), has_return_path) {
-                (None | Some(true), Some(false)) => {
-                    warn!(
-                        "the network drops packets with a foreign source, direct server return fails"
-                    );
-                }
-                (Some(false), Some(true)) => {
-                    info!("the network forwards packets with a foreign source again");
-                }
-                _ => {}
-            }
+            publish(&result, has_return_path);
         }
 
         tokio::select! {
             Ok(()) = probes.changed() => {}
             () = sleep(if is_confirmed { INTERVAL } else { TIMEOUT }) => {}
         }
+    }
+}
+
+/// Pings each target from a foreign address and from the node's own address. Returns whether any
+/// ping from a foreign address was answered, or `None` if no target replied to either ping.
+async fn probe_return_path(probes: &[ReturnProbe]) -> Option<bool> {
+    let pings = probes.iter().map(|probe| {
+        join(
+            has_reply(probe.foreign, probe.to),
+            has_reply(probe.own, probe.to),
+        )
+    });
+    let replies = join_all(pings).await;
+
+    let mut has_return_path = None;
+    for (answers_foreign_source, answers_own_source) in replies {
+        if answers_foreign_source {
+            return Some(true);
+        }
+        if answers_own_source {
+            has_return_path = Some(false);
+        }
+    }
+    has_return_path
+}
+
+/// Publishes the probe result, and logs when direct server return breaks or recovers.
+fn publish(result: &watch::Sender<Option<bool>>, has_return_path: Option<bool>) {
+    match (result.send_replace(has_return_path), has_return_path) {
+        (None | Some(true), Some(false)) => {
+            warn!("the network drops packets with a foreign source, direct server return fails");
+        }
+        (Some(false), Some(true)) => {
+            info!("the network forwards packets with a foreign source again");
+        }
+        _ => {}
     }
 }
 

@@ -24,7 +24,8 @@ use crate::host::netlink::{Interface, InterfaceKind, KernelWireGuard, Netlink};
 use crate::host::node_network::WIREGUARD_INTERFACE;
 use crate::host::{sysctl, tun};
 
-/// With `rp_filter`, the kernel drops packets from an interface without any address.
+/// A placeholder address for the WireGuard interface. With `rp_filter` enabled, the kernel drops
+/// packets that arrive on an interface without any address.
 const UNUSED_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 76, 66);
 /// How long to wait for `landbridge-wireguard` to start.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -115,12 +116,12 @@ impl Device {
 
     fn ask(&self, request: &Request) -> anyhow::Result<Reply> {
         let Backend::UserSpace(folder) = &self.backend else {
-            bail!("the kernel has no process")
+            bail!("bug: kernel WireGuard has no userspace process")
         };
         let reply = send_or_kill(request, folder).context(NO_REPLY)?;
         ensure!(
             reply.interface == Some(self.index),
-            "landbridge-wireguard has a successor, which gets a new interface"
+            "landbridge-wireguard was restarted and needs a new interface"
         );
         Ok(reply)
     }
@@ -128,13 +129,14 @@ impl Device {
 
 const NO_REPLY: &str = "landbridge-wireguard does not respond: restart it";
 
-/// Sends a request to the process, and kills the process if it hangs. A hanging process holds the port, so that no successor
-/// could start.
+/// Sends a request to `landbridge-wireguard`, and kills that process if it hangs. A hung process
+/// holds the WireGuard port, which would prevent a replacement from starting.
 fn send_or_kill(request: &Request, folder: &Path) -> io::Result<Reply> {
     block_in_place(|| {
         let reply = request.send(folder, &[]);
 
-        // A large change may take long. If it times out, the next step begins with a read.
+        // Only a read that times out counts as a hang, because a large peer change can be slow. If a
+        // change times out, the next WireGuard update starts with a read and detects the hang.
         if matches!(request, Request::Read) {
             let crash_log = CrashLog::new(folder);
             match &reply {
@@ -177,7 +179,8 @@ impl DeviceOpener {
         Self { settings, helper }
     }
 
-    /// Returns a device that is up and uses `key`. An existing device keeps its peers and sessions.
+    /// Returns a WireGuard device that is up and uses `key`. A suitable existing interface is reused
+    /// with its peers and sessions. Otherwise, the interface is created from scratch.
     pub(super) async fn open(
         &mut self,
         netlink: &Netlink,
@@ -205,7 +208,7 @@ impl DeviceOpener {
 
         self.set_kernel_parameters()?;
         if !link.up || link.mtu != self.settings.mtu {
-            // The kernel's device opens its port now.
+            // Kernel WireGuard binds its UDP port when the link comes up, so a port conflict fails here.
             netlink
                 .set_up(link.index, Some(self.settings.mtu))
                 .await
@@ -214,7 +217,9 @@ impl DeviceOpener {
         netlink
             .add_unused_address(link.index, UNUSED_ADDRESS)
             .await?;
-        // The kernel may have applied a smaller MTU of the interface to the node's own routes, and would fragment for ten minutes.
+
+        // Flush the path MTU cache. The kernel may have cached a smaller MTU of this interface for
+        // the node's own routes, and would fragment packets for ten minutes.
         let _ = sysctl::forget_path_mtus();
         Ok(device)
     }
@@ -228,7 +233,8 @@ impl DeviceOpener {
             sysctl::disable_link_local_address(WIREGUARD_INTERFACE)?;
         }
         sysctl::set_ipv6(WIREGUARD_INTERFACE, self.settings.has_ipv6)?;
-        // The route back to a node leads to the uplink, for all but tunnel packets.
+        // Relax reverse path filtering: packets from other nodes arrive through WireGuard, but only
+        // tunnel packets are routed back through it.
         sysctl::accept_asymmetric_routes(WIREGUARD_INTERFACE)
     }
 
@@ -249,6 +255,8 @@ impl DeviceOpener {
         })
     }
 
+    /// Creates the WireGuard interface, in the kernel if that is possible and allowed. Otherwise, opens
+    /// a TUN device and a UDP socket, and passes both to the `landbridge-wireguard` process.
     async fn create(&mut self, netlink: &Netlink, key: &PrivateKey) -> anyhow::Result<Interface> {
         let mode = self.settings.mode;
         if mode != WireGuardMode::UserSpace && netlink.add_wireguard(WIREGUARD_INTERFACE).await? {
@@ -263,11 +271,12 @@ impl DeviceOpener {
             mode != WireGuardMode::Kernel,
             "the kernel has no WireGuard: load its module, or use --wireguard auto"
         );
+
         let socket = udp_socket(WIREGUARD_PORT).with_context(port_advice)?;
         socket.set_mark(WIREGUARD_MARK)?;
         set_socket_recv_buffer_size_force(&socket, SOCKET_BYTES)?;
         set_socket_send_buffer_size_force(&socket, SOCKET_BYTES)?;
-        let file = tun::open(WIREGUARD_INTERFACE, tun::Kind::Ip).context(
+        let tun_file = tun::open(WIREGUARD_INTERFACE, tun::Kind::Ip).context(
             "the kernel has no WireGuard, and /dev/net/tun cannot be used: load the module wireguard or tun",
         )?;
 
@@ -278,7 +287,7 @@ impl DeviceOpener {
             mtu: self.settings.mtu.try_into()?,
             key: key.clone(),
         };
-        block_in_place(|| start.send(&self.settings.folder, &[file.as_fd(), socket.as_fd()]))
+        block_in_place(|| start.send(&self.settings.folder, &[tun_file.as_fd(), socket.as_fd()]))
             .context(NO_REPLY)?;
         Ok(link)
     }
@@ -290,7 +299,8 @@ impl DeviceOpener {
             Ok(reply) => Ok(Some(reply)
                 .filter(|reply| reply.is_supervised || reply.version == env!("CARGO_PKG_VERSION"))),
             Err(error) if is_timeout(&error) => {
-                // A child that hangs before it gets a device is unknown to the crash log.
+                // Kill the agent's child processes directly, because the crash log cannot identify a
+                // process that hangs before it receives a device.
                 self.helper.kill_all()?;
                 Err(error).context(NO_REPLY)
             }
@@ -310,7 +320,7 @@ impl DeviceOpener {
         while self.process()?.is_none() {
             ensure!(
                 Instant::now() < deadline,
-                "{} does not start, or has another version than the agent",
+                "{} does not start, or its version differs from the agent's",
                 self.helper.program_path()?.display()
             );
             sleep(Duration::from_millis(10)).await;

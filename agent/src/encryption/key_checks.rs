@@ -1,4 +1,5 @@
-//! Lets agents ask each other whether they have a key. A datagram has one byte for its kind, and the key.
+//! Lets an agent ask other agents whether they have installed its next WireGuard public key. Each UDP
+//! datagram consists of one byte for the message type, followed by the key.
 //!
 //! Datagrams are only accepted from the tunnel, which authenticates the sender's router address.
 
@@ -21,7 +22,8 @@ const DATAGRAM_LEN: usize = 33;
 pub(super) enum Message {
     /// Asks whether the receiver's WireGuard device has this public key of the sender.
     Question(PublicKey),
-    /// Confirms that the device has the key, and that the agent is watching for its handshake.
+    /// Confirms that the sender's WireGuard device has this public key, and that the sender is
+    /// watching for a handshake that uses the key.
     Answer(PublicKey),
 }
 
@@ -40,7 +42,8 @@ impl KeyChecks {
         Ok(())
     }
 
-    /// Sends a message and ignores errors. Loss is harmless because questions are repeated.
+    /// Sends a key check to another agent and ignores errors. Loss is harmless, because the node that
+    /// rotates its key repeats unanswered questions.
     pub(super) fn send(&self, to: IpAddr, message: Message) {
         let (kind, PublicKey(key)) = match message {
             Message::Question(key) => (b'?', key),
@@ -52,7 +55,7 @@ impl KeyChecks {
         }
     }
 
-    /// Waits for a message. It is safe to cancel.
+    /// Waits for a key check from another agent, and returns it with the sender's IP. Cancel safe.
     pub(super) async fn receive(&self) -> (IpAddr, Message) {
         let Some(socket) = &self.0 else {
             return pending().await;

@@ -50,16 +50,17 @@ pub(super) struct KeyFiles {
 }
 
 impl KeyFiles {
+    /// Loads the node's WireGuard keys and the saved UDP endpoints of its peers from `folder`.
+    /// Generates and saves a new key if the key file is missing, corrupt or from another node.
     pub(super) fn open(folder: &Path, node: &NodeRef, lifetime: Duration) -> anyhow::Result<Self> {
         let path = folder.join(KEYS);
         let node = node.to_string();
         let saved_keys = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            // A new key replaces an unreadable one.
-            text => serde_json::from_slice::<Keys>(
-                &text.with_context(|| format!("cannot read {}", path.display()))?,
-            )
-            .ok(),
+            Err(error) => {
+                return Err(error).with_context(|| format!("cannot read {}", path.display()));
+            }
+            Ok(json) => serde_json::from_slice::<Keys>(&json).ok(),
         };
 
         let keys = if let Some(keys) = saved_keys.filter(|keys| keys.node == node) {
@@ -170,10 +171,9 @@ impl KeyFiles {
                     );
                 }
 
-                if matches!(
-                    timeout(PUBLISH_INTERVAL, public.changed()).await,
-                    Ok(Err(_))
-                ) {
+                let key_change = timeout(PUBLISH_INTERVAL, public.changed()).await;
+                let is_sender_dropped = matches!(key_change, Ok(Err(_)));
+                if is_sender_dropped {
                     return;
                 }
             }

@@ -1,4 +1,4 @@
-//! The routes that lead tunnel packets into WireGuard. Other packets to the same nodes stay outside.
+//! Routes tunnel packets through WireGuard. Other packets to the same nodes bypass WireGuard.
 //!
 //! ```text
 //! 76: from all ipproto udp dport 8472 lookup 19522      172.30.2.1 dev lb_wg src 172.30.1.1
@@ -81,6 +81,8 @@ impl TunnelRoutes {
         .await
     }
 
+    /// Routes the tunnel packets for each node that requires encryption through the WireGuard
+    /// interface with the index `device`, and removes stale routes.
     pub(super) async fn lead_into(
         &mut self,
         netlink: &Netlink,
@@ -111,7 +113,8 @@ impl TunnelRoutes {
         )
         .await;
         if self.into_device.len() < previous_route_count {
-            // The kernel may have applied the MTU of WireGuard to the node's own route. That ends by itself after ten minutes.
+            // A node no longer uses WireGuard, so flush the path MTU that the kernel may have cached
+            // for it. Errors are ignored, because the cache expires after ten minutes.
             let _ = sysctl::forget_path_mtus();
         }
         written

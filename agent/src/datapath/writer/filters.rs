@@ -12,10 +12,10 @@ use tracing::warn;
 use super::DatapathWriter;
 use crate::host::netlink::{NetworkChange, Qdisc};
 
-/// What has happened to the filters since the last repair. Interfaces are identified by their index.
+/// Tracks which interfaces, by index, may have lost tc filters since the last repair.
 #[derive(Debug, Default)]
 pub(super) struct FilterDamage {
-    /// The interfaces that have lost a filter, which may be one of ours.
+    /// The interfaces from which a tc filter was deleted. The filter may have been Landbridge's.
     suspects: BTreeSet<u32>,
     has_missed_notifications: bool,
     /// A problem for each interface that the last repair could not restore.
@@ -31,7 +31,7 @@ impl FilterDamage {
 }
 
 impl DatapathWriter {
-    /// Notes which interfaces the next repair has to restore.
+    /// Records the interfaces whose tc filters the next repair must restore after a network change.
     pub(crate) fn suspect_filters(&mut self, change: NetworkChange) {
         if let NetworkChange::Filter(interface) = change {
             self.filter_damage.suspects.insert(interface);

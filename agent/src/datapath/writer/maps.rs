@@ -1,6 +1,6 @@
 //! Writes to the node's BPF maps, with a copy of their content in memory.
 //!
-//! The copy is what the next pass compares with, so that it writes differences only.
+//! Each reconciliation compares the desired state with this copy and writes only the differences.
 //!
 //! A separate thread prepares larger maps, so that a failover does not wait for them. Maps grow
 //! when they are half full, so most writes still fit in the meantime. If the writes do not fit,
@@ -32,21 +32,22 @@ pub(super) struct Maps {
     pub(super) datapath: Datapath,
     /// An in-memory copy of the current content of the BPF maps.
     actual: MapContents,
-    /// Whether a service has had session affinity.
+    /// Whether any service has used session affinity so far. The affinity map only grows if so.
     has_affinity: bool,
-    /// When the last attempt to get larger maps was made, if it has failed.
+    /// When the last attempt to enlarge the BPF maps failed, or `None` if it did not fail.
     failed_growth: Option<Instant>,
     growth: Option<Growth>,
 }
 
-/// A thread that prepares larger maps.
+/// A background thread that prepares larger replacements for the BPF maps.
 #[derive(Debug)]
 struct Growth {
     thread: JoinHandle<Result<LargerMaps, DatapathError>>,
     start: Instant,
 }
 
-/// Waits for the growth thread, so that it cannot race with the next node setup for the BPF pins.
+/// Waits for the thread that prepares larger BPF maps, so that the thread cannot race with the next
+/// node setup for the pinned BPF objects.
 impl Drop for Maps {
     fn drop(&mut self) {
         if let Some(growth) = self.growth.take() {
@@ -56,13 +57,13 @@ impl Drop for Maps {
     }
 }
 
-/// Result of a list of writes.
+/// The result of executing a list of BPF map writes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Outcome {
     /// The number of BPF map writes that failed or were skipped. The next reconciliation retries
     /// them.
     pub(super) failed: usize,
-    /// The first failed write and its error.
+    /// Describes the first BPF map write that failed, including its error.
     pub(super) error: Option<String>,
     is_service_without_room: bool,
 }
@@ -131,7 +132,7 @@ impl Maps {
         }
     }
 
-    /// Executes writes in their order.
+    /// Executes BPF map writes in order, and starts to enlarge the maps if necessary.
     ///
     /// A failed write is skipped. If it belongs to a policy, later writes that need the complete policy are
     /// skipped, too. The writes count as one change, so that the programs drop their cache of known flows
@@ -155,7 +156,7 @@ impl Maps {
     }
 
     /// Executes only the writes that update existing frontends, while the maps are too small.
-    /// All other writes count as failed, so that a later pass repeats them.
+    /// All other writes count as failed, so that a later reconciliation retries them.
     fn write_failovers_only(&mut self, writes: &[MapWrite]) -> Outcome {
         let owner = |spec: &ServiceSpec| (spec.settings.service, spec.settings.is_restricted);
 
@@ -177,13 +178,15 @@ impl Maps {
         }
     }
 
-    /// Starts to grow the maps if `writes` need more room. Returns whether all writes fit already.
+    /// Estimates how many entries each BPF map needs after `writes`, and starts to enlarge the maps
+    /// that would be more than half full. Returns whether all writes fit into the current maps.
     fn make_room(&mut self, writes: &[MapWrite]) -> bool {
+        // The estimate is an upper bound: every upsert counts as a new entry, and deletions are ignored.
         let mut ipcache = self.actual.ipcache.len();
         let mut policy = self.actual.policy.len();
         let mut services = self.actual.services.len();
-        let mut backends = 0;
-        let mut tables = 0;
+        let mut added_backends = 0;
+        let mut added_tables = 0;
         for write in writes {
             match write {
                 MapWrite::UpsertIpcache(..) => ipcache += 1,
@@ -191,8 +194,8 @@ impl Maps {
                 MapWrite::SetService(_, spec) => {
                     let room = spec.room();
                     services += 1;
-                    backends += room.backends;
-                    tables += room.tables;
+                    added_backends += room.backends;
+                    added_tables += room.tables;
                     self.has_affinity |= spec.settings.affinity_seconds > 0;
                 }
                 _ => {}
@@ -200,11 +203,11 @@ impl Maps {
         }
 
         let used_entries = self.datapath.used_by_services();
-        let needed_backends = len(backends).saturating_add(used_entries.backends);
-        let needed_tables = len(tables).saturating_add(used_entries.tables);
+        let needed_backends = len(added_backends).saturating_add(used_entries.backends);
+        let needed_tables = len(added_tables).saturating_add(used_entries.tables);
 
-        // Reserve twice the need: hash maps are faster while they are half empty, and the arrays
-        // have gaps between services.
+        // Reserve twice the needed entries: hash maps are faster while they are half empty, and the
+        // array maps have unused gaps between services.
         self.grow(&MapSizes {
             ipcache: len(ipcache).saturating_mul(2),
             policy: len(policy).saturating_mul(2),
@@ -240,13 +243,12 @@ impl Maps {
         }
     }
 
-    /// Starts to prepare larger maps, if any are needed.
+    /// Starts a thread that prepares larger BPF maps, if the current maps are smaller than `needed`.
     fn grow(&mut self, needed: &MapSizes) {
-        if self.is_growing()
-            || self
-                .failed_growth
-                .is_some_and(|failed| failed.elapsed() < GROWTH_RETRY_INTERVAL)
-        {
+        let has_failed_recently = self
+            .failed_growth
+            .is_some_and(|failed_at| failed_at.elapsed() < GROWTH_RETRY_INTERVAL);
+        if self.is_growing() || has_failed_recently {
             return;
         }
 
@@ -281,7 +283,7 @@ impl Maps {
             .is_some_and(|growth| growth.thread.is_finished())
     }
 
-    /// Waits for larger maps that are being prepared, and continues with them.
+    /// Waits until the larger BPF maps are prepared, and switches the datapath over to them.
     pub(super) fn complete_growth(&mut self) {
         let Some(Growth { thread, start }) = self.growth.take() else {
             return;
@@ -333,6 +335,8 @@ impl Maps {
 
     /// Returns the usage of the maps that reject new entries when they are full.
     pub(super) fn usage(&self) -> Vec<MapUsage> {
+        // A map can normally grow to its maximum size. After growth has failed, the limit is the
+        // current size.
         let sizes = if self.failed_growth.is_some() {
             self.datapath.reserved()
         } else {
@@ -376,7 +380,8 @@ fn len(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }
 
-/// Returns whether a policy is incomplete without this write: entries of its set, and the CIDRs of its rules.
+/// Returns whether a network policy would be incomplete if this BPF map write failed. This applies
+/// to policy entries and to the CIDRs that policy rules refer to.
 const fn is_policy_write(write: &MapWrite) -> bool {
     match write {
         MapWrite::UpsertPolicy(..)
@@ -392,6 +397,11 @@ const fn is_service_write(write: &MapWrite) -> bool {
     matches!(write, MapWrite::SetService(..) | MapWrite::RemoveService(_))
 }
 
+/// Executes BPF map writes in order, and records each successful write in the in-memory copy
+/// `actual`. Consecutive writes of the same kind are batched.
+///
+/// After a policy write fails, the writes that would switch endpoints to the incomplete policy or
+/// delete the old policy are skipped and count as failed.
 fn write_all(tables: &mut DatapathMaps, actual: &mut MapContents, writes: &[MapWrite]) -> Outcome {
     let mut outcome = Outcome::default();
     let mut is_policy_complete = true;
@@ -407,16 +417,16 @@ fn write_all(tables: &mut DatapathMaps, actual: &mut MapContents, writes: &[MapW
         }
 
         // If a batch fails, its remaining writes are tried one by one.
-        let batched = if writes.len() > 1 {
+        let batched_count = if writes.len() > 1 {
             write_batch(tables, writes)
         } else {
             0
         };
-        writes[..batched]
+        writes[..batched_count]
             .iter()
             .for_each(|write| actual.apply(write));
 
-        for write in &writes[batched..] {
+        for write in &writes[batched_count..] {
             match execute(tables, write) {
                 Ok(()) => actual.apply(write),
                 Err(error) => {
@@ -434,7 +444,10 @@ fn write_all(tables: &mut DatapathMaps, actual: &mut MapContents, writes: &[MapW
     outcome
 }
 
-/// Executes writes of one kind with few system calls. Returns how many succeeded, counted from the first.
+/// Executes BPF map writes with batched system calls. `writes` must be non-empty and all of the same
+/// variant.
+///
+/// Returns how many writes at the start of the slice succeeded. The caller must execute the rest.
 fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
     use MapWrite::{
         ClearNode, DeleteCidr, DeleteEndpoint, DeleteExemption, DeleteIpBlock, DeleteIpcache,
@@ -443,7 +456,7 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
         UpsertIpcache, UpsertNodeAddress, UpsertPolicy, UpsertRouter,
     };
 
-    /// The fields of all writes of one kind.
+    /// Iterates over the keys, or the key-value pairs, of all writes of a `MapWrite` variant.
     macro_rules! all {
         ($kind:ident($($field:ident),+)) => {
             writes.iter().filter_map(|write| match write {
@@ -499,7 +512,8 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
             let services = services
                 .iter()
                 .map(|(key, settings, backends)| (*key, (*settings, &**backends)));
-            // An error does not say how many services were written, but rewriting them is harmless.
+            // The error does not say how many services were written, so report zero. Writing a
+            // service twice is harmless.
             tables
                 .services()
                 .load(&services.collect())
@@ -519,10 +533,12 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
         | RemoveService(_) => return 0,
     };
 
-    // The caller repeats the failed write by itself and gets its error.
+    // The batch error is discarded, because the caller retries the failed write on its own and
+    // reports that error.
     outcome.map_or_else(|(written, _)| written, |()| writes.len())
 }
 
+/// Applies a single write to its BPF map. Maps that represent sets store the dummy value 1.
 fn execute(tables: &mut DatapathMaps, write: &MapWrite) -> Result<(), MapError> {
     match write {
         MapWrite::SetNode(number, node) => tables.nodes().set(*number, *node),
