@@ -10,7 +10,7 @@ use tokio::task::{Id, JoinError, JoinSet, spawn_blocking};
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// How long all tasks may take to end after they were asked to.
+/// How long a task group waits for all of its tasks to end after requesting shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A group of named tasks. Dropping it aborts them.
@@ -77,7 +77,7 @@ impl Tasks {
         self.spawn(name, async move { spawn_blocking(run).await? });
     }
 
-    /// Waits until a task ends although nothing asked it to, and returns the reason.
+    /// Waits until a task ends before shutdown was requested, and returns the reason as an error.
     pub async fn failed(&mut self) -> anyhow::Error {
         let Some(ended) = self.running.join_next_with_id().await else {
             return pending().await;
@@ -128,7 +128,8 @@ impl Tasks {
         outcome.and(ended)
     }
 
-    /// Forgets a task that ended, and adds its name to its error.
+    /// Removes a finished task from the group. Returns the task's name and its result, with the
+    /// name added to any error.
     fn outcome(
         &mut self,
         ended: Result<(Id, anyhow::Result<()>), JoinError>,
