@@ -43,7 +43,7 @@ impl KvClient {
     }
 }
 
-/// The key of a write.
+/// Returns the store key that a put or delete applies to.
 fn key_of(write: &Write) -> &str {
     let (Write::Put { key, .. } | Write::Delete { key }) = write;
     key
@@ -60,7 +60,7 @@ fn ops(transaction: Vec<Write>, lease: i64) -> Vec<TxnOp> {
 }
 
 /// Maximum number of writes per transaction. etcd allows 128 operations by default
-/// (`--max-txn-ops`), and fencing takes one operation for the nested transaction.
+/// (`--max-txn-ops`), and a write that requires a lock uses one of them for a nested transaction.
 const MAX_WRITES: usize = 127;
 /// Maximum size of the keys and values in a transaction. This is well below etcd's default request
 /// limit (`--max-request-bytes`, 1.5 MiB).

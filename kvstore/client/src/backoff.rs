@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-/// Delay after the first failure.
+/// The backoff delay after the first failed attempt.
 const INITIAL_DELAY: Duration = Duration::from_millis(100);
 /// Maximum delay between attempts. Clients reconnect to a recovered store within this time.
 const MAX_DELAY: Duration = Duration::from_secs(5);
@@ -45,7 +45,8 @@ impl Backoff {
     }
 }
 
-/// The selected endpoint, and when to connect to it. There is no delay until all endpoints have been tried.
+/// Selects store endpoints in round-robin order, and decides when to connect. The backoff applies
+/// only after a full round in which every endpoint has failed.
 #[derive(Debug)]
 pub(crate) struct Rotation {
     endpoints: usize,
@@ -65,7 +66,7 @@ impl Rotation {
         }
     }
 
-    /// Index of the selected endpoint.
+    /// Returns the index of the store endpoint to connect to.
     pub(crate) fn selected(&self) -> usize {
         self.selected
     }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// A request: the operation, the key and the endpoint.
+/// Describes a store request in errors and logs by its operation, key and endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
     /// The name of the operation, for example `put`.

@@ -1,4 +1,4 @@
-//! The requests of the client.
+//! [`KvClient`] and its methods for reading, writing and watching the keys of a store.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -25,7 +25,8 @@ use crate::options::{ClientOptions, OptionsError};
 use crate::page::{Page, PageLimit, Position};
 use crate::request::{Effect, Requests, ResponseError};
 
-/// A key that every user of a Landbridge store may read. It does not have to exist.
+/// The key that health probes read. Every user of a Landbridge store may read this key, and it does
+/// not have to exist.
 const PROBE_KEY: &str = "cilium/.heartbeat";
 /// Maximum number of times a list restarts because its revision was compacted.
 const MAX_LIST_RESTARTS: u32 = 3;
@@ -43,7 +44,8 @@ const MAX_UNTRUSTED_MESSAGE_BYTES: usize = 4 << 20;
 #[derive(Clone)]
 pub struct KvClient {
     requests: Arc<Requests>,
-    /// The lock that writes require, if any. See [`KvClient::fenced`].
+    /// The distributed lock that this client must hold in order to write, or `None` if its writes
+    /// are unconditional. See [`KvClient::fenced`].
     fence: Option<watch::Receiver<Option<Fence>>>,
 }
 
@@ -66,7 +68,8 @@ impl KvClient {
 
     /// Like [`Self::new`], for a store that may be hostile: it refuses responses of more than 4 MiB.
     ///
-    /// Lists then use smaller pages, and a feed lists its keys again if it cannot receive a batch of events.
+    /// If a page of a listing exceeds that size, the client requests smaller pages. If a batch of
+    /// watch events exceeds it, the client lists the watched keys again.
     ///
     /// # Errors
     /// [`OptionsError`] if the options are invalid.
@@ -100,8 +103,8 @@ impl KvClient {
         })
     }
 
-    /// Returns a client whose writes fail with [`ClientError::LockLost`] unless the current lock of `fence` is
-    /// held when they are applied.
+    /// Returns a client whose writes succeed only while it holds the distributed lock that `fence`
+    /// currently names. Otherwise they fail with [`ClientError::LockLost`].
     ///
     /// The new client shares this client's connection. Leases and reads do not need the lock.
     #[must_use]
@@ -145,6 +148,8 @@ impl KvClient {
         }
     }
 
+    /// Makes one attempt to read all keys with `prefix`. Every page is read at the revision of the
+    /// first page, so the result is a consistent snapshot.
     async fn list_once(&self, prefix: &str) -> Result<Listing, ClientError> {
         let range = KeyRange::of_prefix(prefix);
         let mut limit = PageLimit::default();
@@ -165,11 +170,14 @@ impl KvClient {
                     &mut limit,
                 )
                 .await?;
+
+            // Revisions of different etcd clusters are unrelated, so the caller has to start over.
             if page.header.cluster_id != cluster_id {
                 let call = self.requests.unsent("list", prefix);
                 let message = "the endpoint belongs to another cluster now".to_owned();
                 return Err(ClientError::RevisionGone { call, message });
             }
+
             key_values.extend(page.key_values);
             next_start = page.next;
         }
@@ -180,7 +188,8 @@ impl KvClient {
         })
     }
 
-    /// Reads the page at `position`, or the first page if `position` is `None`.
+    /// Reads one page of a key listing. `position` gives the start key and revision, and is `None`
+    /// for the first page. Retries with fewer keys while the response is too large.
     pub(crate) async fn page(
         &self,
         prefix: &str,
@@ -281,13 +290,14 @@ impl KvClient {
             .and_then([TxnOp::put(key, value, Some(options))])
             .or_else([TxnOp::get(key, None)]);
 
-        let check = |response: PbTxnResponse| {
+        let parse_response = |response: PbTxnResponse| {
             if response.succeeded {
                 return Ok(Creation::Created {
                     revision: revision(response.header.as_ref())?,
                 });
             }
 
+            // The key exists, so the transaction ran its `else` branch, which read the current value.
             let first_response = response
                 .responses
                 .into_iter()
@@ -301,7 +311,7 @@ impl KvClient {
                 .map(Creation::Exists)
                 .ok_or(ResponseError::Malformed("the key exists, but is missing"))
         };
-        self.txn("create", key, txn, check).await
+        self.txn("create", key, txn, parse_response).await
     }
 
     /// Sets a key if its mod revision is `expected_mod_revision`, and keeps its lease. Returns
@@ -356,6 +366,8 @@ impl KvClient {
         .await
     }
 
+    /// Deletes the keys that `start` and `options` select, and returns how many were deleted.
+    /// `operation` and `key` only describe the request in errors.
     async fn delete_range(
         &self,
         operation: &'static str,
@@ -363,6 +375,7 @@ impl KvClient {
         start: Vec<u8>,
         options: DeleteOptions,
     ) -> Result<i64, ClientError> {
+        // Only a transaction can make the deletion conditional on the client's lock.
         if self.fence.is_some() {
             let txn = Txn::new().and_then([TxnOp::delete(start, Some(options))]);
             let check =
@@ -388,20 +401,20 @@ impl KvClient {
             .await
     }
 
-    /// Sends a transaction and converts the response with `check`. A fenced client makes the
-    /// transaction conditional on its lock.
+    /// Sends a transaction and converts the response with `parse_response`. If the client is
+    /// fenced (may write only while it holds a lock), the store first verifies that lock.
     pub(crate) async fn txn<T>(
         &self,
         operation: &'static str,
         key: &str,
         txn: Txn,
-        check: impl Fn(PbTxnResponse) -> Result<T, ResponseError>,
+        parse_response: impl Fn(PbTxnResponse) -> Result<T, ResponseError>,
     ) -> Result<T, ClientError> {
         let fence = self.fence.as_ref().map(|fence| fence.borrow().clone());
         let txn = match &fence {
             None => txn,
             Some(Some(fence)) => fence.guard(txn),
-            // The client is fenced but does not currently hold the lock.
+            // The client needs a lock to write but holds none, so fail without sending anything.
             Some(None) => {
                 return Err(ClientError::LockLost {
                     call: self.requests.unsent(operation, key),
@@ -412,11 +425,11 @@ impl KvClient {
         let send = |connection: Arc<Connection>| {
             let mut kv = connection.kv.clone();
             let txn = txn.clone();
-            let check = &check;
+            let parse_response = &parse_response;
             let is_fenced = fence.is_some();
             async move {
                 let response = kv.txn(txn).await?.0;
-                check(if is_fenced {
+                parse_response(if is_fenced {
                     guarded(response)?
                 } else {
                     response
@@ -508,20 +521,22 @@ impl KvClient {
         feed::start(self.clone(), prefix, feed::SILENCE, usize::MAX)
     }
 
-    /// Like [`KvClient::feed`], but with bounded memory use, for an untrusted store.
+    /// Lists and watches the keys with `prefix` in an untrusted store, with bounded memory use.
     ///
-    /// The feed ends with [`FeedEvent::TooManyKeys`](crate::FeedEvent::TooManyKeys) if there are
-    /// more than `max_keys` keys, or if their total length exceeds `max_keys` times 256 bytes.
+    /// The event stream ends with [`FeedEvent::TooManyKeys`](crate::FeedEvent::TooManyKeys) if
+    /// there are more than `max_keys` keys, or if their total length exceeds `max_keys` times 256
+    /// bytes.
     ///
-    /// The feed requests a progress notification after `silence` without events. A longer `silence`
-    /// means fewer requests but slower detection of a stalled watch. It does not delay the
-    /// detection of a broken connection.
+    /// The watch requests a progress notification after being idle for `silence`. A longer
+    /// `silence` means fewer requests but slower detection of a stalled watch. It does not delay
+    /// the detection of a broken connection.
     pub fn feed_with_limit(&self, prefix: &str, max_keys: usize, silence: Duration) -> Feed {
         feed::start(self.clone(), prefix, silence, max_keys)
     }
 
-    /// Like [`KvClient::feed`], with [`FeedEvent::Progress`](crate::FeedEvent::Progress) after each
-    /// `interval` without other events.
+    /// Lists and watches the keys with `prefix`, and sends
+    /// [`FeedEvent::Progress`](crate::FeedEvent::Progress) after each `interval` without other
+    /// events.
     ///
     /// Each progress event costs the store one request and one response.
     pub fn feed_with_progress(&self, prefix: &str, interval: Duration) -> Feed {

@@ -31,7 +31,7 @@ use crate::options::{OptionsError, TlsFiles, check_endpoints};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between keepalive pings. Servers disconnect clients that ping more than once in 5 s.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-/// A connection without a response to a ping for this long is broken.
+/// How long to wait for the reply to a keepalive ping before treating the connection as broken.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct Connection {
@@ -105,7 +105,7 @@ impl Connections {
         Ok(())
     }
 
-    /// A random number generator for another task.
+    /// Derives a random number generator for a background task from the client's own generator.
     pub(crate) fn fork_rng(&self) -> Rng {
         self.lock().rng.fork()
     }
@@ -121,6 +121,7 @@ impl Connections {
         key: &str,
     ) -> Result<Arc<Connection>, ClientError> {
         loop {
+            // Release the lock before waiting or connecting, so that other requests can proceed.
             let (endpoint, not_before) = {
                 let state = self.lock();
                 if let Some(current) = &state.current {
@@ -128,6 +129,7 @@ impl Connections {
                 }
                 (state.selected().to_owned(), state.rotation.not_before())
             };
+
             if let Some(not_before) = not_before
                 && not_before > Instant::now()
             {
@@ -141,13 +143,15 @@ impl Connections {
                 key: key.to_owned(),
                 endpoint: endpoint.clone(),
             };
-            let opened = self.open(&call).await;
+            let open_result = self.open(&call).await;
 
             let mut state = self.lock();
-            match opened {
+            match open_result {
                 // Start over if another request has connected or selected a different endpoint.
                 Ok(_) if state.current.is_some() || state.selected() != endpoint => {}
                 Ok(mut connection) => {
+                    // Number the connection, so that a late failure report for an older connection
+                    // does not drop this connection.
                     state.opened += 1;
                     connection.number = state.opened;
                     return Ok(state.current.insert(Arc::new(connection)).clone());
@@ -179,9 +183,9 @@ impl Connections {
 
     /// Whether reconnecting might help after the store has denied permission on `denied`.
     ///
-    /// Another replica may have complete records, or a revoked certificate may have been replaced
-    /// on disk. The certificate is read with blocking I/O, because it is small and denials are
-    /// rare.
+    /// Another store replica may have more complete permission data, or a revoked client
+    /// certificate may have been replaced on disk. The certificate is read with blocking I/O,
+    /// because it is small and denials are rare.
     pub(crate) fn has_alternative(&self, denied: &Connection) -> bool {
         let is_replaced = |files: &TlsFiles| {
             std::fs::read(&files.certificate)
@@ -213,8 +217,10 @@ impl Connections {
         }
     }
 
+    /// Creates the gRPC clients for the endpoint in `call`, with freshly read TLS files.
     async fn open(&self, call: &Call) -> Result<Connection, ClientError> {
-        // A member without a leader would serve outdated watches until it rejoins.
+        // Require a leader, because a store member without a leader would serve outdated watches
+        // until it rejoins its cluster.
         let mut options = ConnectOptions::new()
             .with_require_leader(true)
             .with_connect_timeout(CONNECT_TIMEOUT)
@@ -287,7 +293,7 @@ async fn tls_options(
         .endpoint
         .parse()
         .expect("endpoints are checked when the client is created");
-    // IPv6 addresses have brackets in a URL, but not in a certificate.
+    // Strip the brackets that surround an IPv6 address in a URL but not in a certificate.
     let host = uri
         .host()
         .expect("endpoints are checked to have a host")

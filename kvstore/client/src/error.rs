@@ -36,18 +36,18 @@ pub enum ClientError {
     /// There was no response in time. A write may have been applied.
     #[error("{call}: no response within {after:?}")]
     TimedOut { call: Call, after: Duration },
-    /// The member has no leader or is stopping. A write may have been applied.
+    /// The store member has no leader or is shutting down. A write may have been applied.
     #[error("{call}: the store is unavailable: {message}")]
     Unavailable {
         call: Call,
-        /// The store's message.
+        /// The error message that the store returned.
         message: String,
     },
-    /// The client's user does not have the permission.
+    /// The store denied the request to the user that the client certificate identifies.
     #[error("{call}: {message}: grant the certificate's user access to the key")]
     PermissionDenied {
         call: Call,
-        /// The store's message.
+        /// The error message that the store returned.
         message: String,
     },
     /// The lease has expired or never existed.
@@ -60,27 +60,27 @@ pub enum ClientError {
     #[error("{call}: the revision is not available: {message}")]
     RevisionGone {
         call: Call,
-        /// The store's message.
+        /// The error message that the store returned.
         message: String,
     },
-    /// The store refused the request for another reason.
+    /// The store rejected the request with a gRPC status that has no more specific error variant.
     #[error("{call}: the store refused the request: {code:?}: {message}")]
     Refused {
         call: Call,
         code: Code,
-        /// The store's message.
+        /// The error message that the store returned.
         message: String,
     },
     /// The response exceeded the size limit and was not read. A write may have been applied.
     #[error("{call}: the response is too large")]
     TooLarge { call: Call },
-    /// The response violates the API.
+    /// The store's response does not conform to the etcd API.
     #[error("{call}: invalid response: {reason}")]
     Malformed { call: Call, reason: &'static str },
     #[error("{call}: the store canceled the watch: {reason}")]
     WatchCanceled {
         call: Call,
-        /// The store's message.
+        /// The reason that the store gave for canceling the watch.
         reason: String,
     },
 }
@@ -94,7 +94,7 @@ impl ClientError {
             | Self::Unavailable { .. }
             | Self::TooLarge { .. }
             | Self::Malformed { .. } => true,
-            // Codes that say nothing about whether the request was applied.
+            // These gRPC codes leave the outcome open, so assume the request may have been applied.
             Self::Refused { code, .. } => matches!(
                 code,
                 Code::Unknown
@@ -116,12 +116,12 @@ impl ClientError {
 
     /// Whether the TLS handshake failed because no trusted CA has signed the store's certificate.
     pub fn is_untrusted_server(&self) -> bool {
-        // An I/O error does not list the error that it wraps among its sources.
+        // An I/O error omits the error that it wraps from its sources, so unwrap it explicitly.
         let tls_error = std::iter::successors(self.source(), |&cause| cause.source())
             .filter_map(|cause| cause.downcast_ref::<io::Error>()?.get_ref())
             .find_map(|wrapped| wrapped.downcast_ref::<rustls::Error>());
 
-        // A different CA with the same name as a trusted CA results in a bad signature.
+        // Count a bad signature too: it results from an unknown CA with the name of a trusted CA.
         matches!(
             tls_error,
             Some(rustls::Error::InvalidCertificate(
@@ -160,8 +160,10 @@ impl ClientError {
         }
     }
 
+    /// Classifies a gRPC status as a transport failure or as an error that the store returned.
     fn from_status(call: Call, status: Status) -> Self {
-        // Errors from this side of the connection have a source. A server only sends a code and a text.
+        // Treat a status with a source error as a client-side transport failure, because a server
+        // sends only a code and a message.
         if has_source::<ConnectError>(&status) {
             return Self::Unreachable {
                 call,
@@ -181,15 +183,15 @@ impl ClientError {
             Code::PermissionDenied | Code::Unauthenticated => {
                 Self::PermissionDenied { call, message }
             }
-            // etcd uses this code for other errors, too. Its texts are part of the API
-            // (`api/v3rpc/rpctypes`).
+            // etcd also uses `NotFound` for other errors, so match on the message. Its error
+            // messages are part of the API (`api/v3rpc/rpctypes`).
             Code::NotFound if message.ends_with("requested lease not found") => {
                 Self::LeaseNotFound { call }
             }
             Code::OutOfRange if message.contains("mvcc: required revision") => {
                 Self::RevisionGone { call, message }
             }
-            // tonic's decoder reports this when a response exceeds the client's size limit.
+            // This status comes from tonic's decoder when a response exceeds the client's limit.
             Code::OutOfRange if message.contains("decoded message length too large") => {
                 Self::TooLarge { call }
             }

@@ -1,4 +1,4 @@
-//! List then watch: the keys with a prefix and all their changes.
+//! A feed lists the store keys with a prefix and then watches them, as a single event stream.
 //!
 //! ```text
 //! store ── pages, watch ──► task: FeedState decides ── bounded queue ──► Feed::next
@@ -13,6 +13,7 @@ mod tests;
 mod watch;
 mod wire;
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -29,23 +30,24 @@ use crate::key_range::KeyRange;
 use crate::key_value::KeyValue;
 use crate::page::PageLimit;
 
-/// Capacity of the event queue, slightly more than the keys of one page.
+/// Capacity of the queue of key events, slightly more than the number of keys in one listing page.
 const QUEUE_LEN: usize = 512;
 /// After queuing this many bytes of events, the task waits for the receiver to drain the queue.
 const QUEUE_BYTES: usize = 4 << 20;
-/// How often the revision of the store is read while no watch can start.
+/// How often to poll the store's revision while an oversized batch of events prevents a watch.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An event of a [`Feed`].
+/// An event from listing and watching store keys with a [`Feed`].
 #[derive(Clone, Debug)]
 pub enum FeedEvent {
     /// A key was created or changed, or is part of the first list.
     Upsert(KeyValue),
     /// A key was deleted.
     Delete {
-        /// The key of an earlier [`FeedEvent::Upsert`].
+        /// The deleted key, which an earlier [`FeedEvent::Upsert`] has always announced.
         key: String,
-        /// The revision of the deletion. If the history was lost, the revision of the list without the key.
+        /// The revision of the deletion. If the watch history was lost, this is the revision of the
+        /// listing that found the key missing.
         revision: i64,
     },
     /// Applying all events so far yields exactly the watched keys that the store held at
@@ -55,15 +57,17 @@ pub enum FeedEvent {
     Synced { revision: i64 },
     /// All changes up to `revision` were delivered.
     ///
-    /// An idle feed sends this event about every 15 seconds, or at the interval passed to
+    /// An idle watch sends this event about every 15 seconds, or at the interval passed to
     /// [`KvClient::feed_with_progress`]. The event is also sent soon after an interruption. etcd
     /// before 3.5.13 can report progress slightly too early.
     Progress { revision: i64 },
     /// The store cannot be read. Sent once per interruption.
     ///
-    /// The feed continues automatically. Until the next event of another kind, the keys may be outdated.
+    /// The client resumes automatically. The keys delivered so far may be outdated until the next
+    /// event of another kind.
     Interrupted { error: ClientError },
-    /// There are more keys than the feed may have, see [`KvClient::feed_with_limit`]. No event follows.
+    /// The watched prefix has more keys than the limit passed to [`KvClient::feed_with_limit`].
+    /// This is the last event.
     TooManyKeys { limit: usize },
 }
 
@@ -78,7 +82,8 @@ impl FeedEvent {
     }
 }
 
-/// The keys with a prefix and all their changes, see [`KvClient::feed`]. Dropping it stops its task.
+/// An event stream that delivers the store keys with a prefix, and then every change to them. See
+/// [`KvClient::feed`]. Dropping the stream stops its background task.
 #[derive(Debug)]
 pub struct Feed {
     events: mpsc::Receiver<FeedEvent>,
@@ -96,8 +101,8 @@ impl Feed {
 /// store.
 pub(crate) const SILENCE: Duration = Duration::from_secs(15);
 
-/// Starts a feed. The feed requests progress after `silence` without messages, and ends if the
-/// prefix has more than `max_keys` keys.
+/// Spawns the task that lists and watches `prefix`. The task requests a progress notification after
+/// being idle for `silence`, and ends if the prefix has more than `max_keys` keys.
 pub(crate) fn start(client: KvClient, prefix: &str, silence: Duration, max_keys: usize) -> Feed {
     let (sender, events) = mpsc::channel(QUEUE_LEN);
     let rng = client.requests().connections.fork_rng();
@@ -118,7 +123,7 @@ pub(crate) fn start(client: KvClient, prefix: &str, silence: Duration, max_keys:
     }
 }
 
-/// The keys that a feed reads.
+/// The store client, key range and limits of one list-and-watch task.
 struct Source {
     client: KvClient,
     prefix: String,
@@ -128,7 +133,10 @@ struct Source {
 }
 
 impl Source {
-    /// Runs until the receiver is dropped.
+    /// Lists and watches the keys, and sends the resulting events to `events`.
+    ///
+    /// Each iteration performs the read that the [`FeedState`] state machine asks for, and hands it
+    /// the result. Runs until the receiver is dropped or the key limit is exceeded.
     async fn run(self, events: mpsc::Sender<FeedEvent>, mut rng: Rng) {
         let prefix = &self.prefix;
         let mut state = FeedState::new(self.max_keys);
@@ -137,30 +145,23 @@ impl Source {
         let mut queued_bytes = 0;
 
         loop {
-            let step = state.step();
-            let input = self
-                .act(step, &mut watch, &mut page_limit)
-                .await
-                .unwrap_or_else(|error| match error {
-                    ClientError::RevisionGone { .. } => Input::Compacted,
-                    error => Input::Failed(error),
-                });
+            let input = match self.act(state.step(), &mut watch, &mut page_limit).await {
+                Ok(input) => input,
+                Err(ClientError::RevisionGone { .. }) => Input::Compacted,
+                Err(error) => Input::Failed(error),
+            };
             let ends_watch = matches!(input, Input::Failed(_) | Input::Compacted);
             let previous_failures = state.failures();
 
-            for event in state.handle(input) {
-                let is_last = matches!(event, FeedEvent::TooManyKeys { .. });
-                queued_bytes += event.bytes();
-                if events.send(event).await.is_err() || is_last {
-                    return;
-                }
-            }
-            if queued_bytes > QUEUE_BYTES {
-                queued_bytes = 0;
-                // Reserving the whole capacity waits until the receiver has drained the queue.
-                drop(events.reserve_many(QUEUE_LEN).await);
+            let new_events = state.handle(input);
+            if send_events(&events, new_events, &mut queued_bytes)
+                .await
+                .is_break()
+            {
+                return;
             }
 
+            // Close the watch if it has ended, or if the state machine has gone back to listing.
             let needs_relist = watch.is_some() && matches!(state.step(), Step::List(_));
             if needs_relist {
                 info!(prefix, "watch history is lost, listing again");
@@ -169,13 +170,15 @@ impl Source {
                 watch = None;
             }
 
-            if state.failures() > previous_failures {
+            let step_failed = state.failures() > previous_failures;
+            if step_failed {
                 tokio::time::sleep(delay(state.failures(), rng.f64())).await;
             }
         }
     }
 
-    /// Executes `step`: reads one page, or one watch message. Opens the watch if necessary.
+    /// Performs one read from the store: the next page of the key listing, or the next watch
+    /// message. Opens the watch if necessary.
     async fn act(
         &self,
         step: Step,
@@ -189,7 +192,7 @@ impl Source {
             silence,
             ..
         } = self;
-        let from = match step {
+        let start_revision = match step {
             Step::List(position) => {
                 return Ok(Input::Page(
                     client.page(prefix, range, position, page_limit).await?,
@@ -200,23 +203,51 @@ impl Source {
 
         let open_watch = match watch {
             Some(open_watch) => open_watch,
-            None => {
-                watch.insert(Watch::open(client.requests(), prefix, range, from, *silence).await?)
-            }
+            None => watch.insert(
+                Watch::open(client.requests(), prefix, range, start_revision, *silence).await?,
+            ),
         };
+
         match open_watch.next(client.requests()).await {
             // A new watch would receive the same oversized batch, so catch up with a list instead.
             Err(ClientError::TooLarge { .. }) => {
                 *watch = None;
+
                 // A watch replays the last known revision. If that revision is the oversized batch,
                 // there is nothing new to list until the store's revision changes.
-                while client.probe().await?.revision == from - 1 {
+                let last_known_revision = start_revision - 1;
+                while client.probe().await?.revision == last_known_revision {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
+
                 info!(prefix, "a batch of changes is too large, listing again");
+                // Reporting a compaction makes the state machine list all keys again.
                 Ok(Input::Compacted)
             }
             input => input,
         }
     }
+}
+
+/// Queues `events` for the receiver, and waits for the queue to drain once `queued_bytes` exceeds
+/// [`QUEUE_BYTES`]. Returns `Break` if the receiver is gone or the final event has been sent.
+async fn send_events(
+    queue: &mpsc::Sender<FeedEvent>,
+    events: Vec<FeedEvent>,
+    queued_bytes: &mut usize,
+) -> ControlFlow<()> {
+    for event in events {
+        let is_last = matches!(event, FeedEvent::TooManyKeys { .. });
+        *queued_bytes += event.bytes();
+        if queue.send(event).await.is_err() || is_last {
+            return ControlFlow::Break(());
+        }
+    }
+
+    if *queued_bytes > QUEUE_BYTES {
+        *queued_bytes = 0;
+        // Reserving the whole capacity waits until the receiver has drained the queue.
+        drop(queue.reserve_many(QUEUE_LEN).await);
+    }
+    ControlFlow::Continue(())
 }

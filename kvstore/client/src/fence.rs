@@ -8,11 +8,12 @@ use crate::request::ResponseError;
 /// A held lock, identified by its key and the revision that created the key.
 ///
 /// A client can lose its lock without noticing: its lease expires during a pause, and another client takes
-/// the lock. The store then refuses fenced writes, because each transaction checks the lock ("How to do
-/// distributed locking", M. Kleppmann, 2016; etcd's `concurrency` package does the same).
+/// the lock. The store then refuses the old holder's writes, because each transaction checks the
+/// lock ("How to do distributed locking", M. Kleppmann, 2016; etcd's `concurrency` package does the
+/// same).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fence {
-    /// Key of the lock, usually with a lease.
+    /// The store key that represents the lock. It is usually attached to a lease.
     pub key: String,
     /// The revision that created the key, from [`Creation::Created`](crate::Creation::Created).
     /// A later holder of the lock has a higher revision.
@@ -28,7 +29,7 @@ impl Fence {
     }
 }
 
-/// Returns the response to the transaction that [`Fence::guard`] was given.
+/// Extracts the response to the nested transaction that [`Fence::guard`] wrapped in a lock check.
 ///
 /// # Errors
 /// [`ResponseError::LockLost`] if the client no longer holds the lock.
@@ -42,7 +43,7 @@ pub(crate) fn guarded(response: PbTxnResponse) -> Result<PbTxnResponse, Response
         .next()
         .and_then(|op| op.response)
     {
-        // etcd omits most of the inner header.
+        // Use the outer response header, because etcd omits most fields of the nested header.
         Some(PbTxnOpResponse::ResponseTxn(inner)) => Ok(PbTxnResponse {
             header: response.header,
             ..inner

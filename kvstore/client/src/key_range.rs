@@ -13,9 +13,9 @@ impl KeyRange {
     pub(crate) fn of_prefix(prefix: &str) -> Self {
         let mut end = prefix.as_bytes().to_vec();
         match end.last_mut() {
-            // UTF-8 never contains 0xff, so this cannot overflow.
+            // Incrementing the last byte cannot overflow, because UTF-8 never contains 0xff.
             Some(last) => *last += 1,
-            // The API refuses an empty start. One zero byte is the lowest key.
+            // etcd rejects an empty start key, so start at the lowest key, a single zero byte.
             None => {
                 return Self {
                     start: vec![0],

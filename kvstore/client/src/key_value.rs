@@ -1,11 +1,11 @@
-//! Arguments and results of requests.
+//! The argument and result types of store requests.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use etcd_client::proto::{PbKeyValue, PbResponseHeader};
 
-/// A version of a key.
+/// A store key with its value and etcd metadata, as of one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyValue {
     /// The key as a string. The store allows any bytes, but the client skips, counts and logs keys
@@ -14,7 +14,7 @@ pub struct KeyValue {
     pub value: Bytes,
     /// Revision of the put that created the key.
     pub create_revision: i64,
-    /// Revision of the last put.
+    /// The store revision at which the key was last written.
     pub mod_revision: i64,
     /// Number of puts since the key was created, starting with 1.
     pub version: i64,
@@ -57,7 +57,7 @@ fn compact(bytes: Vec<u8>) -> Vec<u8> {
     }
 }
 
-/// Keys with a prefix, at one revision.
+/// A consistent snapshot of all store keys with a given prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listing {
     /// The listed key-value pairs, sorted by key.
@@ -65,7 +65,7 @@ pub struct Listing {
     pub revision: i64,
 }
 
-/// Result of [`KvClient::create`](crate::KvClient::create).
+/// Whether [`KvClient::create`](crate::KvClient::create) created the key or found an existing key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Creation {
     Created {
@@ -75,7 +75,7 @@ pub enum Creation {
     Exists(KeyValue),
 }
 
-/// A write for [`KvClient::apply`](crate::KvClient::apply).
+/// A put or deletion in a batch for [`KvClient::apply`](crate::KvClient::apply).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Write {
     /// Sets a key, without a lease.
@@ -84,14 +84,14 @@ pub enum Write {
     Delete { key: String },
 }
 
-/// Result of [`KvClient::probe`](crate::KvClient::probe).
+/// The result of a store health check by [`KvClient::probe`](crate::KvClient::probe).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Probe {
     /// The store's current revision.
     pub revision: i64,
     /// ID of the etcd cluster. Revisions of different clusters are not comparable.
     pub cluster_id: u64,
-    /// Time until the response, including connecting.
+    /// How long the store took to answer the probe, including the time to connect.
     pub round_trip: Duration,
 }
 

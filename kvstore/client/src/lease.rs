@@ -45,7 +45,7 @@ impl LeaseKeeper {
         self.id
     }
 
-    /// The granted time to live.
+    /// Returns the time to live that the store granted for the lease.
     pub fn ttl(&self) -> Duration {
         self.ttl
     }
@@ -62,7 +62,7 @@ impl LeaseKeeper {
     /// Revokes the lease, which deletes its keys. Succeeds if the lease is already gone.
     ///
     /// # Errors
-    /// [`ClientError`] if the store does not confirm it. Then the lease expires.
+    /// [`ClientError`] if the store does not confirm the revocation. The lease then expires.
     pub async fn revoke(self) -> Result<(), ClientError> {
         let Self {
             id, task, requests, ..
@@ -88,7 +88,7 @@ fn name(id: i64) -> String {
     format!("{id:x}")
 }
 
-/// Grants a lease and starts to renew it.
+/// Requests a lease with `ttl` rounded up to whole seconds, and spawns the task that renews it.
 pub(crate) async fn grant(
     requests: Arc<Requests>,
     ttl: Duration,
@@ -98,6 +98,7 @@ pub(crate) async fn grant(
     let send = |connection: Arc<Connection>| {
         let mut lease = connection.lease.clone();
         async move {
+            // Count the TTL from before the request, so the client never overestimates the lease.
             let requested_at = Instant::now();
             let granted = lease.grant(whole_seconds, None).await?;
             let ttl = u64::try_from(granted.ttl())
@@ -111,6 +112,7 @@ pub(crate) async fn grant(
         .call("lease grant", "", Effect::Writes, send)
         .await?;
 
+    // The renewal task holds a drop guard, so the `lost` token is canceled however the task ends.
     let lost = CancellationToken::new();
     let renewal = Renewal::new(ttl, requested_at);
     let rng = requests.connections.fork_rng();
@@ -173,7 +175,7 @@ async fn keep(
     }
 }
 
-/// Returns whether the lease still exists.
+/// Sends one keepalive for a lease, and returns whether the lease still exists in the store.
 async fn renew(
     requests: &Requests,
     id: i64,
@@ -185,8 +187,8 @@ async fn renew(
         async move {
             match lease.keep_alive(id).await {
                 Ok(_) => Ok(true),
-                // The library only returns this for a response without a time to live, which means that the
-                // lease is gone.
+                // `etcd_client` returns this error only for a response without a time to live,
+                // which means that the lease is gone.
                 Err(LibraryError::LeaseKeepAliveError(_)) => Ok(false),
                 Err(error) => Err(ResponseError::Library(error)),
             }

@@ -8,9 +8,9 @@
 //! ```
 //!
 //! Invariants:
-//! - Missing keys are determined from the feed, not from earlier successful writes. Keys are thus
+//! - Missing keys are found by watching the store, not inferred from earlier writes. Keys are thus
 //!   restored after another client deletes them, the lease expires, or the store is replaced.
-//! - Changes of other clients to the same keys are overwritten at most once a second.
+//! - Changes that other clients make to these keys are overwritten at most once a second.
 
 mod plan;
 
@@ -31,7 +31,7 @@ use crate::error::ClientError;
 use crate::feed::Feed;
 use crate::lease::LeaseKeeper;
 
-/// Minimum time between two writes that restore keys.
+/// Minimum time between writes that restore leased keys after another client has changed them.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A set of keys under a prefix, see [`KvClient::leased_keys`]. Dropping it stops its task, and the keys
@@ -45,19 +45,23 @@ pub struct LeasedKeys {
     task: AbortOnDropHandle<Result<(), ClientError>>,
 }
 
-/// The desired keys with their values.
+/// The leased keys and values that the caller wants the store to contain.
 #[derive(Clone, Debug, Default)]
 struct Desired {
-    /// A counter that increases with each change to `keys`.
+    /// A counter that increases each time the caller sets or removes a key.
     version: u64,
     keys: BTreeMap<String, Vec<u8>>,
 }
 
 impl LeasedKeys {
+    /// Spawns the task that maintains leased keys under `prefix`, starting with no keys.
     pub(crate) fn start(client: KvClient, prefix: &str, ttl: Duration) -> Self {
+        // One channel sends the desired keys to the task, and the other reports back which version
+        // of those keys the store matches.
         let (desired, changes) = watch::channel(Desired::default());
         let (synced_out, synced) = watch::channel(None);
         let stop = CancellationToken::new();
+
         let feed = client.feed(prefix);
         let rng = client.requests().connections.fork_rng();
         let actual = Actual::default();
@@ -109,7 +113,7 @@ impl LeasedKeys {
     /// safe.
     pub async fn synced(&mut self) {
         let version = self.desired.borrow().version;
-        // The sender is only dropped when the runtime shuts down.
+        // Ignore a closed channel: the background task only drops its end at runtime shutdown.
         let _ = self
             .synced
             .wait_for(|synced| synced.is_some_and(|synced| synced >= version))
@@ -127,7 +131,7 @@ impl LeasedKeys {
     }
 }
 
-/// The task that writes the keys.
+/// The background task that writes the leased keys and restores them when they go missing.
 struct Keeper {
     client: KvClient,
     feed: Feed,
@@ -149,22 +153,26 @@ impl Keeper {
     /// # Errors
     /// [`ClientError`] if the lease cannot be revoked at the end.
     async fn run(mut self, stop: CancellationToken) -> Result<(), ClientError> {
-        let mut not_before = Instant::now();
-        // Local changes and a lost lease are urgent: they bypass the rate limit for repairs.
+        // After each write, further writes are delayed by the repair rate limit or by the backoff.
+        let mut next_write_time = Instant::now();
+        // A change to the desired keys or a lost lease is urgent: the write bypasses the repair
+        // rate limit, but not the backoff after a failure.
         let mut is_urgent = true;
+
         loop {
             let desired = self.changes.borrow_and_update().clone();
             let needs_write = self.update_sync_status(&desired);
             let skips_delay = is_urgent && self.failures == 0;
-            if needs_write && (skips_delay || Instant::now() >= not_before) {
+            if needs_write && (skips_delay || Instant::now() >= next_write_time) {
                 let pause = match self.write(&desired).await {
                     Ok(()) => REPAIR_INTERVAL,
                     Err(error) => self.record_failure(&error),
                 };
-                not_before = Instant::now() + pause;
+                next_write_time = Instant::now() + pause;
             }
             is_urgent = false;
 
+            // Wait until the desired or stored keys change, or until a delayed write is due.
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
@@ -180,7 +188,7 @@ impl Keeper {
                     Some(event) => self.actual.apply(event),
                     None => return Ok(()),
                 },
-                () = sleep_until(not_before), if needs_write => {}
+                () = sleep_until(next_write_time), if needs_write => {}
             }
         }
 

@@ -1,4 +1,4 @@
-//! Pages of a list. They are validated, because stores of other clusters are not trusted.
+//! Pages of a key listing. They are validated, because stores of other clusters are not trusted.
 
 use etcd_client::proto::{PbKeyValue, PbRangeResponse};
 
@@ -25,18 +25,19 @@ impl PageLimit {
         self.0
     }
 
-    /// Lowers the limit after a page has exceeded the maximum response size.
+    /// Lowers the number of keys per page after a page has exceeded the maximum response size.
     pub(crate) fn decrease(&mut self) {
         self.0 = (self.0 / 4).max(1);
     }
 
-    /// Raises the limit after a page was received successfully.
+    /// Raises the number of keys per page after a page was received successfully.
     pub(crate) fn increase(&mut self) {
         self.0 = (self.0 + self.0 / 4 + 1).min(PAGE_KEYS);
     }
 }
 
-/// The start of the next page: a key, and the revision of the list.
+/// Where a paginated key listing continues: the start key of the next page, and the store revision
+/// at which all pages are read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Position {
     pub(crate) start: Vec<u8>,
@@ -49,9 +50,9 @@ pub(crate) struct Page {
     /// The response header. Its revision is the store's current revision, not the list revision.
     pub(crate) header: Header,
     pub(crate) key_values: Vec<KeyValue>,
-    /// Keys that are not UTF-8.
+    /// The keys that were left out of this page because they are not UTF-8.
     pub(crate) skipped: Vec<Vec<u8>>,
-    /// Start of the next page, if any.
+    /// The start key of the next page, or `None` if this is the last page of the listing.
     pub(crate) next: Option<Vec<u8>>,
 }
 
@@ -86,7 +87,7 @@ impl Page {
     }
 }
 
-/// Returns the key-value pairs with a UTF-8 key, and the other keys.
+/// Splits a page into the decoded key-value pairs and the raw keys that are not UTF-8.
 fn split(wire: Vec<PbKeyValue>) -> (Vec<KeyValue>, Vec<Vec<u8>>) {
     let mut skipped = Vec::new();
     let key_values = wire.into_iter().filter_map(|kv| {

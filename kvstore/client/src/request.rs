@@ -44,7 +44,7 @@ impl ResponseError {
     }
 }
 
-/// State that all parts of a client share.
+/// Sends store requests. A client's clones, watches and lease tasks all share one instance.
 pub(crate) struct Requests {
     pub(crate) connections: Connections,
     pub(crate) timeout: Duration,
@@ -85,7 +85,8 @@ impl Requests {
             .map(|(response, _)| response)
     }
 
-    /// Sends a request once. Also returns the connection that it used.
+    /// Makes a single attempt to connect and send a request before `deadline`, and records the
+    /// outcome for the connection's health. Returns the response and the connection that it used.
     pub(crate) async fn once<T, F, Fut>(
         &self,
         operation: &'static str,

@@ -28,11 +28,11 @@ struct Block<V> {
     prefix: String,
     /// The suffixes of all keys, concatenated without separators.
     suffixes: String,
-    /// The length of each suffix, and the value.
+    /// For each key in the block, in order: the length of its suffix in bytes, and its value.
     entries: Vec<(usize, V)>,
 }
 
-/// The place of a key in a block.
+/// Where a key is stored, or would be inserted, within a block of sorted keys.
 struct Place {
     index: usize,
     /// The byte offset of the key's suffix in `Block::suffixes`.
@@ -53,7 +53,7 @@ impl<V: Copy> KeyMap<V> {
         self.len
     }
 
-    /// Total length of the keys.
+    /// Returns the total length in bytes of all keys in the map.
     pub(super) const fn key_bytes(&self) -> usize {
         self.key_bytes
     }
@@ -69,12 +69,14 @@ impl<V: Copy> KeyMap<V> {
             }) => {
                 return Some(std::mem::replace(&mut block.entries[index].1, value));
             }
+            // The key shares the block's prefix and there is room, so insert its suffix in place.
             Some(Place { index, offset, .. }) if block.entries.len() < 2 * BLOCK_LEN => {
                 let suffix = &key[block.prefix.len()..];
                 block.suffixes.insert_str(offset, suffix);
                 block.entries.insert(index, (suffix.len(), value));
             }
-            // The block is full, or its prefix is too long for this key.
+            // The block is full, or the key does not start with the block's shared prefix. Rebuild
+            // the block with a new prefix, and split it if it has grown too large.
             _ => {
                 let mut entries: Vec<_> = block.iter().collect();
                 let index = entries.partition_point(|(other, _)| other.as_str() < key);
@@ -125,7 +127,7 @@ impl<V: Copy> KeyMap<V> {
             .map(|(_, value)| value)
     }
 
-    /// Returns the block for a key, with its start.
+    /// Returns the start key and the contents of the block in which `key` belongs.
     fn block_of(&mut self, key: &str) -> (&String, &mut Block<V>) {
         let mut preceding_blocks = self.blocks.range_mut::<str, _>((Unbounded, Included(key)));
         preceding_blocks

@@ -1,4 +1,4 @@
-//! State machine of a feed: decides which events it sends, and what it does next.
+//! The list-and-watch state machine, which decides what to read next and which events to send.
 //!
 //! ```text
 //!            ┌── history compacted, or store replaced ─────┐
@@ -21,11 +21,11 @@ use crate::error::ClientError;
 use crate::key_value::{Header, KeyValue};
 use crate::page::{Page, Position};
 
-/// Average key length that a limited feed allows. Limiting the number of keys is not enough,
-/// because a single key can exceed a megabyte.
+/// Maximum average key length when watching an untrusted store. Limiting the number of keys is not
+/// enough, because a single key can exceed a megabyte.
 const AVERAGE_KEY_BYTES: usize = 256;
 
-/// A change from a watch.
+/// A put or deletion of a key, as reported by a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
     Put(KeyValue),
@@ -44,11 +44,11 @@ impl Change {
 /// The result of the latest list or watch request to the store.
 #[derive(Clone, Debug)]
 pub(crate) enum Input {
-    /// The requested page.
+    /// The store returned a page of the key listing.
     Page(Page),
     /// The requested watch was created.
     Watching(Header),
-    /// All changes of one or more revisions, in order.
+    /// The watch delivered all key changes of one or more revisions, in order.
     Changes(Header, Vec<Change>),
     /// A progress notification with the store's current revision.
     ///
@@ -61,19 +61,19 @@ pub(crate) enum Input {
     Failed(ClientError),
 }
 
-/// The next request that a feed sends to the store.
+/// The next request that the list-and-watch task sends to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Read the page at the given position, or the first page.
+    /// Read the listing page with the given start key and revision, or the first page if `None`.
     List(Option<Position>),
-    /// Watch, starting with this revision.
+    /// Watch for key changes, starting at revision `from`.
     Watch { from: i64 },
 }
 
 #[derive(Clone, Debug)]
 enum Phase {
     Listing {
-        /// The position of the next page, or `None` before the first page.
+        /// The start key and revision of the next listing page, or `None` before the first page.
         next_page: Option<Position>,
         /// Whether the list was started on the mere suspicion that the store was replaced. The list
         /// is abandoned if its first page shows that a member was only lagging behind.
@@ -82,7 +82,7 @@ enum Phase {
     Watching,
 }
 
-/// What the feed remembers about a key that it has delivered to its receiver.
+/// What the list-and-watch task remembers about a key that it has delivered to its receiver.
 #[derive(Clone, Copy, Debug)]
 struct Delivered {
     /// The mod revision of the delivered value, or 0 if the store has been replaced since.
@@ -91,19 +91,19 @@ struct Delivered {
     list: u64,
 }
 
-/// State of a feed.
+/// Tracks which keys and revisions a list-and-watch task has delivered, and what it reads next.
 #[derive(Debug)]
 pub(crate) struct FeedState {
     phase: Phase,
     delivered: KeyMap<Delivered>,
-    /// The feed ends if the number of keys exceeds this limit.
+    /// The event stream ends if the number of watched keys exceeds this limit.
     max_keys: usize,
     cluster_id: Option<u64>,
     /// The revision up to which all changes have been delivered.
     reached: i64,
     /// The highest revision that the store has reported.
     highest: i64,
-    /// The number of lists started so far, which also identifies the current list.
+    /// The number of key listings started so far, which also identifies the current listing.
     lists: u64,
     interrupted: bool,
     failures: u32,
@@ -142,7 +142,7 @@ impl FeedState {
         self.failures
     }
 
-    /// Processes the result of a step, and returns the events to send.
+    /// Processes the result of a list or watch request, and returns the events for the receiver.
     pub(crate) fn handle(&mut self, input: Input) -> Vec<FeedEvent> {
         let events = self.process(input);
         let max_bytes = self.max_keys.saturating_mul(AVERAGE_KEY_BYTES);
@@ -154,6 +154,8 @@ impl FeedState {
         events
     }
 
+    /// Advances the state machine by one store response or failure, and returns the events for the
+    /// receiver. The caller enforces the key limit.
     fn process(&mut self, input: Input) -> Vec<FeedEvent> {
         match input {
             Input::Page(page) => self.page(page),
@@ -161,33 +163,17 @@ impl FeedState {
                 self.check_history(header);
                 Vec::new()
             }
-            Input::Changes(header, changes) => {
-                if !self.is_known(header) {
-                    self.failures = self.failures.saturating_add(1);
-                    self.relist(true);
-                    return Vec::new();
-                }
-
-                // Only new changes show that the watch works. A watch starts by replaying delivered
-                // changes, and may fail right after them.
-                if changes
-                    .iter()
-                    .any(|change| change.revision() > self.reached)
-                {
-                    self.failures = 0;
-                    self.interrupted = false;
-                }
-                self.changes(changes)
-            }
+            Input::Changes(header, changes) => self.process_watch_batch(header, changes),
             Input::Progress { header, requested } => self.progress(header, requested),
             Input::Compacted => {
                 self.failures = self.failures.saturating_add(1);
-                // The history is gone, so a full list is needed in any case.
-                self.relist(false);
+                // The store no longer has the revisions to resume from, so list all keys again.
+                self.relist();
                 Vec::new()
             }
             Input::Failed(error) => {
                 self.failures = self.failures.saturating_add(1);
+                // Report only the first failure of an interruption to the receiver.
                 if self.interrupted {
                     return Vec::new();
                 }
@@ -197,7 +183,29 @@ impl FeedState {
         }
     }
 
-    /// Processes one page of a list. After the last page, switches to watching.
+    /// Processes a batch of key changes from the watch. Discards the batch and starts a new listing
+    /// if it comes from a different etcd cluster.
+    fn process_watch_batch(&mut self, header: Header, changes: Vec<Change>) -> Vec<FeedEvent> {
+        if !self.is_same_cluster(header) {
+            self.failures = self.failures.saturating_add(1);
+            self.relist_if_store_was_replaced();
+            return Vec::new();
+        }
+
+        // Reset the backoff only for new changes. A watch starts by replaying changes that were
+        // already delivered, and may fail right after them.
+        let has_new_changes = changes
+            .iter()
+            .any(|change| change.revision() > self.reached);
+        if has_new_changes {
+            self.failures = 0;
+            self.interrupted = false;
+        }
+        self.changes(changes)
+    }
+
+    /// Processes one page of a key listing, and returns events for the keys that differ from what
+    /// the receiver has. After the last page, switches to watching.
     fn page(&mut self, page: Page) -> Vec<FeedEvent> {
         let Phase::Listing {
             next_page,
@@ -207,25 +215,22 @@ impl FeedState {
             return Vec::new();
         };
 
+        // All pages of a listing are read at the revision of its first page.
         let revision = match next_page {
-            Some(_) if !self.is_known(page.header) => {
-                // The cluster ID changed during the list, so the earlier pages do not belong to it.
-                self.relist(false);
+            Some(_) if !self.is_same_cluster(page.header) => {
+                // Start over, because the earlier pages came from a different etcd cluster.
+                self.relist();
                 return Vec::new();
             }
             Some(position) => position.revision,
+            None if *in_doubt && self.is_same_history(page.header) => {
+                // The store seemed to have been replaced, but one member was only lagging behind.
+                // Abandon the listing and resume the watch.
+                self.phase = Phase::Watching;
+                return Vec::new();
+            }
             None => {
-                let is_same_history =
-                    self.is_known(page.header) && page.header.revision >= self.highest;
-                if *in_doubt && is_same_history {
-                    self.phase = Phase::Watching;
-                    return Vec::new();
-                }
-                if !is_same_history {
-                    self.start_new_history(page.header.cluster_id);
-                }
-                self.lists += 1;
-                self.highest = self.highest.max(page.header.revision);
+                self.begin_listing(page.header);
                 page.header.revision
             }
         };
@@ -236,10 +241,24 @@ impl FeedState {
                 next_page: Some(Position { start, revision }),
                 in_doubt: false,
             };
-            return events;
+        } else {
+            self.finish_listing(revision, &mut events);
         }
+        events
+    }
 
-        // The list is complete, so every delivered key that it did not contain has been deleted.
+    /// Records the start of a key listing, given the response header of its first page.
+    fn begin_listing(&mut self, header: Header) {
+        if !self.is_same_history(header) {
+            self.start_new_history(header.cluster_id);
+        }
+        self.lists += 1;
+        self.highest = self.highest.max(header.revision);
+    }
+
+    /// Completes a key listing and switches to watching. Appends a deletion to `events` for every
+    /// delivered key that the listing did not contain, followed by [`FeedEvent::Synced`].
+    fn finish_listing(&mut self, revision: i64, events: &mut Vec<FeedEvent>) {
         let deleted_keys: Vec<_> = self
             .delivered
             .iter()
@@ -254,7 +273,6 @@ impl FeedState {
         self.phase = Phase::Watching;
         self.interrupted = false;
         self.reached = revision;
-        events
     }
 
     /// Forgets all revisions after the store was replaced, so that every key is delivered again.
@@ -266,7 +284,8 @@ impl FeedState {
         self.highest = 0;
     }
 
-    /// Returns the keys that are new or have changed since they were delivered.
+    /// Records the listed keys as delivered, and returns an upsert event for each key that is new
+    /// or has changed.
     fn upserts(&mut self, key_values: Vec<KeyValue>) -> Vec<FeedEvent> {
         let list = self.lists;
         let changed = key_values.into_iter().filter(|kv| {
@@ -280,10 +299,12 @@ impl FeedState {
         changed.map(FeedEvent::Upsert).collect()
     }
 
+    /// Turns the key changes from a watch into events, and advances the delivered revision.
     fn changes(&mut self, changes: Vec<Change>) -> Vec<FeedEvent> {
         let mut events = Vec::new();
         let reached = self.reached;
-        // A store may repeat changes when a watch resumes. Applying them again could restore deleted keys.
+        // Skip the changes that a store repeats when a watch resumes. Applying them again could
+        // restore deleted keys.
         for change in changes
             .into_iter()
             .filter(|change| change.revision() > reached)
@@ -306,8 +327,8 @@ impl FeedState {
             }
         }
 
-        // The header revision is not used here, because batches with older revisions may still
-        // follow (etcd `watchable_store.go`).
+        // Take the highest revision from the changes and not from the response header, because
+        // batches with older revisions may still follow (etcd `watchable_store.go`).
         self.highest = self.highest.max(self.reached);
         events
     }
@@ -328,29 +349,50 @@ impl FeedState {
         }]
     }
 
-    /// Returns whether a watch response continues the delivered history. Starts a relist if not.
+    /// Returns whether a watch response has the known cluster ID and a revision that has not gone
+    /// backwards. If not, the store may have been replaced, and a new key listing starts.
     fn check_history(&mut self, header: Header) -> bool {
         if !matches!(self.phase, Phase::Watching) {
             return false;
         }
 
-        let is_same_cluster = self.is_known(header);
-        let is_same_history = is_same_cluster && header.revision >= self.highest;
-        if !is_same_history {
-            self.failures = self.failures.saturating_add(1);
-            self.relist(is_same_cluster);
+        if self.is_same_history(header) {
+            return true;
         }
-        is_same_history
+
+        self.failures = self.failures.saturating_add(1);
+        if self.is_same_cluster(header) {
+            self.relist_if_store_was_replaced();
+        } else {
+            self.relist();
+        }
+        false
     }
 
-    fn relist(&mut self, in_doubt: bool) {
+    /// Starts a new listing of all watched keys.
+    fn relist(&mut self) {
         self.phase = Phase::Listing {
             next_page: None,
-            in_doubt,
+            in_doubt: false,
         };
     }
 
-    fn is_known(&self, header: Header) -> bool {
+    /// Starts a key listing that is abandoned if its first page shows that the store was not
+    /// replaced after all.
+    fn relist_if_store_was_replaced(&mut self) {
+        self.phase = Phase::Listing {
+            next_page: None,
+            in_doubt: true,
+        };
+    }
+
+    /// Whether a response comes from the known etcd cluster, at a revision no older than any that
+    /// the store has reported before.
+    fn is_same_history(&self, header: Header) -> bool {
+        self.is_same_cluster(header) && header.revision >= self.highest
+    }
+
+    fn is_same_cluster(&self, header: Header) -> bool {
         self.cluster_id == Some(header.cluster_id)
     }
 }

@@ -1,4 +1,4 @@
-//! A single watch on one connection. It ends after too long without messages.
+//! A single etcd watch on one connection. The watch fails if the store stays silent for too long.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const OPERATION: &str = "watch";
 const FIRST_PROGRESS_REQUEST: Duration = Duration::from_millis(500);
 /// Interval between repeated progress requests. A store ignores them while the watch catches up.
 const PROGRESS_REQUEST_INTERVAL: Duration = Duration::from_secs(2);
-/// A watch without any message for this long after the first progress request has failed.
+/// How long a watch may stay silent after a progress request before it is treated as failed.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running watch. Dropping it also cancels it at the store.
@@ -30,11 +30,11 @@ pub(crate) struct Watch {
     connection: Arc<Connection>,
     prefix: String,
     range: KeyRange,
-    /// The first revision that the receiver needs.
+    /// The first store revision whose changes have not been delivered when the watch opens.
     from: i64,
-    /// Time without messages until the next progress request.
+    /// How long to wait for a watch message before requesting a progress notification.
     quiet_time: Duration,
-    /// Value of `quiet_time` after the first message.
+    /// The idle time before a progress request once the watch has delivered its first event.
     silence: Duration,
 }
 
@@ -68,10 +68,10 @@ impl Watch {
         };
 
         let deadline = Instant::now() + requests.timeout;
-        let ((requests, responses), connection) =
+        let ((request_sender, responses), connection) =
             requests.once(OPERATION, prefix, deadline, send).await?;
         Ok(Self {
-            requests,
+            requests: request_sender,
             responses,
             connection,
             prefix: prefix.to_owned(),
@@ -82,10 +82,10 @@ impl Watch {
         })
     }
 
-    /// The next message of the store. After an error, the watch has ended.
+    /// Waits for the next watch message and decodes it. Any error ends the watch.
     ///
     /// # Errors
-    /// [`ClientError`] if the stream broke, has no messages, or violates the API.
+    /// [`ClientError`] if the stream breaks, stays silent for too long, or violates the etcd API.
     pub(crate) async fn next(&mut self, requests: &Requests) -> Result<Input, ClientError> {
         let call = Call {
             operation: OPERATION,
@@ -103,14 +103,7 @@ impl Watch {
 
                 // Keep requesting progress quickly until the receiver gets an event, because only
                 // an event tells the receiver that an interruption is over.
-                let is_event = match &input {
-                    Input::Watching(_) => false,
-                    Input::Changes(_, changes) => {
-                        changes.iter().any(|change| change.revision() >= self.from)
-                    }
-                    _ => true,
-                };
-                if is_event {
+                if self.produces_event(&input) {
                     self.quiet_time = self.silence;
                 }
                 Ok(input)
@@ -122,11 +115,23 @@ impl Watch {
         }
     }
 
+    /// Whether a watch message is news for the receiver, as opposed to the confirmation that the
+    /// watch was created or a replay of changes that were already delivered.
+    fn produces_event(&self, input: &Input) -> bool {
+        match input {
+            Input::Watching(_) => false,
+            Input::Changes(_, changes) => {
+                changes.iter().any(|change| change.revision() >= self.from)
+            }
+            _ => true,
+        }
+    }
+
     /// Waits for the next response, and sends progress requests while the watch is silent.
     async fn response(&mut self, call: &Call) -> Result<WatchResponse, ClientError> {
-        let mut first_request = None;
+        let mut first_progress_request = None;
         loop {
-            let quiet_time = if first_request.is_some() {
+            let quiet_time = if first_progress_request.is_some() {
                 PROGRESS_REQUEST_INTERVAL
             } else {
                 self.quiet_time
@@ -141,14 +146,19 @@ impl Watch {
                     });
                 }
                 Ok(Err(error)) => return Err(ClientError::from_library(call.clone(), error)),
+                // No message arrived in time, so ask the store for a progress notification.
                 Err(_) => {}
             }
 
-            let silent_for = first_request.get_or_insert_with(Instant::now).elapsed();
-            // If the store does not read, the request waits behind a blocked stream. That counts as silence.
+            let silent_for = first_progress_request
+                .get_or_insert_with(Instant::now)
+                .elapsed();
+            // Sending blocks if the store does not read the stream, so limit the wait and treat a
+            // timeout as continued silence.
             let send_result =
                 timeout(PROGRESS_REQUEST_INTERVAL, self.requests.request_progress()).await;
-            if silent_for >= PROGRESS_TIMEOUT || matches!(send_result, Ok(Err(_))) {
+            let send_failed = matches!(send_result, Ok(Err(_)));
+            if silent_for >= PROGRESS_TIMEOUT || send_failed {
                 return Err(ClientError::TimedOut {
                     call: call.clone(),
                     after: silent_for,

@@ -44,22 +44,25 @@ pub(crate) fn decode(
         return Ok((Input::Watching(header), Vec::new()));
     }
     if message.events.is_empty() {
+        // A response without events is a progress notification. The reply to a progress request is
+        // addressed to the whole stream, and a periodic notification to a single watch.
         let requested = message.watch_id == WHOLE_STREAM;
         return Ok((Input::Progress { header, requested }, Vec::new()));
     }
 
-    let mut skipped = Vec::new();
+    let mut non_utf8_keys = Vec::new();
     let mut changes = Vec::with_capacity(message.events.len());
     for event in message.events {
         match change(event, range).map_err(malformed)? {
             Ok(change) => changes.push(change),
-            Err(key) => skipped.push(key),
+            Err(key) => non_utf8_keys.push(key),
         }
     }
-    Ok((Input::Changes(header, changes), skipped))
+    Ok((Input::Changes(header, changes), non_utf8_keys))
 }
 
-/// Decodes a change, or returns its key if it is not UTF-8.
+/// Decodes one watch event. The outer error describes a malformed event, and the inner error holds
+/// a key that is not UTF-8.
 fn change(event: PbEvent, range: &KeyRange) -> Result<Result<Change, Vec<u8>>, &'static str> {
     let event_type =
         EventType::try_from(event.r#type).map_err(|_| "an event has an unknown type")?;

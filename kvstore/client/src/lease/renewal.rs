@@ -4,10 +4,11 @@ use std::time::{Duration, Instant};
 
 use crate::backoff::delay;
 
-/// Minimum timeout of an attempt, even for short leases: a new connection needs several round trips.
+/// Minimum timeout of a lease renewal attempt, even for short leases, because a new connection
+/// needs several round trips.
 const MIN_ATTEMPT: Duration = Duration::from_secs(1);
 
-/// What to do with a lease.
+/// The next action of the task that renews a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
     /// Renew the lease at this time.
@@ -16,7 +17,7 @@ pub(crate) enum Next {
     Lost,
 }
 
-/// Timing of one lease.
+/// The renewal schedule and expiry time of one lease.
 ///
 /// The holder considers the lease lost before the store does, because the holder counts the time
 /// to live from when it sent the renewal, not from when the store granted it.
@@ -59,7 +60,7 @@ impl Renewal {
             .min(requested + (self.ttl / 3).max(MIN_ATTEMPT))
     }
 
-    /// When the lease is lost without another renewal.
+    /// Returns the time at which the lease expires unless it is renewed.
     fn expiry(&self) -> Instant {
         self.renewed + self.ttl
     }
@@ -69,7 +70,7 @@ impl Renewal {
         *self = Self::new(self.ttl, requested);
     }
 
-    /// A renewal failed at `now`. The next attempt is at most a third of the time to live later.
+    /// Records a failed lease renewal, and schedules a retry within a third of the time to live.
     pub(crate) fn failed(&mut self, now: Instant, random: f64) {
         self.failures = self.failures.saturating_add(1);
         self.next = now + delay(self.failures, random).min(self.ttl / 3);

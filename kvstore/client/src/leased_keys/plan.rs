@@ -7,12 +7,12 @@ use bytes::Bytes;
 use crate::feed::FeedEvent;
 use crate::key_value::Write;
 
-/// The keys in the store, according to a feed.
+/// The keys that the store currently holds under the prefix, as reported by a watch.
 #[derive(Debug, Default)]
 pub(super) struct Actual {
     /// Whether the initial listing of the keys in the store is complete.
     pub(super) is_complete: bool,
-    /// Value and lease of each key.
+    /// The stored value and lease ID of each key under the watched prefix.
     keys: BTreeMap<String, (Bytes, i64)>,
     /// Keys that this process has written. Only these are deleted when they are not desired.
     written: BTreeSet<String>,
@@ -35,8 +35,8 @@ impl Actual {
         self.written.extend(keys.cloned());
     }
 
-    /// Writes that make the store match `desired`, with each key attached to `lease`. Without a lease, all
-    /// keys are missing.
+    /// Returns the writes that make the store match `desired`, with each key attached to `lease`.
+    /// If `lease` is `None`, every desired key needs a write.
     pub(super) fn plan(
         &self,
         desired: &BTreeMap<String, Vec<u8>>,
