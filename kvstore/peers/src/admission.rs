@@ -31,7 +31,7 @@ use super::node_cidrs::{allows, needed_addresses};
 use super::node_owners::NodeOwners;
 use crate::addresses::{AddressesByCluster, comma_separated, contains, is_host_range};
 
-/// Kinds of records that each cluster has.
+/// The kinds of store records that every cluster publishes.
 pub const KINDS: [Kind; 4] = [Kind::Nodes, Kind::Identities, Kind::Ips, Kind::Services];
 /// Kinds of records that are copied from peers.
 pub const COPIED_KINDS: [Kind; 5] = [
@@ -81,7 +81,7 @@ pub fn cidr_count(origin: &Origin, name: &RecordName, value: &[u8]) -> usize {
     }
 }
 
-/// Counts pod CIDRs and router addresses.
+/// Counts the pod CIDRs and router IPs of a node, each of which takes an entry in the CIDR maps.
 fn cidrs_of(node: &Node) -> usize {
     node.pod_cidrs().count() + node.addresses.len() - underlay_addresses(node).count()
 }
@@ -137,7 +137,8 @@ pub fn admit_confirmations(value: &[u8]) -> Result<Vec<u8>, RecordError> {
     Ok(confirmations.limited().encode())
 }
 
-/// Returns the encoded list of labels that a peer asks for, truncated to the limits.
+/// Validates the label keys that a peer cluster asks this cluster to publish. Returns the record to
+/// copy to the local store, truncated to the limits of [`WantedLabels`].
 ///
 /// # Errors
 /// [`RecordError`] if the peer's record is malformed.
@@ -146,7 +147,8 @@ pub fn admit_wanted_labels(value: &[u8]) -> Result<Vec<u8>, RecordError> {
     Ok(WantedLabels::limited(labels.keys, WantedLabels::MAX_KEYS).encode())
 }
 
-/// Returns the value for the copy of a peer's CAs, within the limits of [`TrustBundle`].
+/// Validates a peer cluster's CA bundle and returns the value to copy to the local store. Drops
+/// the certificates that exceed the size and count limits of [`TrustBundle`].
 ///
 /// # Errors
 /// [`RecordError`] if the record is invalid.
@@ -172,20 +174,21 @@ pub fn admit_authentication_rules(value: &[u8]) -> Result<Vec<u8>, RecordError> 
     Ok(record.encode())
 }
 
-/// Identity and addresses that a peer may use.
+/// The cluster name, cluster ID and IP addresses that a peer cluster may use in its records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdmissionRules {
     /// Name and ID of the peer, and the keyspace of its records.
     pub origin: Origin,
     /// Pod CIDRs that were agreed on when the peer was connected.
     pub pod_cidrs: Vec<IpPrefix>,
-    /// Where the peer may have nodes. `None` allows all addresses, see [`Peer::node_cidrs`](landbridge_kvstore_schema::Peer).
+    /// The CIDRs in which the peer cluster may have node IPs. `None` allows all addresses, see
+    /// [`Peer::node_cidrs`](landbridge_kvstore_schema::Peer).
     pub node_cidrs: Option<Vec<IpPrefix>>,
     /// The encryption mode for the peer. It is configured locally, not read from the peer.
     pub encryption: EncryptionMode,
     /// The addresses of all clusters except the node IPs of peers, shared by all peers' rules.
     pub clusters: Arc<AddressesByCluster>,
-    /// Node addresses of all peers.
+    /// Which peer cluster owns each node IP.
     pub node_owners: Arc<NodeOwners>,
 }
 
@@ -230,19 +233,20 @@ pub fn admit(
             ExportedService::decode(&rules.origin.keyspace, service, value)?;
             Ok(Admitted::default())
         }
-        // The mirror merges endpoint slices into service records before admission.
+        // Refuse a raw endpoint slice: slices are merged into service records before admission.
         RecordName::EndpointSlice(_) => Err(Refusal::Kind { kind: name.kind() }),
     }
 }
 
-/// Refuses a copy that is too large for the store, or much larger than the `original` record.
+/// Refuses a peer record if the value to copy is too large for the local store, or much larger
+/// than the `original` value.
 fn check_size(admitted: Admitted, original: &[u8]) -> Result<Admitted, Refusal> {
     let bytes = admitted
         .reduced
         .as_ref()
         .map_or(original.len(), |(reduced, _)| reduced.len());
-    // Re-encoding a reduced record can make it six times as large because of JSON escapes, while
-    // the per-peer limits count only the original size.
+    // Limit the growth, because the per-peer limits count only the original size. JSON escapes can
+    // make a record six times as large when it is re-encoded without its refused addresses.
     let max_bytes = MAX_COPY_BYTES.min(2 * original.len() + 1024);
     if bytes > max_bytes {
         Err(Refusal::LargeCopy { bytes, max_bytes })
@@ -251,7 +255,8 @@ fn check_size(admitted: Admitted, original: &[u8]) -> Result<Admitted, Refusal> 
     }
 }
 
-/// Removes the refused backends from a service. Refuses the service if all backends are refused.
+/// Admits a peer cluster's service, without the backends whose IP is neither a node IP nor an
+/// allowed pod IP of that peer. Refuses the service if this removes all of its backends.
 fn admit_service(
     rules: &AdmissionRules,
     is_node: impl Fn(IpAddr) -> bool,
@@ -260,7 +265,7 @@ fn admit_service(
     let mut depends_on_nodes = false;
     let mut first_refusal = None;
     service.backends.retain(|ip, _| {
-        // A backend has the address of a pod, or of a node if its pod uses the host network.
+        // Accept a node IP as a backend, because the backend pod may use the host network.
         if is_node(*ip) {
             depends_on_nodes = true;
             return true;
@@ -278,7 +283,8 @@ fn admit_service(
         Some(refusal) if service.backends.is_empty() => Err(refusal),
         Some(refusal) => {
             let value = service.encode(&rules.origin).into();
-            // A refused backend may be on a node that is not known yet.
+            // A refused backend may be on a node that is not known yet, so recheck the service
+            // when the peer's nodes change.
             Ok(Admitted {
                 depends_on_nodes: true,
                 reduced: Some((value, refusal)),
@@ -292,8 +298,10 @@ fn admit_service(
     }
 }
 
-/// Removes a node's addresses that are outside the node CIDRs. Refuses the node if that leaves it
-/// without an underlay address.
+/// Checks a peer cluster's node against the size limits and the address ranges of that peer.
+///
+/// Node IPs outside the agreed node CIDRs are merely removed, as long as one node IP remains. Any
+/// other violation refuses the whole node.
 fn admit_node(rules: &AdmissionRules, mut node: Node) -> Result<Admitted, Refusal> {
     if node.addresses.len() > MAX_NODE_ADDRESSES {
         return Err(Refusal::TooManyAddresses {
@@ -311,6 +319,7 @@ fn admit_node(rules: &AdmissionRules, mut node: Node) -> Result<Admitted, Refusa
 
     let refusal = remove_addresses_outside_node_cidrs(rules, &mut node);
     for address in &node.addresses {
+        // The router IP (`CiliumInternalIP`) comes from the pod network, unlike the node IPs.
         if address.address_type == AddressType::CiliumInternalIp {
             rules.check_pod_range("CiliumInternalIP", &IpPrefix::host(address.ip))?;
         } else {
@@ -322,7 +331,9 @@ fn admit_node(rules: &AdmissionRules, mut node: Node) -> Result<Admitted, Refusa
 
     let reduced = match refusal {
         Some(refusal) if node_addresses.is_empty() => return Err(refusal),
-        refusal => refusal.map(|refusal| (node.encode(&rules.origin).into(), refusal)),
+        // Some addresses were removed, so copy the re-encoded node instead of the original value.
+        Some(refusal) => Some((node.encode(&rules.origin).into(), refusal)),
+        None => None,
     };
     Ok(Admitted {
         node_addresses,
@@ -338,7 +349,7 @@ fn check_health_and_ingress_ips(rules: &AdmissionRules, node: &Node) -> Result<(
         node.ipv6_health.map(IpAddr::V6),
     ];
     for health_ip in health_ips.into_iter().flatten() {
-        // When chained behind another CNI, a node is probed at its node IP.
+        // Allow a node IP as the health IP: with CNI chaining, a node is probed at its node IP.
         let is_node_ip = underlay_addresses(node).any(|node_ip| node_ip == health_ip);
         if !is_node_ip {
             rules.check_pod_range("HealthIP", &IpPrefix::host(health_ip))?;
@@ -385,7 +396,8 @@ pub fn underlay_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
 }
 
 impl AdmissionRules {
-    /// The rules for the peer `name` in a mesh of at most `max_clusters`.
+    /// Creates the admission rules for the peer cluster `name`, in a mesh of at most `max_clusters`
+    /// clusters.
     ///
     /// # Errors
     /// Fails if the peer's cluster ID is too large for this mesh.
@@ -428,7 +440,8 @@ impl AdmissionRules {
                 .is_none()
     }
 
-    /// Checks a range that the peer assigns to pods.
+    /// Checks that a peer's pod IP range is within its agreed pod CIDRs and that no other cluster
+    /// uses the range.
     fn check_pod_range(&self, field: &'static str, range: &IpPrefix) -> Result<(), Refusal> {
         if !self.pod_cidrs.iter().any(|agreed| contains(agreed, range)) {
             let agreed = comma_separated(&self.pod_cidrs);
@@ -438,19 +451,21 @@ impl AdmissionRules {
                 agreed,
             });
         }
-        // Pod CIDRs are compared when a peer is connected, but other clusters may get new nodes later.
+        // Check for overlaps again, although that was done when the peer was connected, because
+        // other clusters may have added nodes since.
         self.check_unused(field, range)
     }
 
-    /// Checks the underlay address of a node.
+    /// Checks that a peer's node IP is a host address that conflicts neither with the peer's pod
+    /// CIDRs nor with the addresses of another cluster.
     fn check_node_address(&self, field: &'static str, address: IpAddr) -> Result<(), Refusal> {
         let range = IpPrefix::host(address);
         if !is_host_range(&range) {
             return Err(Refusal::NotAHost { field, address });
         }
 
-        // When chained behind another CNI, nodes and pods may share a subnet. That subnet is then
-        // both an agreed node CIDR and an agreed pod CIDR.
+        // With CNI chaining, nodes and pods may share a subnet. So allow a node IP in a pod CIDR if
+        // it is also in an agreed node CIDR.
         let is_shared = self
             .node_cidrs
             .as_ref()
@@ -516,7 +531,8 @@ impl AdmissionRules {
     }
 }
 
-/// Properties of an admitted record that other records depend on.
+/// The result of accepting a peer cluster's record: the node IPs that the record uses or depends
+/// on, and any parts that were removed from it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Admitted {
     /// Underlay addresses, if the record is a node.
@@ -525,11 +541,12 @@ pub struct Admitted {
     pub host: Option<IpAddr>,
     /// Whether the decision to admit this record depends on the peer cluster's current nodes.
     pub depends_on_nodes: bool,
-    /// For a partly refused record: the value without the refused parts, and the first refusal.
+    /// If some addresses in the peer's record were refused, the record re-encoded without them and
+    /// the reason for the first refusal.
     pub reduced: Option<(Bytes, Refusal)>,
 }
 
-/// Why a record is refused.
+/// Why a peer cluster's record, or part of it, is not copied to the local cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error("{}", .0.rejection)]
@@ -555,7 +572,8 @@ pub enum Refusal {
          node-cidrs --add"
     )]
     OutsideNodeCidrs { address: IpAddr, peer: ClusterName },
-    /// This refusal is harmless: most cloud nodes have a public IP that the mesh does not use.
+    /// An external IP outside the agreed node CIDRs was removed from a node. This is harmless: most
+    /// cloud nodes have a public IP that the mesh does not use.
     #[error("the external address {address} is not in the node CIDRs")]
     UnusedAddress { address: IpAddr },
     #[error("{field} is {range}, which overlaps {used} of cluster {cluster}")]
@@ -565,7 +583,7 @@ pub enum Refusal {
         used: IpPrefix,
         cluster: ClusterName,
     },
-    #[error("its node address {address} is that of a node of cluster {cluster}")]
+    #[error("its node address {address} belongs to a node of cluster {cluster}")]
     NodeInUse {
         address: IpAddr,
         cluster: ClusterName,
@@ -573,7 +591,8 @@ pub enum Refusal {
         /// cluster owns any of them.
         claimed: BTreeSet<IpAddr>,
     },
-    /// Packets for a pod with this address would bypass the overlay.
+    /// A node IP lies in the peer's pod CIDR. It is refused because packets for a pod with the same
+    /// address would bypass the overlay.
     #[error("{field} is {address}, a node address in the pod CIDR {agreed}")]
     NodeInPodCidr {
         field: &'static str,
@@ -596,7 +615,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Returns the reason as a metric label.
+    /// Returns the reason for refusing a record as a metric label value.
     pub const fn reason(&self) -> &'static str {
         match self {
             Self::Record(error) => Rejection::reason(&error.rejection),

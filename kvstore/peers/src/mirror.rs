@@ -1,4 +1,4 @@
-//! The desired copy of a peer's records, and the writes that create it.
+//! Computes the local copy of a peer cluster's records, and the store writes that maintain it.
 //!
 //! ```text
 //!  peer's store                                     local store
@@ -29,10 +29,11 @@ use super::admission::{
     AdmissionRules, Admitted, MAX_CIDRS, Refusal, admit, cidr_count, limit, limit_bytes,
 };
 
-/// Maximum number of refused records in [`Counts::refusals`], and one more line per exceeded limit.
+/// Maximum number of refused peer records that [`Counts::refusals`] describes. Each exceeded limit
+/// adds one more line.
 pub const MAX_LISTED_REFUSALS: usize = 20;
 
-/// Maximum number of invalid keys in memory.
+/// Maximum number of a peer cluster's invalid keys that are remembered for status reports.
 const MAX_INVALID_KEYS: usize = 1_000;
 /// Maximum length in bytes of an invalid key that is kept in memory. Longer invalid keys are
 /// ignored.
@@ -42,19 +43,20 @@ const MAX_INVALID_KEY_BYTES: usize = 1_000;
 #[derive(Debug)]
 pub struct Mirror {
     rules: AdmissionRules,
-    /// Keyspace of the copy in the local store.
+    /// The keyspace in the local store to which the peer cluster's records are copied.
     copy: Keyspace,
     records: BTreeMap<Kind, BTreeMap<RecordName, Record>>,
-    /// The records that are refused, completely or in part.
+    /// The names of the peer cluster's records that failed admission, completely or in part.
     refused: BTreeSet<(Kind, RecordName)>,
-    /// Total size of the values in `records`.
+    /// The total size in bytes of the peer cluster's record values, per record kind.
     bytes: BTreeMap<Kind, usize>,
-    /// The [`cidr_count`] of each record for which it is not zero. `total_cidrs` is the sum.
+    /// How many entries each peer record takes in the agents' CIDR maps, if it takes any.
+    /// `total_cidrs` is the sum.
     cidrs: BTreeMap<RecordName, usize>,
     total_cidrs: usize,
     /// The addresses of the admitted nodes, each with the number of nodes that use it.
     nodes: BTreeMap<IpAddr, usize>,
-    /// The host IPs of the admitted pods, each with its pod count. They may be absent from `nodes`.
+    /// The number of admitted pod IPs per host IP. A host IP need not belong to an admitted node.
     hosts: BTreeMap<IpAddr, usize>,
     /// A counter that increases whenever one of the peer cluster's node records changes.
     node_changes: u64,
@@ -119,7 +121,7 @@ impl Mirror {
         }
     }
 
-    /// Adds or replaces a record of the peer. Returns the writes that update the copy.
+    /// Adds or replaces a peer cluster's record. Returns the writes that update the local copy.
     pub fn upsert(&mut self, key: &str, value: Bytes) -> Vec<Write> {
         if key == Epoch::KEY {
             self.epoch = Epoch::decode(key, &value).ok();
@@ -165,7 +167,8 @@ impl Mirror {
         let new_bytes = *bytes - old_len.unwrap_or_default() + value.len();
         if new_bytes > limit_bytes(kind) || (old_len.is_none() && records.len() >= limit(kind)) {
             *self.overflow.entry(kind).or_default() += 1;
-            // Remove the record, or the copy would keep its outdated value.
+            // The new value exceeds the peer's limits. Remove the record, or the local copy would
+            // keep its outdated value.
             return self.remove(&name);
         }
 
@@ -184,7 +187,7 @@ impl Mirror {
         self.check(name, value)
     }
 
-    /// Removes a record of the peer. Returns the writes that update the copy.
+    /// Removes a peer cluster's record. Returns the writes that update the local copy.
     pub fn delete(&mut self, key: &str) -> Vec<Write> {
         self.changes += 1;
         self.invalid_keys.remove(key);
@@ -221,8 +224,8 @@ impl Mirror {
         [delete].into_iter().chain(services).collect()
     }
 
-    /// Replaces the admission rules and rechecks the records that the change can affect. Returns
-    /// the writes that update the copy.
+    /// Replaces the admission rules and rechecks the peer records that the change can affect.
+    /// Returns the writes that update the local copy.
     pub fn set_rules(&mut self, rules: AdmissionRules) -> Vec<Write> {
         let old_rules = std::mem::replace(&mut self.rules, rules);
         let rules = &self.rules;
@@ -236,14 +239,27 @@ impl Mirror {
                 .pod_ranges_of_others()
                 .eq(rules.pod_ranges_of_others());
 
+        let affected_records = if affects_all {
+            values_of(self.records.values().flatten(), |_| true)
+        } else {
+            self.records_with_address_conflicts()
+        };
+
+        self.changes += u64::from(!affected_records.is_empty());
+        self.recheck(affected_records)
+    }
+
+    /// Returns the peer records to recheck after the addresses of other clusters have changed:
+    /// admitted records with a node IP that another cluster now uses, and records that were refused
+    /// for an address conflict, which may now be resolved.
+    fn records_with_address_conflicts(&self) -> Vec<(RecordName, Bytes)> {
         let used_node_ips = self.nodes.keys().chain(self.hosts.keys());
         let lost_node_ips: BTreeSet<IpAddr> = used_node_ips
             .copied()
-            .filter(|address| !rules.allows_node_at(*address))
+            .filter(|address| !self.rules.allows_node_at(*address))
             .collect();
 
         let is_affected = |record: &Record| match &record.result {
-            _ if affects_all => true,
             Ok(admitted) => admitted
                 .node_addresses
                 .iter()
@@ -254,19 +270,17 @@ impl Mirror {
                 Refusal::NodeInUse { .. } | Refusal::AddressInUse { .. }
             ),
         };
-        let affected_records = if affects_all || !lost_node_ips.is_empty() {
-            values_of(self.records.values().flatten(), is_affected)
-        } else {
-            values_of(
-                self.refused
-                    .iter()
-                    .map(|(kind, name)| (name, &self.records[kind][name])),
-                is_affected,
-            )
-        };
 
-        self.changes += u64::from(!affected_records.is_empty());
-        self.recheck(affected_records)
+        if lost_node_ips.is_empty() {
+            // No admitted record can be affected, so scan only the refused records.
+            let refused_records = self
+                .refused
+                .iter()
+                .map(|(kind, name)| (name, &self.records[kind][name]));
+            values_of(refused_records, is_affected)
+        } else {
+            values_of(self.records.values().flatten(), is_affected)
+        }
     }
 
     /// Returns the addresses of the peer's valid nodes, including addresses that another peer owns.
@@ -290,9 +304,9 @@ impl Mirror {
         self.node_changes
     }
 
-    /// Returns the writes that turn `actual` into the desired copy.
+    /// Returns the writes that make the local store match the peer cluster's admitted records.
     ///
-    /// `actual` has all records under the copy's prefixes.
+    /// `actual` must contain every key and value that is currently stored locally for that peer.
     pub fn diff<'a>(&self, actual: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Vec<Write> {
         let actual: BTreeMap<_, _> = actual.into_iter().collect();
         let desired: BTreeMap<String, &Bytes> = self
@@ -308,7 +322,7 @@ impl Mirror {
             })
         });
 
-        // Reverse order: an address is deleted before its identity.
+        // Delete in reverse key order, so that an IP is deleted before its security identity.
         let stale_keys = actual
             .keys()
             .rev()
@@ -317,7 +331,8 @@ impl Mirror {
             key: (*key).to_owned(),
         });
 
-        // The epoch goes last, because it tells readers that the copy contains all earlier changes.
+        // Write the epoch (the peer's change stream marker) last, because it tells readers that the
+        // local copy contains all earlier changes.
         puts.chain(deletions).chain(self.epoch_write()).collect()
     }
 
@@ -326,7 +341,7 @@ impl Mirror {
         self.changes
     }
 
-    /// Counts admitted and refused records.
+    /// Counts the peer cluster's admitted and refused records, and describes a sample of refusals.
     pub fn counts(&self) -> Counts {
         let admitted = self
             .records
@@ -362,7 +377,7 @@ impl Mirror {
                 Ok(admitted) => admitted
                     .reduced
                     .as_ref()
-                    .map(|(_, refusal)| (refusal, "; the other ones are used")),
+                    .map(|(_, refusal)| (refusal, "; the remaining addresses are used")),
                 Err(refusal) => {
                     *counts.admitted.entry(*kind).or_default() -= 1;
                     Some((refusal, ""))
@@ -433,7 +448,8 @@ impl Mirror {
             || self.slices.as_ref().is_some_and(Slices::needs_relist)
     }
 
-    /// Runs admission on a record and stores the result. Returns the writes that update the copy.
+    /// Runs admission on a peer record and stores the result. Returns the writes that update the
+    /// local copy of that record, and of any services that a change of node IPs affects.
     fn check(&mut self, name: RecordName, value: Bytes) -> Vec<Write> {
         let result = admit(
             &self.rules,
@@ -442,47 +458,39 @@ impl Mirror {
             &value,
         );
         let key = self.copy.key(&name);
-        if result
+
+        let is_fully_admitted = result
             .as_ref()
-            .is_ok_and(|admitted| admitted.reduced.is_none())
-        {
+            .is_ok_and(|admitted| admitted.reduced.is_none());
+        if is_fully_admitted {
             self.refused.remove(&(name.kind(), name.clone()));
         } else {
             self.refused.insert((name.kind(), name.clone()));
         }
 
         let record = Record { value, result };
-        let copy = record.copy().cloned();
+        let new_copy = record.copy().cloned();
         let new_node_ips = record.node_addresses();
-        let host = record.host();
+        let new_host_ip = record.host();
         self.node_changes += u64::from(name.kind() == Kind::Nodes);
         let old_record = self
             .records
             .entry(name.kind())
             .or_default()
             .insert(name, record);
-        recount(
-            &mut self.hosts,
-            &old_record.as_ref().and_then(Record::host),
-            &host,
-        );
 
-        let write = match (old_record.as_ref().and_then(Record::copy), copy) {
-            (Some(old_copy), Some(copy)) if *old_copy == copy => None,
-            (_, Some(copy)) => Some(Write::Put {
-                key,
-                value: copy.into(),
-            }),
-            (Some(_), None) => Some(Write::Delete { key }),
-            (None, None) => None,
-        };
+        let old_host_ip = old_record.as_ref().and_then(Record::host);
+        recount(&mut self.hosts, &old_host_ip, &new_host_ip);
+
+        let old_copy = old_record.as_ref().and_then(Record::copy);
+        let write = write_for_change(key, old_copy, new_copy);
 
         let old_node_ips = old_record
             .as_ref()
             .map(Record::node_addresses)
             .unwrap_or_default();
-        let services = self.replace_node(&old_node_ips, &new_node_ips);
-        write.into_iter().chain(services).collect()
+        let service_writes = self.replace_node(&old_node_ips, &new_node_ips);
+        write.into_iter().chain(service_writes).collect()
     }
 
     /// Replaces the addresses of a node and rechecks the services that depend on node addresses.
@@ -508,7 +516,8 @@ impl Mirror {
     fn parse_key(&mut self, key: &str) -> Option<RecordName> {
         match self.rules.origin.keyspace.parse(key.as_bytes()) {
             Ok(name) => Some(name),
-            // The peer may use kinds and versions that this version does not know.
+            // Silently ignore the key: the peer may publish record kinds or schema versions that
+            // this release does not know.
             Err(KeyError::OtherKeyspace { .. }) => None,
             Err(KeyError::InvalidName { .. }) => {
                 if self.invalid_keys.len() < MAX_INVALID_KEYS && key.len() <= MAX_INVALID_KEY_BYTES
@@ -520,12 +529,30 @@ impl Mirror {
         }
     }
 
-    /// Returns the name and value of every record that belongs in the copy.
+    /// Returns the name and value of every peer record that is to be copied to the local store.
     fn copies(&self) -> impl Iterator<Item = (&RecordName, &Bytes)> {
         self.records
             .values()
             .flatten()
             .filter_map(|(name, record)| Some((name, record.copy()?)))
+    }
+}
+
+/// Returns the write that changes `key` from `old_value` to `new_value`, if they differ. A value of
+/// `None` means that the key does not exist.
+fn write_for_change(
+    key: String,
+    old_value: Option<&Bytes>,
+    new_value: Option<Bytes>,
+) -> Option<Write> {
+    match (old_value, new_value) {
+        (Some(old_value), Some(new_value)) if *old_value == new_value => None,
+        (_, Some(new_value)) => Some(Write::Put {
+            key,
+            value: new_value.into(),
+        }),
+        (Some(_), None) => Some(Write::Delete { key }),
+        (None, None) => None,
     }
 }
 
@@ -551,7 +578,7 @@ fn recount<'a>(
     for address in old {
         let count = counts
             .get_mut(address)
-            .expect("an address was counted when it came");
+            .expect("every address is counted when its record is added");
         *count -= 1;
         if *count == 0 {
             counts.remove(address);

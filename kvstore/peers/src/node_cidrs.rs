@@ -20,7 +20,7 @@ use landbridge_kvstore_schema::{AddressType, IpPrefix, Node};
 use super::admission::underlay_addresses;
 use crate::addresses::contains;
 
-/// Maximum number of CIDRs that an invited cluster chooses for itself.
+/// Maximum number of node CIDRs that a cluster may declare when it joins through an invitation.
 pub const MAX_INVITED_CIDRS: usize = 64;
 
 /// The private address ranges of RFC 1918, RFC 6598, RFC 2544 and RFC 4193.

@@ -28,7 +28,7 @@ const HOLD_TIME: Duration = Duration::from_mins(10);
 /// memory by changing its addresses all the time.
 const MAX_WITHDRAWN: usize = 10_000;
 
-/// The node addresses of all peers.
+/// Maps each node IP to the peer cluster that owns it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeOwners(BTreeMap<IpAddr, Owner>);
 
@@ -53,7 +53,8 @@ impl NodeOwners {
             .map(|(address, _)| *address)
     }
 
-    /// Returns the new owners, given the node IPs that each peer now publishes in `claims`.
+    /// Recomputes which peer owns each node IP, given the node IPs that each peer now publishes in
+    /// `claims`.
     ///
     /// A peer that is missing from `claims` counts as disconnected and loses its addresses.
     #[must_use]
@@ -93,7 +94,7 @@ impl NodeOwners {
     }
 }
 
-/// Releases the withdrawn addresses of each peer beyond [`MAX_WITHDRAWN`].
+/// Releases each peer's oldest withdrawn node IPs, so that it holds at most [`MAX_WITHDRAWN`].
 fn release_oldest(owners: &mut BTreeMap<IpAddr, Owner>) {
     let withdrawn = owners
         .iter()

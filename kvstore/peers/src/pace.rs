@@ -12,11 +12,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The shortest interval of probes of a peer's store.
+/// Minimum interval between health probes of a peer cluster's store.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// The shortest interval of checks of a peer's config, addresses and certificates.
+/// Minimum interval between checks of a peer cluster's config, addresses and certificates.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The shortest time after which a watch without events is asked for its progress.
+/// Minimum idle time of a watch before a progress notification is requested from the peer's store.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 /// Upper bound for all polling intervals. A certificate renewal takes two checks, and the
 /// shortest-lived certificates (10 minutes) leave 200 s for the renewal.
@@ -24,11 +24,11 @@ const MAX_INTERVAL: Duration = Duration::from_mins(1);
 /// A polling interval grows by its base value for each additional group of this many peers.
 const GROUP_LEN: usize = 25;
 
-/// Computes the times of requests to one peer.
+/// Schedules the periodic requests to one peer cluster's store.
 #[derive(Clone, Debug)]
 pub struct Pace {
     pub peer_count: watch::Receiver<usize>,
-    /// The origin of the schedule, which all peers share.
+    /// The instant from which the polling times of all peer clusters are counted.
     pub start: Instant,
     pub peer_id: u16,
 }
@@ -52,8 +52,8 @@ impl Pace {
         interval_for(*self.peer_count.borrow(), interval)
     }
 
-    /// Returns the peer's first time slot after `last`, at most `interval` later. `interval` must
-    /// be a whole number of seconds.
+    /// Returns the first time after `last` at which this peer is due to be polled, at most
+    /// `interval` later. `interval` must be a whole number of seconds.
     fn next_turn(&self, last: Instant, interval: Duration) -> Instant {
         let elapsed_secs = last.duration_since(self.start).as_secs();
         let interval_secs = interval.as_secs();

@@ -15,9 +15,11 @@ use tracing::warn;
 use super::pace::Pace;
 use super::state::PeerState;
 
-/// A peer has up to five keys for each of its own peers, and a mesh has at most 511 clusters.
+/// Maximum number of keys read below a peer's `landbridge/shared/` prefix. A peer has up to five
+/// keys for each of its own peers, and a mesh has at most 511 clusters.
 const MAX_KEYS: usize = 4_000;
-/// Longer values are truncated, which makes them invalid. A store's own size limit is lower.
+/// Maximum size of a record that a peer shares. Longer values are truncated, which makes them
+/// invalid. A store's own size limit is lower.
 const MAX_VALUE_BYTES: usize = 2 << 20;
 /// Minimum delay before a peer cluster's shared records are listed again after their watch was
 /// interrupted.
@@ -27,7 +29,8 @@ const STABLE_TIME: Duration = Duration::from_secs(10);
 /// Maximum pause before a relist. This pause also applies when the peer has too many keys.
 const RELIST_INTERVAL: Duration = Duration::from_mins(1);
 
-/// The last known records of a peer. `None` until they were listed once.
+/// The last known records that a peer cluster publishes below `landbridge/shared/`, or `None` until
+/// their first listing is complete.
 pub type SharedView = watch::Receiver<Option<SharedRecords>>;
 
 /// A raw value from the peer's store, or `None` if the record does not exist.
@@ -68,7 +71,7 @@ pub async fn wait_until_current(view: &mut SharedView) {
         .await;
 }
 
-/// Watches the records of one peer.
+/// Watches the records that one peer cluster publishes below `landbridge/shared/`.
 pub struct SharedWatcher {
     pub peer: ClusterName,
     /// The name of the local cluster.
@@ -80,7 +83,8 @@ pub struct SharedWatcher {
 }
 
 impl SharedWatcher {
-    /// Runs until the future is dropped.
+    /// Keeps the view of the peer's shared records up to date until the future is dropped. Lists
+    /// them again, after a backoff, whenever the watch ends.
     pub async fn run(self) {
         let prefix = Area::Shared.prefix();
         let mut pause = Duration::ZERO;
@@ -115,7 +119,7 @@ impl SharedWatcher {
             std::mem::replace(&mut state.shares_too_much, is_too_large) != is_too_large
         });
         if is_changed && is_too_large {
-            warn!(cluster = %self.peer, limit = MAX_KEYS, "a peer shares too many keys: its drains, addresses and certificates are not followed");
+            warn!(cluster = %self.peer, limit = MAX_KEYS, "a peer shares too many keys; updates to its drains, addresses and certificates are ignored");
         }
     }
 }
@@ -136,15 +140,17 @@ struct WatchedKey {
     field: fn(&mut SharedRecords) -> &mut SharedValue,
 }
 
-/// Applies the events of one feed to the view.
+/// Applies the events of one list-and-watch session to the view of a peer's shared records.
 struct Reader<'a> {
     keys: [WatchedKey; 9],
-    /// The records of the initial list so far, or `None` once the list is complete and published.
+    /// The peer's shared records that the initial listing has returned so far, or `None` once the
+    /// listing is complete and published.
     listed: Option<SharedRecords>,
     view: &'a watch::Sender<Option<SharedRecords>>,
 }
 
 impl<'a> Reader<'a> {
+    /// Creates a reader for the keys that a peer shares with the local cluster, named `cluster`.
     fn new(cluster: &ClusterName, view: &'a watch::Sender<Option<SharedRecords>>) -> Self {
         let keys = [
             WatchedKey {
@@ -191,8 +197,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Applies an event. If the feed has to be closed, returns the minimum pause before reopening
-    /// it.
+    /// Applies a watch event to the peer's shared records. If the watch has to be closed, returns
+    /// the minimum pause before the records are listed again.
     fn apply(&mut self, event: FeedEvent) -> Option<Duration> {
         match event {
             FeedEvent::Upsert(record) => self.set(&record.key, Some(&record.value)),
@@ -233,7 +239,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Marks the records in the view as outdated and returns `pause`.
+    /// Marks the peer's shared records as outdated when their watch ends, and returns `pause`.
     fn end(&self, pause: Duration) -> Duration {
         self.view.send_modify(|view| {
             for records in view.iter_mut() {

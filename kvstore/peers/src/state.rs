@@ -24,7 +24,7 @@ pub struct PeerState {
     /// The round-trip time of the last request to the peer cluster's store.
     pub round_trip: Option<Duration>,
     pub counts: Counts,
-    /// Why the peer's drain record is refused, if it is.
+    /// Why the peer cluster's drain record was refused, or `None` if it was not refused.
     pub refused_drains: Option<String>,
     /// The peer's latest report on how the drains of this cluster affect its clients.
     pub clients: Option<Arc<ClientView>>,
@@ -39,7 +39,7 @@ pub enum Phase {
     Connecting { waiting_for: String },
     /// The copy of the peer's records is not complete yet.
     Syncing { waiting_for: String },
-    /// All records are copied.
+    /// All of the peer cluster's records have been copied to the local cluster.
     Synced,
 }
 
@@ -47,7 +47,7 @@ pub enum Phase {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outage {
     pub since: Instant,
-    /// Error of the last request.
+    /// The error message of the last failed request to the peer cluster's store.
     pub message: String,
     /// Whether the last request failed because no trusted CA has signed the store's certificate.
     pub is_untrusted: bool,

@@ -8,6 +8,8 @@
 //! in parallel, at the Pace: probe the store's revision and round trip
 //! ```
 //!
+//! A canary is a key that marks all records of one kind as published.
+//!
 //! - While the peer's store does not respond, the copy stays as it is. When it responds again, nothing is
 //!   written until it has confirmed its config and canaries: a wiped store must not delete the copy.
 //! - The config is written first and the canaries last, so that agents never mistake an incomplete
@@ -21,6 +23,7 @@ mod records;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use landbridge_daemon::chain;
@@ -41,12 +44,13 @@ use super::pace::{PROBE_INTERVAL, Pace};
 use super::state::{Outage, PeerState, Phase};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum time between two lists of a peer that has more records than the limit.
+/// Minimum time between two key listings of a peer cluster that exceeds a record limit.
 const RELIST_INTERVAL: Duration = Duration::from_mins(1);
 /// Maximum number of keys read from a peer, about twice the sum of the per-kind limits. Every key
 /// takes memory, whether its record is copied or not.
 const MAX_RECORDS: usize = 700_000;
-/// Maximum number of canary keys read from a peer. A healthy peer has one canary per record kind.
+/// Maximum number of canaries (keys that mark a record kind as fully published) read from a peer.
+/// A healthy peer has one canary per record kind.
 const MAX_CANARIES: usize = 1_000;
 /// Prefix of all records that a cluster publishes about itself.
 const STATE_PREFIX: &str = "cilium/state/";
@@ -67,11 +71,13 @@ pub struct PeerWatcher<D> {
 }
 
 impl<D: Destination> PeerWatcher<D> {
-    /// Runs until the future is dropped.
+    /// Probes the peer cluster's store and copies its records until the future is dropped.
     pub async fn run(self) {
         tokio::join!(self.probe(), self.sync());
     }
 
+    /// Periodically probes the peer cluster's store, and records its revision and round-trip time,
+    /// or its outage, in the peer state. Logs only the start and the end of an outage.
     async fn probe(&self) {
         loop {
             let started = Instant::now();
@@ -100,6 +106,7 @@ impl<D: Destination> PeerWatcher<D> {
                 }
             });
 
+            // Probe a failing store at the shortest interval, however many peers there are.
             let next_probe = if result.is_ok() {
                 self.pace.next_probe(started)
             } else {
@@ -130,14 +137,15 @@ impl<D: Destination> PeerWatcher<D> {
         });
     }
 
-    /// Sets the revision of the peer up to which this replica has all records.
+    /// Reports the revision of the peer's store up to which this replica has all of its records.
     fn set_mirrored(&self, revision: i64) {
         self.state.send_if_modified(|state| {
             std::mem::replace(&mut state.mirrored_revision, revision) != revision
         });
     }
 
-    /// Waits until the peer's config has the ID that was agreed on.
+    /// Waits until the peer publishes a valid cluster config with the cluster ID that was agreed on
+    /// when the clusters were connected.
     async fn wait_for_agreed_config(&self) -> ClusterConfig {
         loop {
             match self.read_config().await {
@@ -152,6 +160,10 @@ impl<D: Destination> PeerWatcher<D> {
         }
     }
 
+    /// Reads the peer's cluster config, and checks that it has the agreed cluster ID and comes from
+    /// the cluster itself rather than from a cache.
+    ///
+    /// Each error text completes the status message "waiting for ...".
     async fn read_config(&self) -> Result<ClusterConfig, ConfigError> {
         let agreed_id = self.rules.borrow().origin.cluster_id;
         let record = self.peer_store.get(&cluster_config_key(&self.name)).await;
@@ -189,7 +201,8 @@ impl<D: Destination> PeerWatcher<D> {
         Ok(config)
     }
 
-    /// Waits until the peer has published all records of each kind.
+    /// Waits until the peer has written all of its canaries, the keys that mark each record kind as
+    /// fully published.
     async fn wait_for_canaries(&self, config: &ClusterConfig) {
         let mut missing_canaries = self.canaries(config);
         let open_feed = || {
@@ -212,7 +225,7 @@ impl<D: Destination> PeerWatcher<D> {
                     missing_canaries.retain(|key| *key != canary.key);
                 }
                 Some(_) => {}
-                // The feed has ended because the peer has too many canary keys.
+                // The watch has ended because the peer exceeds the key limit, so retry later.
                 None => {
                     sleep(RELIST_INTERVAL).await;
                     feed = open_feed();
@@ -221,7 +234,10 @@ impl<D: Destination> PeerWatcher<D> {
         }
     }
 
-    /// Copies records until the peer's config has to be checked again.
+    /// Lists and watches the peer cluster's records, and copies them to the destination.
+    ///
+    /// Each iteration handles one trigger and then writes the resulting changes. Returns when the
+    /// sync has to start over, for example because the peer's config no longer equals `config`.
     async fn copy_records(&self, config: &ClusterConfig) {
         let mut rules = self.rules.clone();
         let mut may_write = self.may_write.clone();
@@ -235,8 +251,8 @@ impl<D: Destination> PeerWatcher<D> {
             self.pace.progress_interval(),
         );
 
-        let mut ticks = interval(CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut housekeeping = interval(CHECK_INTERVAL);
+        housekeeping.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_config_read = Instant::now();
         let started = Instant::now();
         self.set_phase(Phase::Syncing {
@@ -249,7 +265,7 @@ impl<D: Destination> PeerWatcher<D> {
                 event = feed.next() => {
                     let Some(event) = event else { return };
                     if let Err(TooManyRecords { limit }) = records.apply_available(event, &mut feed) {
-                        // Free the memory of the records before the long wait.
+                        // Free the memory of the peer's records before the long wait to retry.
                         drop((records, feed));
                         return self.wait_for_fewer_records(limit).await;
                     }
@@ -263,22 +279,18 @@ impl<D: Destination> PeerWatcher<D> {
                 }
                 changed = may_write.changed() => {
                     if changed.is_err() { return }
+                    // Another replica may have written so far, so take over with a full sync.
                     records.needs_full_sync |= *may_write.borrow_and_update();
                 }
                 () = sleep_until(next_config_read) => {
                     last_config_read = Instant::now();
-                    match self.read_config().await {
-                        // The probe task reports why the store is unavailable.
-                        Err(ConfigError::Unavailable(_)) => {}
-                        result => if result.as_ref() != Ok(config) { return },
-                    }
+                    if self.has_config_changed(config).await { return }
                 }
-                _ = ticks.tick(), if records.has_work_for_later() => {
-                    if let Some(counts) = records.changed_counts() {
-                        self.state.send_modify(|state| state.counts = counts);
-                    }
+                _ = housekeeping.tick(), if records.has_work_for_later() => {
+                    self.report_record_counts(&mut records);
+                    // Start over to recover records that were dropped for a limit but now fit.
                     if records.mirror.needs_relist() && started.elapsed() >= RELIST_INTERVAL { return }
-                    // Retry failed writes only here: an immediate retry would fail again.
+                    // Retry failed writes only on this timer: an immediate retry would fail again.
                     records.can_write = true;
                 }
             }
@@ -286,21 +298,52 @@ impl<D: Destination> PeerWatcher<D> {
             if let Some(nodes) = records.changed_nodes() {
                 self.claimed_nodes.send_replace(Some(nodes));
             }
-            if records.list == ListState::Unverified && records.can_write {
-                match self.verify_peer_store(config).await {
-                    Verification::StillComplete => records.list = ListState::Complete,
-                    Verification::Changed => return,
-                    Verification::Unavailable => {
-                        // A full sync will cover all changes, so they need not be queued meanwhile.
-                        records.can_write = false;
-                        records.needs_full_sync = true;
-                    }
-                }
-            }
-            if records.list == ListState::Complete && records.can_write {
-                self.write(&mut records).await;
+            if self.verify_and_write(config, &mut records).await.is_break() {
+                return;
             }
         }
+    }
+
+    /// Rereads the peer's cluster config, and returns whether it is now missing, invalid or
+    /// different from `config`.
+    async fn has_config_changed(&self, config: &ClusterConfig) -> bool {
+        match self.read_config().await {
+            // Ignore an unreachable peer store here, because the probe task reports the outage.
+            Err(ConfigError::Unavailable(_)) => false,
+            result => result.as_ref() != Ok(config),
+        }
+    }
+
+    /// Updates the numbers of admitted and refused records in the peer's status.
+    fn report_record_counts(&self, records: &mut PeerRecords) {
+        if let Some(counts) = records.changed_counts() {
+            self.state.send_modify(|state| state.counts = counts);
+        }
+    }
+
+    /// Writes the peer's records once their listing is complete. After a lost connection, first
+    /// verifies that the peer's store was not wiped. Returns `Break` if the sync has to start over.
+    async fn verify_and_write(
+        &self,
+        config: &ClusterConfig,
+        records: &mut PeerRecords,
+    ) -> ControlFlow<()> {
+        if records.list == ListState::Unverified && records.can_write {
+            match self.verify_peer_store(config).await {
+                Verification::StillComplete => records.list = ListState::Complete,
+                Verification::Changed => return ControlFlow::Break(()),
+                Verification::Unavailable => {
+                    // Retry later with a full sync, so that changes need not be queued meanwhile.
+                    records.can_write = false;
+                    records.needs_full_sync = true;
+                }
+            }
+        }
+
+        if records.list == ListState::Complete && records.can_write {
+            self.write(records).await;
+        }
+        ControlFlow::Continue(())
     }
 
     /// Pauses copying from a peer that has too many records and is therefore broken or hostile.
@@ -360,7 +403,9 @@ impl<D: Destination> PeerWatcher<D> {
         keys
     }
 
-    /// Brings the destination up to date if this replica may write, and updates the peer's state.
+    /// Brings the local copy of the peer's records up to date if this replica holds the publisher
+    /// lock, and reports the outcome in the peer's status. After a skipped, aborted or failed
+    /// write, the next write is a full sync.
     async fn write(&self, records: &mut PeerRecords) {
         if !*self.may_write.borrow() {
             records.pending.clear();
@@ -373,28 +418,12 @@ impl<D: Destination> PeerWatcher<D> {
         }
 
         let is_full_sync = records.needs_full_sync;
-        let mut may_write = self.may_write.clone();
-        let lock_lost = async { may_write.wait_for(|may_write| !may_write).await.map(drop) };
-        let writing = async {
-            if is_full_sync {
-                self.full_sync(records).await
-            } else {
-                self.write_pending(records).await
-            }
-        };
-        // Stop writing as soon as the lock is lost, because another replica may then write.
-        let result = tokio::select! {
-            biased;
-            _ = lock_lost => None,
-            result = writing => Some(result),
-        };
-
-        match result {
+        match self.write_until_lock_is_lost(records).await {
             None => records.needs_full_sync = true,
             Some(Ok(())) => {
                 self.set_mirrored(records.revision);
-                if is_full_sync && let Some(counts) = records.changed_counts() {
-                    self.state.send_modify(|state| state.counts = counts);
+                if is_full_sync {
+                    self.report_record_counts(records);
                 }
                 self.state
                     .send_if_modified(|state| !std::mem::replace(&mut state.is_written, true));
@@ -408,6 +437,29 @@ impl<D: Destination> PeerWatcher<D> {
                     waiting_for: format!("the local store: {}", chain(&error)),
                 });
             }
+        }
+    }
+
+    /// Runs a full sync if one is needed, and otherwise writes the queued changes. Aborts and
+    /// returns `None` as soon as the publisher lock is lost, because another replica may then write.
+    async fn write_until_lock_is_lost(
+        &self,
+        records: &mut PeerRecords,
+    ) -> Option<Result<(), ClientError>> {
+        let mut may_write = self.may_write.clone();
+        let lock_lost = async { may_write.wait_for(|may_write| !may_write).await.map(drop) };
+        let writing = async {
+            if records.needs_full_sync {
+                self.full_sync(records).await
+            } else {
+                self.write_pending(records).await
+            }
+        };
+
+        tokio::select! {
+            biased;
+            _ = lock_lost => None,
+            result = writing => Some(result),
         }
     }
 
@@ -447,6 +499,7 @@ enum Verification {
 enum ConfigError {
     /// The peer's store did not respond.
     Unavailable(String),
-    /// The config is missing or invalid, or differs from what was agreed on.
+    /// The peer's cluster config is missing or invalid, or differs from what was agreed on when the
+    /// clusters were connected.
     NotAgreed(String),
 }

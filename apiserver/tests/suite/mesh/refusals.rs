@@ -428,7 +428,7 @@ async fn the_first_of_two_peers_keeps_a_node_address() {
     fs::write(lyon.manifest("node2.yaml"), second_node(&lyon)).unwrap();
     copies(&paris, &["lyon1", "lyon2", "nice1"]).await;
     fs::write(nice.manifest("node2.yaml"), second_node(&nice)).unwrap();
-    let refusal = "node address 172.30.9.9 is that of a node of cluster lyon";
+    let refusal = "node address 172.30.9.9 belongs to a node of cluster lyon";
     let is_refused = async |paris: &mut Cluster| {
         wait_until_async(
             "the status says which cluster has the address",

@@ -40,6 +40,8 @@ impl AddressesByCluster {
         range: &IpPrefix,
         excluded_cluster: &ClusterName,
     ) -> impl Iterator<Item = (&ClusterName, IpPrefix)> {
+        // The indexed ranges are disjoint. A range that overlaps `range` is therefore either the
+        // last range that starts before it, or starts inside it.
         let first_address = range.network();
         let enclosing_range = self
             .outermost
@@ -76,6 +78,8 @@ impl Deref for AddressesByCluster {
 }
 
 impl From<BTreeMap<ClusterName, Addresses>> for AddressesByCluster {
+    /// Builds the overlap index, which keeps only the outermost address ranges and records for
+    /// each range whether a single cluster uses it.
     fn from(clusters: BTreeMap<ClusterName, Addresses>) -> Self {
         let mut ranges = Vec::new();
         for (cluster, addresses) in &clusters {
@@ -95,12 +99,13 @@ impl From<BTreeMap<ClusterName, Addresses>> for AddressesByCluster {
             );
         }
 
-        // This order puts each range before the ranges that it contains.
+        // Sort each address range before the ranges that it contains.
         ranges.sort_by_key(|(range, _)| (range.network(), range.len()));
         let mut outermost = BTreeMap::<_, UsedRange>::new();
         for (range, cluster) in ranges {
             let last = outermost.values_mut().next_back();
             if let Some(outer) = last.filter(|last| last.range.contains(range.network())) {
+                // A nested range from another cluster means that the outer range has no sole user.
                 outer.user.take_if(|user| user != cluster);
             } else {
                 outermost.insert(

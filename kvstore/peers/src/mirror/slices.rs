@@ -9,17 +9,18 @@ use landbridge_kvstore_schema::{
 use super::MAX_LISTED_REFUSALS;
 use crate::admission::{Refusal, limit, limit_bytes};
 
-/// An estimate of the memory for an endpoint, and for each of its ports in the service record.
+/// Estimated memory use in bytes of one endpoint, and of each of its ports in the service record.
 const ENTRY_BYTES: usize = 100;
 
 #[derive(Debug, Default)]
 pub(super) struct Slices {
     by_service: BTreeMap<NamespacedName, BTreeMap<ObjectName, ClusterEndpointSlice>>,
-    /// The service of each slice.
+    /// Maps the name of each endpoint slice to the service that the slice belongs to.
     services: BTreeMap<NamespacedName, NamespacedName>,
-    /// The estimated memory use of all slices, according to [`size`].
+    /// The estimated memory use in bytes of all of the peer's endpoint slices.
     bytes: usize,
-    /// The [`size`] of the smallest slice that was ignored because of a limit, if there was one.
+    /// The estimated size of the smallest endpoint slice that was ignored because the peer exceeded
+    /// a limit, or `None` if no slice was ignored.
     smallest_ignored_bytes: Option<usize>,
     /// The first [`MAX_LISTED_REFUSALS`] refused slices, each with the reason.
     pub(super) refused: BTreeMap<NamespacedName, Refusal>,
@@ -49,7 +50,7 @@ fn size(slice: &ClusterEndpointSlice) -> usize {
 }
 
 impl Slices {
-    /// Adds or replaces a slice, or removes it if `value` is `None`.
+    /// Adds or replaces a peer cluster's endpoint slice, or removes it if `value` is `None`.
     ///
     /// Returns each affected service with its new record, or with `None` if it has no slices left.
     pub(super) fn set(
@@ -59,29 +60,11 @@ impl Slices {
         value: Option<&[u8]>,
     ) -> Vec<(NamespacedName, Option<ClusterService>)> {
         self.refused.remove(name);
-        let mut changed_services = Vec::from_iter(self.services.remove(name));
-        for service in &changed_services {
-            let removed = self
-                .by_service
-                .get_mut(service)
-                .and_then(|slices| slices.remove(&name.name));
-            self.bytes -= removed.as_ref().map_or(0, size);
-        }
+        // Remove the old version first, because the new version may belong to another service.
+        let mut changed_services = Vec::from_iter(self.remove(name));
 
         match value.map(|value| self.admit(origin, name, value)) {
-            Some(Ok(slice)) => {
-                let service = NamespacedName {
-                    namespace: name.namespace.clone(),
-                    name: slice.service.clone(),
-                };
-                self.bytes += size(&slice);
-                self.services.insert(name.clone(), service.clone());
-                self.by_service
-                    .entry(service.clone())
-                    .or_default()
-                    .insert(name.name.clone(), slice);
-                changed_services.push(service);
-            }
+            Some(Ok(slice)) => changed_services.push(self.insert(name, slice)),
             Some(Err(refusal)) if self.refused.len() < MAX_LISTED_REFUSALS => {
                 self.refused.insert(name.clone(), refusal);
             }
@@ -96,6 +79,32 @@ impl Slices {
                 (service, record)
             })
             .collect()
+    }
+
+    /// Stores an admitted endpoint slice, and returns the name of its service.
+    fn insert(&mut self, name: &NamespacedName, slice: ClusterEndpointSlice) -> NamespacedName {
+        let service = NamespacedName {
+            namespace: name.namespace.clone(),
+            name: slice.service.clone(),
+        };
+        self.bytes += size(&slice);
+        self.services.insert(name.clone(), service.clone());
+        self.by_service
+            .entry(service.clone())
+            .or_default()
+            .insert(name.name.clone(), slice);
+        service
+    }
+
+    /// Removes an endpoint slice. Returns the name of its service, or `None` for an unknown slice.
+    fn remove(&mut self, name: &NamespacedName) -> Option<NamespacedName> {
+        let service = self.services.remove(name)?;
+        let removed_slice = self
+            .by_service
+            .get_mut(&service)
+            .and_then(|slices| slices.remove(&name.name));
+        self.bytes -= removed_slice.as_ref().map_or(0, size);
+        Some(service)
     }
 
     /// Merges the slices of `service` into a record. Forgets the service if it has no slices left.

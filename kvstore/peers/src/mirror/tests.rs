@@ -184,7 +184,7 @@ fn a_service_is_copied_without_refused_backends() {
         (1, 1)
     );
     assert!(
-        counts.refusals[0].ends_with("; the other ones are used"),
+        counts.refusals[0].ends_with("; the remaining addresses are used"),
         "{:?}",
         counts.refusals
     );

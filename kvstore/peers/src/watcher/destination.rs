@@ -1,4 +1,4 @@
-//! Where the admitted records of a peer go.
+//! The destination to which the admitted records of a peer cluster are copied.
 
 use std::time::SystemTime;
 
@@ -11,9 +11,10 @@ use tracing::info;
 use crate::admission::{COPIED_KINDS, KINDS};
 use crate::mirror::Mirror;
 
-/// Receives records with the keys of `cilium/cache/`. After an error, the next call is [`Destination::replace_all`].
+/// Receives the admitted records of a peer cluster, with keys below `cilium/cache/`. After an
+/// error, the next call is [`Destination::replace_all`].
 pub trait Destination: Send + Sync {
-    /// Applies writes in their order.
+    /// Applies incremental writes to the copy of a peer cluster's records, in the given order.
     fn change(&self, writes: Vec<Write>) -> impl Future<Output = Result<(), ClientError>> + Send;
 
     /// Replaces the config and all records of `peer`.
@@ -25,18 +26,21 @@ pub trait Destination: Send + Sync {
     ) -> impl Future<Output = Result<(), ClientError>> + Send;
 }
 
-/// Writes the records to the local store.
+/// Copies a peer cluster's records to the local store.
 impl Destination for KvClient {
     async fn change(&self, writes: Vec<Write>) -> Result<(), ClientError> {
         self.apply(writes).await.map(drop)
     }
 
+    /// Makes the local store match the peer's config and admitted records, writing only what
+    /// differs, and then marks the copy as complete.
     async fn replace_all(
         &self,
         peer: &ClusterName,
         config: &[u8],
         mirror: &Mirror,
     ) -> Result<(), ClientError> {
+        // Write the cluster config first, because readers need it to decode the peer's records.
         let config_key = cluster_config_key(peer);
         let stored_config = self.get(&config_key).await?;
         if stored_config.is_none_or(|stored_config| *stored_config.value != *config) {
@@ -57,11 +61,13 @@ impl Destination for KvClient {
             .map(|record| (record.key.as_str(), &record.value[..]));
 
         let writes = mirror.diff(stored_records);
-        let count = writes.len();
-        if count > 0 {
+        let write_count = writes.len();
+        if write_count > 0 {
             self.apply(writes).await?;
         }
 
+        // The copy is now complete. Remove any marker that says it was lost, and create the canary
+        // keys, which tell agents that each record kind is fully synced.
         self.delete(&lost_cache_key(peer)).await?;
         for kind in KINDS {
             let now = rfc3339(SystemTime::now());
@@ -71,7 +77,7 @@ impl Destination for KvClient {
             }
         }
 
-        info!(cluster = %peer, writes = count, "full sync of a peer is complete");
+        info!(cluster = %peer, writes = write_count, "full sync of a peer is complete");
         Ok(())
     }
 }

@@ -15,16 +15,16 @@ use super::super::admission::AdmissionRules;
 use super::super::mirror::{Counts, Mirror};
 use super::super::state::Phase;
 
-/// Maximum number of changes that are written at once.
+/// A batch of writes to the local copy of a peer's records is flushed when it reaches this length.
 const MAX_BATCH_LEN: usize = 256;
 
 pub(super) struct PeerRecords {
     pub(super) mirror: Mirror,
-    /// The peer's config for agents of this cluster.
+    /// The peer's encoded cluster config, in the form in which the local agents read it.
     pub(super) config: Vec<u8>,
-    /// Changes that are not written yet.
+    /// The queued writes that have yet to be applied to the local copy of the peer's records.
     pub(super) pending: Vec<Write>,
-    /// Revision of the peer's store that `mirror` reflects.
+    /// The revision of the peer cluster's store up to which its records have been read.
     pub(super) revision: i64,
     pub(super) list: ListState,
     /// The error that interrupted the watch, or `None` while the watch is working.
@@ -33,9 +33,10 @@ pub(super) struct PeerRecords {
     /// Whether writes to the local copy of the peer's records may be attempted. It is `false` from
     /// a failed request until the next retry.
     pub(super) can_write: bool,
-    /// Value of [`Mirror::changes`] when the counts were last reported.
+    /// The value of [`Mirror::changes`] when the numbers of admitted and refused records were last
+    /// reported.
     pub(super) reported_changes: u64,
-    /// Value of [`Mirror::node_changes`] when the claimed nodes were last reported.
+    /// The value of [`Mirror::node_changes`] when the peer cluster's node IPs were last reported.
     reported_node_changes: Option<u64>,
 }
 
@@ -44,11 +45,12 @@ pub(super) struct PeerRecords {
 pub(super) enum ListState {
     Incomplete,
     Complete,
-    /// The list was complete, but the connection was lost since. The peer's store may have been wiped.
+    /// All of the peer's records were listed, but the connection has been lost since, so the peer's
+    /// store may have been wiped.
     Unverified,
 }
 
-/// The peer has more records than this cluster reads.
+/// The peer cluster's store holds more records than the limit that this cluster will read.
 pub(super) struct TooManyRecords {
     pub(super) limit: usize,
 }
@@ -87,6 +89,8 @@ impl PeerRecords {
         self.pending.extend(self.mirror.set_rules(rules));
     }
 
+    /// Applies one list or watch event from the peer's store to the in-memory records, tracks
+    /// whether those records are complete, and queues the resulting writes to the local copy.
     fn apply(&mut self, event: FeedEvent) {
         self.interruption = None;
         let (writes, revision) = match event {
@@ -99,12 +103,12 @@ impl PeerRecords {
                 if self.list == ListState::Incomplete {
                     self.list = ListState::Complete;
                 }
-                // The revision can go backwards if the peer's store was recreated.
+                // Accept a lower revision too, because the peer's store may have been recreated.
                 self.revision = revision;
                 return;
             }
             FeedEvent::Progress { revision } => (Vec::new(), revision),
-            // `apply_available` reports this event to the watcher as an error.
+            // `apply_available` has already turned an exceeded key limit into an error.
             FeedEvent::TooManyKeys { .. } => return,
             FeedEvent::Interrupted { error } => {
                 self.interruption = Some(chain(&error));
@@ -115,18 +119,20 @@ impl PeerRecords {
             }
         };
 
-        // The first list is ordered by key, not by revision. Its revision is known at its end.
+        // Do not advance the revision during the initial listing, which is ordered by key. Its
+        // revision arrives with the final `Synced` event.
         if self.list != ListState::Incomplete {
             self.revision = self.revision.max(revision);
         }
 
-        // A full sync writes everything, so single changes are not needed before it.
+        // Do not queue individual writes if a full sync is due, because it covers all changes.
         if !self.needs_full_sync {
             self.pending.extend(writes);
         }
     }
 
-    /// The phase while the watch is interrupted. A store may answer probes long before the watch is back.
+    /// Returns the sync phase to report while the watch on the peer's store is interrupted, or
+    /// `None` if the watch works. A store may answer probes long before the watch recovers.
     pub(super) fn interrupted_phase(&self) -> Option<Phase> {
         let error = self.interruption.as_ref()?;
         Some(Phase::Syncing {
@@ -134,7 +140,8 @@ impl PeerRecords {
         })
     }
 
-    /// Whether counts have to be reported, a request has to be retried, or a new list is needed.
+    /// Whether the watcher's timer has work to do: report new numbers of admitted and refused
+    /// records, retry a failed request, or list the peer's records again.
     pub(super) fn has_work_for_later(&self) -> bool {
         self.reported_changes != self.mirror.changes()
             || !self.can_write
@@ -152,7 +159,7 @@ impl PeerRecords {
     /// Returns the node addresses that the peer claims, if they may have changed since the last call.
     pub(super) fn changed_nodes(&mut self) -> Option<BTreeSet<IpAddr>> {
         let changes = Some(self.mirror.node_changes());
-        // An incomplete list would release addresses that are in use.
+        // Report no node IPs until all nodes are listed, or IPs still in use would be released.
         if self.list == ListState::Incomplete || self.reported_node_changes == changes {
             return None;
         }
@@ -165,7 +172,7 @@ impl PeerRecords {
     /// is written in few requests.
     ///
     /// # Errors
-    /// Fails if the peer has more records than the feed's limit.
+    /// Fails if the peer has more records than the key limit of the watch.
     pub(super) fn apply_available(
         &mut self,
         first: FeedEvent,
