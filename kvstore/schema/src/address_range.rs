@@ -8,10 +8,11 @@ use ipnet::{IpSubnets, Ipv4Subnets, Ipv6Subnets};
 
 use crate::{Family, IpPrefix, Prefix};
 
-/// Addresses of one family: `192.0.2.10-192.0.2.20`, `192.0.2.0/28` or `192.0.2.7`.
+/// A contiguous range of IP addresses of one family, written as `192.0.2.10-192.0.2.20`,
+/// `192.0.2.0/28` or `192.0.2.7`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressRange {
-    /// The range as the user wrote it.
+    /// The address range as the user wrote it, kept for display.
     text: String,
     first: IpAddr,
     last: IpAddr,
@@ -35,7 +36,7 @@ impl AddressRange {
         self.contains(cidr.network()) || cidr.contains(self.first)
     }
 
-    /// Returns the fewest CIDRs that have exactly these addresses.
+    /// Returns the smallest set of CIDRs that covers exactly this address range.
     pub fn cidrs(&self) -> Vec<IpPrefix> {
         let subnets: IpSubnets = match (self.first, self.last) {
             (IpAddr::V4(first), IpAddr::V4(last)) => Ipv4Subnets::new(first, last, 0).into(),

@@ -1,6 +1,6 @@
 //! Cilium's ClusterMesh schema, byte for byte as Cilium 1.19 and 1.20 write it.
 //!
-//! [`key`] has all keys, and each record has a file of its own.
+//! The [`key`] module defines all store keys, and each record type has its own module.
 
 pub(crate) mod cluster_config;
 pub(crate) mod endpoint_slice;

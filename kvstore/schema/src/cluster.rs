@@ -22,8 +22,10 @@ pub struct ClusterName(Arc<str>);
 impl ClusterName {
     pub const MAX_BYTES: usize = 32;
 
+    /// Validates a cluster name.
+    ///
     /// # Errors
-    /// [`InvalidClusterName`] if `name` breaks a rule of the type.
+    /// [`InvalidClusterName`] if `name` is empty, too long, `default`, or has a forbidden character.
     pub fn new(name: &str) -> Result<Self, InvalidClusterName> {
         let is_alphanumeric = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
         let has_valid_ends = name.as_bytes().first().is_some_and(is_alphanumeric)
@@ -117,6 +119,8 @@ pub struct ClusterId {
 }
 
 impl ClusterId {
+    /// Validates a cluster ID for a mesh of at most `max` clusters.
+    ///
     /// # Errors
     /// [`InvalidClusterId`] if `id` is 0 or above `max`.
     pub fn new(id: u32, max: MaxClusters) -> Result<Self, InvalidClusterId> {
@@ -161,11 +165,11 @@ impl fmt::Display for ClusterId {
 #[error("cluster id {id} is not in 1..={max}")]
 pub struct InvalidClusterId {
     pub id: u32,
-    /// The largest ID in this mesh.
+    /// The largest cluster ID that the mesh allows.
     pub max: u16,
 }
 
-/// The cluster that records belong to, and their place in the store.
+/// Identifies the cluster that published a set of store records, and the keys they are stored under.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin {
     pub keyspace: Keyspace,

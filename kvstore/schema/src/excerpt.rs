@@ -30,7 +30,7 @@ impl Excerpt {
         excerpt
     }
 
-    /// The shortened text, unquoted.
+    /// Returns the truncated untrusted text, without quoting or escaping.
     pub fn as_str(&self) -> &str {
         &self.text
     }

@@ -9,9 +9,10 @@ use crate::cluster::{ClusterId, ClusterName, MaxClusters};
 use crate::excerpt::Excerpt;
 use crate::rejection::{RecordError, Rejection};
 
-/// `CiliumClusterConfig`, the first record that readers of a cluster read.
+/// The ID and capabilities of a cluster (`CiliumClusterConfig`). Readers fetch this record before
+/// any other record of the cluster.
 ///
-/// Readers also have to check that no other cluster has the same ID, which decoding one record cannot do.
+/// Readers must also check that no other cluster has the same ID, which decoding does not verify.
 /// Source: Cilium `pkg/clustermesh/types/types.go`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {
@@ -19,13 +20,15 @@ pub struct ClusterConfig {
     pub capabilities: Capabilities,
 }
 
-/// Features of a cluster's records that readers have to know.
+/// The optional features that a cluster uses when publishing, which tell readers how to find and
+/// interpret its records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Capabilities {
     /// Whether the cluster writes canaries, the keys that mark a record kind as fully published. If
     /// so, readers wait for the canary of a kind before they watch its records.
     pub synced_canaries: bool,
-    /// The records have [`Layout::Cache`](crate::Layout::Cache), because a mirror wrote them.
+    /// Whether the cluster's records are mirrored copies, stored under the keys of
+    /// [`Layout::Cache`](crate::Layout::Cache).
     pub cached: bool,
     /// The maximum number of clusters in the mesh: 255 or 511, or 0 if the writer does not set it.
     /// This is not a [`MaxClusters`], because readers in a 255-cluster mesh accept any number.
@@ -37,7 +40,8 @@ pub struct Capabilities {
     pub encryption: Option<ClusterEncryption>,
 }
 
-/// Which records have the endpoints of global services (Cilium 1.20, CFP-41953).
+/// Whether a cluster publishes the endpoints of global services in service records, in endpoint
+/// slice records, or in both (Cilium 1.20, CFP-41953).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EndpointSlicesExportMode {
     #[default]
@@ -137,6 +141,7 @@ struct WireCapabilities {
 }
 
 impl Wire {
+    /// Validates the JSON form of a cluster config for a reader whose mesh allows `max` clusters.
     fn validated(self, max: MaxClusters) -> Result<ClusterConfig, Rejection> {
         let capabilities = self.capabilities.0;
         let max_connected_clusters = capabilities.max_connected_clusters.0;
@@ -145,6 +150,8 @@ impl Wire {
             field: "id",
             source,
         })?;
+
+        // Like Cilium, require equal mesh sizes only if the reader does not use the default of 255.
         if max != MaxClusters::Of255 && max_connected_clusters != u32::from(max.get()) {
             return Err(Rejection::MaxClustersMismatch {
                 field: "maxConnectedClusters",

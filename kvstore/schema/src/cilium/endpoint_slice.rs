@@ -16,7 +16,7 @@ use crate::{
     Protocol, RecordError, RecordName, Rejection, ServicePort, Zone,
 };
 
-/// The label of a slice with the name of its service (KEP-752).
+/// The label that names the service to which an endpoint slice belongs (KEP-752).
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// Kubernetes allows 1,000 endpoints and 100 ports in a slice.
 const MAX_ENDPOINTS: usize = 1000;
@@ -48,8 +48,8 @@ impl ClusterEndpointSlice {
     /// The maximum size of a record in bytes, both before and after decompression.
     pub const MAX_BYTES: usize = 1 << 20;
 
-    /// Splits the backends of a service into endpoint slices, omitting withheld backends. The slice
-    /// names include `cluster`, so they differ between clusters.
+    /// Splits the backends of a service into endpoint slices by IP family and ports, omitting
+    /// drained backends. The slice names include `cluster`, so they differ between clusters.
     pub fn split(service: &ClusterService, cluster: &ClusterName) -> Vec<Self> {
         let mut groups: BTreeMap<(IpFamily, &Ports), Vec<SliceEndpoint>> = BTreeMap::new();
         for (&address, backend) in service.offered() {
@@ -67,16 +67,18 @@ impl ClusterEndpointSlice {
 
         let mut slices = Vec::new();
         for ((family, ports), endpoints) in groups {
-            for (number, endpoints) in endpoints.chunks(MAX_ENDPOINTS).enumerate() {
+            for (chunk_index, endpoints) in endpoints.chunks(MAX_ENDPOINTS).enumerate() {
+                // Hash what distinguishes the slices of a service, to get stable, distinct names.
                 let mut hash =
-                    Sha256::new_with_prefix(format!("{cluster} {} {number}", family.as_str()));
+                    Sha256::new_with_prefix(format!("{cluster} {} {chunk_index}", family.as_str()));
                 for (name, ServicePort { protocol, port }) in ports {
                     hash.update(format!(" {name} {protocol} {port}"));
                 }
                 let hash = data_encoding::BASE32_DNSSEC.encode(&hash.finalize());
                 let name = format!("{}-{cluster}-{}", service.name.name, &hash[..NAME_HASH_LEN]);
 
-                // The slice name can only be too long for a service that comes from a manifest.
+                // Skip a slice whose name is too long. That can only happen for a service from a
+                // manifest file.
                 let Ok(name) = NamespacedName::new(service.name.namespace.as_str(), &name) else {
                     continue;
                 };
@@ -123,7 +125,7 @@ impl ClusterEndpointSlice {
         RecordName::EndpointSlice(self.name.clone())
     }
 
-    /// Encodes the record for the cluster of `origin`.
+    /// Encodes the endpoint slice as compressed protobuf, with the cluster name and ID of `origin`.
     pub fn encode(&self, origin: &Origin) -> Vec<u8> {
         let port = |(name, port): (&String, &ServicePort)| WirePort {
             name: Some(name.clone()),
@@ -143,10 +145,10 @@ impl ClusterEndpointSlice {
         compress_to_vec(&*wire.encode_to_vec(), CompressionLevel::Fastest)
     }
 
-    /// Decodes the record that `origin` published under `name`.
+    /// Decodes and validates the endpoint slice that the cluster `origin` published under `name`.
     ///
     /// # Errors
-    /// [`RecordError`] with the reason.
+    /// [`RecordError`] if the value is too large or invalid, or does not match its key or cluster.
     pub fn decode(
         origin: &Origin,
         name: &NamespacedName,
@@ -252,6 +254,8 @@ impl Wire {
         Message::decode(&*decompressed_bytes).map_err(|error| invalid("protobuf", &error))
     }
 
+    /// Converts the protobuf form of an endpoint slice, after checking that it matches its store
+    /// key and cluster and stays within the size limits of Kubernetes.
     fn validated(
         self,
         origin: &Origin,
@@ -306,7 +310,7 @@ impl Wire {
 fn decode_ports(wire_ports: Vec<WirePort>) -> Result<Ports, Rejection> {
     let mut ports = Ports::new();
     for wire_port in wire_ports {
-        // An entry without a port number stands for all ports, and proxies ignore such entries.
+        // Skip a port entry without a number. It stands for all ports, and proxies ignore it.
         let Some(number) = wire_port.port else {
             continue;
         };

@@ -22,7 +22,7 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     let mut serializer = Serializer::with_formatter(&mut json, GoFormatter);
     value
         .serialize(&mut serializer)
-        .expect("memory takes every write, and all keys of our maps are text");
+        .expect("writing to memory cannot fail, and all map keys are strings");
     json
 }
 

@@ -8,7 +8,8 @@ use crate::cluster::{ClusterId, MaxClusters, Origin};
 use crate::excerpt::Excerpt;
 use crate::rejection::{RecordError, Rejection};
 
-/// Bits of an identity that can cross clusters: the size of a VNI (RFC 7348 section 5).
+/// The number of security identity bits that are meaningful across clusters. It is the size of a
+/// VXLAN network identifier (RFC 7348 section 5).
 pub(crate) const IDENTITY_BITS: u32 = 24;
 
 /// The number of a security identity. Policies are evaluated on it, and packets carry it as their VNI.
@@ -32,7 +33,7 @@ impl NumericIdentity {
     pub const HOST: Self = Self(1);
     /// The reserved security identity of all addresses outside the mesh.
     pub const WORLD: Self = Self(2);
-    /// A pod without network policy.
+    /// The reserved security identity of an unmanaged pod, to which no network policy is applied.
     pub const UNMANAGED: Self = Self(3);
     /// The reserved security identity of a node's health probe address.
     pub const HEALTH: Self = Self(4);
@@ -52,7 +53,8 @@ impl NumericIdentity {
     /// The first identity number that a cluster allocates if it is not part of a mesh.
     const FIRST_ALLOCATED: u32 = 256;
 
-    /// Whether the number is 0 to 255, which mean the same in every cluster. Peers must not publish them.
+    /// Whether this is a reserved security identity (0 to 255). Reserved identities mean the same
+    /// in every cluster, and peers must not publish them.
     pub const fn is_reserved(self) -> bool {
         self.0 < Self::FIRST_ALLOCATED
     }
@@ -75,7 +77,7 @@ impl NumericIdentity {
         })
     }
 
-    /// Where the identity is valid.
+    /// Returns whether the security identity is valid in all clusters or only on one node.
     pub const fn scope(self) -> IdentityScope {
         match self.0 >> IDENTITY_BITS {
             0 => IdentityScope::Global,
@@ -93,7 +95,8 @@ impl NumericIdentity {
         ClusterId::new(self.0 >> max.local_bits(), max).ok()
     }
 
-    /// Parses a decimal number without sign or leading zero. A key must have one spelling only.
+    /// Parses an identity number from a store key. Rejects a sign or leading zeros, so that each
+    /// identity has exactly one key.
     pub(crate) fn from_decimal(text: &str) -> Option<Self> {
         let identity = Self(text.parse().ok()?);
         (identity.to_string() == text).then_some(identity)
@@ -129,7 +132,8 @@ impl fmt::Display for NumericIdentity {
     }
 }
 
-/// Where an identity is valid: the high 8 of its 32 bits.
+/// Whether a security identity is valid in all clusters or only on one node. The scope is stored in
+/// the top 8 of the identity's 32 bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum IdentityScope {
     /// The identity is valid in all clusters.
@@ -138,7 +142,7 @@ pub enum IdentityScope {
     LocalCidr,
     /// The identity is local to one node, and stands for another node.
     RemoteNode,
-    /// A scope that Cilium does not use.
+    /// The identity's scope bits have a value that Cilium does not use.
     Unassigned,
 }
 
@@ -156,7 +160,8 @@ impl Identity {
     /// The maximum size of an encoded record in bytes. Larger values are rejected.
     pub const MAX_BYTES: usize = 64 << 10;
 
-    /// An identity that the cluster of `origin` allocated for `labels`. Adds the cluster label.
+    /// Creates the record for a security identity that the cluster `origin` allocated for `labels`,
+    /// and adds the cluster label.
     ///
     /// # Errors
     /// [`Rejection`] if readers would refuse it: the number is not in the cluster's range, or a label has a
@@ -188,14 +193,15 @@ impl Identity {
         self.labels.to_string().into_bytes()
     }
 
-    /// Decodes the record that `origin` published under `number`.
+    /// Decodes and validates the security identity that the cluster `origin` published as `number`.
     ///
     /// Stricter than Cilium: a value that does not end in `;` may be truncated and is refused. So are labels
     /// with the sources `reserved`, `cidr`, `cidrgroup`, `fqdn` and `node`. With them, a peer's pod could
     /// match policy rules about the local node or about external addresses.
     ///
     /// # Errors
-    /// [`RecordError`] with the reason. A deletion has no value, so it is never refused.
+    /// [`RecordError`] if the labels are invalid or the cluster does not own the number. A deletion
+    /// has no value, so it is never refused.
     pub fn decode(
         origin: &Origin,
         number: NumericIdentity,

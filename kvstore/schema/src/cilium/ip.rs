@@ -25,7 +25,7 @@ pub struct IpIdentityPair {
     pub identity: NumericIdentity,
     /// Number of the IPsec key that packets to the address are encrypted with, 0 for none.
     pub encryption_key: u8,
-    /// Free text. Landbridge does not use it.
+    /// The free-text metadata field of Cilium's IP record. Landbridge does not use it.
     pub metadata: String,
     /// Namespace of the pod; empty if the address is not a pod's.
     pub namespace: String,
@@ -58,7 +58,8 @@ impl IpIdentityPair {
         RecordName::Ip(self.ip)
     }
 
-    /// Encodes the record. It does not contain the cluster, which readers derive from the identity.
+    /// Encodes the IP record as JSON. The cluster is not included, because readers derive it from
+    /// the security identity.
     pub fn encode(&self) -> Vec<u8> {
         let mask = match self.ip.covered() {
             _ if !self.ip.is_prefix() => None,
@@ -83,13 +84,13 @@ impl IpIdentityPair {
         })
     }
 
-    /// Decodes the record that `origin` published under `ip`.
+    /// Decodes and validates the IP-to-identity record that the cluster `origin` published for `ip`.
     ///
     /// Stricter than Cilium: reserved identities are refused, and so are CIDRs with host bits or with a mask
     /// of the other address family.
     ///
     /// # Errors
-    /// [`RecordError`] with the reason.
+    /// [`RecordError`] if the value is too large or invalid, or does not match its key or cluster.
     pub fn decode(origin: &Origin, ip: IpOrPrefix, value: &[u8]) -> Result<Self, RecordError> {
         let wire = go_json::decode(value, Self::MAX_BYTES);
         let pair = wire.and_then(|wire: Wire| wire.validated(origin, ip));

@@ -44,7 +44,7 @@ pub const CLUSTER_CONFIG_PREFIX: &str = "cilium/cluster-config/";
 pub const SYNCED_PREFIX: &str = "cilium/synced/";
 const VERSION: &str = "v1/";
 
-/// The key of the heartbeat as a prefix, because Cilium watches it this way.
+/// Returns the heartbeat key as a prefix, because Cilium reads the heartbeat with a prefix watch.
 pub fn heartbeat_prefix() -> KeyPrefix {
     KeyPrefix(HEARTBEAT.to_owned())
 }
@@ -80,7 +80,8 @@ pub fn lost_cache_key(cluster: &ClusterName) -> String {
     format!("{LOST_CACHE_PREFIX}{cluster}")
 }
 
-/// Returns the cluster of a [`lost_cache_key`].
+/// Extracts the cluster name from a key that marks the cached records of that cluster as lost. See
+/// [`lost_cache_key`].
 pub fn cluster_of_lost_cache_key(key: &str) -> Option<&str> {
     key.strip_prefix(LOST_CACHE_PREFIX)
 }
@@ -96,7 +97,7 @@ impl KeyPrefix {
         Self(prefix)
     }
 
-    /// The prefix, which is also the first key of the range.
+    /// Returns the key prefix as a string, which is also the start key of its etcd range.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -105,7 +106,8 @@ impl KeyPrefix {
     pub fn range_end(&self) -> Vec<u8> {
         let mut end = self.0.clone().into_bytes();
         if let Some(last) = end.last_mut() {
-            *last += 1; // prefixes are ASCII, so this neither overflows nor carries
+            // Key prefixes are ASCII, so incrementing the last byte cannot overflow.
+            *last += 1;
         }
         end
     }
@@ -152,7 +154,7 @@ impl Kind {
         Self::ServiceExports,
     ];
 
-    /// The segment of the key for this kind.
+    /// Returns the path segment that names this record kind in store keys, such as `nodes`.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Nodes => "nodes",
@@ -175,7 +177,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// The layouts of keys. The cluster config says which one the records of another cluster have
+/// How a cluster's records are arranged into store keys. Its cluster config names the layout in use
 /// ([`Capabilities::cached`](crate::Capabilities::cached)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Layout {
@@ -199,7 +201,7 @@ impl Layout {
         }
     }
 
-    /// The prefix of the records of one kind, of all clusters.
+    /// Returns the key prefix that covers one record kind for all clusters in this layout.
     pub fn prefix_of(self, kind: Kind) -> KeyPrefix {
         KeyPrefix(format!("{}{kind}/{VERSION}", self.prefix()))
     }
@@ -227,7 +229,7 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
-    /// The keys of `cluster` in its own store.
+    /// Returns the keyspace in which `cluster` publishes records in its own store.
     pub const fn state(cluster: ClusterName) -> Self {
         Self {
             layout: Layout::State,
@@ -235,7 +237,7 @@ impl Keyspace {
         }
     }
 
-    /// The keys of `cluster` in a store that mirrors it.
+    /// Returns the keyspace in which another store holds mirrored copies of `cluster`'s records.
     pub const fn cache(cluster: ClusterName) -> Self {
         Self {
             layout: Layout::Cache,
@@ -251,7 +253,8 @@ impl Keyspace {
         }
     }
 
-    /// Key of a record. A mirror copies the value at `key` to `cache.key(&state.parse(key)?)`.
+    /// Returns the store key of the record `name`. To mirror a record, parse its key in the state
+    /// keyspace and pass the resulting name to this method of the cache keyspace.
     pub fn key(&self, name: &RecordName) -> String {
         let folder = self.folder(name.kind());
         match name {
@@ -303,14 +306,14 @@ impl Keyspace {
         RecordName::parse(kind, name).ok_or_else(|| invalid_name(key, kind.as_str()))
     }
 
-    /// Key of the canary of `kind`. It exists once every record of that kind has been written.
+    /// Returns the canary key for `kind`, whose existence marks that record kind as fully published.
     pub fn canary(&self, kind: Kind) -> String {
         let Self { layout, cluster } = self;
         format!("{SYNCED_PREFIX}{cluster}/{}{kind}/v1", layout.prefix())
     }
 
-    /// Everything before the name of a record, including the last `/`, but without `id/` of identities in a
-    /// cache.
+    /// Returns the part of a store key before the record name, including the trailing `/`. For
+    /// cached identities, the caller still has to append `id/`.
     fn folder(&self, kind: Kind) -> String {
         format!(
             "{}{kind}/{VERSION}{}/",
@@ -319,7 +322,8 @@ impl Keyspace {
         )
     }
 
-    /// The segment after the version: the cluster, or a constant where the key does not contain the cluster.
+    /// Returns the key segment that follows the schema version. This is the cluster name, or a fixed
+    /// word for the record kinds whose keys do not name the cluster.
     fn owner_segment(&self, kind: Kind) -> &str {
         match (self.layout, kind) {
             (Layout::State | Layout::Private, Kind::Identities) => "id",
@@ -337,7 +341,8 @@ pub struct Canary {
 }
 
 impl Canary {
-    /// Parses the key of a canary. Readers skip canaries of unknown kinds.
+    /// Parses a canary key, which marks one record kind of a cluster as fully published. Readers
+    /// skip canaries of unknown kinds.
     ///
     /// # Errors
     /// [`KeyError`] if it is not the key of a canary, or its kind is unknown.
@@ -363,7 +368,8 @@ impl Canary {
         })
     }
 
-    /// Returns the canary's key. Its value is an [`rfc3339`](crate::rfc3339) time that readers ignore.
+    /// Returns the store key that marks this record kind as fully published. Its value is an
+    /// [`rfc3339`](crate::rfc3339) time that readers ignore.
     pub fn key(&self) -> String {
         self.keyspace.canary(self.kind)
     }

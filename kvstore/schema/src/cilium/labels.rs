@@ -15,7 +15,8 @@ pub const CLUSTER_LABEL: &str = "io.cilium.k8s.policy.cluster";
 /// Source of a label that was written without one (Cilium `pkg/labels`, `LabelSourceUnspec`).
 const UNSPECIFIED: &str = "unspec";
 
-/// Sources of labels that each node creates for itself (Cilium `pkg/labels`).
+/// The label sources that are meaningful only on the node that created the label (Cilium
+/// `pkg/labels`).
 const NODE_LOCAL_SOURCES: [&str; 5] = ["reserved", "cidr", "cidrgroup", "fqdn", "node"];
 
 /// A label with its source: `k8s:app=cart`.
@@ -31,8 +32,10 @@ pub struct Label<'a> {
 }
 
 impl<'a> Label<'a> {
+    /// Creates a label from its source, key and value.
+    ///
     /// # Errors
-    /// [`InvalidLabel`] if a part breaks a rule of the type.
+    /// [`InvalidLabel`] if the source or key is empty, or any part has a forbidden character.
     pub fn new(source: &'a str, key: &'a str, value: &'a str) -> Result<Self, InvalidLabel> {
         let is_source =
             |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
@@ -54,11 +57,11 @@ impl<'a> Label<'a> {
 
     /// Parses `source:key=value` like Cilium's `ParseLabel`.
     ///
-    /// The source ends at the first `:`, and is `unspec` without one. The key ends at the first `=`, and the
-    /// value is empty without one. Cilium's short form `$key` is refused.
+    /// The source ends at the first `:` and defaults to `unspec`. The key ends at the first `=`, and
+    /// the value defaults to empty. Cilium's short form `$key` is refused.
     ///
     /// # Errors
-    /// [`InvalidLabel`] if a part breaks a rule of the type.
+    /// [`InvalidLabel`] if the source or key is empty, or any part has a forbidden character.
     pub fn parse(text: &'a str) -> Result<Self, InvalidLabel> {
         if text.starts_with('$') {
             return Err(InvalidLabel(Excerpt::new(text)));
@@ -69,7 +72,7 @@ impl<'a> Label<'a> {
         Self::new(source, key, value).map_err(|_| InvalidLabel(Excerpt::new(text)))
     }
 
-    /// The label for pods in `cluster`.
+    /// Returns the label that marks a pod as belonging to `cluster`.
     pub fn cluster(cluster: &'a ClusterName) -> Self {
         Self {
             source: "k8s",
@@ -83,7 +86,7 @@ impl<'a> Label<'a> {
         self.source
     }
 
-    /// The key without the source.
+    /// Returns the label key without its source prefix, such as `app` for `k8s:app=cart`.
     pub const fn key(&self) -> &'a str {
         self.key
     }
@@ -92,7 +95,8 @@ impl<'a> Label<'a> {
         self.value
     }
 
-    /// Whether each node creates labels of this source for itself, so that they never cross clusters.
+    /// Whether the label's source, such as `cidr`, is local to a node. Such labels are never shared
+    /// between clusters.
     pub(crate) fn is_node_local(&self) -> bool {
         NODE_LOCAL_SOURCES.contains(&self.source)
     }

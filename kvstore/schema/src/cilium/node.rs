@@ -1,4 +1,4 @@
-//! The record of a node.
+//! The store record that describes a node, and its JSON encoding in Cilium's format.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -25,10 +25,10 @@ pub struct Node {
     /// CIDRs of the node's pods. On the wire, the first is `IPv4AllocCIDR` and the others are secondary.
     pub ipv4_pod_cidrs: Vec<Ipv4Prefix>,
     pub ipv6_pod_cidrs: Vec<Ipv6Prefix>,
-    /// Address that answers health probes.
+    /// The IPv4 address at which the node answers health probes.
     pub ipv4_health: Option<Ipv4Addr>,
     pub ipv6_health: Option<Ipv6Addr>,
-    /// Address of the ingress proxy.
+    /// The IPv4 address of the node's ingress proxy.
     pub ipv4_ingress: Option<Ipv4Addr>,
     pub ipv6_ingress: Option<Ipv6Addr>,
     /// Number of the IPsec key that the node encrypts with, 0 for none.
@@ -45,7 +45,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// A node of which only the name is known.
+    /// Creates a node record with the given name, and all other fields empty.
     pub const fn new(name: ObjectName) -> Self {
         Self {
             name,
@@ -80,13 +80,13 @@ pub struct NodeAddress {
 /// The type of a node's address (Cilium `pkg/node/addressing`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AddressType {
-    /// The address for traffic between nodes.
+    /// The node IP that carries traffic between nodes.
     InternalIp,
-    /// The address for external traffic.
+    /// The node IP that is reachable from outside the cluster.
     ExternalIp,
-    /// Router address of the node's pods.
+    /// The IP that the node's pods use as their router.
     CiliumInternalIp,
-    /// A type that Landbridge does not use, such as `Hostname`.
+    /// A node address type that Landbridge does not use, such as `Hostname`.
     Other(String),
 }
 
@@ -113,14 +113,15 @@ impl Node {
     /// object take at most 256 KiB together.
     pub const MAX_BYTES: usize = 512 << 10;
 
-    /// Value of `Source` from publishers that read Kubernetes objects. Readers replace it.
+    /// The `Source` field of a node record that was built from Kubernetes objects. Readers overwrite
+    /// the field with their own value.
     const SOURCE: &str = "custom-resource";
 
     pub fn record_name(&self) -> RecordName {
         RecordName::Node(self.name.clone())
     }
 
-    /// Encodes the record for the cluster of `origin`.
+    /// Encodes the node as JSON, with the cluster name and ID of `origin`.
     ///
     /// CIDRs are encoded as objects, because readers before Cilium 1.20 need this form (cilium#46924).
     pub fn encode(&self, origin: &Origin) -> Vec<u8> {
@@ -152,13 +153,13 @@ impl Node {
         })
     }
 
-    /// Decodes the record that `origin` published under `name`.
+    /// Decodes and validates the node that the cluster `origin` published under `name`.
     ///
-    /// Host bits of CIDRs are cleared, as in Cilium. Stricter than Cilium: a mask has the length of its
-    /// address, and a field for one address family does not accept the other.
+    /// Host bits of CIDRs are cleared, as in Cilium. Unlike Cilium, this rejects a mask whose length
+    /// differs from its address, and an address in a field for the other IP family.
     ///
     /// # Errors
-    /// [`RecordError`] with the reason.
+    /// [`RecordError`] if the value is too large or invalid, or does not match its key or cluster.
     pub fn decode(origin: &Origin, name: &ObjectName, value: &[u8]) -> Result<Self, RecordError> {
         let wire = go_json::decode(value, Self::MAX_BYTES);
         let node = wire.and_then(|wire: Wire| wire.validated(origin, name));
@@ -213,7 +214,8 @@ struct WireAddress {
     ip: Zero<String>,
 }
 
-/// A CIDR: an object up to Cilium 1.21, a string from 1.22 on. Both forms are decoded.
+/// The JSON form of a CIDR: an object up to Cilium 1.21, and a string from 1.22 on. Both forms are
+/// decoded.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 enum WirePrefix {
@@ -245,6 +247,8 @@ impl<A: Family> From<&Prefix<A>> for WirePrefix {
 }
 
 impl Wire {
+    /// Checks that the JSON form of a node matches its store key and cluster, and parses its
+    /// addresses. The primary and secondary pod CIDRs of each family are joined into one list.
     fn validated(self, origin: &Origin, name: &ObjectName) -> Result<Node, Rejection> {
         Rejection::check_cluster("Cluster", &self.cluster.0, &origin.keyspace.cluster)?;
         Rejection::check_key("Name", &self.name.0, name.as_str())?;
@@ -287,7 +291,8 @@ impl Wire {
     }
 }
 
-/// Encodes all CIDRs except the first. Returns `None` if there are fewer than two CIDRs.
+/// Encodes a node's secondary pod CIDRs, which are all but the first. Returns `None` if the node
+/// has no secondary CIDRs.
 fn secondary_cidrs<A: Family>(cidrs: &[Prefix<A>]) -> Option<Vec<Option<WirePrefix>>> {
     if cidrs.len() < 2 {
         return None;
@@ -320,7 +325,7 @@ fn prefixes<A: Family>(
     field: &'static str,
     wire: impl IntoIterator<Item = Option<WirePrefix>>,
 ) -> Result<Vec<Prefix<A>>, Rejection> {
-    // Cilium also skips `null` in the list of secondary CIDRs.
+    // Skip `null` entries in the list of secondary CIDRs, as Cilium does.
     wire.into_iter()
         .flatten()
         .map(|prefix| {

@@ -1,4 +1,4 @@
-//! The record of a global service.
+//! The store record of a global service, and its JSON encoding in Cilium's format.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -39,8 +39,8 @@ pub struct ClusterService {
     /// Cilium's record has no such field, and Cilium ignores it.
     pub not_ready: u32,
     /// The addresses of the drained backends in `backends`. On the wire, these backends move to a
-    /// field that Cilium ignores, which hides them from Cilium. Landbridge readers follow the
-    /// [`Drains`](crate::Drains) record instead.
+    /// field that Cilium ignores, which hides them from Cilium. Landbridge readers learn what is
+    /// drained from the [`Drains`](crate::Drains) record instead.
     pub withheld: BTreeSet<IpAddr>,
 }
 
@@ -67,7 +67,7 @@ pub enum Protocol {
 impl Protocol {
     const ALL: [Self; 4] = [Self::Tcp, Self::Udp, Self::Sctp, Self::Any];
 
-    /// `TCP`, `UDP`, `SCTP` or `ANY`, as on the wire.
+    /// Returns the protocol name as it appears in store records: `TCP`, `UDP`, `SCTP` or `ANY`.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Tcp => "TCP",
@@ -107,7 +107,7 @@ impl fmt::Display for Protocol {
 pub struct Backend {
     /// The backend's ports, keyed by the name of the corresponding frontend port.
     pub ports: Ports,
-    /// Host name within a headless service.
+    /// The backend's host name within a headless service.
     pub hostname: Option<String>,
     pub zone: Option<Zone>,
 }
@@ -137,7 +137,7 @@ impl ClusterService {
         }
     }
 
-    /// Returns the backends that Cilium sees.
+    /// Returns the service's backends that are not drained, which are the only backends Cilium sees.
     pub fn offered(&self) -> impl Iterator<Item = (&IpAddr, &Backend)> {
         self.backends
             .iter()
@@ -148,8 +148,10 @@ impl ClusterService {
         RecordName::Service(self.name.clone())
     }
 
-    /// Encodes the record for the cluster of `origin`.
+    /// Encodes the service as JSON, with the cluster name and ID of `origin`.
     pub fn encode(&self, origin: &Origin) -> Vec<u8> {
+        // Cilium's format keeps the ports, host names and zones of backends in separate maps.
+        // Drained ("withheld") backends go into an extra field, which hides them from Cilium.
         let mut offered_backends = BTreeMap::new();
         let mut withheld_backends = BTreeMap::new();
         let mut hostnames = BTreeMap::new();
@@ -193,13 +195,13 @@ impl ClusterService {
         })
     }
 
-    /// Decodes the record that `origin` published under `name`.
+    /// Decodes and validates the service that the cluster `origin` published under `name`.
     ///
     /// Host names and zones without a matching backend are ignored. Stricter than Cilium: unknown protocols,
     /// port 0 and two spellings of one address are refused.
     ///
     /// # Errors
-    /// [`RecordError`] with the reason.
+    /// [`RecordError`] if the value is too large or invalid, or does not match its key or cluster.
     pub fn decode(
         origin: &Origin,
         name: &NamespacedName,
@@ -290,6 +292,8 @@ impl From<WireZone> for Zone {
 }
 
 impl Wire {
+    /// Checks that the JSON form of a service matches its store key and cluster, and assembles each
+    /// backend from the separate maps of ports, host names and zones.
     fn validated(
         mut self,
         origin: &Origin,
@@ -304,7 +308,8 @@ impl Wire {
             decode_ports("frontends", ports)
         })?;
 
-        // Withheld backends have their own field on the wire, but are decoded into `backends`.
+        // Drained ("withheld") backends have their own JSON field. Remember their addresses, and
+        // decode them together with the other backends.
         let withheld = self
             .withheld
             .0
@@ -335,7 +340,7 @@ impl Wire {
     }
 }
 
-/// Decodes a map whose keys are addresses.
+/// Decodes a JSON map of frontends or backends, keyed by IP address. Rejects duplicate addresses.
 fn by_address<T>(
     field: &'static str,
     wire: BTreeMap<String, Zero<WirePorts>>,

@@ -21,10 +21,11 @@ use crate::{
     rfc3339,
 };
 
-/// The suffix of an import's name. It cannot clash with a Service name, which never contains a dot.
+/// The suffix that turns a service name into the name of its MCS API import. The result cannot
+/// clash with a Service name, which never contains a dot.
 const IMPORT_SUFFIX: &str = ".clusterset";
 const DERIVED_PREFIX: &str = "derived-";
-/// The number of hash characters in a derived service name.
+/// The number of hash characters in `derived-<hash>`, Cilium's name for an imported service.
 const DERIVED_HASH_LEN: usize = 10;
 /// The longest session affinity timeout that a Service can have, which is one day.
 const MAX_AFFINITY_SECONDS: u32 = 86_400;
@@ -146,7 +147,7 @@ impl ExportedService {
         RecordName::ServiceExport(self.name.clone())
     }
 
-    /// Encodes the record for the cluster of `keyspace`.
+    /// Encodes the service export as JSON, with the cluster name of `keyspace`.
     pub fn encode(&self, keyspace: &Keyspace) -> Vec<u8> {
         go_json::encode(&Wire {
             cluster: keyspace.cluster.to_string(),
@@ -159,13 +160,13 @@ impl ExportedService {
         })
     }
 
-    /// Decodes the record that the cluster of `keyspace` published under `name`.
+    /// Decodes the service export that the cluster of `keyspace` published under `name`.
     ///
     /// Unlike Cilium, this rejects values that no Service can have, because the oldest export
     /// determines the properties for all clusters.
     ///
     /// # Errors
-    /// [`RecordError`] with the reason.
+    /// [`RecordError`] if the value is too large or invalid, or does not match its key or cluster.
     pub fn decode(
         keyspace: &Keyspace,
         name: &NamespacedName,
@@ -181,6 +182,8 @@ impl ExportedService {
 }
 
 impl Wire {
+    /// Converts the JSON form of a service export, after checking that it matches its store key and
+    /// cluster, and that Kubernetes would accept its name, properties, labels and annotations.
     fn validated(
         self,
         keyspace: &Keyspace,
@@ -204,15 +207,7 @@ impl Wire {
             properties,
             ..
         } = self;
-        if let Some((key, value)) = labels
-            .iter()
-            .find(|(key, value)| !is_key(key) || !(value.is_empty() || is_segment(value)))
-        {
-            return Err(invalid("labels", &format!("{key}={value}")));
-        }
-        if let Some(key) = annotations.keys().find(|key| !is_key(&key.to_lowercase())) {
-            return Err(invalid("annotations", key));
-        }
+        check_labels_and_annotations(&labels, &annotations)?;
 
         Ok(ExportedService {
             name: name.clone(),
@@ -229,6 +224,24 @@ fn invalid(field: &'static str, value: &str) -> Rejection {
         field,
         value: Excerpt::new(value),
     }
+}
+
+/// Rejects label keys, label values and annotation keys that Kubernetes does not accept.
+fn check_labels_and_annotations(
+    labels: &BTreeMap<String, String>,
+    annotations: &BTreeMap<String, String>,
+) -> Result<(), Rejection> {
+    for (key, value) in labels {
+        let has_valid_value = value.is_empty() || is_segment(value);
+        if !is_key(key) || !has_valid_value {
+            return Err(invalid("labels", &format!("{key}={value}")));
+        }
+    }
+
+    if let Some(key) = annotations.keys().find(|key| !is_key(&key.to_lowercase())) {
+        return Err(invalid("annotations", key));
+    }
+    Ok(())
 }
 
 /// Rejects ports, affinity timeouts and traffic policies that a Kubernetes Service cannot have.
@@ -296,7 +309,8 @@ impl NamespacedName {
         self.renamed(&format!("{name}{IMPORT_SUFFIX}"))
     }
 
-    /// The reverse of [`Self::import_name`]. `None` unless this is the name of an import.
+    /// Returns the name of the exported service for the name of its import: `web` for
+    /// `web.clusterset`. Returns `None` if the name lacks that suffix.
     pub fn exported_name(&self) -> Option<Self> {
         self.renamed(self.name.as_str().strip_suffix(IMPORT_SUFFIX)?)
     }
@@ -313,7 +327,8 @@ impl NamespacedName {
         derived.map_or(Cow::Borrowed(self), Cow::Owned)
     }
 
-    /// Whether this may be the [`Self::shared_name`] of an import.
+    /// Whether the name starts with `derived-`, like the service records that hold the backends of
+    /// an MCS API import. See [`Self::shared_name`].
     pub fn is_derived(&self) -> bool {
         self.name.as_str().starts_with(DERIVED_PREFIX)
     }

@@ -1,4 +1,4 @@
-//! Timestamps: the values of heartbeats and canaries.
+//! Formats the timestamps stored in heartbeat keys and in the keys that mark a completed sync.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -7,7 +7,7 @@ const LAST_SECOND: u64 = 253_402_300_799;
 
 /// Formats `time` in UTC with a resolution of seconds: `2026-10-01T08:00:00Z` (RFC 3339 section 5.6).
 ///
-/// Readers do not parse the value: a canary has to exist, and a heartbeat has to change (Cilium
+/// Readers only check that a sync marker exists and that a heartbeat changes (Cilium
 /// `pkg/kvstore`). Times before 1970 and after 9999 are clamped to that range.
 pub fn rfc3339(time: SystemTime) -> String {
     let time = time.clamp(UNIX_EPOCH, UNIX_EPOCH + Duration::from_secs(LAST_SECOND));
