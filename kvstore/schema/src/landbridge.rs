@@ -134,10 +134,10 @@ pub trait LandbridgeRecord: Serialize + DeserializeOwned {
         serde_json::to_vec(self).expect("these types have text keys and no failing serializer")
     }
 
-    /// Decodes the value of `key`.
+    /// Decodes a record from its JSON value. `key` is used only in the error.
     ///
     /// # Errors
-    /// [`RecordError`] if the value is too large or is not JSON of this record.
+    /// [`RecordError`] if the value is too large or is not valid JSON for this record type.
     fn decode(key: &str, value: &[u8]) -> Result<Self, RecordError> {
         let decoded = Rejection::check_size(value, MAX_BYTES).and_then(|()| {
             serde_json::from_slice(value).map_err(|error| Rejection::Malformed {
@@ -165,7 +165,7 @@ fn namespaced_key(area: Area, folder: &str, name: &NamespacedName) -> Landbridge
     key(area, &[folder, name.namespace.as_str(), name.name.as_str()])
 }
 
-/// A key made of names, which are always valid segments.
+/// Builds a store key from object and cluster names, which are always valid key segments.
 fn key(area: Area, segments: &[&str]) -> LandbridgeKey {
-    LandbridgeKey::new(area, segments).expect("names of objects and clusters are segments of keys")
+    LandbridgeKey::new(area, segments).expect("object and cluster names are valid key segments")
 }

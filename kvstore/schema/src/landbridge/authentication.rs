@@ -54,7 +54,8 @@ impl SpiffeId {
         format!("identity-{identity}.{}", Self::trust_domain(cluster))
     }
 
-    /// Returns the ID of the pods with an identity. `None` if the labels leave out the service account.
+    /// Derives a SPIFFE ID from the labels of a security identity. Returns `None` unless the labels
+    /// include the cluster, namespace and service account.
     pub fn of(labels: &Labels) -> Option<Self> {
         let value = |key| labels.get(key).map(|label| label.value());
         let cluster = ClusterName::new(value(CLUSTER_LABEL)?).ok()?;
@@ -65,7 +66,7 @@ impl SpiffeId {
         )
     }
 
-    /// Returns `None` unless `uri` is an ID in the trust domain of `cluster`.
+    /// Parses a SPIFFE ID. Returns `None` unless `uri` is valid and in `cluster`'s trust domain.
     pub fn parse(uri: &str, cluster: &ClusterName) -> Option<Self> {
         let path = uri
             .strip_prefix("spiffe://")?
@@ -90,7 +91,8 @@ impl fmt::Display for SpiffeId {
     }
 }
 
-/// The CAs of a cluster's workloads. They count only for the trust domain of the cluster that publishes them.
+/// The CAs that sign a cluster's workload certificates. They are trusted only for the trust domain
+/// of the cluster that publishes them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TrustBundle {
@@ -127,11 +129,12 @@ impl TrustBundle {
 pub struct AuthenticationRule {
     /// The pods that the policy applies to.
     pub subject: Selector,
-    /// Whether the subject pods are the servers of the connections.
+    /// Whether the pods that the policy selects are the servers of the mTLS connections, rather
+    /// than the clients.
     pub is_ingress: bool,
-    /// The pods at the other end of the connections.
+    /// Selects the pods whose connections with the policy's own pods require mTLS.
     pub peers: Vec<Selector>,
-    /// The TCP ports of the servers.
+    /// The TCP server ports on which mTLS is required.
     pub ports: Vec<PolicyPort>,
 }
 
@@ -146,7 +149,8 @@ pub struct AuthenticationRules {
 impl LandbridgeRecord for AuthenticationRules {}
 
 impl AuthenticationRules {
-    /// The maximum number of rules. Every agent in every peer cluster evaluates all rules.
+    /// The maximum number of mTLS rules per cluster. Every agent in every peer cluster evaluates all
+    /// of these rules.
     pub const MAX_RULES: usize = 1000;
 
     pub fn key() -> LandbridgeKey {
@@ -250,7 +254,7 @@ pub struct WorkloadRequests {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkloadRequest {
-    /// A pod of the node that has the identity.
+    /// A pod on the requesting node that has the security identity to be certified.
     pub pod: NamespacedName,
     /// The certificate signing request (PKCS #10) in PEM format.
     pub request: String,
@@ -259,7 +263,7 @@ pub struct WorkloadRequest {
 impl LandbridgeRecord for WorkloadRequests {}
 
 impl WorkloadRequests {
-    /// The maximum number of requests in a record. The apiserver ignores any further requests.
+    /// The maximum number of certificate requests per node record. The apiserver ignores the rest.
     pub const MAX_REQUESTS: usize = 256;
 
     pub fn key(node: &ObjectName) -> LandbridgeKey {

@@ -17,7 +17,8 @@ pub use peer::{
 use super::key;
 use crate::{Area, LandbridgeKey};
 
-/// Key of the certificates and keys of the CA that was replaced last. The value is encrypted.
+/// Returns the store key for the cluster CA's certificates and private keys, which are stored once
+/// the CA has been replaced. The value is encrypted.
 pub fn certificate_authority_key() -> LandbridgeKey {
     key(Area::Config, &["certificate-authority"])
 }

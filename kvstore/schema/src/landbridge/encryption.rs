@@ -20,7 +20,7 @@ use crate::{Area, IpPrefix, KeyPrefix, LandbridgeKey, Node, ObjectName};
 pub const WIREGUARD_PORT: u16 = 51_871;
 
 const NODE_KEYS: &str = "node-keys";
-// Annotations in the record of a node.
+// These node record annotations carry the node's next WireGuard key and its WireGuard endpoints.
 const NEXT_KEY: &str = "landbridge.io/next-wireguard-key";
 const ENDPOINTS: &str = "landbridge.io/wireguard-endpoints";
 const MAX_ENDPOINTS: usize = 4;
@@ -69,7 +69,7 @@ pub struct ClusterEncryption {
 }
 
 impl ClusterEncryption {
-    /// Returns the settings for a mode, or `None` for [`EncryptionMode::Off`].
+    /// Creates a cluster's encryption settings, or returns `None` for [`EncryptionMode::Off`].
     pub fn new(mode: EncryptionMode, pod_cidrs: &[IpPrefix]) -> Option<Self> {
         (mode != EncryptionMode::Off).then(|| Self {
             mode,
@@ -78,7 +78,7 @@ impl ClusterEncryption {
     }
 }
 
-/// The public key of a node (Curve25519). Its text is base64, as with `wg`.
+/// The WireGuard public key of a node (Curve25519). It is displayed in base64, as `wg` does.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct PublicKey(pub [u8; 32]);
@@ -126,12 +126,12 @@ impl fmt::Debug for PublicKey {
     }
 }
 
-/// The public keys of a node. Only its agent writes them.
+/// The current and next WireGuard public keys of a node. Only the node's agent writes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeKeys {
     pub current: PublicKey,
-    /// The key that the node is about to rotate to.
+    /// The WireGuard public key that the node is about to rotate to.
     #[serde(default, skip_serializing_if = "is_default")]
     pub next: Option<PublicKey>,
 }
@@ -157,7 +157,8 @@ impl NodeKeys {
 #[serde(rename_all = "camelCase", default)]
 pub struct RetiredKeys {
     pub keys: BTreeSet<PublicKey>,
-    /// The retired keys whose nodes rotate without waiting for other nodes to learn the next key.
+    /// The WireGuard keys that their nodes must replace at once, without waiting for other nodes to
+    /// learn the replacement key.
     pub forced: BTreeSet<PublicKey>,
 }
 

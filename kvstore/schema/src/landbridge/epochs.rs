@@ -26,18 +26,20 @@ const EPOCH_COPIES: &str = "cilium/cache/withdrawals/v1/";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Epoch {
-    /// The epoch number, which always increases. It is at least the Unix time in milliseconds, so
-    /// that it keeps increasing after the store is rebuilt.
+    /// The sequence number of this change stream marker. It is at least the Unix time in
+    /// milliseconds, so that it keeps increasing after the store is rebuilt.
     pub number: u64,
-    /// The first epoch after the last removal of a node. A new node may have the pod CIDR of that node.
+    /// The first epoch (change stream marker) after the most recent node removal. The removal
+    /// matters because a new node may reuse the removed node's pod CIDR.
     pub after_node_removal: u64,
 }
 
 impl LandbridgeRecord for Epoch {}
 
 impl Epoch {
-    /// The key of the epoch. It is stored among Cilium's records so that one watch delivers records
-    /// and epochs in order, and it sorts after all of those records. Cilium does not read this key.
+    /// The store key of a cluster's epoch (change stream marker). It is stored among Cilium's
+    /// records so that one watch delivers records and epochs in order, and it sorts after all of
+    /// those records. Cilium does not read this key.
     pub const KEY: &str = "cilium/state/withdrawals/v1/epoch";
 
     /// Returns the store key of the local copy of a peer cluster's epoch, the latest marker in its
@@ -46,29 +48,31 @@ impl Epoch {
         format!("{EPOCH_COPIES}{peer}/epoch")
     }
 
-    /// Returns the peer of a [`Self::copy_key`].
+    /// Extracts the peer cluster's name from a store key that [`Self::copy_key`] built.
     pub fn peer_of(key: &str) -> Option<ClusterName> {
         let name = key.strip_prefix(EPOCH_COPIES)?.strip_suffix("/epoch")?;
         ClusterName::new(name).ok()
     }
 }
 
-/// The epochs that a node's datapath has applied. The record has no lease, because the datapath
-/// keeps working without the agent.
+/// Reports how far a node's datapath has applied each cluster's changes, in epochs (change stream
+/// markers). The record has no lease, because the datapath keeps working without the agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeEpochs {
     /// For each cluster, the last epoch (a marker in its change stream) up to which all changes are
     /// in the node's BPF maps.
     pub applied: BTreeMap<ClusterName, u64>,
-    /// The epoch that the node's own cluster has to reach, so that the node's last released address can be confirmed.
+    /// The epoch (change stream marker) that the node asks its cluster to publish, so that other
+    /// nodes can confirm the withdrawal of the pod IP that this node released last.
     pub wanted: u64,
 }
 
 impl LandbridgeRecord for NodeEpochs {}
 
 impl NodeEpochs {
-    /// Returns the shortest time between two writes of a node's record, so that all nodes together write at most 50 times a second.
+    /// Returns the minimum interval between a node's reports of the changes it has applied, so that
+    /// all nodes together write to the store at most 50 times a second.
     pub fn write_interval(nodes: usize) -> Duration {
         let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
         Duration::from_millis(20) * nodes.max(10)
@@ -87,45 +91,48 @@ pub struct Confirmations {
     /// The epoch (a marker in the change stream) that all nodes have applied, except the nodes in
     /// `stalled`.
     pub epoch: u64,
-    /// The nodes that have stopped applying epochs, such as nodes without a running agent, and the
-    /// last epoch that each node applied.
+    /// The nodes that have stopped applying changes, such as nodes without a running agent, each
+    /// with the last epoch (change stream marker) that it applied.
     pub stalled: BTreeMap<ObjectName, u64>,
 }
 
 impl LandbridgeRecord for Confirmations {}
 
 impl Confirmations {
-    /// The maximum number of stalled nodes in a record. The record then fits into the store even if
-    /// all node names have the maximum length.
+    /// The maximum number of nodes that one record lists as no longer applying changes. The record
+    /// then fits into the store even if all node names have the maximum length.
     pub const MAX_STALLED: usize = 3_000;
 
-    /// Key of the record that this cluster publishes about the epochs of `peer`.
+    /// Returns the store key under which this cluster tells `peer` how far the local nodes have
+    /// applied that peer's changes.
     pub fn key(peer: &ClusterName) -> LandbridgeKey {
         key(Area::Shared, &[CONFIRMATIONS, peer.as_str()])
     }
 
-    /// Key of the record for this cluster's agents: what the nodes of `reader` have applied. The reader may be this cluster.
+    /// Returns the store key that tells local agents how far the nodes of the cluster `reader` have
+    /// applied this cluster's changes. `reader` may be this cluster itself.
     pub fn copy_key(reader: &ClusterName) -> LandbridgeKey {
         key(Area::Local, &[CONFIRMATIONS, reader.as_str()])
     }
 
-    /// Prefix of each [`Self::copy_key`].
+    /// Returns the key prefix of the records that tell local agents how far each cluster has
+    /// applied this cluster's changes.
     pub fn copies() -> KeyPrefix {
         folder(Area::Local, CONFIRMATIONS)
     }
 
-    /// Returns the last epoch that a node has applied.
+    /// Returns the last epoch (change stream marker) up to which `node` has applied all changes.
     pub fn epoch_of(&self, node: &ObjectName) -> u64 {
         self.stalled.get(node).copied().unwrap_or(self.epoch)
     }
 
-    /// Returns the last epoch that all nodes have applied.
+    /// Returns the last epoch (change stream marker) that every node has applied.
     pub fn oldest(&self) -> u64 {
         self.stalled.values().copied().fold(self.epoch, u64::min)
     }
 
-    /// Limits the record to [`Self::MAX_STALLED`] stalled nodes. If there are more, the result
-    /// confirms only the oldest epoch for all nodes.
+    /// Limits the list of lagging nodes to [`Self::MAX_STALLED`]. If there are more, the list is
+    /// dropped, and every node is reported as being as far behind as the slowest node.
     #[must_use]
     pub fn limited(self) -> Self {
         if self.stalled.len() <= Self::MAX_STALLED {
@@ -138,7 +145,8 @@ impl Confirmations {
     }
 }
 
-/// An empty record that exists while this cluster cannot read a peer, so that the copy of its records may be outdated.
+/// An empty record that exists while this cluster cannot read a peer's store. It signals that the
+/// local copy of the peer's records may be outdated.
 #[derive(Clone, Copy, Debug)]
 pub struct StalePeer;
 

@@ -37,10 +37,11 @@ pub struct NodeReport {
     pub credentials: CredentialsReport,
     /// Results of the node's health probes, by cluster and node. Probes take the same path as pod traffic.
     pub paths: BTreeMap<ClusterName, BTreeMap<ObjectName, PathReport>>,
-    /// The paths that [`NodeReport::limit_paths`] has left out, by cluster.
+    /// For each cluster, a summary of the health probe results that [`NodeReport::limit_paths`]
+    /// omitted to keep the report small.
     #[serde(skip_serializing_if = "is_default")]
     pub omitted_paths: BTreeMap<ClusterName, PathCounts>,
-    /// The problems that the parts of the agent have found, limited to a few entries.
+    /// The problems that the agent's components have detected. Only a few are listed.
     #[serde(
         flatten,
         serialize_with = "problems::serialize",
@@ -51,14 +52,16 @@ pub struct NodeReport {
     /// limited to a few entries.
     #[serde(skip_serializing_if = "is_default")]
     pub failovers: BTreeMap<NamespacedName, FailoverReport>,
-    /// Whether nearly all of the node's paths are lossy or slow. The cause is then probably the
-    /// node itself, so the node does not avoid any path.
+    /// Whether the network paths to nearly all other nodes are lossy or slow. The cause is then
+    /// probably this node itself, so it does not steer connections away from any path.
     #[serde(skip_serializing_if = "is_default")]
     pub has_own_path_fault: bool,
-    /// The services that clients on this node call over TCP. See [`NodeReport::limit_services`].
+    /// Connection statistics for the services that clients on this node call over TCP. See
+    /// [`NodeReport::limit_services`].
     #[serde(skip_serializing_if = "is_default")]
     pub services: BTreeMap<NamespacedName, ServiceReport>,
-    /// The drains that the node's BPF maps reflect, by the cluster of the backends.
+    /// The drains (backends taken out of service) that the node has applied to its BPF maps, keyed
+    /// by the cluster of the backends.
     #[serde(skip_serializing_if = "is_default")]
     pub drains: BTreeMap<ClusterName, AppliedDrains>,
     /// The open connections to the node's drained backends. `None` until the connections have been
@@ -74,7 +77,8 @@ pub struct NodeReport {
     /// Recent crashes of the node's helper programs, by name, such as `landbridge-proxy`. Programs without any are left out.
     #[serde(skip_serializing_if = "is_default")]
     pub crashes: BTreeMap<String, RecentCrashes>,
-    /// Addresses of Gateways that the node has taken over, because both the agent and the proxy of their node are down.
+    /// The Gateway addresses that this node has taken over from a node whose agent and proxy are
+    /// both down.
     #[serde(skip_serializing_if = "is_default")]
     pub taken_over_addresses: BTreeSet<IpAddr>,
     #[serde(skip_serializing_if = "is_default")]
@@ -89,7 +93,7 @@ pub struct NodeReport {
 pub struct DatapathReport {
     /// Revision of the cluster's own store that the node's BPF maps reflect.
     pub applied_revision: i64,
-    /// Clusters whose records are completely in the node's BPF maps.
+    /// The clusters whose records the node has fully applied to its BPF maps.
     pub synced: Vec<ClusterName>,
     /// Number of pods on the node.
     pub endpoints: u32,
@@ -98,7 +102,7 @@ pub struct DatapathReport {
     /// The number of entries that did not fit into a full BPF map since the agent started, by map
     /// name. Maps with a count of zero are omitted.
     pub unwritten: BTreeMap<String, u64>,
-    /// IDs of the faults that the node injects for drills.
+    /// The IDs of the simulated faults that the node is injecting for failover drills.
     #[serde(skip_serializing_if = "is_default")]
     pub faults: Vec<String>,
 }
@@ -156,7 +160,7 @@ pub struct CredentialsReport {
 pub struct EdgeReport {
     /// The state of each uplink, by interface name. Empty if neither XDP nor pacing is enabled.
     pub uplinks: BTreeMap<String, UplinkReport>,
-    /// Whether an uplink without XDP is a problem.
+    /// Whether XDP is required, so that an uplink without XDP is reported as a problem.
     pub needs_xdp: bool,
     /// The number of packets that the XDP program has forwarded.
     pub accelerated: u64,
@@ -165,7 +169,7 @@ pub struct EdgeReport {
     /// Whether the network forwards packets that the node sends with a source address other than
     /// its own, as direct server return requires. `None` if this has not been tested.
     pub has_return_path: Option<bool>,
-    /// The number of source CIDRs in the node's prefilter.
+    /// The number of source CIDRs whose packets the node's prefilter drops.
     pub prefilter_cidrs: u32,
 }
 
@@ -186,7 +190,8 @@ pub struct EncryptionReport {
     pub device: Option<WireGuardKind>,
     /// The WireGuard sessions with each cluster whose encryption mode is not "off".
     pub clusters: BTreeMap<ClusterName, EncryptedPaths>,
-    /// The first few nodes that have not confirmed this node's next key, as `cluster/node`.
+    /// The first few nodes that have not yet confirmed the WireGuard key that this node is rotating
+    /// to, as `cluster/node`.
     pub key_waits_for: Vec<String>,
     /// The encryption problems of the node, limited to a few entries.
     #[serde(
@@ -214,7 +219,7 @@ impl WireGuardKind {
     }
 }
 
-/// The sessions of a node with the nodes of one cluster.
+/// The WireGuard sessions between a node and the nodes of one cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct EncryptedPaths {
@@ -222,9 +227,10 @@ pub struct EncryptedPaths {
     pub nodes: u32,
     /// The number of nodes with a valid WireGuard session.
     pub sessions: u32,
-    /// The number of nodes that have no session, although probes do not show them as unreachable.
+    /// The number of nodes without a WireGuard session, excluding the nodes that health probes show
+    /// to be unreachable.
     pub unready: u32,
-    /// The first few nodes that have no session, such as "b1 at 192.0.2.1:51871".
+    /// The first few nodes without a WireGuard session, such as "b1 at 192.0.2.1:51871".
     pub missing: Vec<String>,
     /// The longest time since any session's last handshake. WireGuard handshakes every two minutes.
     pub oldest_handshake_seconds: u32,
@@ -263,7 +269,7 @@ pub struct RecentCrashes {
 }
 
 impl RecentCrashes {
-    /// How long a crash is reported.
+    /// How long a helper program's crash stays in the node report.
     pub const WINDOW: Duration = Duration::from_mins(10);
 
     /// Whether the program crashes repeatedly. The alert `LandbridgeCrashLoop` has the same threshold.
@@ -272,20 +278,20 @@ impl RecentCrashes {
     }
 }
 
-/// Where the connections of a service go instead of its preferred clusters.
+/// How a service's connections are distributed while it fails over from its preferred clusters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct FailoverReport {
     /// The fraction of the service's new connections that each cluster receives, in thousandths.
     pub shares: BTreeMap<ClusterName, u32>,
-    /// Describes the state of the preferred clusters, such as "1 of 4 backends in a is healthy, below 70 %".
+    /// Why the service is failing over, such as "1 of 4 backends in a is healthy, below 70 %".
     pub reason: String,
 }
 
 /// The outcomes of the connections from one node to a service during the last ten seconds.
 ///
 /// A request that the proxy load balances and a sampled UDP datagram each count as one connection,
-/// except in `open`.
+/// except in the count of open connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ServiceReport {
@@ -300,7 +306,7 @@ pub struct ServiceReport {
     /// The number of open connections, by the cluster of their backend.
     #[serde(skip_serializing_if = "is_default")]
     pub open: BTreeMap<ClusterName, u64>,
-    /// The backends that are ejected for at least one client, limited to a few entries.
+    /// The backends that at least one client avoids after repeated failures. Only a few are listed.
     #[serde(skip_serializing_if = "is_default")]
     pub ejected: BTreeMap<SocketAddr, Ejection>,
 }
@@ -348,7 +354,7 @@ impl std::ops::AddAssign for ConnectErrors {
 pub struct Ejection {
     pub cluster: ClusterName,
     pub cause: EjectionCause,
-    /// Whether the port is a UDP port.
+    /// Whether the ejected backend port is a UDP port.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_udp: bool,
 }
@@ -363,7 +369,7 @@ pub enum EjectionCause {
 }
 
 impl EjectionCause {
-    /// What the backend does, such as "refuses connections".
+    /// Describes the behavior for which a backend was ejected, such as "refuses connections".
     pub const fn text(self) -> &'static str {
         match self {
             Self::Refused => "refuses connections",
@@ -374,13 +380,16 @@ impl EjectionCause {
     }
 }
 
-/// The drains of one cluster in the BPF maps of a node.
+/// Reports which drains (backends taken out of service) of one cluster a node has applied to its
+/// BPF maps.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AppliedDrains {
-    /// [`Drains::generation`](crate::Drains::generation) of the record that the cluster publishes.
+    /// The applied version ([`Drains::generation`](crate::Drains::generation)) of the drain record
+    /// that the backends' cluster publishes.
     pub generation: i64,
-    /// The generation of the drains that the node's own cluster has set for the backends' cluster.
+    /// The applied version of the drains that the node's own cluster has configured for traffic to
+    /// the backends' cluster.
     pub own_generation: i64,
     /// The services that still use drained backends because they have no other backends, limited to
     /// a few entries.
@@ -392,7 +401,8 @@ pub struct AppliedDrains {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DrainedConnections {
-    /// The [`Drains::generation`](crate::Drains::generation) at which the connections were counted.
+    /// The version of the drain record ([`Drains::generation`](crate::Drains::generation)) that was
+    /// in effect when the open connections were counted.
     pub generation: i64,
     /// The number of open connections by service. Services without connections are omitted.
     pub by_service: BTreeMap<NamespacedName, u64>,
@@ -441,12 +451,13 @@ pub struct PathReport {
     /// The percentage of recent probes that were lost in either direction. Outages are not counted.
     #[serde(skip_serializing_if = "is_default")]
     pub loss_percent: u8,
-    /// Why new connections avoid the node while there are other backends, although it is reachable.
+    /// The network problem, if any, that makes new connections prefer backends on other nodes even
+    /// though the probed node is reachable.
     #[serde(skip_serializing_if = "is_default")]
     pub fault: Option<PathFault>,
 }
 
-/// What is wrong with a path that forwards packets.
+/// Why the network path to a reachable node is considered degraded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum PathFault {
@@ -473,6 +484,11 @@ impl PathReport {
     pub const fn is_replying(&self) -> bool {
         self.reachable && self.round_trip_micros > 0
     }
+
+    /// Whether the probed node is reachable, with neither a reduced MTU nor a degraded path.
+    const fn is_healthy(&self) -> bool {
+        self.reachable && self.mtu == 0 && self.fault.is_none()
+    }
 }
 
 /// The numbers of nodes that do and do not answer probes. See [`PathReport::is_replying`].
@@ -489,11 +505,11 @@ pub struct PathCounts {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DropCount {
-    /// Cilium's number of the drop reason.
+    /// The numeric code that Cilium uses for the drop reason.
     pub reason: u8,
     /// Name of the drop reason.
     pub name: String,
-    /// `ingress` or `egress`, seen from the endpoint.
+    /// The direction of the dropped packets as seen from the endpoint: `ingress` or `egress`.
     pub direction: String,
     /// The number of packets dropped for this reason and direction since the datapath was set up.
     pub packets: u64,
@@ -501,11 +517,11 @@ pub struct DropCount {
     pub bytes: u64,
 }
 
-/// Use of a BPF map.
+/// The number of used entries and the capacity of a BPF map.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct MapUsage {
-    /// The map's name in the agent's `--map-size`.
+    /// The name of the BPF map, as used in the agent's `--map-size` flag.
     pub name: String,
     /// The number of BPF map entries in use.
     pub entries: u32,
@@ -518,7 +534,7 @@ pub struct MapUsage {
 }
 
 impl MapUsage {
-    /// Whether more than 90 % of the entries are in use.
+    /// Whether the BPF map is more than 90 % full.
     pub fn is_nearly_full(&self) -> bool {
         u64::from(self.entries) * 10 > u64::from(self.size) * 9
     }
@@ -527,16 +543,17 @@ impl MapUsage {
 impl LandbridgeRecord for NodeReport {}
 
 impl NodeReport {
-    /// Limits the size of the report in a mesh of more than 64 nodes.
+    /// Trims the per-node health probe results ("paths") if the report has more than 64 of them.
     ///
-    /// Each cluster keeps some paths that reply and some that do not, at least one of each. Paths with a known
-    /// problem come first. All others are counted in `omitted_paths`.
+    /// For each cluster, the report keeps an equal quota of replying nodes and of silent nodes,
+    /// preferring nodes with a known problem. The other nodes are only counted, in `omitted_paths`.
     pub fn limit_paths(&mut self) {
         const MAX_PATHS: usize = 64;
         if self.paths.values().map(BTreeMap::len).sum::<usize>() <= MAX_PATHS {
             return;
         }
 
+        // Divide the limit evenly between replying and silent nodes, and among the clusters.
         let quota = (MAX_PATHS / 2 / self.paths.len()).max(1);
         for (cluster, paths) in &mut self.paths {
             let mut sorted_paths: Vec<_> = std::mem::take(paths).into_iter().collect();
@@ -546,9 +563,8 @@ impl NodeReport {
                 .max()
                 .unwrap_or(0);
 
-            // `false` sorts first, so the paths with a known problem are the ones that are kept.
-            sorted_paths
-                .sort_by_key(|(_, path)| path.reachable && path.mtu == 0 && path.fault.is_none());
+            // Sort the paths with a known problem first, so that they stay within the quota.
+            sorted_paths.sort_by_key(|(_, path)| path.is_healthy());
             let (replying, silent): (Vec<_>, Vec<_>) = sorted_paths
                 .into_iter()
                 .partition(|(_, path)| path.is_replying());
@@ -586,7 +602,7 @@ impl NodeReport {
         key(Area::Health, &[node.as_str(), "report"])
     }
 
-    /// The node whose report `key` holds, or `None` if it is another key.
+    /// Extracts the node name from the store key of a node report. Returns `None` for other keys.
     pub fn node_of(key: &LandbridgeKey) -> Option<ObjectName> {
         let mut segments = key.segments();
         let node = ObjectName::new(segments.next()?).ok()?;

@@ -21,7 +21,7 @@ const ROOT: &str = "landbridge/";
 /// Lock of the apiserver replica that publishes the cluster and mirrors its peers.
 pub const PUBLISHER_LOCK: &str = "landbridge/lock/publisher";
 
-/// A group of keys with the same writers and readers.
+/// A top-level group of store keys below `landbridge/` that share the same writers and readers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Area {
     /// Records that the publishing apiserver writes for peer clusters and for this cluster's
@@ -29,11 +29,12 @@ pub enum Area {
     Shared,
     /// Records that the publishing apiserver writes for this cluster's agents only.
     Local,
-    /// Reports, each written by the agent of its node; read by this cluster's agents and by apiservers.
+    /// Node health reports, which each node's agent writes for this cluster's agents and apiservers.
     Health,
     /// Certificates of workloads: requested by the agent of a node, and signed by the publisher.
     Workloads,
-    /// The epochs that a node has applied: written by its agent, and read by the publisher.
+    /// Reports of how far each node has applied the clusters' changes. The node's agent writes them
+    /// for the publishing apiserver.
     Epochs,
     /// The persistent state of the apiservers, which only they read and write.
     Config,
@@ -52,7 +53,7 @@ impl Area {
         Self::Lock,
     ];
 
-    /// The segment of the key for this area.
+    /// Returns the key segment that follows `landbridge/`, such as `shared`.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Shared => "shared",
@@ -65,7 +66,7 @@ impl Area {
         }
     }
 
-    /// Prefix of all keys in the area, with a final `/`.
+    /// Returns the key prefix `landbridge/<area>/`, including the trailing slash.
     pub fn prefix(self) -> KeyPrefix {
         KeyPrefix::new(format!("{ROOT}{}/", self.as_str()))
     }
@@ -89,8 +90,10 @@ pub struct LandbridgeKey {
 }
 
 impl LandbridgeKey {
+    /// Builds the store key `landbridge/<area>/<segments>`.
+    ///
     /// # Errors
-    /// [`KeyError::InvalidName`] if `segments` is empty or breaks a rule of the type.
+    /// [`KeyError::InvalidName`] if `segments` is empty or contains an invalid segment.
     pub fn new(area: Area, segments: &[&str]) -> Result<Self, KeyError> {
         let path = segments.join("/");
         if segments.iter().any(|segment| segment.contains('/')) || !is_path(area, &path) {
@@ -99,8 +102,10 @@ impl LandbridgeKey {
         Ok(Self { area, path })
     }
 
+    /// Parses a store key of the form `landbridge/<area>/<segments>`.
+    ///
     /// # Errors
-    /// [`KeyError`] if it is not one of Landbridge's keys, or its path breaks a rule of the type.
+    /// [`KeyError`] if the key has another form or contains an invalid segment.
     pub fn parse(key: &[u8]) -> Result<Self, KeyError> {
         let path = text(key)?
             .strip_prefix(ROOT)
@@ -124,7 +129,7 @@ impl LandbridgeKey {
         self.area
     }
 
-    /// The segments after the area.
+    /// Returns the path segments of the key that follow `landbridge/<area>/`.
     pub fn segments(&self) -> impl Iterator<Item = &str> {
         self.path.split('/')
     }

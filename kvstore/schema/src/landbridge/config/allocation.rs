@@ -67,7 +67,8 @@ pub enum ReuseRecord {
     Allocations,
     /// The load balancer addresses that a Kubernetes cluster has released, as JSON.
     LoadBalancerIps,
-    /// The position of the identity allocator, as a count of the identity numbers it has passed.
+    /// How far the security identity allocator has advanced through its range, as a count of
+    /// identity numbers.
     IdentityCursor,
 }
 

@@ -7,11 +7,11 @@ use crate::{Area, ClusterName, IpPrefix, KeyPrefix, LandbridgeKey, ObjectName};
 
 const INVITES: &str = "invites";
 
-/// Lets one other cluster connect to this one, once.
+/// A single-use invitation that lets one other cluster connect to the local cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Invite {
-    /// SHA-256 of the secret in the token, as lower-case hex.
+    /// The SHA-256 hash of the secret in the invite token, in lowercase hexadecimal.
     pub secret_hash: String,
     /// When the invite expires, in seconds since the Unix epoch.
     pub expires: i64,

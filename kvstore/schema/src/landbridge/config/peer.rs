@@ -1,4 +1,4 @@
-//! Connections to other clusters: which clusters this one reads, and which may read it.
+//! Records of connected clusters: whose stores this cluster reads, and who may read its store.
 
 use std::net::IpAddr;
 
@@ -12,7 +12,8 @@ const PEER_KEYS: &str = "peer-keys";
 const REQUESTED_PEER_KEYS: &str = "requested-peer-keys";
 const READERS: &str = "readers";
 
-/// A cluster that this one reads, with the settings that both agreed on when they were connected.
+/// A remote cluster whose store this cluster reads, with the settings that were agreed on when the
+/// two clusters were connected.
 ///
 /// The private key for its store is in another record, which only apiservers can decrypt: [`peer_key_key`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,10 +36,11 @@ pub struct Peer {
         skip_serializing_if = "Option::is_none"
     )]
     pub node_cidrs: Option<Vec<IpPrefix>>,
-    /// Node addresses at the time of connecting. Later nodes come from the peer's records.
+    /// The peer's node IPs when it was connected. Nodes added later are learned from its store.
     #[serde(default)]
     pub node_addresses: Vec<IpAddr>,
-    /// When an unconfirmed peer is removed, in seconds since 1970. `None` once it is confirmed.
+    /// When the peer is removed unless its connection is confirmed, in seconds since 1970. `None`
+    /// once the connection is confirmed.
     #[serde(default)]
     pub unconfirmed_until: Option<i64>,
     /// The URLs of the peer's flow relay. Empty if this cluster may not read the peer's flows.
@@ -67,12 +69,13 @@ impl Peer {
     }
 }
 
-/// A cluster that may read this one. The store has a user `remote-<cluster>` for as long as this record
-/// exists.
+/// A remote cluster that may read this cluster's store. The store has a user `remote-<cluster>` for
+/// as long as this record exists.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Grantee {
-    /// When an unconfirmed grantee is removed, in seconds since 1970. `None` once it is confirmed.
+    /// When the remote cluster loses its store access unless the grant is confirmed, in seconds
+    /// since 1970. `None` once the grant is confirmed.
     #[serde(default)]
     pub unconfirmed_until: Option<i64>,
     /// Whether the cluster that was granted store access may also read the flows of all nodes from
@@ -93,7 +96,8 @@ impl Grantee {
     }
 }
 
-/// Key of this cluster's client key for the store of `peer`, with its certificate. The value is encrypted.
+/// Returns the store key that holds this cluster's TLS client key and certificate for the store of
+/// `peer`. The value is encrypted.
 pub fn peer_key_key(peer: &ClusterName) -> LandbridgeKey {
     key(Area::Config, &[PEER_KEYS, peer.as_str()])
 }
@@ -106,7 +110,8 @@ pub fn requested_peer_keys_prefix() -> KeyPrefix {
     folder(Area::Config, REQUESTED_PEER_KEYS)
 }
 
-/// Key of a client key for the store of `peer` that has no certificate yet. The value is encrypted.
+/// Returns the store key that holds a TLS client key for the store of `peer` until its certificate
+/// is issued. The value is encrypted.
 pub fn requested_peer_key_key(peer: &ClusterName) -> LandbridgeKey {
     key(Area::Config, &[REQUESTED_PEER_KEYS, peer.as_str()])
 }

@@ -6,7 +6,7 @@ use std::fmt::Write;
 use super::super::folder;
 use crate::{Area, KeyPrefix};
 
-/// The public key of a user. The key stays the same when a certificate is renewed.
+/// The public key in a store user's client certificate. Renewing the certificate keeps the key.
 ///
 /// The user name is included because a connected cluster can obtain a certificate for somebody
 /// else's public key.
@@ -19,12 +19,14 @@ pub struct ClientKey {
 }
 
 impl ClientKey {
-    /// Prefix of the keys that no server of the cluster accepts. Their records are empty, and stay forever.
+    /// Returns the store prefix that lists revoked public keys, which no server of the cluster
+    /// accepts. These records have no value and are never deleted.
     pub fn revoked() -> KeyPrefix {
         folder(Area::Local, "revoked-keys")
     }
 
-    /// Prefix of the keys that connected clusters and agents have requested certificates for. Their records are empty.
+    /// Returns the store prefix that lists the public keys for which connected clusters and agents
+    /// have requested certificates. These records have no value.
     pub fn issued() -> KeyPrefix {
         folder(Area::Config, "issued-keys")
     }
@@ -38,7 +40,7 @@ impl ClientKey {
         key
     }
 
-    /// Parses the result of [`ClientKey::key`].
+    /// Parses the user name and fingerprint from a store key that [`ClientKey::key`] built.
     pub fn from_key(prefix: &KeyPrefix, key: &str) -> Option<Self> {
         let (user, hex) = key.strip_prefix(prefix.as_str())?.rsplit_once('/')?;
         let bytes = hex

@@ -1,4 +1,4 @@
-//! What agents need to read the stores of peers themselves.
+//! The settings and credentials with which agents read the stores of peer clusters directly.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -23,7 +23,8 @@ pub struct DirectPeer {
 impl LandbridgeRecord for DirectPeer {}
 
 impl DirectPeer {
-    /// Returns the prefix of all direct peer records, which also covers [`Addresses::key`].
+    /// Returns the key prefix of all records that agents need in order to read peer stores directly,
+    /// including [`Addresses::key`].
     pub fn prefix() -> KeyPrefix {
         folder(Area::Local, FOLDER)
     }
@@ -52,12 +53,12 @@ pub struct Addresses {
 impl LandbridgeRecord for Addresses {}
 
 impl Addresses {
-    /// Key of the addresses of this cluster.
+    /// Returns the store key of the record with the local cluster's CIDRs and node IPs.
     pub fn key() -> LandbridgeKey {
         key(Area::Local, &[FOLDER, "own-addresses"])
     }
 
-    /// The CIDRs of a peer, without its nodes.
+    /// Returns the address set of a peer cluster with only its pod CIDRs, and no node IPs.
     pub fn of_peer(peer: &Peer) -> Self {
         Self {
             pod_cidrs: peer.pod_cidrs.clone(),

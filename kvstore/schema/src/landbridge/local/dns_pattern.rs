@@ -36,7 +36,8 @@ impl DnsPattern {
         self.0 == "*"
     }
 
-    /// Returns the labels after the last label with a wildcard. Every matching name ends with them.
+    /// Returns the DNS labels that follow the pattern's last wildcard label. Every matching name
+    /// ends with this suffix.
     pub fn suffix(&self) -> &str {
         match self.0.rsplit_once('*') {
             Some((_, rest)) => rest.split_once('.').map_or("", |(_, labels)| labels),
@@ -69,7 +70,7 @@ impl DnsPattern {
             }
         }
 
-        // A pattern that starts with `**.` requires further labels. Other patterns allow none.
+        // The name must have DNS labels left over if and only if the pattern starts with `**.`.
         labels.next().is_some() == parent_pattern.is_some()
     }
 }
@@ -83,7 +84,8 @@ fn matches_label(pattern: &str, label: &str) -> bool {
         return false;
     };
 
-    // Matching each part at its first occurrence leaves the most text for the remaining parts.
+    // Match each literal between two wildcards at its first occurrence, which leaves the most text
+    // for the rest of the pattern.
     for part in middle.split('*') {
         let Some((_, text_after_part)) = unmatched_text.split_once(part) else {
             return false;

@@ -66,8 +66,8 @@ impl fmt::Display for NodePortRange {
 
 /// External addresses of a service, and rules for clients outside of the mesh.
 ///
-/// Clients inside of the mesh can use the same addresses. They get any backend, and the rules do not apply to
-/// them.
+/// Clients inside the mesh can use the same addresses. They may reach any backend, because the
+/// traffic policy and source ranges do not apply to them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ExternalAccess {
@@ -75,18 +75,20 @@ pub struct ExternalAccess {
     /// nodes, except for those in `announced`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub addresses: BTreeSet<IpAddr>,
-    /// The subset of `addresses` that a load balancer assigned. Users of a namespace cannot choose
-    /// these addresses.
+    /// The service's external addresses that a load balancer assigned. Users of a namespace cannot
+    /// choose these addresses.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub assigned: BTreeSet<IpAddr>,
-    /// The subset of `addresses` from the cluster's pool, which nodes announce with ARP and NDP.
+    /// The service's external addresses that come from the cluster's address pool. Nodes announce
+    /// them with ARP and NDP.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub announced: BTreeSet<IpAddr>,
-    /// Backends for external clients, at these addresses and at node ports (`externalTrafficPolicy`).
+    /// Which backends serve external clients that connect to the service's external addresses or
+    /// node ports (`externalTrafficPolicy`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub traffic: TrafficPolicy,
-    /// External clients that may use `addresses` (`loadBalancerSourceRanges`); empty allows all. Node ports
-    /// stay open.
+    /// The client CIDRs that may connect to the service's external addresses
+    /// (`loadBalancerSourceRanges`). An empty set allows all clients. Node ports are not restricted.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub source_ranges: BTreeSet<IpPrefix>,
     /// Port on every node that reports to load balancers whether the node has backends
@@ -99,7 +101,7 @@ pub struct ExternalAccess {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum TrafficPolicy {
-    /// Backends on any node, by the service's affinity.
+    /// Connections may go to backends on any node, subject to the service's affinity.
     #[default]
     Cluster,
     /// Only backends on the node itself. A node without local backends refuses the connection.

@@ -5,13 +5,14 @@ use serde::{Deserialize, Serialize};
 use crate::landbridge::{is_default, key};
 use crate::{Area, ClusterName, LandbridgeKey};
 
-/// When connections to a global service go to other clusters, and to which.
+/// Configures when a global service fails over to other clusters, and in which order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Failover {
-    /// Preferred clusters, the best one first (`landbridge.io/order`). If it is empty, the affinity decides.
+    /// The clusters that should serve a service, in order of preference (`landbridge.io/order`). If
+    /// the list is empty, the service's affinity decides.
     ///
-    /// Clusters that are not listed come last, all together. [`Failover::LOCAL`] stands for the cluster of the client.
+    /// Unlisted clusters share the lowest priority. [`Failover::LOCAL`] means the client's cluster.
     #[serde(skip_serializing_if = "is_default")]
     pub order: Vec<ClusterName>,
     /// A cluster gets fewer connections if less than this percentage of its backends is healthy
@@ -26,22 +27,26 @@ pub struct Failover {
     pub passive_health: PassiveHealth,
 }
 
-/// What clients do about backends that refuse TCP connections or do not answer. It applies to all services, global or not.
+/// Configures connection retries and the ejection of backends that refuse TCP connections or do not
+/// answer. These settings apply to all services, global or not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PassiveHealth {
-    /// How many backends a connection tries, 1 to [`PassiveHealth::MAX_TRIES`] (`landbridge.io/connect-tries`).
+    /// The maximum number of backends to attempt per connection, from 1 to
+    /// [`PassiveHealth::MAX_TRIES`] (`landbridge.io/connect-tries`).
     pub connect_tries: u8,
     /// The number of failures after which a backend is ejected for the client that saw them, or 0
     /// to disable ejection (`landbridge.io/eject-after`).
     pub eject_after: u32,
-    /// Duration of the first ejection. The second takes twice as long, and so on (`landbridge.io/ejection-time`).
+    /// How long a failing backend is ejected the first time, in seconds. The second ejection lasts
+    /// twice as long, and so on (`landbridge.io/ejection-time`).
     pub ejection_seconds: u32,
-    /// Largest share of the backends that is ejected for one client (`landbridge.io/max-ejected`).
+    /// The maximum percentage of a service's backends that can be ejected for one client
+    /// (`landbridge.io/max-ejected`).
     pub max_ejected_percent: u8,
     /// Limit of open connections from one node to one backend; 0 for none (`landbridge.io/max-connections`).
     pub max_connections: u32,
-    /// The percentage of failed attempts above which the status reports a problem
+    /// The percentage of failed connection attempts above which the status reports a problem
     /// (`landbridge.io/max-errors`).
     pub max_errors_percent: u8,
 }
@@ -71,7 +76,8 @@ impl Failover {
     pub const MAX_SLOW_START_SECONDS: u32 = 3600;
 }
 
-/// Returns the key that records that an operator has stopped a drill's fault. The key has a lease.
+/// Returns the store key that records that an operator has stopped a fault injected by a failover
+/// drill. The key has a lease.
 pub fn stopped_fault_key(id: &str) -> LandbridgeKey {
     key(Area::Lock, &["stopped-faults", id])
 }

@@ -17,24 +17,25 @@ const LEASES_FOLDER: &str = "gateway-leases";
 /// Separates the Gateway name from the node name in the name of a Gateway's pod.
 const POD_INFIX: &str = ".gateway.";
 
-/// Names a record below [`RoutingKey::prefix`]. Each kind of record refers only to the kinds listed
-/// before it, and the keys sort in the same order.
+/// The store key of a certificate, Gateway or route record, below [`RoutingKey::prefix`]. The keys
+/// sort in that order, and each kind of record refers only to kinds that sort before it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RoutingKey {
-    /// [`Certificates`], such as `secret/shop/tls`.
+    /// The name of a [`Certificates`] record, such as `secret/shop/tls`.
     Certificates(String),
     Gateway(NamespacedName),
-    /// A [`Route`](super::Route), such as `HTTPRoute/shop/cart`.
+    /// The name of a [`Route`](super::Route) record, such as `HTTPRoute/shop/cart`.
     Route(String),
 }
 
-/// The working listeners of a Gateway, with those of its `ListenerSets`.
+/// A Gateway with its usable listeners, including the listeners of attached `ListenerSets`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Gateway {
     /// The name of the Service that has the Gateway's addresses, in the Gateway's namespace.
     pub service: String,
-    /// The listeners. No two listeners have the same port, transport protocol and host name.
+    /// The Gateway's listeners, each with a unique combination of port, transport protocol and host
+    /// name.
     pub listeners: Vec<Listener>,
     /// The name of the [`Certificates`] record that the Gateway presents to backends.
     #[serde(skip_serializing_if = "is_default")]
@@ -94,10 +95,10 @@ pub struct NodeGateways {
     pub is_ready: bool,
 }
 
-/// Says that the agent of a node runs and serves Gateways. The agent writes this key with a lease, and without a value.
+/// A leased store key without a value, which exists while a node's agent runs and serves Gateways.
 ///
-/// Without the key, nothing withdraws the [`NodeGateways`] of the node if its proxy dies. So another node stands by to take
-/// over its load balancer addresses.
+/// While the agent is down, nothing withdraws the node's [`NodeGateways`] record if its proxy dies.
+/// So when this key is missing, another node stands by to take over the load balancer addresses.
 #[derive(Clone, Copy, Debug)]
 pub struct GatewayLease;
 
@@ -142,7 +143,7 @@ impl Gateway {
         })
     }
 
-    /// Whether a name has the form of [`Gateway::pod`].
+    /// Whether `name` has the form of a pod name that represents a Gateway. See [`Gateway::pod`].
     pub fn is_pod(name: &NamespacedName) -> bool {
         name.name.as_str().contains(POD_INFIX)
     }
@@ -183,7 +184,7 @@ impl GatewayLease {
         folder(Area::Local, LEASES_FOLDER)
     }
 
-    /// Returns the node whose lease `key` is, or `None` for another key.
+    /// Extracts the node name from the store key of a Gateway lease. Returns `None` for other keys.
     pub fn node_of(key: &str) -> Option<ObjectName> {
         ObjectName::new(key.strip_prefix(Self::prefix().as_str())?).ok()
     }
