@@ -6,13 +6,14 @@
 //! ```
 //!
 //! Invariants:
-//! - Deterministic: the same commands in the same order create the same state on every member. Passwords come
-//!   as hashes, and tokens as text that the requesting member has generated.
+//! - Deterministic: the same commands in the same order create the same state on every member.
+//!   Commands therefore carry passwords that are already hashed, and token secrets that the
+//!   requesting member has already generated.
 //! - A refused command changes nothing and does not increase the revision.
 //! - Everything that is not granted is denied. A user with the role `root` may do everything.
 //!
-//! Rules and texts are etcd's (`server/auth/store.go`, `range_perm_cache.go`), including its quirks that
-//! clients can observe.
+//! The rules and error messages match etcd (`server/auth/store.go`, `range_perm_cache.go`),
+//! including the quirks that clients can observe.
 
 mod apply;
 mod command;
@@ -29,10 +30,11 @@ use bytes::Bytes;
 
 use crate::KeyRange;
 
-/// User and role that must exist before authentication can be enabled.
+/// The name of the administrator user and role. This user must exist and hold this role before
+/// authentication can be enabled.
 pub const ROOT: &str = "root";
 
-/// Users and roles, and whether authentication is enabled.
+/// The store's authentication state: all users and roles, and whether authentication is enabled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthStore {
     enabled: bool,
@@ -61,7 +63,7 @@ pub struct Role {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permission {
     pub kind: PermissionKind,
-    /// The first key of the range.
+    /// The first key of the range that the permission covers.
     pub key: Bytes,
     /// End of the range in etcd's form: empty for one key, one zero byte for no end.
     pub range_end: Bytes,
@@ -74,14 +76,14 @@ pub enum PermissionKind {
     /// Allows writing and deleting the keys in the range.
     Write,
     ReadWrite,
-    /// A number that etcd's API does not define. It is stored, and allows nothing.
+    /// A permission type that etcd's API does not define. It is stored, but allows nothing.
     Unknown(i32),
 }
 
-/// The permissions of all roles of a user.
+/// The combined permissions of all roles that are granted to a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EffectivePermissions {
-    /// The user may do everything.
+    /// Whether the user has the `root` role, which allows every operation.
     pub root: bool,
     /// Keys that the user may get and watch.
     pub read: KeySet,
@@ -101,10 +103,10 @@ impl Default for AuthStore {
 }
 
 impl AuthStore {
-    /// [`AuthStore::version`] while authentication is disabled.
+    /// The value that [`AuthStore::version`] returns while authentication is disabled.
     ///
-    /// It is never the revision of an enabled store, because the root user that enabling requires increases
-    /// the revision.
+    /// The auth revision never has this value while authentication is enabled, because enabling
+    /// requires a root user, and creating that user increases the revision.
     pub const OFF: u64 = 1;
 
     /// Restores exported users and roles.
@@ -132,7 +134,8 @@ impl AuthStore {
         self.revision
     }
 
-    /// The version of the permissions that requests are authorized with: the revision, or [`AuthStore::OFF`].
+    /// Returns the version of the permissions that requests are authorized against: the auth
+    /// revision, or [`AuthStore::OFF`] while authentication is disabled.
     pub fn version(&self) -> u64 {
         if self.enabled {
             self.revision
@@ -141,7 +144,8 @@ impl AuthStore {
         }
     }
 
-    /// Whether a request that was authorized at `version` must be authorized again.
+    /// Whether the permissions have changed since a request was authorized at `version`, so that
+    /// the request must be authorized again.
     ///
     /// Always false while authentication is disabled, and for version 0, which stands for requests that need
     /// no permissions.
@@ -189,7 +193,7 @@ impl AuthStore {
         }
     }
 
-    /// The permissions of all roles of a user. `None` if the user does not exist.
+    /// Returns the combined permissions of a user's roles, or `None` if the user does not exist.
     pub fn granted(&self, user: &str) -> Option<EffectivePermissions> {
         let user = self.user(user)?;
         let permissions = || {

@@ -22,9 +22,9 @@ pub(crate) const FIRST_REVISION: i64 = 2;
 pub(crate) struct Sweep {
     /// The next revision whose keys are checked for compacted versions to remove.
     next_revision: i64,
-    /// The number of changes in `next_revision` that have already been visited.
+    /// The number of changes in `next_revision` whose keys have already been compacted.
     visited_changes: usize,
-    /// The most recent compaction revision for which the removal is complete.
+    /// The most recent compaction revision whose obsolete versions have all been freed.
     completed_revision: i64,
 }
 
@@ -65,7 +65,10 @@ impl Store {
         Ok(())
     }
 
-    /// Removes invisible versions of at most `max_keys` keys from memory. Returns whether more are left.
+    /// Frees the compacted versions of at most `max_keys` keys. Returns whether work is left.
+    ///
+    /// Only keys that were changed can have obsolete versions, so this walks the change history up
+    /// to the compacted revision. `self.sweep` records where the next call resumes.
     pub fn compact_step(&mut self, max_keys: usize) -> bool {
         let compacted = self.compacted;
         let mut budget = max_keys;
@@ -73,26 +76,29 @@ impl Store {
             let revision = self.sweep.next_revision;
             let visited_changes = self.sweep.visited_changes;
             let changes = self.history.at(revision);
-            let events = changes
+            let unvisited_events = changes
                 .as_ref()
                 .and_then(|changes| changes.get(visited_changes..))
                 .unwrap_or_default();
 
-            let batch_len = events.len().min(budget);
-            for event in &events[..batch_len] {
+            let batch_len = unvisited_events.len().min(budget);
+            for event in &unvisited_events[..batch_len] {
                 self.compact_key(event.key());
             }
             // A revision without changes also uses up budget, so that the work per step is bounded.
             budget -= batch_len.max(1);
 
-            if batch_len < events.len() {
+            if batch_len < unvisited_events.len() {
+                // The budget ran out within this revision, so the next call resumes here.
                 self.sweep.visited_changes += batch_len;
             } else if revision < compacted {
+                // This revision is done and can no longer be watched, so free its history too.
                 drop(changes);
                 self.history.remove(revision);
                 self.sweep.next_revision = revision + 1;
                 self.sweep.visited_changes = 0;
             } else {
+                // The compaction is complete. The compacted revision stays watchable, so keep it.
                 self.sweep = Sweep::new(compacted);
             }
         }

@@ -1,4 +1,4 @@
-//! Errors of requests. Their texts are part of etcd's API, because clients compare them.
+//! Request errors. The error messages are part of etcd's API, because clients compare them.
 
 use crate::auth::AuthError;
 
@@ -44,7 +44,7 @@ pub enum StoreError {
     /// The store exceeds its quota, or did so and the alarm is still active.
     #[error("etcdserver: mvcc: database space exceeded")]
     NoSpace,
-    /// The data of the members differ, and the alarm is still active.
+    /// The cluster members hold different data, and the corruption alarm is still active.
     #[error("etcdserver: corrupt cluster")]
     Corrupt,
     /// A branch of a transaction changes a key twice.

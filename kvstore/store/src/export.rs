@@ -5,10 +5,11 @@
 //! ```
 //!
 //! Invariants:
-//! - The parts contain everything: the history since the compacted revision, old versions, tombstones, and
-//!   leases without keys. So a member that starts from a snapshot behaves exactly like the others.
-//! - The history is rebuilt from the versions, which contain their revision and sub revision. Versions and
-//!   history share memory again.
+//! - An export is complete: it has the history since the compacted revision, old versions,
+//!   tombstones, and leases without keys. A member that starts from a snapshot therefore behaves
+//!   exactly like the other members.
+//! - The history is rebuilt from the key versions, each of which records its revision and its index
+//!   within that revision. The rebuilt history shares its memory with the key index.
 //! - Compacted versions are left out, even if they are still in memory.
 
 use std::iter;
@@ -20,20 +21,20 @@ use crate::tree::Item;
 use crate::versions::Versions;
 use crate::{Event, KeyValue, LeaseId, Store};
 
-/// A part of an exported store. Parts come in the order of the variants.
+/// One record of a store snapshot. The header comes first, then the leases, then the key versions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StorePart {
-    /// The header, which is the first part and occurs exactly once.
+    /// The snapshot header, which comes first and occurs exactly once.
     Header {
         /// The compacted revision, or -1 before the first compaction.
         compacted: i64,
-        /// The current revision.
+        /// The store's revision at the time of the export.
         revision: i64,
     },
-    /// A lease. Leases are sorted by ID.
+    /// An exported lease. The leases in a snapshot are sorted by ID.
     Lease {
         id: LeaseId,
-        /// The granted time to live.
+        /// The time to live that the lease was granted, in seconds.
         ttl_seconds: i64,
     },
     /// A version of a key. Keys are sorted, and the versions of a key start with the oldest.
@@ -43,7 +44,7 @@ pub enum StorePart {
 /// Why a store cannot be rebuilt from the parts of a snapshot (header, leases and key versions).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BuildError {
-    /// The header is missing, invalid, repeated, or not the first part.
+    /// The snapshot header is missing, invalid, repeated, or not at the start.
     #[error("a store has exactly one header, as its first part")]
     MisplacedHeader,
     /// A lease or key version in the snapshot is out of order or occurs twice.
@@ -51,13 +52,13 @@ pub enum BuildError {
     OutOfOrder,
     #[error("a key has lease {lease:x}, which does not exist")]
     UnknownLease { lease: i64 },
-    /// Some changes of a revision are missing.
+    /// The snapshot lacks some or all of the changes that were made at a revision.
     #[error("the changes of revision {revision} are not complete")]
     UnknownVersion { revision: i64 },
 }
 
 impl Store {
-    /// Exports the store.
+    /// Exports the store for a snapshot: a header, then all leases, then all key versions.
     pub fn parts(&self) -> impl Iterator<Item = StorePart> {
         let header = StorePart::Header {
             compacted: self.compacted,
@@ -74,7 +75,7 @@ impl Store {
         iter::once(header).chain(leases).chain(versions)
     }
 
-    /// All versions that are not compacted, in the order of their keys and then of their revisions.
+    /// Returns all key versions that are not compacted, sorted by key and then by revision.
     pub fn versions(&self) -> impl Iterator<Item = &KeyValue> {
         self.keys
             .iter()
@@ -82,19 +83,19 @@ impl Store {
     }
 }
 
-/// Builds a store from its parts.
+/// Rebuilds a store from the header, leases and key versions of a snapshot.
 #[derive(Debug, Default)]
 pub struct StoreBuilder {
     store: Option<Store>,
-    /// The current revision, from the header.
+    /// The revision that the rebuilt store must reach, according to the snapshot header.
     revision: i64,
-    /// Versions of the key that is being added.
-    last: Option<Versions>,
+    /// The versions read so far of the most recent key, which is not in the store yet.
+    pending_key: Option<Versions>,
     /// The changes from which the history is rebuilt, not yet sorted by revision.
     changes: Vec<HistoryEntry>,
 }
 
-/// A change with its position in the history, decoded once so that sorting is cheap.
+/// A change to a key with its revision and sub revision, decoded once so that sorting is cheap.
 #[derive(Debug)]
 struct HistoryEntry {
     revision: i64,
@@ -111,7 +112,7 @@ impl StoreBuilder {
     /// being rebuilt.
     ///
     /// # Errors
-    /// [`BuildError`] if the part does not follow the previous ones. The builder cannot be used afterwards.
+    /// [`BuildError`] if the part is out of order or invalid. The builder cannot be used afterwards.
     pub fn add(&mut self, part: StorePart) -> Result<(), BuildError> {
         let Some(store) = &mut self.store else {
             return self.add_header(&part);
@@ -120,7 +121,7 @@ impl StoreBuilder {
         match part {
             StorePart::Header { .. } => Err(BuildError::MisplacedHeader),
             StorePart::Lease { id, ttl_seconds } => {
-                if self.last.is_some() || store.leases.last() >= Some(id) {
+                if self.pending_key.is_some() || store.leases.last() >= Some(id) {
                     return Err(BuildError::OutOfOrder);
                 }
                 store
@@ -132,7 +133,7 @@ impl StoreBuilder {
         }
     }
 
-    /// Returns the store after all parts were added.
+    /// Rebuilds the change history from the added key versions, and returns the finished store.
     ///
     /// # Errors
     /// [`BuildError`] if parts are missing.
@@ -140,27 +141,33 @@ impl StoreBuilder {
         self.finish_key()?;
         let mut store = self.store.ok_or(BuildError::MisplacedHeader)?;
 
+        // The snapshot is sorted by key, but the history needs the changes in the order in which
+        // they were made. The sub revision is the index of a change within its revision.
         self.changes
             .sort_unstable_by_key(|entry| (entry.revision, entry.sub_revision));
         let mut changes = self.changes.into_iter().peekable();
         for revision in store.revision() + 1..=self.revision {
+            let may_be_incomplete = revision == store.compacted;
             let mut events = Vec::new();
             while let Some(entry) = changes.next_if(|entry| entry.revision == revision) {
-                // The compacted revision may have gaps: etcd before 3.5.16 removes its deletions.
+                // Accept missing changes at the compacted revision, because etcd before 3.5.16
+                // drops the deletions of that revision.
                 let has_gap = usize::try_from(entry.sub_revision) != Ok(events.len());
-                if has_gap && revision != store.compacted {
+                if has_gap && !may_be_incomplete {
                     return Err(BuildError::UnknownVersion { revision });
                 }
                 events.push(entry.event);
             }
 
-            // A restore can raise the revision. Then the compacted revision has no changes.
-            if events.is_empty() && revision != store.compacted {
+            // Accept a compacted revision without changes, which results from a restore that
+            // raised the store's revision.
+            if events.is_empty() && !may_be_incomplete {
                 return Err(BuildError::UnknownVersion { revision });
             }
             store.history.push(Changes::new(events));
         }
 
+        // A leftover change is newer than the revision in the snapshot header, which is invalid.
         if changes.next().is_some() {
             Err(BuildError::OutOfOrder)
         } else {
@@ -168,7 +175,7 @@ impl StoreBuilder {
         }
     }
 
-    /// Creates the empty store from the first part, which must be a valid header.
+    /// Creates an empty store from the first part of a snapshot, which must be a valid header.
     fn add_header(&mut self, part: &StorePart) -> Result<(), BuildError> {
         let &StorePart::Header {
             compacted,
@@ -192,12 +199,14 @@ impl StoreBuilder {
         Ok(())
     }
 
+    /// Adds a key version from the snapshot. Versions arrive grouped by key, oldest first, and are
+    /// collected in `pending_key` until the next key starts.
     fn add_version(&mut self, event: Event) -> Result<(), BuildError> {
-        if self
-            .last
+        let starts_new_key = self
+            .pending_key
             .as_ref()
-            .is_some_and(|last| last.key() != event.key())
-        {
+            .is_some_and(|versions| versions.key() != event.key());
+        if starts_new_key {
             self.finish_key()?;
         }
         let Some(store) = &mut self.store else {
@@ -207,14 +216,15 @@ impl StoreBuilder {
         let version = event.key_value().clone();
         let revision = event.revision();
         store.size += size_of_version(&version);
-        match &mut self.last {
-            Some(last) if last.newest().mod_revision() >= revision => {
+        match &mut self.pending_key {
+            Some(versions) if versions.newest().mod_revision() >= revision => {
                 return Err(BuildError::OutOfOrder);
             }
-            Some(last) => last.push(version),
-            None => self.last = Some(Versions::new(version)),
+            Some(versions) => versions.push(version),
+            None => self.pending_key = Some(Versions::new(version)),
         }
 
+        // Versions from before the compacted revision cannot be watched, so the history omits them.
         if revision >= store.history.revisions().oldest {
             self.changes.push(HistoryEntry {
                 revision,
@@ -227,7 +237,7 @@ impl StoreBuilder {
 
     /// Moves the current key into the store once all of its versions have been added.
     fn finish_key(&mut self) -> Result<(), BuildError> {
-        let Some(versions) = self.last.take() else {
+        let Some(versions) = self.pending_key.take() else {
             return Ok(());
         };
         let Some(store) = &mut self.store else {

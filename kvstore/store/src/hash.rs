@@ -8,7 +8,7 @@ use crate::{KeyValue, RangeError, Store};
 /// Response of etcd's `HashKV`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashKv {
-    /// CRC-32C of all versions that are not compacted, up to the revision.
+    /// The CRC-32C of all key versions up to `hash_revision` that are not compacted.
     pub hash: u32,
     pub hash_revision: i64,
     /// The compacted revision, or -1 before the first compaction.
@@ -16,8 +16,8 @@ pub struct HashKv {
 }
 
 impl Store {
-    /// The checksum at `revision`. 0 is the current revision, and negative revisions have no keys, as in
-    /// etcd.
+    /// Returns the checksum of the store at `revision`. As in etcd, 0 means the current revision,
+    /// and a negative revision has no keys.
     ///
     /// Reads all versions, so use a clone of the store in order not to block writers.
     ///
@@ -61,19 +61,22 @@ impl Store {
         self.hash(revision, previous_compaction, none_is_kept)
     }
 
-    /// The checksum at `revision` of a store that is compacted to `compacted`.
+    /// Computes etcd's checksum of all key versions up to `revision`, as if the store were
+    /// compacted to revision `compacted`.
     ///
-    /// `includes_superseded` adds the versions up to `compacted` that are not current at
-    /// `revision`.
+    /// A version written at or before `compacted` is normally hashed only if it is still current at
+    /// `revision`. `includes_superseded` lifts that restriction, to reproduce a quirk of etcd.
     fn hash(&self, revision: i64, compacted: i64, includes_superseded: bool) -> HashKv {
         let mut entries = Vec::with_capacity(self.keys.count().items);
         for versions in self.keys.iter() {
             let current = versions.at(revision);
             for version in versions.kept(compacted) {
                 let mod_revision = version.mod_revision();
-                let is_kept = mod_revision > compacted
+                let is_after_compaction = mod_revision > compacted;
+                let is_kept = is_after_compaction
                     || includes_superseded
                     || current.is_some_and(|current| current.is_same(version));
+
                 // A deletion at the compacted revision is never hashed, because etcd before 3.5.16
                 // removed it.
                 let is_dropped_by_etcd = mod_revision == compacted && version.is_deletion();
@@ -87,7 +90,8 @@ impl Store {
             }
         }
 
-        // etcd hashes the name of its `key` bucket, then the entries in revision order.
+        // Hash in the same order as etcd: the name of its `key` bucket, then the key versions by
+        // revision.
         entries.sort_unstable_by_key(|entry| (entry.revision, entry.sub_revision));
         let mut hash = crc32c::crc32c(b"key");
         for entry in entries {
@@ -102,7 +106,7 @@ impl Store {
     }
 }
 
-/// A version to hash, with its position in the history decoded once so that sorting is cheap.
+/// A key version to hash, with its revision and sub revision decoded once so that sorting is cheap.
 struct HashEntry<'a> {
     revision: i64,
     sub_revision: u32,
@@ -112,7 +116,7 @@ struct HashEntry<'a> {
 impl HashEntry<'_> {
     /// Extends `hash` with the key and the value that etcd stores on disk for this version.
     fn append_to(&self, hash: u32) -> u32 {
-        // The key is `<revision>_<sub revision>`, followed by `t` for a tombstone.
+        // etcd's on-disk key is `<revision>_<sub revision>`, followed by `t` for a tombstone.
         let mut tombstone_key = [0; 18];
         tombstone_key[..8].copy_from_slice(&self.revision.to_be_bytes());
         tombstone_key[8] = b'_';

@@ -1,12 +1,13 @@
-//! The history of changes, for watches.
+//! The history of changes to keys, ordered by revision, from which watches read their events.
 //!
 //! ```text
 //! compacted, not removed yet ─► oldest … full chunks … ─► tail, not full ─► newest
 //! ```
 //!
 //! Invariants:
-//! - Every revision from the oldest to the newest has its changes, in order.
-//! - Cloning is cheap, because chunks are shared. The next change copies only the tail.
+//! - The history holds the changes of every revision from the oldest to the newest, without gaps.
+//! - Revisions are stored in fixed-size chunks that clones share, so cloning is cheap. The next
+//!   change copies only the last chunk, the tail.
 
 mod chunk;
 
@@ -19,7 +20,7 @@ use chunk::{CHUNK_LEN, CHUNK_REVISIONS, Chunk};
 use crate::tree::Tree;
 use crate::{KeyRange, KeyValue};
 
-/// A change of a key: the new version, which is shared with the index. Cheap to clone.
+/// A put or deletion of a key. It shares the new version with the key index, so cloning is cheap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event(KeyValue);
 
@@ -29,8 +30,8 @@ impl Event {
         Self(version)
     }
 
-    /// The new version, or `None` if the key was deleted. Its create and mod revisions are equal if the put
-    /// created the key.
+    /// Returns the key version that a put wrote, or `None` for a deletion. If the put created the
+    /// key, the version's create revision equals its mod revision.
     pub fn put(&self) -> Option<&KeyValue> {
         if self.is_deletion() {
             None
@@ -66,7 +67,7 @@ pub struct Revisions {
     pub newest: i64,
 }
 
-/// The changes of one revision. A single change needs no allocation besides the shared version.
+/// The puts and deletions that were made at one revision. A single change is stored inline.
 #[derive(Clone, Debug)]
 pub struct Changes(Events);
 
@@ -133,7 +134,7 @@ impl History {
         }
     }
 
-    /// Adds the next revision.
+    /// Appends `changes` to the history as the next revision.
     pub(crate) fn push(&mut self, changes: Changes) {
         let tail = Arc::make_mut(&mut self.tail);
         tail.push(changes);
@@ -150,7 +151,7 @@ impl History {
         }
     }
 
-    /// The changes of each revision, starting with `first`.
+    /// Iterates over the changes of each revision, from revision `first` onwards.
     pub(crate) fn since(&self, first: i64) -> impl Iterator<Item = &[Event]> {
         let first = first.max(self.oldest);
         self.chunks(first)
@@ -160,39 +161,42 @@ impl History {
 
     /// Returns the net change in the number of keys in `range` since `revision`.
     ///
-    /// Gives up and returns `None` if that takes more than `max_visits` comparisons.
+    /// The history is stored in chunks of consecutive revisions. A chunk with a key index is
+    /// counted by binary search, and any other chunk is scanned. Returns `None` if the range is
+    /// empty or a scan exceeds the total budget of `max_comparisons` key comparisons.
     pub(crate) fn growth_since(
         &self,
         revision: i64,
         range: &KeyRange,
-        max_visits: usize,
+        max_comparisons: usize,
     ) -> Option<i64> {
-        // Comparisons for the two binary searches in a chunk.
+        // The number of key comparisons needed to find both ends of the range in a chunk's index.
         const COMPARISONS_PER_CHUNK: usize = 2 * CHUNK_LEN.ilog2() as usize;
 
         let bounds = range.bounds()?;
-        let first = revision + 1;
-        let mut visited = 0;
+        let first_revision = revision + 1;
+        let mut comparisons = 0;
         let mut growth = 0;
-        for chunk in self.chunks(first) {
+        for chunk in self.chunks(first_revision) {
             // The key index of a chunk can be used only if the whole chunk is after `revision`.
-            if chunk.first() >= first
+            if chunk.first() >= first_revision
                 && let Some(chunk_growth) = chunk.growth(bounds)
             {
-                visited += COMPARISONS_PER_CHUNK;
+                comparisons += COMPARISONS_PER_CHUNK;
                 growth += chunk_growth;
                 continue;
             }
 
-            if visited > max_visits {
+            // Without a usable index, scan the revisions that create or delete a key.
+            if comparisons > max_comparisons {
                 return None;
             }
             for event in chunk
-                .key_count_changes_since(first)
+                .key_count_changes_since(first_revision)
                 .flat_map(|changes| &**changes)
             {
-                visited += 1;
-                if visited > max_visits {
+                comparisons += 1;
+                if comparisons > max_comparisons {
                     return None;
                 }
                 if range.contains(event.key()) {
@@ -203,12 +207,13 @@ impl History {
         Some(growth)
     }
 
-    /// Makes everything before `revision` invisible. [`History::remove`] removes it from memory later.
+    /// Hides the history before `revision` from watches. [`History::remove`] frees the memory later.
     pub(crate) fn hide_before(&mut self, revision: i64) {
         self.oldest = self.oldest.max(revision);
     }
 
-    /// The changes of a revision, unless they were removed. A compacted revision may still have them.
+    /// Returns the changes made at `revision`. The changes of a compacted revision remain available
+    /// until they are removed from memory.
     pub(crate) fn at(&self, revision: i64) -> Option<Changes> {
         let chunk = self
             .chunks(revision)
@@ -232,12 +237,12 @@ impl History {
                 remove(chunk);
                 (crate::tree::Change::Keep, ())
             }
-            // This was the last revision of the chunk.
+            // Drop the whole history chunk once its last revision is removed.
             _ => (crate::tree::Change::Remove, ()),
         });
     }
 
-    /// The chunks, starting with the one that contains revision `first`.
+    /// Iterates over the chunks of the history, from the chunk that contains revision `first`.
     fn chunks(&self, first: i64) -> impl Iterator<Item = &Chunk> {
         let lower_bound = first.saturating_sub(CHUNK_REVISIONS);
         let full = self

@@ -1,4 +1,4 @@
-//! Ranges of keys, in etcd's form.
+//! Key ranges, as the `key` and `range_end` fields of etcd requests describe them.
 
 use std::ops::Bound;
 
@@ -12,16 +12,18 @@ type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 /// A range of keys, as etcd's `key` and `range_end` describe it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyRange {
-    /// One key.
+    /// A range that contains exactly one key.
     Single(Bytes),
-    /// From the first key, inclusive, to the second, exclusive. Empty if the end is not above the start.
+    /// The keys from a start key (inclusive) to an end key (exclusive). The range is empty unless
+    /// the end sorts after the start.
     Between(Bytes, Bytes),
-    /// This key and all above it.
+    /// An open-ended range: the given key and all keys that sort after it.
     From(Bytes),
 }
 
 impl KeyRange {
-    /// Parses etcd's form: an empty end means one key, and an end of one zero byte means no end.
+    /// Builds a range from the `key` and `range_end` of an etcd request. An empty `range_end`
+    /// selects a single key, and a single zero byte selects all keys from `key` onwards.
     pub fn new(key: Bytes, range_end: Bytes) -> Self {
         match &range_end[..] {
             [] => Self::Single(key),
@@ -30,11 +32,11 @@ impl KeyRange {
         }
     }
 
-    /// All keys with `prefix`.
+    /// Returns the range of all keys that start with `prefix`.
     pub fn prefix(prefix: &[u8]) -> Self {
         let start = Bytes::copy_from_slice(prefix);
-        // The first key above the range: increment the last byte that is not 0xff, and drop the bytes after
-        // it.
+        // To find the first key after all keys with the prefix, increment the last byte that is not
+        // 0xff and drop the bytes after it.
         match prefix.iter().rposition(|byte| *byte < 0xff) {
             Some(last) => {
                 let mut end = prefix[..=last].to_vec();
@@ -58,7 +60,7 @@ impl KeyRange {
         matches!(self, Self::Between(start, end) if start >= end)
     }
 
-    /// Bounds for an ordered map. `None` if the range is empty.
+    /// Returns the range as bounds for a lookup in an ordered map, or `None` if the range is empty.
     pub(crate) fn bounds(&self) -> Option<Bounds<'_>> {
         match self {
             Self::Single(key) => Some((Bound::Included(key), Bound::Included(key))),

@@ -30,21 +30,22 @@ pub struct Fields<'a> {
     pub key: &'a [u8],
     /// Revision of the put that created the key; 0 in a deletion.
     pub create_revision: i64,
-    /// Revision of the change that made this version.
+    /// The revision of the put or deletion that produced this version of the key.
     pub mod_revision: i64,
     /// Number of puts since the key was created, starting with 1; 0 in a deletion.
     pub version: i64,
-    /// The value, which may be empty.
+    /// The value stored under the key, which may be empty.
     pub value: &'a [u8],
     pub lease: Option<LeaseId>,
 }
 
-/// Bytes that are not the canonical encoding of a key and its value.
+/// The error for bytes that are not the canonical encoding of an `mvccpb.KeyValue` message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a key and its value as etcd encodes them")]
 pub struct InvalidKeyValue;
 
-/// Marks a sub revision. No encoded message starts with this byte, because there is no field 0.
+/// The first byte of an encoded key version that is prefixed with its sub revision (the index of
+/// the change within its revision). No protobuf message starts with 0, because there is no field 0.
 const SUB_REVISION: u8 = 0;
 /// Length in bytes of the optional prefix of an encoded key version: a marker byte and the index of
 /// the change within its revision.
@@ -58,7 +59,7 @@ impl KeyValue {
     /// Encodes a version. `sub_revision` is the zero-based index of the change within its revision.
     pub fn with_sub_revision(fields: &Fields<'_>, sub_revision: u32) -> Self {
         let prefix_len = if sub_revision == 0 { 0 } else { PREFIX_LEN };
-        // Encoded in place, so that there is only one allocation.
+        // Encode directly into the `Arc`, so that a key version needs only one allocation.
         let mut bytes: Arc<[u8]> =
             std::iter::repeat_n(0, prefix_len + wire::encoded_len(fields)).collect();
         if let Some(bytes) = Arc::get_mut(&mut bytes) {
@@ -88,7 +89,8 @@ impl KeyValue {
         Ok(Self(bytes.into()))
     }
 
-    /// Restores a version from [`KeyValue::stored_by_etcd`].
+    /// Restores a key version from the bytes that etcd stores on disk
+    /// ([`KeyValue::stored_by_etcd`]).
     ///
     /// # Errors
     /// [`InvalidKeyValue`] if `stored` is not in canonical form, or belongs to another revision.
@@ -122,7 +124,7 @@ impl KeyValue {
         byte(0) ^ byte(40)
     }
 
-    /// The encoded `mvccpb.KeyValue`.
+    /// Returns this key version as an encoded `mvccpb.KeyValue` protobuf message.
     pub fn encoded(&self) -> &[u8] {
         match self.0.first() {
             Some(&SUB_REVISION) => self.0.get(PREFIX_LEN..).unwrap_or_default(),
@@ -130,7 +132,7 @@ impl KeyValue {
         }
     }
 
-    /// Index of the change within its revision.
+    /// Returns the zero-based index of this change among the changes made at the same revision.
     pub fn sub_revision(&self) -> u32 {
         match *self.0 {
             [SUB_REVISION, a, b, c, d, ..] => u32::from_be_bytes([a, b, c, d]),
@@ -138,7 +140,7 @@ impl KeyValue {
         }
     }
 
-    /// Decodes all fields at once.
+    /// Decodes the key, the value and all metadata at once.
     pub fn fields(&self) -> Fields<'_> {
         wire::fields(self.encoded())
     }
@@ -197,7 +199,7 @@ impl KeyValue {
     }
 }
 
-/// Equality ignores the sub revision, which clients do not see.
+/// Compares only what clients see, and so ignores the index of a change within its revision.
 impl PartialEq for KeyValue {
     fn eq(&self, other: &Self) -> bool {
         self.encoded() == other.encoded()

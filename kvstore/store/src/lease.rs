@@ -13,12 +13,14 @@ use crate::{KeyValue, StoreError};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LeaseId(NonZeroI64);
 
-/// 0 is not a lease ID.
+/// The error for a lease ID of 0, which etcd's API reserves for "no lease".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("0 is not a lease ID, it means no lease")]
 pub struct InvalidLeaseId;
 
 impl LeaseId {
+    /// Creates a lease ID from its number in etcd's API.
+    ///
     /// # Errors
     /// [`InvalidLeaseId`] for 0.
     pub fn new(id: i64) -> Result<Self, InvalidLeaseId> {
@@ -30,7 +32,7 @@ impl LeaseId {
     }
 }
 
-/// A key of a lease. It shares the key's current version, so that the key is stored once.
+/// A key that is attached to a lease. It points to the key's current version instead of a copy.
 #[derive(Clone, Debug)]
 pub(crate) struct AttachedKey(KeyValue);
 
@@ -137,7 +139,8 @@ impl Leases {
         self.0.get(&id)?.keys.range(bounds).next().map(Item::key)
     }
 
-    /// Updates the leases after a put replaced version `previous` with `current`.
+    /// Moves a key from its old lease to its new lease after a put replaced version `previous` with
+    /// `current`.
     pub(crate) fn put(&mut self, previous: Option<&KeyValue>, current: &KeyValue) {
         let old_lease = previous.and_then(KeyValue::lease);
         let new_lease = current.lease();

@@ -1,4 +1,4 @@
-//! Expiry of leases, in the leader's monotonic time. Not replicated.
+//! Tracks when leases expire, using the leader's monotonic clock. This state is not replicated.
 //!
 //! A lease lives at least for its time to live, and longer after a change of leaders: the new leader does not
 //! know when the lease was last renewed, so it gives it the full time again (etcd `server/lease/lessor.go`).
@@ -12,7 +12,7 @@ use crate::{LeaseId, StoreError};
 /// The longest time to live that etcd grants, in seconds.
 const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 
-/// The time to live for a request of `requested` seconds, with a lower limit of `minimum` seconds.
+/// Returns the time to live to grant a lease: `requested` seconds, but at least `minimum` seconds.
 ///
 /// # Errors
 /// [`StoreError::TtlTooLarge`] above 9,000,000,000 s.
@@ -24,7 +24,7 @@ pub fn granted_ttl_seconds(requested: i64, minimum: i64) -> Result<i64, StoreErr
     }
 }
 
-/// Deadlines of all leases, on the leader.
+/// The expiry deadlines of all leases, which only the leader tracks.
 #[derive(Clone, Debug, Default)]
 pub struct LeaseClock {
     leases: BTreeMap<LeaseId, Timer>,
@@ -38,11 +38,11 @@ struct Timer {
 }
 
 impl LeaseClock {
-    /// The clock of a member that becomes the leader at `now`.
+    /// Starts tracking lease expiry on a member that becomes the leader at `now`.
     ///
-    /// Each of `leases`, with its time to live in seconds, gets its full time plus `extension`, the election
-    /// timeout. Until that has passed, the previous leader may not know that it was replaced, and may renew
-    /// leases.
+    /// `leases` yields each lease with its time to live in seconds. A lease expires after its full
+    /// time to live plus `extension`, the election timeout. During that timeout, the previous
+    /// leader may not know that it was replaced, and may still renew leases.
     pub fn start(
         now: Instant,
         extension: Duration,
@@ -94,13 +94,13 @@ impl LeaseClock {
         due.take(max).map(|(_, id)| *id).collect()
     }
 
-    /// When the next lease expires.
+    /// Returns the time at which the next lease expires, or `None` if there are no leases.
     pub fn next_deadline(&self) -> Option<Instant> {
         self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 
     fn set(&mut self, now: Instant, id: LeaseId, ttl: Duration) {
-        // Keeps the deadline within the range of `Instant`.
+        // Cap the time to live, so that computing the deadline cannot overflow `Instant`.
         const CENTURY: Duration = Duration::from_hours(100 * 365 * 24);
         let deadline = now + ttl.min(CENTURY);
         self.leases.insert(id, Timer { ttl, deadline });

@@ -17,7 +17,8 @@
 //!   (`tree`). Long reads use a clone.
 //! - Compacted data is invisible at once, even while it is still in memory ([`Store::compact_step`]).
 //!
-//! Semantics and error texts are etcd's (its API reference, `server/storage/mvcc`, `server/etcdserver/txn`).
+//! Semantics and error messages match etcd (see its API reference, `server/storage/mvcc` and
+//! `server/etcdserver/txn`).
 
 pub mod auth;
 mod compact;

@@ -1,4 +1,4 @@
-//! Range reads.
+//! Implements etcd's `Range` request, which reads keys at the current or a past revision.
 
 use std::cmp::Ordering;
 
@@ -6,13 +6,13 @@ use crate::tree::{Bounds, Iter};
 use crate::versions::Versions;
 use crate::{Event, KeyRange, KeyValue, RangeError, Store, StoreError, history};
 
-/// Reads keys at a revision.
+/// A request to read a range of keys at the current or a past revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeRequest {
     pub range: KeyRange,
     /// The revision to read at. Zero or a negative value means the current revision.
     pub revision: i64,
-    /// Maximum number of keys; 0 and below mean no limit.
+    /// The maximum number of keys to return. Zero or a negative value means no limit.
     pub limit: i64,
     /// The sort order of the result. `None` sorts by key in ascending order.
     pub sort: Option<(SortTarget, SortOrder)>,
@@ -50,7 +50,8 @@ pub struct RangeResponse {
     /// The matching keys. Values are included even with `keys_only`; the caller omits them when it
     /// encodes the response.
     pub kvs: Vec<KeyValue>,
-    /// Number of keys in the range at that revision, regardless of the limit and revision bounds.
+    /// The total number of keys in the range at the requested revision, regardless of the request's
+    /// limit and revision filters.
     pub count: i64,
     /// Whether more keys matched than the limit of the request allowed the response to contain.
     pub more: bool,
@@ -88,7 +89,8 @@ impl RangeRequest {
         )
     }
 
-    /// Whether the first keys in key order are also the first keys of the response.
+    /// Whether the response lists keys in ascending order without filtering by revision, so that
+    /// reading can stop at the limit.
     fn keeps_key_order(&self) -> bool {
         use SortOrder::{Ascending, AscendingAfterLimit};
         matches!(
@@ -97,7 +99,7 @@ impl RangeRequest {
         ) && self.has_no_bounds()
     }
 
-    /// Whether there are no bounds on revisions.
+    /// Whether the request filters neither by mod revision nor by create revision.
     fn has_no_bounds(&self) -> bool {
         let bounds = [
             self.min_mod_revision,
@@ -110,6 +112,8 @@ impl RangeRequest {
 
     /// Builds the response to a request that filters by revision or does not sort by ascending key.
     fn filter_and_sort(&self, keys: Keys<'_>, limit: usize) -> RangeResponse {
+        // If the request has a sort target but no sort order, etcd sorts only the first `limit + 1`
+        // keys. The extra key shows whether the response is truncated.
         let limits_before_sorting =
             matches!(self.sort, Some((_, SortOrder::AscendingAfterLimit))) && self.has_no_bounds();
         let max_sorted_keys = if limits_before_sorting {
@@ -118,7 +122,8 @@ impl RangeRequest {
             usize::MAX
         };
 
-        // The count covers all keys in the range, regardless of the limit and revision bounds.
+        // Keep iterating after the limit, because the response reports the total number of keys in
+        // the range, including keys that are filtered out.
         let mut count = 0;
         let mut kvs: Vec<KeyValue> = Vec::new();
         for kv in keys {
@@ -170,7 +175,8 @@ impl Store {
         Ok(self.range_checked(request, &[]))
     }
 
-    /// Checks the parts of a range request that depend on the state. A request that passes cannot fail.
+    /// Checks that the requested revision is neither compacted nor in the future. A range request
+    /// that passes this check cannot fail.
     pub(crate) fn check_range(&self, request: &RangeRequest) -> Result<(), RangeError> {
         if request.revision > self.revision() {
             return Err(RangeError::Future);
@@ -187,6 +193,8 @@ impl Store {
         let Some(bounds) = request.range.bounds() else {
             return RangeResponse::default();
         };
+
+        // `None` stands for the current revision.
         let revision = (request.revision > 0).then_some(request.revision);
         if request.count_only {
             let count = count_to_i64(self.count_at(&request.range, bounds, revision, pending));
@@ -205,6 +213,8 @@ impl Store {
             return request.filter_and_sort(keys, limit);
         }
 
+        // The index is already in response order, so stop reading at the limit. The total number of
+        // keys then needs a separate count only if the limit was reached.
         let kvs: Vec<KeyValue> = keys.take(limit).cloned().collect();
         let count = if kvs.len() < limit {
             kvs.len()
@@ -218,10 +228,10 @@ impl Store {
         }
     }
 
-    /// The keys of a range at `revision`, or at the current revision.
+    /// Iterates over the keys within `bounds` that existed at `revision` (or exist now, if `None`).
     fn keys_at(&self, bounds: Bounds<'_, [u8]>, revision: Option<i64>) -> Keys<'_> {
         match revision {
-            // Keys that are deleted now may have existed then, so dead subtrees cannot be skipped.
+            // A key that is deleted now may have existed at `revision`, so visit deleted keys too.
             Some(revision) => Keys::At(self.keys.range(bounds), revision),
             None => Keys::Current(self.keys.live(bounds)),
         }
@@ -255,10 +265,10 @@ impl Store {
 }
 
 fn count_to_i64(count: usize) -> i64 {
-    i64::try_from(count).expect("there is less memory than numbers")
+    i64::try_from(count).expect("the key count fits in an i64")
 }
 
-/// Keys of a range in order.
+/// An iterator over the keys of a range in ascending order, at the current or a past revision.
 enum Keys<'a> {
     Current(Iter<'a, Versions>),
     At(Iter<'a, Versions>, i64),

@@ -3,9 +3,9 @@
 use crate::{BuildError, Event, Store, StoreBuilder, StorePart};
 
 impl Store {
-    /// Returns the same keys and leases at a later revision, without any history.
+    /// Returns a store with the same keys and leases at a later revision, without any history.
     ///
-    /// Clients that have watched the lost revisions get a compaction error and list again.
+    /// Clients that watch from an earlier revision receive a compaction error and list again.
     ///
     /// # Errors
     /// [`BuildError`] if `revision` is not later than the current one.

@@ -9,10 +9,10 @@ use crate::tree::{Change, Item, Tree};
 use crate::versions::Versions;
 use crate::{Fields, KeyRange, KeyValue, StoreError};
 
-/// Keys with their versions, leases, and the history of changes.
+/// A multi-version key-value store with leases and a history of changes.
 ///
-/// A new store has revision 1, and its first write is revision 2. Cloning is cheap: clones share all nodes,
-/// and a change copies only some kilobytes.
+/// A new store has revision 1, and its first write is revision 2. Cloning is cheap: clones share
+/// all tree nodes, and a change copies only a few kilobytes.
 #[derive(Clone, Debug)]
 pub struct Store {
     pub(crate) keys: Tree<Versions>,
@@ -28,14 +28,14 @@ pub struct Store {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PutRequest {
-    /// The key, which must not be empty.
+    /// The key to write, which must not be empty.
     pub key: Bytes,
     pub value: Bytes,
     /// The lease that the key is attached to. `None` detaches it.
     pub lease: Option<LeaseId>,
-    /// Keep the current value. `value` must be empty.
+    /// Whether the put keeps the key's current value. If set, `value` must be empty.
     pub ignore_value: bool,
-    /// Keep the current lease. `lease` must be `None`.
+    /// Whether the put keeps the key's current lease. If set, `lease` must be `None`.
     pub ignore_lease: bool,
     /// Return the previous version of the key.
     pub prev_kv: bool,
@@ -43,14 +43,14 @@ pub struct PutRequest {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PutResponse {
-    /// The previous version, if it was requested and the key existed.
+    /// The version of the key before the put, if the request asked for it and the key existed.
     pub prev_kv: Option<KeyValue>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeleteRequest {
     pub range: KeyRange,
-    /// Return the deleted keys.
+    /// Whether the response includes the deleted keys and their values.
     pub prev_kv: bool,
 }
 
@@ -58,7 +58,7 @@ pub struct DeleteRequest {
 pub struct DeleteResponse {
     /// Number of deleted keys.
     pub deleted: i64,
-    /// The deleted keys, if they were requested.
+    /// The deleted keys and their values, if the request set `prev_kv`.
     pub prev_kvs: Vec<KeyValue>,
 }
 
@@ -96,7 +96,8 @@ impl Store {
         self.history.revisions()
     }
 
-    /// The changes of a revision in order. `None` if it is compacted or in the future.
+    /// Returns the changes made at `revision` in order, or `None` if the revision is compacted or
+    /// in the future.
     pub fn changes_at(&self, revision: i64) -> Option<Changes> {
         if revision < self.history.revisions().oldest {
             None
@@ -119,7 +120,7 @@ impl Store {
         Ok(response)
     }
 
-    /// Deletes keys. Without any key in the range, the revision does not change.
+    /// Deletes the keys in a range. If no key matches, the store's revision does not change.
     ///
     /// # Errors
     /// [`StoreError`] if the request is refused. The store is then unchanged.
@@ -159,17 +160,17 @@ impl Store {
         self.leases.ids()
     }
 
-    /// Granted time to live in seconds.
+    /// Returns a lease's granted time to live in seconds, or `None` if the lease does not exist.
     pub fn lease_ttl_seconds(&self, id: LeaseId) -> Option<i64> {
         self.leases.ttl_seconds(id)
     }
 
-    /// Keys of a lease in order. Empty if it does not exist.
+    /// Returns the keys attached to a lease in order, or nothing if the lease does not exist.
     pub fn lease_keys(&self, id: LeaseId) -> impl Iterator<Item = &[u8]> {
         self.leases.keys(id)
     }
 
-    /// The first key of a lease that is not below `from`.
+    /// Returns the first key attached to the lease that sorts at or after `from`.
     pub fn lease_key_from(&self, id: LeaseId, from: &[u8]) -> Option<&[u8]> {
         self.leases.key_from(id, from)
     }
@@ -187,13 +188,13 @@ impl Store {
         self.keys.get(key).and_then(Versions::current)
     }
 
-    /// Checks the parts of a put that depend on the state. A put that passes cannot fail.
+    /// Checks that the lease and the key that a put relies on exist. A put that passes cannot fail.
     pub(crate) fn check_put(&self, request: &PutRequest) -> Result<(), StoreError> {
         self.check_put_lease(request)?;
         self.check_put_key(request)
     }
 
-    /// Checks that the lease exists.
+    /// Checks that the lease to which a put attaches its key exists.
     pub(crate) fn check_put_lease(&self, request: &PutRequest) -> Result<(), StoreError> {
         let is_lease_missing = request
             .lease
@@ -217,7 +218,7 @@ impl Store {
 }
 
 impl PutRequest {
-    /// Checks the parts of a put that do not depend on the state.
+    /// Checks that the put request is well-formed, regardless of the store's contents.
     ///
     /// # Errors
     /// Fails if the key is empty, or if the put combines a value with `ignore_value` or a lease
@@ -261,7 +262,7 @@ impl PutRequest {
 }
 
 impl DeleteRequest {
-    /// Checks the parts of a deletion that do not depend on the state.
+    /// Checks that the delete request is well-formed, regardless of the store's contents.
     pub(crate) fn validate(&self) -> Result<(), StoreError> {
         self.range.validate()
     }
@@ -334,6 +335,7 @@ impl<'a> Write<'a> {
         }
     }
 
+    /// Deletes all keys in the request's range and detaches them from their leases.
     pub(crate) fn delete(&mut self, request: &DeleteRequest) -> DeleteResponse {
         let Some(bounds) = request.range.bounds() else {
             return DeleteResponse::default();
@@ -346,21 +348,10 @@ impl<'a> Write<'a> {
             .map(|versions| versions.newest().clone())
             .collect();
         self.delete_keys(deleted_kvs.iter().map(KeyValue::key));
-
-        let mut leased_kvs: Vec<(LeaseId, &KeyValue)> = deleted_kvs
-            .iter()
-            .filter_map(|kv| Some((kv.lease()?, kv)))
-            .collect();
-        // A stable sort, so that keys of one lease stay in order.
-        leased_kvs.sort_by_key(|(lease, _)| *lease);
-        for kvs in leased_kvs.chunk_by(|(left, _), (right, _)| left == right) {
-            self.store
-                .leases
-                .detach(kvs[0].0, kvs.iter().map(|(_, kv)| kv.key()));
-        }
+        self.detach_from_leases(&deleted_kvs);
 
         DeleteResponse {
-            deleted: i64::try_from(deleted_kvs.len()).expect("there is less memory than numbers"),
+            deleted: i64::try_from(deleted_kvs.len()).expect("the key count fits in an i64"),
             prev_kvs: if request.prev_kv {
                 deleted_kvs
             } else {
@@ -369,7 +360,25 @@ impl<'a> Write<'a> {
         }
     }
 
-    /// Deletes existing keys. `keys` has to be sorted.
+    /// Detaches deleted keys from their leases, in one batch per lease. `deleted_kvs` must be
+    /// sorted by key.
+    fn detach_from_leases(&mut self, deleted_kvs: &[KeyValue]) {
+        let mut leased_kvs: Vec<(LeaseId, &KeyValue)> = deleted_kvs
+            .iter()
+            .filter_map(|kv| Some((kv.lease()?, kv)))
+            .collect();
+
+        // Use a stable sort, so that the keys of each lease stay sorted.
+        leased_kvs.sort_by_key(|(lease, _)| *lease);
+        for batch in leased_kvs.chunk_by(|(left, _), (right, _)| left == right) {
+            let (lease, _) = batch[0];
+            self.store
+                .leases
+                .detach(lease, batch.iter().map(|(_, kv)| kv.key()));
+        }
+    }
+
+    /// Records a deletion for each of `keys`, which must exist and be sorted.
     fn delete_keys<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) {
         let Self {
             store: Store {
@@ -387,7 +396,7 @@ impl<'a> Write<'a> {
         });
     }
 
-    /// The index of the next change within the revision.
+    /// Returns the index that the next change will have among the changes of this revision.
     fn sub_revision(&self) -> u32 {
         sub_revision(&self.events)
     }
@@ -401,10 +410,10 @@ impl<'a> Write<'a> {
 }
 
 fn sub_revision(events: &[Event]) -> u32 {
-    u32::try_from(events.len()).expect("there is less memory than numbers")
+    u32::try_from(events.len()).expect("the number of changes in a revision fits in a u32")
 }
 
-/// How much a version adds to [`Store::size_bytes`].
+/// Returns the number of bytes that a key version adds to [`Store::size_bytes`].
 pub(crate) fn size_of_version(version: &KeyValue) -> u64 {
     /// Estimated bytes per version for its pointers in the index and history, and its key entry.
     const OVERHEAD: usize = 64;

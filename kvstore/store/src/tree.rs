@@ -1,4 +1,5 @@
-//! A persistent B+ tree that counts its items: the index of keys, the leases and their keys, and the history.
+//! A persistent (copy-on-write) B+ tree that counts its items. It stores the key index, the leases
+//! with their keys, and the history. An item is "live" unless it stands for a deleted key.
 //!
 //! ```text
 //! Tree ─► Inner: separators, and children with the number of (items, live items) below them
@@ -10,8 +11,8 @@
 //! - Clones share nodes. A change copies the nodes on its path, so a clone never changes.
 //! - All leaves have the same depth. Only the root can be empty, and a node has at most [`NODE_LEN`] items or
 //!   children.
-//! - The counts of a child are those of its leaves. So counting a range, and skipping a range without live
-//!   items, takes O(log n).
+//! - An inner node stores the number of items below each child. Counting a range, and skipping a
+//!   range without live items, therefore take O(log n).
 //! - Each key in a child's subtree is greater than or equal to the separator on the child's left,
 //!   and less than the separator on its right.
 
@@ -35,7 +36,7 @@ use node::Node;
 /// copy-on-write is cheap.
 const NODE_LEN: usize = 64;
 
-/// An item of a tree.
+/// A value that can be stored in a [`Tree`], which orders the values by their keys.
 pub(crate) trait Item: Clone {
     type Key: Ord + ?Sized;
     /// The type of the keys that separate adjacent children of an inner tree node.
@@ -44,7 +45,7 @@ pub(crate) trait Item: Clone {
     /// Returns the item's key, which must not change while the item is in a tree.
     fn key(&self) -> &Self::Key;
 
-    /// Whether the item counts as live. A deleted key is an item that is not live.
+    /// Whether the item is live. A deleted key stays in the tree for its history, but is not live.
     fn is_live(&self) -> bool {
         true
     }
@@ -57,7 +58,7 @@ pub(crate) type Bounds<'a, K> = (Bound<&'a K>, Bound<&'a K>);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Count {
-    /// The number of items, whether live or not.
+    /// The number of tree items, including items that stand for deleted keys.
     pub(crate) items: usize,
     pub(crate) live: usize,
 }
@@ -85,7 +86,7 @@ impl std::ops::Add for Count {
 impl std::ops::Sub for Count {
     type Output = Self;
 
-    /// Saturates at 0, because the bounds of a range may be inverted.
+    /// Subtracts item counts, saturating at 0 because the bounds of a key range may be inverted.
     fn sub(self, other: Self) -> Self {
         Self {
             items: self.items.saturating_sub(other.items),
@@ -100,7 +101,7 @@ impl std::iter::Sum for Count {
     }
 }
 
-/// An ordered set of items.
+/// A copy-on-write B+ tree that keeps its items sorted by key.
 pub(crate) struct Tree<T: Item> {
     root: Option<Arc<Node<T>>>,
     count: Count,
@@ -161,7 +162,7 @@ impl<T: Item> Tree<T> {
         }
     }
 
-    /// The number of items in a range.
+    /// Counts the tree's items whose keys are within `bounds`.
     pub(crate) fn count_range(&self, bounds: Bounds<'_, T::Key>) -> Count {
         let (start, end) = bounds;
         let start_rank = match start {
@@ -177,7 +178,7 @@ impl<T: Item> Tree<T> {
         end_rank - start_rank
     }
 
-    /// The number of items below `key`, or up to and including it with `inclusive`.
+    /// Counts the items whose keys sort before `key`, and the item at `key` if `inclusive` is set.
     fn rank(&self, key: &T::Key, inclusive: bool) -> Count {
         let mut preceding_count = Count::default();
         let Some(mut node) = self.root.as_deref() else {
@@ -201,17 +202,18 @@ impl<T: Item> Tree<T> {
         }
     }
 
-    /// All items in order.
+    /// Iterates over all items of the tree in key order.
     pub(crate) fn iter(&self) -> Iter<'_, T> {
         self.range((Bound::Unbounded, Bound::Unbounded))
     }
 
-    /// The items of a range in order.
+    /// Iterates in key order over the items within `bounds`, including deleted keys.
     pub(crate) fn range(&self, bounds: Bounds<'_, T::Key>) -> Iter<'_, T> {
         Iter::new(self, bounds, false)
     }
 
-    /// Returns the live items in a range in order, skipping subtrees that have no live items.
+    /// Iterates in key order over the items within `bounds`, leaving out deleted keys. Subtrees
+    /// that hold only deleted keys are not visited.
     pub(crate) fn live(&self, bounds: Bounds<'_, T::Key>) -> Iter<'_, T> {
         Iter::new(self, bounds, true)
     }

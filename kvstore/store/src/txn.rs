@@ -1,9 +1,9 @@
 //! Transactions: a list of comparisons selects one of two lists of operations. All changes have the same
 //! revision.
 //!
-//! Everything that can fail is checked before the first change: the form of both branches, and the operations
-//! of the selected one. Comparisons see the state before the transaction. Operations see the changes of
-//! earlier operations.
+//! Everything that can fail is checked before the first change: both branches must be well-formed,
+//! and the operations of the selected branch must be able to run. Comparisons see the store as it
+//! was before the transaction. Operations see the changes of earlier operations.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,8 @@ use crate::{
     RangeError, RangeRequest, RangeResponse, Store, StoreError,
 };
 
-/// Runs `success` if all comparisons hold, otherwise `failure`.
+/// A transaction that runs the `success` operations if all comparisons hold, and the `failure`
+/// operations otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TxnRequest {
     pub compare: Vec<Compare>,
@@ -41,7 +42,8 @@ pub struct Compare {
     pub target: CompareTarget,
 }
 
-/// Compares the key's property on the left with the given value on the right.
+/// The operator of a transaction's comparison. Its left operand is a property of the stored key,
+/// and its right operand comes from the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompareOperator {
     Equal,
@@ -50,22 +52,22 @@ pub enum CompareOperator {
     Less,
 }
 
-/// The compared property of a key, and the given value.
+/// The property of a key that a transaction compares, with the operand to compare it against.
 ///
-/// For a key that does not exist, all numbers are 0, and comparisons of the value never hold.
+/// For a key that does not exist, numeric properties are 0, and value comparisons never hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CompareTarget {
     Version(i64),
     CreateRevision(i64),
     ModRevision(i64),
     Value(Bytes),
-    /// Lease ID, 0 for none.
+    /// Compares the ID of the key's lease, which is 0 for a key without a lease.
     Lease(i64),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TxnResponse {
-    /// Whether the comparisons held.
+    /// Whether all comparisons of the transaction held, so that its success branch ran.
     pub succeeded: bool,
     /// One response per operation of the selected branch, in order.
     pub responses: Vec<OpResponse>,
@@ -187,7 +189,8 @@ impl Store {
         keys.all(|kv| compare.holds_for(Some(kv)))
     }
 
-    /// Checks all puts before all ranges, because the order of errors is part of etcd's API.
+    /// Checks that the operations of a transaction's selected branch can run. Puts are checked
+    /// before range reads, because the order of errors is part of etcd's API.
     fn check_branch(&self, branch: &Branch<'_>) -> Result<(), StoreError> {
         self.check_puts(branch)?;
         self.check_ranges(branch)
@@ -206,7 +209,8 @@ impl Store {
 
     fn check_ranges(&self, branch: &Branch<'_>) -> Result<(), StoreError> {
         branch.steps.iter().try_for_each(|step| match step {
-            // etcd treats a negative revision as the current revision only outside of transactions.
+            // Inside a transaction, etcd rejects a negative revision that is below the compacted
+            // revision instead of reading the current revision, so do the same.
             Step::Range(range)
                 if range.revision < 0 && range.revision < self.compacted_revision() =>
             {
@@ -268,7 +272,8 @@ impl Compare {
     }
 }
 
-/// The selected operations, with the branches of nested transactions selected, too.
+/// The operations that a transaction's comparisons have selected. Nested transactions are already
+/// resolved to their selected operations.
 struct Branch<'r> {
     succeeded: bool,
     steps: Vec<Step<'r>>,
@@ -304,7 +309,8 @@ impl Write<'_> {
     }
 }
 
-/// Checks the form of both branches. [`TxnRequest::check_changes`] checks for duplicate keys.
+/// Checks that a transaction stays within `max_ops` and that its comparisons and operations are
+/// well-formed. [`TxnRequest::check_changes`] checks for duplicate keys.
 fn validate(request: &TxnRequest, max_ops: usize) -> Result<(), StoreError> {
     let op_count = request
         .compare

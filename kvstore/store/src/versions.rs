@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - A key with a single put takes one pointer and needs no allocation besides the version itself.
-//! - Whether the key exists is stored here, so that counting the items of a leaf does not read the versions.
+//! - Whether the key currently exists is cached, so that counting keys does not decode any version.
 
 use std::iter::once;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ impl VersionList {
 }
 
 impl Versions {
-    /// A key with its first version.
+    /// Creates the version list of a key from the key's first version.
     pub(crate) fn new(newest: KeyValue) -> Self {
         if newest.is_deletion() {
             Self::Many(Arc::new(VersionList {
@@ -55,7 +55,7 @@ impl Versions {
         }
     }
 
-    /// Adds the newest version.
+    /// Appends a put or deletion as the newest version of the key.
     pub(crate) fn push(&mut self, newest: KeyValue) {
         let is_live = !newest.is_deletion();
         match self {
@@ -87,12 +87,12 @@ impl Versions {
         }
     }
 
-    /// The current version, if the key exists.
+    /// Returns the current version of the key, or `None` if the key is deleted.
     pub(crate) fn current(&self) -> Option<&KeyValue> {
         self.is_live().then(|| self.newest())
     }
 
-    /// The version at `revision`, if the key existed.
+    /// Returns the key's version as of `revision`, or `None` if the key did not exist then.
     pub(crate) fn at(&self, revision: i64) -> Option<&KeyValue> {
         self.change_at(revision)
             .filter(|version| !version.is_deletion())
@@ -152,7 +152,7 @@ impl Versions {
     }
 
     /// Removes the versions that a compaction to `revision` does not keep, and passes each to `removed`.
-    /// Returns whether any are left.
+    /// Returns whether the key has any versions left.
     pub(crate) fn compact(&mut self, revision: i64, removed: impl FnMut(&KeyValue)) -> bool {
         let removable = self.removable(revision);
         let Self::Many(list) = self else { return true };
@@ -200,7 +200,8 @@ impl Item for Versions {
     }
 }
 
-/// The shortest key that is above `before` and not above `from`.
+/// Returns the shortest key that sorts after `before` but not after `from`, for use as the
+/// separator between two tree nodes.
 pub(crate) fn separator(before: &[u8], from: &[u8]) -> Arc<[u8]> {
     let common_len = before
         .iter()

@@ -1,4 +1,4 @@
-//! Watches: each is a position in the history.
+//! Watches on key ranges. A watcher is a cursor that reads events from the store's change history.
 //!
 //! A watcher has no queue. If its reader is slow, the unread changes stay in the history until a compaction
 //! removes them. Then the watcher ends with [`WatchStep::Compacted`].
@@ -12,15 +12,16 @@ const REVISIONS_PER_STEP: usize = 1_000;
 /// A watcher ends its event batch after the revision at which the keys and values exceed this many
 /// bytes.
 ///
-/// The result stays in memory until it is delivered, even if the history has removed these changes.
+/// The limit bounds memory use: a batch stays in memory until it is delivered, even if its events
+/// have been compacted.
 const BYTES_PER_STEP: usize = 4 << 20;
 
-/// Excludes events from a watch.
+/// Selects the event types (puts or deletions) that a watch does not report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WatchFilter {
-    /// Exclude puts.
+    /// Whether the watch omits put events.
     pub no_put: bool,
-    /// Exclude deletions.
+    /// Whether the watch omits delete events.
     pub no_delete: bool,
 }
 
@@ -44,10 +45,10 @@ pub struct Watcher {
     next_revision: i64,
 }
 
-/// Result of one step of a watcher.
+/// The result of scanning the next part of the history for a watcher's events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchStep {
-    /// A batch of events for the watcher. The next step may return more events.
+    /// A batch of events for the watcher. The next scan of the history may return more events.
     Events(WatchBatch),
     /// The checked revisions had no events for this watcher, and more revisions are left.
     Behind,
@@ -55,11 +56,12 @@ pub enum WatchStep {
     Waiting,
     /// No new events. All events up to and including this revision were delivered.
     UpToDate(i64),
-    /// The next revision was compacted. The watch must be canceled with this compacted revision.
+    /// The next revision that the watcher needs was compacted. The caller must cancel the watch and
+    /// report the given compaction revision.
     Compacted(i64),
 }
 
-/// The events of whole revisions, in order.
+/// An ordered batch of watch events. The events of one revision are never split across batches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchBatch {
     /// The events, each with the previous version of its key if requested and not compacted.
@@ -97,13 +99,13 @@ impl Watcher {
         self.next_revision
     }
 
-    /// Advances to `revision`, for a caller that knows that no earlier event matches this watcher.
-    /// The position never moves backwards.
+    /// Advances the watcher to `revision` without reading the history. The caller must know that no
+    /// skipped event matches the watcher. The watcher never moves backwards.
     pub fn skip_to(&mut self, revision: i64) {
         self.next_revision = self.next_revision.max(revision);
     }
 
-    /// Whether events need the previous version of the key.
+    /// Whether the client asked for each watch event to include the previous version of the key.
     pub fn wants_previous(&self) -> bool {
         self.prev_kv
     }
@@ -139,39 +141,44 @@ impl Watcher {
             return WatchStep::Waiting;
         }
 
+        let events = self.read_events(store);
+        if !events.is_empty() {
+            WatchStep::Events(WatchBatch {
+                events,
+                revision: self.next_revision - 1,
+            })
+        } else if self.next_revision > store.revision() {
+            WatchStep::UpToDate(store.revision())
+        } else {
+            WatchStep::Behind
+        }
+    }
+
+    /// Collects this watcher's next events from the history, and advances the watcher past the
+    /// scanned revisions. [`REVISIONS_PER_STEP`] and [`BYTES_PER_STEP`] limit the scan.
+    fn read_events(&mut self, store: &Store) -> Vec<(Event, Option<KeyValue>)> {
         let mut events = Vec::new();
         let unread_revisions = store
             .history
             .since(self.next_revision)
             .take(REVISIONS_PER_STEP);
-        let mut read_count = 0;
-        let mut bytes = 0;
+        let mut scanned_revisions = 0;
+        let mut batch_bytes = 0;
         for changes in unread_revisions {
-            read_count += 1;
+            scanned_revisions += 1;
             for event in changes.iter().filter(|event| self.wants(event)) {
                 let previous = self.previous(store, event);
-                bytes += event.key_value().encoded().len();
-                bytes += previous.as_ref().map_or(0, |kv| kv.encoded().len());
+                batch_bytes += event.key_value().encoded().len();
+                batch_bytes += previous.as_ref().map_or(0, |kv| kv.encoded().len());
                 events.push((event.clone(), previous));
             }
-            if bytes >= BYTES_PER_STEP {
+            if batch_bytes >= BYTES_PER_STEP {
                 break;
             }
         }
 
-        self.next_revision = self.next_revision.max(store.revisions().oldest) + read_count;
-        if events.is_empty() {
-            let up_to_date = self.next_revision > store.revision();
-            return if up_to_date {
-                WatchStep::UpToDate(store.revision())
-            } else {
-                WatchStep::Behind
-            };
-        }
-        WatchStep::Events(WatchBatch {
-            events,
-            revision: self.next_revision - 1,
-        })
+        self.next_revision = self.next_revision.max(store.revisions().oldest) + scanned_revisions;
+        events
     }
 
     fn wants(&self, event: &Event) -> bool {
@@ -180,7 +187,8 @@ impl Watcher {
 
     fn previous(&self, store: &Store, event: &Event) -> Option<KeyValue> {
         let previous_revision = event.revision() - 1;
-        // Versions before the compacted revision may still be in memory on one member, but not on another.
+        // Never return a compacted version, even if it is still in memory. Members free versions at
+        // different times, and would otherwise send different events.
         if !self.prev_kv || previous_revision < store.compacted_revision() {
             return None;
         }

@@ -1,4 +1,4 @@
-//! Finds the watchers that a change concerns, by its key.
+//! An index that finds the watchers whose key ranges contain a changed key.
 //!
 //! ```text
 //!        ┌─► single keys: an ordered map ───────────┐
@@ -19,13 +19,14 @@ use bytes::Bytes;
 
 use crate::KeyRange;
 
-/// A registration in a [`WatchIndex`]. IDs are never reused.
+/// Identifies a watcher that is registered in a [`WatchIndex`]. IDs are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WatcherId(u64);
 
-/// Ranges of keys, each with a value for its watcher.
+/// An index of watchers by the key range that they watch, with a caller-defined value per watcher.
 ///
-/// With n ranges, adding and removing one takes O(log n). Finding m watchers takes O((m + 1) log n).
+/// With n ranges, adding or removing a watcher takes O(log n). Finding the m watchers of a key
+/// takes O((m + 1) log n).
 #[derive(Debug)]
 pub struct WatchIndex<T> {
     watched: BTreeMap<WatcherId, KeyRange>,
@@ -35,7 +36,7 @@ pub struct WatchIndex<T> {
     next: u64,
 }
 
-/// The watchers of one range.
+/// All watchers that watch the same key range, by watcher ID.
 type Members<T> = BTreeMap<WatcherId, T>;
 type Link<T> = Option<Box<Node<T>>>;
 
@@ -72,7 +73,8 @@ impl End {
 }
 
 impl<T> WatchIndex<T> {
-    /// An empty index. `seed` must be random and secret.
+    /// Creates an empty watcher index. `seed` must be random and secret, so that clients cannot
+    /// unbalance the tree of ranges.
     pub fn new(seed: u64) -> Self {
         Self {
             watched: BTreeMap::new(),
@@ -143,7 +145,7 @@ impl<T> WatchIndex<T> {
 }
 
 impl Span {
-    /// Converts `range` to a span. The range must not be a single key.
+    /// Returns the start and the exclusive end of `range`, which must not be a single key.
     fn of(range: &KeyRange) -> Self {
         match range {
             KeyRange::Between(start, end) => Self {
@@ -172,7 +174,7 @@ impl<T> Node<T> {
         })
     }
 
-    /// Recalculates `max_end` after a subtree has changed.
+    /// Recalculates the highest range end in this node's subtree after a child has changed.
     fn update(&mut self) {
         let child_ends = self
             .left
@@ -197,7 +199,7 @@ fn find<'a, T>(mut link: &'a mut Link<T>, span: &Span) -> Option<&'a mut Node<T>
     None
 }
 
-/// Adds a node. Its range must not be in the tree yet.
+/// Inserts a node into the tree of watched ranges, which must not contain the node's range yet.
 fn insert<T>(link: &mut Link<T>, mut new: Box<Node<T>>) {
     match link {
         Some(node) if node.priority >= new.priority => {
@@ -217,7 +219,7 @@ fn insert<T>(link: &mut Link<T>, mut new: Box<Node<T>>) {
     }
 }
 
-/// Splits a tree into the nodes before `span` and those after it.
+/// Splits a tree of watched ranges into the nodes that sort before `span` and the nodes after it.
 fn split<T>(link: Link<T>, span: &Span) -> (Link<T>, Link<T>) {
     let Some(mut node) = link else {
         return (None, None);

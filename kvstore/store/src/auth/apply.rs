@@ -9,7 +9,7 @@ use super::{
 };
 
 impl AuthStore {
-    /// Applies the command from log entry `index`, if its user has the permission.
+    /// Applies the auth command from Raft log entry `index`, if the requesting user is authorized.
     ///
     /// The `Arc` is replaced only if something changes, so callers can detect a change by comparing
     /// pointers.
@@ -34,8 +34,8 @@ impl AuthStore {
         Ok(outcome)
     }
 
-    /// Applies a change. Any change with an effect increases the revision or enables
-    /// authentication.
+    /// Dispatches a change to users or roles, from Raft log entry `index`, to its handler. Any
+    /// change with an effect increases the auth revision or enables authentication.
     fn change(&mut self, change: &AuthChange, index: u64) -> Result<AuthOutcome, AuthError> {
         use AuthChange as Change;
         match change {
@@ -163,7 +163,8 @@ impl AuthStore {
         })
     }
 
-    /// The role `root` can be granted before it exists. Granting a role twice changes nothing.
+    /// Grants a role to a user. The role `root` can be granted before it exists, and granting a
+    /// role twice changes nothing.
     fn user_grant_role(&mut self, user: &str, role: &str) -> Result<AuthOutcome, AuthError> {
         let role_exists = role == ROOT || self.roles.contains_key(role);
         let user = self.users.get_mut(user).ok_or(AuthError::UserNotFound)?;
@@ -211,6 +212,8 @@ impl AuthStore {
         Ok(self.changed())
     }
 
+    /// Adds a permission to a role, keeping the role's permissions sorted by key. If the role
+    /// already has a permission for the same key range, only its kind (read or write) is updated.
     fn role_grant_permission(
         &mut self,
         role: &str,
@@ -226,18 +229,18 @@ impl AuthStore {
             .permissions
             .partition_point(|existing| existing.key < permission.key);
         match role.permissions.get_mut(first_index) {
-            // Like etcd, compares only the first permission with this key. If the same range was granted
-            // after another range with that key, both entries stay.
+            // Like etcd, look for a duplicate only in the first permission with this start key.
+            // If a later permission has the same range, the role ends up with both permissions.
             Some(existing)
                 if existing.key == permission.key && existing.range_end == permission.range_end =>
             {
                 existing.kind = permission.kind;
             }
             _ => {
-                let end = role
+                let insert_index = role
                     .permissions
                     .partition_point(|existing| existing.key <= permission.key);
-                role.permissions.insert(end, permission.clone());
+                role.permissions.insert(insert_index, permission.clone());
             }
         }
         Ok(self.changed())
@@ -261,7 +264,8 @@ impl AuthStore {
 }
 
 impl Permission {
-    /// Whether the range contains a key (etcd `isValidPermissionRange`).
+    /// Whether the permission has a start key and covers at least one possible key (etcd's
+    /// `isValidPermissionRange`).
     fn is_valid(&self) -> bool {
         !self.key.is_empty() && !self.range().is_empty()
     }

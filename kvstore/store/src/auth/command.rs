@@ -23,7 +23,7 @@ pub enum AuthChange {
     /// Needs no permission.
     Authenticate {
         user: String,
-        /// The random part of the token.
+        /// The random part of the new authentication token.
         secret: String,
     },
     UserAdd {
@@ -55,7 +55,7 @@ pub enum AuthChange {
     RoleDelete {
         name: String,
     },
-    /// Add a permission to a role, or change the kind of an existing one.
+    /// Add a permission to a role, or change the kind (read or write) of an existing permission.
     RoleGrantPermission {
         role: String,
         /// The permission to grant, or `None` if the request did not include it.
@@ -63,23 +63,23 @@ pub enum AuthChange {
     },
     RoleRevokePermission {
         role: String,
-        /// The first key of the range.
+        /// The first key of the range whose permission is revoked.
         key: Bytes,
         /// The end of the range, which must match the granted permission exactly.
         range_end: Bytes,
     },
 }
 
-/// The effect of a command on tokens.
+/// The effect of an auth command on the clients' authentication tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthOutcome {
-    /// All tokens stay valid.
+    /// The command succeeded, and all authentication tokens stay valid.
     Done,
-    /// All tokens become invalid.
+    /// Authentication was disabled, which invalidates all tokens.
     Disabled,
-    /// The tokens of a user become invalid.
+    /// A user was deleted or changed password, which invalidates that user's tokens.
     TokensRevoked { user: String },
-    /// A user gets a token.
+    /// A user has authenticated and is issued a new token.
     Authenticated {
         user: String,
         /// The token in etcd's format: the secret, a dot, and the index of the log entry.

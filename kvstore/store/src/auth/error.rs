@@ -1,6 +1,6 @@
-//! Errors of commands about users and roles. Their texts are part of etcd's API.
+//! Authentication and authorization errors. The error messages are part of etcd's API.
 
-/// Why a command is refused, or a user may not do something.
+/// The reason why an auth command is rejected or a user is denied access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
     /// Authentication cannot be enabled without a user that could disable it.

@@ -1,4 +1,4 @@
-//! Sets of keys, made of ranges.
+//! Sets of keys, stored as sorted ranges, that describe what a user may read or write.
 
 use bytes::Bytes;
 
@@ -53,7 +53,7 @@ impl KeySet {
         true
     }
 
-    /// The set as ranges.
+    /// Returns the keys of the set as sorted, non-overlapping ranges.
     pub fn ranges(&self) -> impl Iterator<Item = KeyRange> + '_ {
         self.0.iter().map(|Interval { start, end }| match end {
             Some(end) => KeyRange::Between(start.clone(), end.clone()),
@@ -61,7 +61,7 @@ impl KeySet {
         })
     }
 
-    /// The interval that contains `key`.
+    /// Returns the interval of the set that contains `key`, if there is one.
     fn interval_of(&self, key: &[u8]) -> Option<&Interval> {
         let candidate_count = self.0.partition_point(|interval| interval.start <= *key);
         self.0[..candidate_count]
@@ -101,7 +101,7 @@ impl Interval {
         }
         Some(match range {
             KeyRange::Single(start) => {
-                // No key is between a key and the same key with an appended zero byte.
+                // Appending a zero byte gives the next possible key, so the interval holds only `start`.
                 let end = [&start[..], &[0]].concat().into();
                 Self {
                     start,

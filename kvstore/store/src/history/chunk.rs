@@ -1,4 +1,4 @@
-//! Chunks of the history.
+//! Stores the change history in chunks, each of which holds a run of consecutive revisions.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -8,10 +8,10 @@ use crate::tree::{Bounds, Item};
 
 /// Number of revisions in a full chunk. Chunks are small, so that copy-on-write is cheap.
 pub(super) const CHUNK_LEN: usize = 256;
-/// [`CHUNK_LEN`] as a difference between revisions.
+/// The number of revisions in a full chunk ([`CHUNK_LEN`]), as an `i64` for revision arithmetic.
 pub(super) const CHUNK_REVISIONS: i64 = 256;
 
-/// The changes of consecutive revisions.
+/// A section of the history that holds the changes of up to [`CHUNK_LEN`] consecutive revisions.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {
     first: i64,
@@ -19,7 +19,7 @@ pub(crate) struct Chunk {
     /// A bitmap of the revisions that create or delete a key. Counting keys at a past revision
     /// visits only these revisions.
     count_changes: [u64; CHUNK_LEN / 64],
-    /// An index of the revisions in `count_changes`, sorted by key. Only full chunks have an index.
+    /// The revisions that create or delete a key, sorted by key. Only full chunks have this index.
     by_key: Option<ByKey>,
 }
 
@@ -122,12 +122,13 @@ impl Chunk {
         self.first + i64::try_from(self.changes.len()).expect("a chunk is short")
     }
 
-    /// The changes of each revision, starting with `first`.
+    /// Iterates over the changes of each revision in this chunk, from revision `first` onwards.
     pub(super) fn since(&self, first: i64) -> impl Iterator<Item = &Changes> {
         self.changes[self.index(first)..].iter()
     }
 
-    /// The changes of each revision that creates or deletes a key, starting with `first`.
+    /// Iterates over the changes of the revisions that create or delete a key, from revision
+    /// `first` onwards.
     pub(super) fn key_count_changes_since(&self, first: i64) -> impl Iterator<Item = &Changes> {
         let start = self.index(first);
         (start..self.changes.len())
@@ -135,7 +136,7 @@ impl Chunk {
             .map(|index| &self.changes[index])
     }
 
-    /// Removes the changes of a revision.
+    /// Frees the changes of a compacted revision, leaving an empty placeholder in the chunk.
     pub(super) fn remove(&mut self, revision: i64) {
         let index = self.index(revision);
         if let Some(changes) = self.changes.get_mut(index) {

@@ -45,7 +45,7 @@ pub(super) fn encoded_len(fields: &Fields<'_>) -> usize {
         + number_len(fields.lease.map_or(0, LeaseId::get))
 }
 
-/// Encodes into `out`, which must have exactly [`encoded_len`] bytes.
+/// Encodes `fields` as an `mvccpb.KeyValue` into `out`, which must be [`encoded_len`] bytes long.
 pub(super) fn encode(fields: &Fields<'_>, out: &mut [u8]) {
     let mut writer = Writer { out, offset: 0 };
     writer.bytes(tag::KEY, fields.key);
@@ -95,24 +95,24 @@ impl Writer<'_> {
     }
 }
 
-/// Decodes only the key.
+/// Returns the key of an encoded `mvccpb.KeyValue` without decoding the other fields.
 pub(super) fn key(encoded: &[u8]) -> &[u8] {
     let mut reader = Reader(encoded);
     reader.bytes(tag::KEY).unwrap_or_default()
 }
 
-/// The key with its tag and length.
+/// Returns the raw protobuf field that holds the key, including its tag and length.
 pub(super) fn key_field(encoded: &[u8]) -> &[u8] {
     let mut reader = Reader(encoded);
     let _key = reader.bytes(tag::KEY);
     &encoded[..encoded.len() - reader.0.len()]
 }
 
-/// Whether there are no fields besides a key and a mod revision.
+/// Whether an encoded key version is a deletion, which has only a key and a mod revision.
 pub(super) fn is_deletion(encoded: &[u8]) -> bool {
     let mut reader = Reader(encoded);
     let _key = reader.bytes(tag::KEY);
-    // Every put has a create revision, directly after the key.
+    // A create revision directly after the key identifies a put, so skip decoding the rest.
     if reader.0.first() == Some(&tag::CREATE_REVISION) {
         return false;
     }
@@ -120,13 +120,13 @@ pub(super) fn is_deletion(encoded: &[u8]) -> bool {
     rest.version == 0 && rest.value.is_empty()
 }
 
-/// Decodes all fields of an encoding that [`validate`] accepts.
+/// Decodes all fields of an `mvccpb.KeyValue` message that has passed [`validate`].
 pub(super) fn fields(encoded: &[u8]) -> Fields<'_> {
     let mut reader = Reader(encoded);
     reader.fields().unwrap_or_default()
 }
 
-/// Checks that [`encode`] could have written these bytes.
+/// Checks that `encoded` is an `mvccpb.KeyValue` in the canonical form that [`encode`] writes.
 pub(super) fn validate(encoded: &[u8]) -> Result<(), InvalidKeyValue> {
     let mut reader = Reader(encoded);
     reader.fields()?;

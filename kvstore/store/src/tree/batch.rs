@@ -8,9 +8,8 @@ use super::node::{Inner, Node};
 use super::{Count, Item, Tree};
 
 impl<T: Item> Tree<T> {
-    /// Changes the items with the given keys, which have to be sorted. Skips keys without an item.
-    ///
-    /// `change` returns whether the item stays.
+    /// Calls `change` on the item at each of `keys`, which must be sorted. Keys that are not in the
+    /// tree are skipped. An item is removed from the tree if `change` returns `false`.
     pub(crate) fn alter_each<'k>(
         &mut self,
         keys: impl IntoIterator<Item = &'k T::Key>,
@@ -25,7 +24,8 @@ impl<T: Item> Tree<T> {
     }
 }
 
-/// Changes the items in a subtree for all `keys` less than `end`. Returns the subtree's new count.
+/// Calls `change` on a subtree's items for all `keys` less than `end`. Returns the new number of
+/// items in the subtree.
 fn alter_node<'k, T: Item>(
     node: &mut Node<T>,
     keys: &mut Peekable<impl Iterator<Item = &'k T::Key>>,
@@ -47,6 +47,8 @@ where
     }
 }
 
+/// Passes each of the sorted `keys` less than `end` down to the child of `inner` that covers the
+/// key, then merges children that have become small.
 fn alter_children<'k, T: Item>(
     inner: &mut Inner<T>,
     keys: &mut Peekable<impl Iterator<Item = &'k T::Key>>,
@@ -88,7 +90,7 @@ fn alter_leaf<'k, T: Item>(
     let mut next_key = || keys.next_if(|key| end.is_none_or(|end| *key < end));
     let mut key = next_key();
 
-    // Keys and items are both sorted, so each item is compared with the first key that is not below it.
+    // The requested keys and the leaf's items are both sorted, so match them in a single merge scan.
     items.retain_mut(|item| {
         while key.is_some_and(|key| key < item.key()) {
             key = next_key();

@@ -1,11 +1,11 @@
-//! Changes a single item.
+//! Inserts, updates or removes a single item of the B+ tree.
 
 use std::sync::Arc;
 
 use super::node::{Child, Inner, Node};
 use super::{Count, Item, Tree};
 
-/// What to do with the item at a key.
+/// Tells [`Tree::alter`] whether to keep, replace or remove the item at a key.
 pub(crate) enum Change<T> {
     /// Keep the item, including any changes that were made to it in place.
     Keep,
@@ -15,8 +15,10 @@ pub(crate) enum Change<T> {
 }
 
 impl<T: Item> Tree<T> {
-    /// Changes the item at `key` in one descent. `change` gets the current item. An item that it puts must
-    /// have the same key.
+    /// Inserts, updates or removes the item at `key` in a single descent of the tree.
+    ///
+    /// `change` receives the current item, if any, and returns what to do with the item, together
+    /// with a result for the caller. A new item must have the key `key`.
     pub(crate) fn alter<R>(
         &mut self,
         key: &T::Key,
@@ -25,6 +27,8 @@ impl<T: Item> Tree<T> {
         let root = self
             .root
             .get_or_insert_with(|| Arc::new(Node::Leaf(Vec::new())));
+
+        // `edit` reports back how the change affected the item counts and where it inserted.
         let mut edit = Edit {
             before: Count::default(),
             after: Count::default(),
@@ -45,13 +49,15 @@ impl<T: Item> Tree<T> {
             };
             *root = Arc::new(Node::Inner(inner));
         }
+
         self.shrink_root();
         result
     }
 
-    /// Inserts an item, and returns the one that it replaces.
+    /// Inserts an item into the tree, and returns the previous item with the same key, if any.
     pub(crate) fn insert(&mut self, item: T) -> Option<T> {
-        // `alter` borrows the key while the item moves into the tree. Items are cheap to clone.
+        // Clone the item, which is cheap, because `alter` borrows the key while the item moves into
+        // the tree.
         let copy = item.clone();
         self.alter(copy.key(), move |current| match current {
             Some(current) => (Change::Keep, Some(std::mem::replace(current, item))),
@@ -64,7 +70,7 @@ impl<T: Item> Tree<T> {
         self.alter(key, |current| (Change::Remove, current.cloned()))
     }
 
-    /// Removes a root without items, and roots with a single child.
+    /// Reduces the tree's height: drops an empty root, and replaces a root by its only child.
     pub(super) fn shrink_root(&mut self) {
         while let Some(root) = &mut self.root {
             match &**root {
@@ -80,13 +86,14 @@ impl<T: Item> Tree<T> {
     }
 }
 
-/// State of a change while it returns from the leaf to the root.
+/// The effect of editing one item, which is passed from the leaf up to the root so that each node
+/// can update its item counts and split if necessary.
 struct Edit {
     /// What the edited item contributed to the tree's item counts before the change.
     before: Count,
     /// What the edited item contributes to the tree's item counts after the change.
     after: Count,
-    /// Index of the item or child that was inserted into the previous node, if any.
+    /// The index of the latest insertion into a node, which decides where that node is split.
     inserted_index: usize,
 }
 

@@ -1,14 +1,14 @@
-//! Iteration over a range, from both ends.
+//! A double-ended iterator over a key range of the B+ tree.
 
 use std::ops::Bound;
 
 use super::node::{Child, Inner, Node};
 use super::{Bounds, Item, Tree};
 
-/// The items of a range in order.
+/// An iterator over the tree items in a key range, in key order.
 ///
-/// Each end is a path from the root to the next item. The number of remaining items says when the ends have
-/// met.
+/// It keeps a cursor at each end of the range, and counts the remaining items to detect when the
+/// cursors have met.
 pub(crate) struct Iter<'a, T: Item> {
     front: Path<'a, T>,
     back: Path<'a, T>,
@@ -17,7 +17,8 @@ pub(crate) struct Iter<'a, T: Item> {
 }
 
 impl<'a, T: Item> Iter<'a, T> {
-    /// The remaining items of the current leaf, or of the next one. Includes items that are not live.
+    /// Returns the unvisited items of the current leaf, or of the next leaf if the current leaf is
+    /// exhausted. The result includes items that stand for deleted keys.
     pub(crate) fn next_leaf_items(&mut self) -> Option<&'a [T]> {
         while self.remaining > 0 {
             let items = std::mem::take(&mut self.front.items);
@@ -79,7 +80,7 @@ impl<'a, T: Item> Path<'a, T> {
         }
     }
 
-    /// Positions an empty path at the lower bound of a range.
+    /// Moves a new cursor to the lower bound of a key range.
     fn seek_start(&mut self, root: &'a Node<T>, start: Bound<&T::Key>) {
         self.descend(root, |inner| match start {
             Bound::Included(key) | Bound::Excluded(key) => inner.index_of(key),
@@ -94,7 +95,7 @@ impl<'a, T: Item> Path<'a, T> {
         self.items = &self.items[start_index..];
     }
 
-    /// Positions an empty path at the upper bound of a range.
+    /// Moves a new cursor to the upper bound of a key range.
     fn seek_end(&mut self, root: &'a Node<T>, end: Bound<&T::Key>) {
         self.descend(root, |inner| match end {
             Bound::Included(key) | Bound::Excluded(key) => inner.index_of(key),

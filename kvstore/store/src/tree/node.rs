@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::{Count, Item, NODE_LEN};
 
-/// Neighbors with at most this many items together are merged. That leaves room for insertions before the
-/// next split.
+/// Two adjacent tree nodes are merged if they hold at most this many items or children in total.
+/// The merged node then has room for insertions before it must be split again.
 const MERGE_LEN: usize = NODE_LEN / 2;
 
 #[derive(Clone)]
@@ -47,7 +47,7 @@ impl<T: Item> Child<T> {
 }
 
 impl<T: Item> Node<T> {
-    /// Number of items or children.
+    /// Returns the number of items in a leaf, or the number of children of an inner node.
     pub(super) fn len(&self) -> usize {
         match self {
             Self::Leaf(items) => items.len(),
@@ -70,7 +70,8 @@ impl<T: Item> Node<T> {
         }
     }
 
-    /// Splits off the upper part of a node that is too long.
+    /// Splits a node that has more than [`NODE_LEN`] items or children. `self` keeps the lower keys.
+    /// Returns the separator key and the new upper node, or `None` if no split is needed.
     ///
     /// `inserted_index` is the position of the last insertion. After an insertion at the end, the
     /// lower node stays full, because ascending keys would otherwise leave all nodes half full.
@@ -85,6 +86,7 @@ impl<T: Item> Node<T> {
         } else {
             len / 2
         };
+
         match self {
             Self::Leaf(items) => {
                 let separator = T::separator(&items[split_index - 1], &items[split_index]);
@@ -95,21 +97,20 @@ impl<T: Item> Node<T> {
             Self::Inner(inner) => {
                 let children = inner.children.split_off(split_index);
                 let separators = inner.separators.split_off(split_index);
+                // The separator between the two halves moves up to the parent node.
                 let separator = inner.separators.pop()?;
-                Some((
-                    separator,
-                    Child::new(Self::Inner(Inner {
-                        separators,
-                        children,
-                    })),
-                ))
+                let upper = Inner {
+                    separators,
+                    children,
+                };
+                Some((separator, Child::new(Self::Inner(upper))))
             }
         }
     }
 }
 
 impl<T: Item> Inner<T> {
-    /// The child whose range contains `key`.
+    /// Returns the index of the child node whose key range contains `key`.
     pub(super) fn index_of(&self, key: &T::Key) -> usize {
         self.separators
             .partition_point(|separator| separator.borrow() <= key)
@@ -120,7 +121,7 @@ impl<T: Item> Inner<T> {
         self.children[..index].iter().map(|child| child.count).sum()
     }
 
-    /// Adds the upper part of a child that was split.
+    /// Inserts the node that was split off the child at `index`, directly after that child.
     pub(super) fn add(&mut self, index: usize, separator: T::Separator, child: Child<T>) {
         self.separators.insert(index, separator);
         self.children.insert(index + 1, child);
@@ -129,12 +130,13 @@ impl<T: Item> Inner<T> {
     /// Removes the child at `index` if it is empty, or merges it with a neighbor if both are small.
     /// Returns whether the number of children has decreased.
     pub(super) fn merge_small(&mut self, index: usize) -> bool {
-        let len = |index: usize| {
+        // Treat a missing neighbor as full, so that it is never chosen for a merge.
+        let child_len = |index: usize| {
             self.children
                 .get(index)
                 .map_or(NODE_LEN, |child| child.node.len())
         };
-        if len(index) == 0 {
+        if child_len(index) == 0 {
             self.children.remove(index);
             if !self.separators.is_empty() {
                 self.separators.remove(index.saturating_sub(1));
@@ -142,16 +144,24 @@ impl<T: Item> Inner<T> {
             return true;
         }
 
-        let left = match index {
-            _ if len(index) + len(index + 1) <= MERGE_LEN => index,
-            1.. if len(index - 1) + len(index) <= MERGE_LEN => index - 1,
-            _ => return false,
-        };
+        if child_len(index) + child_len(index + 1) <= MERGE_LEN {
+            self.merge_with_next(index);
+            true
+        } else if index > 0 && child_len(index - 1) + child_len(index) <= MERGE_LEN {
+            self.merge_with_next(index - 1);
+            true
+        } else {
+            false
+        }
+    }
 
-        let upper = self.children.remove(left + 1);
-        let separator = self.separators.remove(left);
-        let lower = &mut self.children[left];
+    /// Merges the child node at `index + 1` into the child node at `index`.
+    fn merge_with_next(&mut self, index: usize) {
+        let upper = self.children.remove(index + 1);
+        let separator = self.separators.remove(index);
+        let lower = &mut self.children[index];
         lower.count = lower.count + upper.count;
+
         match (
             Arc::make_mut(&mut lower.node),
             Arc::unwrap_or_clone(upper.node),
@@ -164,7 +174,6 @@ impl<T: Item> Inner<T> {
             }
             _ => unreachable!("all leaves have the same depth"),
         }
-        true
     }
 }
 
