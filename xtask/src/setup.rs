@@ -4,7 +4,8 @@
 //! gather ─► Facts ─► plan ─► Plan ─► steps       after the first run, the plan is empty
 //! ```
 //!
-//! [`plan()`] decides. Only [`gather`], [`apt`], [`etcd`] and this file read or change the machine.
+//! [`gather`] inspects the machine, [`plan()`] chooses the installation steps without doing any
+//! I/O, and this module runs the steps.
 
 mod apt;
 mod apt_sources;
@@ -125,7 +126,7 @@ pub(crate) fn install(extras: &[Extra]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What setup cannot do on this machine.
+/// Describes the software that `cargo xtask setup` cannot install on this machine.
 pub(crate) struct Limits {
     /// Whether a build tool is unavailable, so that only the pure crates, which do no I/O, can be
     /// built.
@@ -144,7 +145,7 @@ pub(crate) fn limits(extras: &[Extra]) -> anyhow::Result<Limits> {
     })
 }
 
-/// Builds programs that only some commands need, unless the cache has them. Returns the Go compiler.
+/// Builds the third-party programs of a Go module unless they are cached. Returns the path of `go`.
 pub(crate) fn build_on_demand(module: &'static GoModule, cache: &Cache) -> anyhow::Result<PathBuf> {
     let go = gather::go().with_context(|| {
         format!(
@@ -181,7 +182,7 @@ fn inspect_and_plan(cache: &Cache, extras: &[Extra]) -> anyhow::Result<(Facts, P
     let mut facts = gather::gather(cache, extras)?;
     let mut planned = plan(&facts, extras);
     if !planned.is_empty() && !facts.is_root {
-        // Only root can update the package lists, so the plan depends on their present content.
+        // Only root can update apt's package lists, so plan again with the lists as they are.
         facts.offered = gather::offered_packages(&facts.installed, extras);
         planned = plan(&facts, extras);
     }
@@ -200,7 +201,8 @@ fn dry_run(planned: &Plan) -> anyhow::Result<()> {
     finish(planned)
 }
 
-/// Runs all steps. Returns the plan, which changes after an update of the package lists.
+/// Runs the planned setup steps. Returns the final plan, which is recomputed if apt's package lists
+/// had to be updated first.
 fn run_steps(
     mut planned: Plan,
     mut facts: Facts,
@@ -219,10 +221,11 @@ fn run_steps(
     Ok(planned)
 }
 
+/// Runs one installation or build step of the setup plan, and prints its progress.
 fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
     let start = Instant::now();
     match step {
-        // `run_steps` has already updated the package lists.
+        // Nothing is left to do, because `run_steps` updates apt's package lists beforehand.
         Step::RefreshPackageLists => {}
         Step::InstallPackages(names) => {
             println!("setup: installing {}", names.join(" "));
@@ -246,61 +249,61 @@ fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
         }
         Step::BuildKubernetes { go } => {
             println!("setup: building Kubernetes, which takes about 15 minutes on 2 cores");
-            let place = kubernetes::build(go, locked)?;
+            let folder = kubernetes::build(go, locked)?;
             println!(
                 "setup: built Kubernetes in {} ({:.0?})",
-                place.display(),
+                folder.display(),
                 start.elapsed()
             );
         }
         Step::BuildKubernetesTests { go } => {
             println!("setup: building the network tests of Kubernetes");
-            let place = kubernetes_tests::build(go, locked)?;
+            let folder = kubernetes_tests::build(go, locked)?;
             println!(
                 "setup: built the tests in {} ({:.0?})",
-                place.display(),
+                folder.display(),
                 start.elapsed()
             );
         }
-        Step::BuildPrograms { of, go } => {
+        Step::BuildPrograms { of: module, go } => {
             println!(
                 "setup: building {}, which takes about {} minutes on 2 cores",
-                of.name, of.minutes
+                module.name, module.minutes
             );
-            let place = of.build(go, locked)?;
+            let folder = module.build(go, locked)?;
             println!(
                 "setup: built {} in {} ({:.0?})",
-                of.name,
-                place.display(),
+                module.name,
+                folder.display(),
                 start.elapsed()
             );
         }
         Step::InstallLayer7 => {
-            let place = layer7::install(locked)
+            let folder = layer7::install(locked)
                 .context("cannot install Kafka, its clients, gRPC and Envoy")?;
             println!(
                 "setup: installed Kafka, its clients, gRPC and Envoy in {} ({:.0?})",
-                place.display(),
+                folder.display(),
                 start.elapsed()
             );
         }
-        Step::UnpackEtcd => {
-            let place =
-                etcd::unpack_own(locked).context("cannot unpack the distribution's etcd")?;
-            println!("setup: unpacked etcd to {}", place.display());
-        }
+        Step::UnpackEtcd => unpack_distribution_etcd(locked)?,
         Step::UnpackNewerEtcd(mirror) => match etcd::unpack_newer(mirror, locked) {
-            Ok(place) => println!("setup: unpacked a newer etcd to {}", place.display()),
+            Ok(folder) => println!("setup: unpacked a newer etcd to {}", folder.display()),
             Err(error) => {
                 println!(
-                    "setup: cannot get a newer etcd, using that of the distribution ({error:#})"
+                    "setup: cannot get a newer etcd, using the distribution's etcd ({error:#})"
                 );
-                let place =
-                    etcd::unpack_own(locked).context("cannot unpack the distribution's etcd")?;
-                println!("setup: unpacked etcd to {}", place.display());
+                unpack_distribution_etcd(locked)?;
             }
         },
     }
+    Ok(())
+}
+
+fn unpack_distribution_etcd(locked: &LockedCache<'_>) -> anyhow::Result<()> {
+    let folder = etcd::unpack_own(locked).context("cannot unpack the distribution's etcd")?;
+    println!("setup: unpacked etcd to {}", folder.display());
     Ok(())
 }
 
@@ -334,7 +337,7 @@ fn print_notes(planned: &Plan) {
     }
 }
 
-/// Fails if there are steps that only the user can do.
+/// Fails with instructions if the setup plan contains tasks that the user must do manually.
 fn finish(planned: &Plan) -> anyhow::Result<()> {
     if planned.by_hand.is_empty() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Runs apt-get, also with private package lists to download packages of newer releases.
+//! Installs and downloads packages with `apt-get`, including packages from other Debian releases.
 
 use std::{
     ffi::OsStr,
@@ -17,8 +17,8 @@ const DPKG_LOCK_TIMEOUT: &str = "DPkg::Lock::Timeout=120";
 
 /// Updates the package lists of the system, and returns the output.
 ///
-/// Unreachable package sources are not an error for apt-get if it has old lists. Then [`check_lists`]
-/// decides.
+/// `apt-get update` can succeed although package sources are unreachable, so callers should verify
+/// the result with [`check_lists`].
 pub(crate) fn update() -> anyhow::Result<String> {
     process::run_quietly(apt_get().args(["-o", DPKG_LOCK_TIMEOUT, "update"]))
         .map_err(|error| explain(error, "apt-get update"))
@@ -49,7 +49,7 @@ pub(crate) fn check_lists(offered: &Offered, update_output: &str) -> anyhow::Res
     }
 }
 
-/// Installs packages without questions and without recommended packages.
+/// Installs Debian packages non-interactively, without their recommended packages.
 pub(crate) fn install(names: &[String]) -> anyhow::Result<()> {
     let mut command = apt_get();
     command
@@ -68,7 +68,7 @@ pub(crate) fn install(names: &[String]) -> anyhow::Result<()> {
 /// Downloads a package of the system's release into a folder, without installing it.
 pub(crate) fn download(name: &str, folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut command = apt_get();
-    // By default, apt downloads as a separate user, who has no access to the destination folder.
+    // Download as root, because apt's default sandbox user cannot access the destination folder.
     command
         .args(["-o", "APT::Sandbox::User=root", "download", name])
         .current_dir(folder);
@@ -76,7 +76,8 @@ pub(crate) fn download(name: &str, folder: &Path) -> anyhow::Result<Vec<PathBuf>
     downloaded(folder)
 }
 
-/// A Debian release with its own package lists, so that those of the system do not change. Signatures are checked as usual.
+/// A Debian release to download packages from. It uses private package lists, so that the system's
+/// lists do not change. Signatures are checked as usual.
 pub(crate) struct Release {
     folder: PathBuf,
 }
@@ -88,6 +89,7 @@ impl Release {
         for subfolder in ["lists/partial", "archives/partial", "package"] {
             fs::create_dir_all(folder.join(subfolder)).with_context(context)?;
         }
+
         let options = mirror
             .signed_by
             .as_ref()
@@ -95,6 +97,7 @@ impl Release {
             .unwrap_or_default();
         let source = format!("deb {options}{} {suite} main\n", mirror.uri);
         fs::write(folder.join("sources.list"), source).with_context(context)?;
+
         let release = Self {
             folder: folder.to_owned(),
         };
@@ -133,12 +136,12 @@ impl Release {
             in_folder("Dir::State::lists", "lists"),
             in_folder("Dir::Cache", ""),
             "Dir::Etc::sourceparts=/dev/null".to_owned(),
-            // The system's own packages do not belong to this release.
+            // Hide the installed packages from apt, because they belong to another Debian release.
             "Dir::State::status=/dev/null".to_owned(),
-            // The system's pinning could hide other releases.
+            // Ignore the system's apt pinning, which could hide packages from other releases.
             "Dir::Etc::preferences=/dev/null".to_owned(),
             "Dir::Etc::preferencesparts=/dev/null".to_owned(),
-            // Only the list of packages is needed.
+            // Download only the package index, without translations or other metadata.
             "Acquire::Languages=none".to_owned(),
             "Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false".to_owned(),
             "Acquire::IndexTargets::deb::Contents-deb::DefaultEnabled=false".to_owned(),

@@ -1,6 +1,6 @@
 //! Finds the Debian mirror of this system in the package sources of apt, see sources.list(5).
 
-/// The mirror for the system's release.
+/// The Debian mirror from which this system installs its packages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Mirror {
     pub(crate) uri: String,
@@ -8,7 +8,7 @@ pub(crate) struct Mirror {
     pub(crate) signed_by: Option<String>,
 }
 
-/// A source of binary packages.
+/// An apt source entry of type `deb`, which provides binary packages.
 #[derive(Debug, PartialEq, Eq)]
 struct Source {
     uris: Vec<String>,
@@ -26,7 +26,8 @@ pub(crate) fn find_mirror(
     let sources = deb822.iter().flat_map(|text| parse_deb822(text));
     let sources = sources.chain(one_line.iter().flat_map(|text| parse_one_line(text)));
     let is_main_archive = |source: &Source| {
-        // A release has a codename and a role, such as stable. Suites like `-security` are other archives.
+        // Accept the Debian release by its codename or by an alias such as `stable`. Suites such
+        // as `bookworm-security` do not match, because they are served from other archives.
         let suites = [codename, "stable", "oldstable", "testing", "unstable"];
         source
             .suites
@@ -37,6 +38,7 @@ pub(crate) fn find_mirror(
                 .iter()
                 .any(|component| component == "main")
     };
+
     let source = sources.into_iter().find(is_main_archive)?;
     let uri = source
         .uris
@@ -88,26 +90,30 @@ fn parse_deb822(text: &str) -> Vec<Source> {
         .collect()
 }
 
-fn parse_paragraph(lines: &[&str]) -> Option<Source> {
-    let field = |name: &str| {
-        let is_field = |line: &&str| {
-            line.split_once(':')
-                .is_some_and(|(key, _)| key.eq_ignore_ascii_case(name))
-        };
-        let start = lines.iter().position(is_field)?;
-        let first = lines.get(start)?.split_once(':')?.1;
-        let more = lines
-            .iter()
-            .skip(start + 1)
-            .take_while(|line| line.starts_with([' ', '\t']));
-        Some(
-            std::iter::once(first)
-                .chain(more.copied())
-                .map(str::trim)
-                .collect::<Vec<_>>()
-                .join(" "),
-        )
+/// Returns the value of a field in a deb822 paragraph, joined with its indented continuation lines.
+/// Field names are case-insensitive.
+fn field_value(lines: &[&str], name: &str) -> Option<String> {
+    let is_field = |line: &&str| {
+        line.split_once(':')
+            .is_some_and(|(key, _)| key.eq_ignore_ascii_case(name))
     };
+    let start = lines.iter().position(is_field)?;
+    let (_, first_line) = lines.get(start)?.split_once(':')?;
+    let continuation_lines = lines
+        .iter()
+        .skip(start + 1)
+        .take_while(|line| line.starts_with([' ', '\t']));
+
+    let parts: Vec<&str> = std::iter::once(first_line)
+        .chain(continuation_lines.copied())
+        .map(str::trim)
+        .collect();
+    Some(parts.join(" "))
+}
+
+/// Parses one deb822 paragraph. Returns `None` unless it is an enabled source of binary packages.
+fn parse_paragraph(lines: &[&str]) -> Option<Source> {
+    let field = |name: &str| field_value(lines, name);
     let words = |name: &str| -> Vec<String> {
         field(name)
             .unwrap_or_default()
@@ -115,6 +121,7 @@ fn parse_paragraph(lines: &[&str]) -> Option<Source> {
             .map(str::to_owned)
             .collect()
     };
+
     let enabled = field("Enabled")
         .is_none_or(|value| !matches!(value.to_lowercase().as_str(), "no" | "false" | "0"));
     let binary = words("Types").iter().any(|kind| kind == "deb");
@@ -126,7 +133,8 @@ fn parse_paragraph(lines: &[&str]) -> Option<Source> {
     })
 }
 
-/// Returns the path in `Signed-By`. That field may also contain fingerprints or a key.
+/// Returns the keyring path from an apt source's `Signed-By` field, or `None` if the field holds
+/// something else, such as fingerprints or an embedded key.
 fn keyring_file(signed_by: &str) -> Option<String> {
     (signed_by.starts_with('/') && !signed_by.contains([' ', ','])).then(|| signed_by.to_owned())
 }

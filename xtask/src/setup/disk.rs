@@ -1,4 +1,4 @@
-//! Checks the free disk space before anything changes.
+//! Checks that there is enough free disk space before setup installs anything.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use std::path::PathBuf;
 pub(crate) enum Place {
     /// `/usr`, for packages of the distribution.
     System,
-    /// The cache of [`crate::cache`].
+    /// The cache folder for tools and third-party software ([`crate::cache`]).
     Cache,
     /// The folder in which rustup installs toolchains.
     Rustup,
@@ -46,25 +46,26 @@ pub(crate) struct DiskShortage {
 /// Checks that each file system has enough free space for the combined needs of all folders on it.
 ///
 /// # Errors
-/// The first file system with too little space.
+/// Returns a [`DiskShortage`] for the first file system that has too little free space.
 pub(crate) fn check(needs: &[Need], disks: &[Disk]) -> Result<(), DiskShortage> {
     for disk in disks {
-        let here = disks.iter().filter(|other| other.device == disk.device);
-        let needed = |place| {
+        let same_device = disks.iter().filter(|other| other.device == disk.device);
+        let megabytes_for = |place| {
             needs
                 .iter()
                 .filter(|need| need.place == place)
                 .map(|need| need.megabytes)
                 .sum::<u64>()
         };
-        let growing: Vec<(&Disk, u64)> = here
-            .map(|other| (other, needed(other.place)))
+        let growing_folders: Vec<(&Disk, u64)> = same_device
+            .map(|other| (other, megabytes_for(other.place)))
             .filter(|(_, megabytes)| *megabytes > 0)
             .collect();
-        let needed_mb = growing.iter().map(|(_, megabytes)| megabytes).sum();
+
+        let needed_mb = growing_folders.iter().map(|(_, megabytes)| megabytes).sum();
         let free_mb = disk.free_bytes / 1_000_000;
         if needed_mb > free_mb {
-            let folders: Vec<String> = growing
+            let folders: Vec<String> = growing_folders
                 .iter()
                 .map(|(disk, _)| disk.folder.display().to_string())
                 .collect();

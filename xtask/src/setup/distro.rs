@@ -1,9 +1,9 @@
 //! Detects the distribution from `/etc/os-release`, see os-release(5).
 
-/// The distribution, as far as setup needs to know it.
+/// The kind of Linux distribution, which determines how setup can install packages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Distro {
-    /// Debian itself. Newer releases have a newer etcd.
+    /// Debian itself, on which setup can also download etcd from a newer Debian release.
     Debian { codename: String },
     /// Ubuntu and other derivatives with the same package names.
     DebianLike { name: String },
@@ -12,6 +12,7 @@ pub(crate) enum Distro {
 }
 
 impl Distro {
+    /// Identifies the Linux distribution from the contents of `/etc/os-release`.
     pub(crate) fn parse(os_release: &str) -> Self {
         let field = |key: &str| {
             let line = os_release
@@ -30,15 +31,15 @@ impl Distro {
             name
         };
 
+        let is_derivative = id == "ubuntu"
+            || family
+                .split_whitespace()
+                .any(|parent| parent == "debian" || parent == "ubuntu");
         if id == "debian" {
             Self::Debian {
                 codename: field("VERSION_CODENAME"),
             }
-        } else if id == "ubuntu"
-            || family
-                .split_whitespace()
-                .any(|parent| parent == "debian" || parent == "ubuntu")
-        {
+        } else if is_derivative {
             Self::DebianLike { name }
         } else {
             Self::Other { name }

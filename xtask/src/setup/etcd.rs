@@ -22,7 +22,7 @@ use crate::{
 /// Debian releases with a newer etcd, the most stable first.
 const NEWER_SUITES: [&str; 3] = ["trixie", "forky", "sid"];
 
-/// Unpacks the etcd of the distribution, and returns its folder.
+/// Unpacks the distribution's etcd package into the cache, and returns the resulting folder.
 pub(crate) fn unpack_own(locked: &LockedCache<'_>) -> anyhow::Result<PathBuf> {
     let staging = locked.staging("etcd")?;
     let packages = apt::download(packages::ETCD_SERVER, staging.path())?;
@@ -32,7 +32,7 @@ pub(crate) fn unpack_own(locked: &LockedCache<'_>) -> anyhow::Result<PathBuf> {
 /// Unpacks etcd and etcdctl from a newer Debian release, and returns their folder.
 ///
 /// # Errors
-/// The reason for each release that was tried.
+/// Fails if no release provides a usable etcd. The error lists the reason for each release.
 pub(crate) fn unpack_newer(mirror: &Mirror, locked: &LockedCache<'_>) -> anyhow::Result<PathBuf> {
     let mut reasons = Vec::new();
     for suite in NEWER_SUITES {
@@ -55,7 +55,8 @@ pub(crate) fn unpack_newer(mirror: &Mirror, locked: &LockedCache<'_>) -> anyhow:
     Err(anyhow!(reasons.join("; ")))
 }
 
-/// Shortens network errors, because they are the same for each release.
+/// Describes why etcd could not be taken from a Debian release. Network errors are shortened,
+/// because they repeat for every release.
 fn reason(error: &anyhow::Error) -> String {
     match error.downcast_ref::<CommandError>() {
         Some(error) if error.looks_unreachable() => "cannot be reached".to_owned(),
@@ -74,12 +75,13 @@ fn unpack(
     for package in packages {
         apt::unpack(package, &tree)?;
     }
+
     // Test that the binary starts, because it may need a newer libc.
     process::run_quietly(Command::new(tree.join("usr/bin/etcd")).arg("--version"))?;
     locked.publish(&tree, &Path::new(PEERS).join(version.folder()))
 }
 
-/// Returns the common version of several packages.
+/// Returns the etcd version of the given package files. Fails if their versions differ.
 fn upstream_version(packages: &[PathBuf]) -> anyhow::Result<EtcdVersion> {
     let mut versions = packages.iter().map(|package| {
         let version = apt::version_of(package)?;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// Major, minor and patch version.
+/// An etcd version, as its major, minor and patch numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EtcdVersion(pub(crate) u32, pub(crate) u32, pub(crate) u32);
 

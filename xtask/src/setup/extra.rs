@@ -5,7 +5,7 @@ use crate::cache::Cache;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Extra {
-    /// cargo-nextest, and the programs that tests of the gate run.
+    /// cargo-nextest, and the programs that the default test suite runs.
     Tests,
     /// QEMU and the given Linux kernel, for tests in a virtual machine.
     Guest(Linux),
@@ -14,7 +14,7 @@ pub(crate) enum Extra {
     Layer7,
     /// The software for tests with a real cluster: Kubernetes, containerd and CoreDNS.
     Kubernetes,
-    /// Kubernetes' own tests of its network.
+    /// The upstream Kubernetes end-to-end network tests.
     KubernetesTests,
     Programs(&'static GoModule),
 }
@@ -22,7 +22,7 @@ pub(crate) enum Extra {
 impl Extra {
     /// Returns the required Debian packages, each with a command to look for on systems without apt.
     pub(super) const fn packages(self) -> &'static [(&'static str, &'static str)] {
-        // Containers and virtual machines need the static binary.
+        // Use the static build of busybox, because it runs inside containers and virtual machines.
         const BUSYBOX: (&str, &str) = ("busybox-static", "busybox");
         match self {
             Self::Tests => &[

@@ -1,4 +1,4 @@
-//! The properties of a machine that [`super::plan()`] needs.
+//! The properties of a machine from which [`super::plan()`] decides what to install.
 
 use std::{collections::BTreeSet, path::PathBuf};
 
@@ -11,7 +11,7 @@ pub(crate) struct Facts {
     /// The packages from [`super::packages`] that are already installed.
     pub(crate) installed: BTreeSet<String>,
     pub(crate) offered: Offered,
-    /// Commands in the PATH. Only used on distributions without apt.
+    /// The required commands that were found in `PATH`. Only used on distributions without apt.
     pub(crate) commands: BTreeSet<String>,
     /// A rustc that can build the BPF programs.
     pub(crate) rustc: Option<KernelRustc>,
@@ -24,7 +24,7 @@ pub(crate) struct Facts {
     pub(crate) etcdctls: BTreeSet<EtcdVersion>,
     /// The requested optional software that is already installed, not counting its Debian packages.
     pub(crate) present: Vec<Extra>,
-    /// A Go that can build the modules in `tests`.
+    /// The path of a Go toolchain that is new enough to build the Go modules in `tests`.
     pub(crate) go: Option<PathBuf>,
     pub(crate) mirror: Option<Mirror>,
     pub(crate) disks: Vec<Disk>,
@@ -40,8 +40,8 @@ pub(crate) struct KernelRustc {
 /// The packages that apt can install.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Offered {
-    /// The package lists are empty, or have to be updated first.
+    /// The available packages are unknown, because apt's package lists are empty or not read yet.
     Unknown,
-    /// The packages in [`super::packages`] that are available.
+    /// The packages from [`super::packages`] that apt can install.
     Known(BTreeSet<String>),
 }

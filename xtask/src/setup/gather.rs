@@ -1,4 +1,5 @@
-//! Collects the [`Facts`] of this machine. Starts few programs, because every run of setup needs this.
+//! Inspects this machine to find out which software is installed. Every run of setup does this, so
+//! the inspection starts as few processes as possible.
 
 use std::{
     collections::BTreeSet,
@@ -29,11 +30,15 @@ pub(crate) fn gather(cache: &Cache, extras: &[Extra]) -> anyhow::Result<Facts> {
         Distro::Debian { codename } => find_mirror(Path::new("/etc/apt"), codename),
         Distro::DebianLike { .. } | Distro::Other { .. } => None,
     };
+
     let present: Vec<Extra> = extras
         .iter()
         .copied()
         .filter(|extra| extra.is_present(cache))
         .collect();
+    let has_missing_extras = present != extras;
+
+    // With apt, setup checks for installed packages. Without apt, it looks for commands in `PATH`.
     let has_apt = !matches!(distro, Distro::Other { .. });
     Ok(Facts {
         is_root: rustix::process::geteuid().is_root(),
@@ -53,7 +58,8 @@ pub(crate) fn gather(cache: &Cache, extras: &[Extra]) -> anyhow::Result<Facts> {
         has_bpf_linker: has_bpf_linker(cache),
         etcds: etcds(cache, "etcd"),
         etcdctls: etcds(cache, "etcdctl"),
-        go: (present != extras).then(go).flatten(),
+        // Go is only needed to build optional software that is still missing.
+        go: if has_missing_extras { go() } else { None },
         present,
         mirror,
         disks: disks(cache)?,
@@ -61,12 +67,12 @@ pub(crate) fn gather(cache: &Cache, extras: &[Extra]) -> anyhow::Result<Facts> {
     })
 }
 
-/// Finds a Go that can build the modules in `tests`.
+/// Finds a Go toolchain that is new enough to build the Go modules in `tests`.
 pub(crate) fn go() -> Option<PathBuf> {
     kubernetes::find_go(on_path("go"))
 }
 
-/// Reads which packages apt can install, from the present package lists.
+/// Asks apt which of the required packages it can install, without updating its package lists.
 pub(crate) fn offered_packages(installed: &BTreeSet<String>, extras: &[Extra]) -> Offered {
     let output = process::query(
         Command::new("apt-cache")
@@ -75,7 +81,8 @@ pub(crate) fn offered_packages(installed: &BTreeSet<String>, extras: &[Extra]) -
     )
     .unwrap_or_default();
     let offered = parse_policy(&output);
-    // Installed packages are always listed. If there are no others, the package lists are empty.
+    // apt reports installed packages even without package lists. If it reports nothing else, assume
+    // that the lists have not been downloaded.
     if offered.is_subset(installed) {
         Offered::Unknown
     } else {
@@ -84,8 +91,8 @@ pub(crate) fn offered_packages(installed: &BTreeSet<String>, extras: &[Extra]) -
 }
 
 fn installed_packages(extras: &[Extra]) -> BTreeSet<String> {
-    // `dpkg-query` exits with code 1 if a package is unknown, but its output still lists all other
-    // packages.
+    // Ignore the exit code of `dpkg-query`: it is 1 if any package is unknown, but the output still
+    // lists all other packages.
     let mut query = Command::new("dpkg-query");
     query
         .args(["--show", "--showformat", "${Package} ${db:Status-Status}\n"])
@@ -94,6 +101,7 @@ fn installed_packages(extras: &[Extra]) -> BTreeSet<String> {
         .output()
         .map(|output| output.stdout)
         .unwrap_or_default();
+
     let mut installed = parse_installed(&String::from_utf8_lossy(&output));
     if ["node", "npm"]
         .into_iter()
@@ -112,7 +120,7 @@ fn parse_installed(output: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Reads the packages with a candidate from the output of `apt-cache policy`.
+/// Returns the packages that have an installable version in the output of `apt-cache policy`.
 fn parse_policy(output: &str) -> BTreeSet<String> {
     let mut offered = BTreeSet::new();
     let mut package = "";
@@ -179,13 +187,15 @@ fn kernel_rustc() -> Option<KernelRustc> {
             .find(|sysroot| has_library_sources(sysroot))?;
         Some(sysroot.join("bin/rustc"))
     })?;
+
     let version = process::query(Command::new(rustc).arg("-vV")).unwrap_or_default();
     Some(KernelRustc {
         llvm_major: parse_llvm_major(&version),
     })
 }
 
-/// Whether this is the `rustc` of rustup. It starts slowly, so setup looks at the toolchains instead.
+/// Whether `rustc` is rustup's proxy binary. The proxy starts slowly, so setup inspects rustup's
+/// toolchain folders instead of running it.
 fn is_rustup_proxy(rustc: &Path) -> bool {
     let same_file = |other: &Path| match (fs::metadata(rustc), fs::metadata(other)) {
         (Ok(a), Ok(b)) => (a.dev(), a.ino()) == (b.dev(), b.ino()),
@@ -252,7 +262,7 @@ fn disks(cache: &Cache) -> anyhow::Result<Vec<Disk>> {
 }
 
 fn disk(place: Place, folder: PathBuf) -> anyhow::Result<Disk> {
-    // A missing folder will be on the file system of its nearest existing parent.
+    // If the folder does not exist yet, measure the file system of its nearest existing ancestor.
     let existing = folder
         .ancestors()
         .find(|ancestor| ancestor.exists())

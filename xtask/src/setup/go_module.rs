@@ -17,7 +17,7 @@ use crate::{
 
 /// The name of the file that records which inputs the cached programs were built from.
 const INPUTS: &str = "inputs.txt";
-/// Longest time of a build, for `timeout`.
+/// The time limit for one Go build, in the format of the `timeout` command.
 const TIMEOUT: &str = "30m";
 
 /// A Go module that contains no code, and only pins the versions of third-party programs.
@@ -25,9 +25,9 @@ const TIMEOUT: &str = "30m";
 pub(crate) struct GoModule {
     /// The directory name, both of the module in `tests` and of its binaries in [`PEERS`].
     folder: &'static str,
-    /// The name to show in messages.
+    /// The name under which the module's programs appear in progress and error messages.
     pub(crate) name: &'static str,
-    /// Build tags, separated by commas.
+    /// The Go build tags, separated by commas.
     tags: &'static str,
     packages: &'static [&'static str],
     /// The approximate build time on 2 cores.
@@ -147,6 +147,8 @@ impl GoModule {
         has_source && built.is_ok_and(|built| self.inputs().is_ok_and(|inputs| inputs == built))
     }
 
+    /// Builds the module's programs with the toolchain `go`, and moves them into the cache. Returns
+    /// their cache folder.
     pub(crate) fn build(&self, go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathBuf> {
         let staging = locked.staging(self.folder)?;
         let programs = staging.path().join("bin");
@@ -154,6 +156,17 @@ impl GoModule {
             .with_context(|| format!("cannot create {}", programs.display()))?;
 
         let inputs = self.inputs()?;
+        self.compile(go, &inputs, &programs)?;
+        self.link_source(go, &programs)?;
+
+        // Record `go.mod` and `go.sum`, so that `is_built` can detect an outdated build.
+        fs::write(staging.path().join(INPUTS), inputs).context("cannot write into the cache")?;
+        locked.publish(staging.path(), &Path::new(PEERS).join(self.folder))
+    }
+
+    /// Runs `go build`, and writes the binaries to the folder `programs`. `go_mod` contains the
+    /// text of the module's `go.mod`.
+    fn compile(&self, go: &Path, go_mod: &str, programs: &Path) -> anyhow::Result<()> {
         let mut command = Command::new("timeout");
         command
             .arg(TIMEOUT)
@@ -161,13 +174,14 @@ impl GoModule {
             .args(["build", "-mod=readonly", "-tags", self.tags]);
         command
             .args(["-ldflags", "-s -w", "-o"])
-            .arg(&programs)
+            .arg(programs)
             .args(self.packages);
-        // Go downloads this toolchain if the installed version is older.
+        // Request the Go version from `go.mod`, which Go downloads if necessary.
         command.env(
             "GOTOOLCHAIN",
-            format!("go{}+auto", module_version(&inputs, "go")),
+            format!("go{}+auto", module_version(go_mod, "go")),
         );
+
         process::run_quietly(command.current_dir(self.path())).map_err(|error| {
             let cause = if error.looks_unreachable() {
                 "no network: "
@@ -176,7 +190,11 @@ impl GoModule {
             };
             anyhow::Error::new(error).context(format!("{cause}cannot build {}", self.name))
         })?;
+        Ok(())
+    }
 
+    /// If tests read the source files of a Go dependency, creates the link `programs/source` to it.
+    fn link_source(&self, go: &Path, programs: &Path) -> anyhow::Result<()> {
         if let Some(module) = self.source {
             let mut list = Command::new(go);
             let output = process::run_quietly(
@@ -189,12 +207,10 @@ impl GoModule {
             )
             .context("cannot write into the cache")?;
         }
-
-        fs::write(staging.path().join(INPUTS), inputs).context("cannot write into the cache")?;
-        locked.publish(staging.path(), &Path::new(PEERS).join(self.folder))
+        Ok(())
     }
 
-    /// The folder of the programs, once they are built.
+    /// Returns the cache folder that holds the module's binaries once they are built.
     pub(crate) fn programs(&self, cache: &Cache) -> PathBuf {
         cache.peers().join(self.folder).join("bin")
     }

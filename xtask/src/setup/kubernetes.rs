@@ -14,7 +14,7 @@ use crate::{
     process, workspace,
 };
 
-/// The folder of the programs in [`PEERS`].
+/// The cache folder for the Kubernetes binaries, relative to [`PEERS`].
 const FOLDER: &str = "kubernetes";
 /// The name of the file that records which inputs the cached programs were built from. It is
 /// compared with the Go module to avoid a slow rebuild.
@@ -60,7 +60,7 @@ pub(crate) fn is_built(cache: &Cache) -> bool {
     built.is_ok_and(|built| inputs().is_ok_and(|inputs| inputs == built))
 }
 
-/// Finds a Go that can build the module.
+/// Finds a Go toolchain that is new enough, among `in_path` and at Go's default location.
 pub(crate) fn find_go(in_path: impl Iterator<Item = PathBuf>) -> Option<PathBuf> {
     let candidates = in_path.chain([PathBuf::from(DEFAULT_GO)]);
     let version = |go: &PathBuf| parse_version(&process::query(Command::new(go).arg("version"))?);
@@ -69,6 +69,8 @@ pub(crate) fn find_go(in_path: impl Iterator<Item = PathBuf>) -> Option<PathBuf>
         .find(|go| version(go) >= Some(OLDEST_GO))
 }
 
+/// Builds Kubernetes, CoreDNS and containerd with the toolchain `go`, and moves the binaries into
+/// the cache. Returns their cache folder.
 pub(crate) fn build(go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathBuf> {
     let staging = locked.staging(FOLDER)?;
     let programs = staging.path().join("bin");
@@ -76,34 +78,36 @@ pub(crate) fn build(go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathB
 
     let inputs = inputs()?;
     let linker_flags = linker_flags(&inputs);
-    // CoreDNS runs in a container without a C library.
+    // Link CoreDNS statically, because it runs in a container without a C library.
     let static_flags = format!("{linker_flags} -linkmode=external -extldflags=-static");
-    for (module, flags, packages) in [
-        (module(), &linker_flags, &["./kube"][..]),
-        (module(), &static_flags, &["./coredns"]),
-        (
-            module().join("containerd"),
-            &linker_flags,
-            &CONTAINERD_PACKAGES,
-        ),
-    ] {
-        let mut command = in_module(go, &module, &inputs);
+    let compile = |folder: &Path, flags: &str, packages: &[&str]| {
+        let mut command = in_module(go, folder, &inputs);
         command
             .args(["build", "-mod=readonly", "-ldflags", flags, "-o"])
             .arg(&programs)
             .args(packages);
-        run(&mut command)?;
-    }
+        run(&mut command)
+    };
+    compile(&module(), &linker_flags, &["./kube"])?;
+    compile(&module(), &static_flags, &["./coredns"])?;
+    compile(
+        &module().join("containerd"),
+        &linker_flags,
+        &CONTAINERD_PACKAGES,
+    )?;
 
+    // The single binary `kube` contains all Kubernetes programs, so link each program name to it.
     for name in KUBERNETES_PROGRAMS {
         symlink("kube", programs.join(name))
             .with_context(|| format!("cannot create a link for {name}"))?;
     }
+
+    // Record the Go module's files, so that `is_built` can detect an outdated build.
     fs::write(staging.path().join(INPUTS), inputs).context("cannot write into the cache")?;
     locked.publish(staging.path(), &Path::new(PEERS).join(FOLDER))
 }
 
-/// Returns a Go command for a module.
+/// Returns a `go` command that runs in the folder `module`, with the Go version from `go_mod`.
 pub(super) fn in_module(go: &Path, module: &Path, go_mod: &str) -> Command {
     let mut command = Command::new(go);
     // Kubernetes needs the exact Go version in `go.mod`, even if a newer version is installed.
@@ -138,7 +142,8 @@ fn inputs() -> anyhow::Result<String> {
     MODULE_FILES.into_iter().map(read).collect()
 }
 
-/// Sets the version of Kubernetes. Without it the programs report 0.0.0, which other clients refuse.
+/// Returns the Go linker flags that embed the Kubernetes version. Without these flags, the programs
+/// report version 0.0.0, which clients reject.
 pub(super) fn linker_flags(go_mod: &str) -> String {
     let version = module_version(go_mod, "k8s.io/kubernetes");
     let (major, rest) = version
@@ -146,6 +151,7 @@ pub(super) fn linker_flags(go_mod: &str) -> String {
         .split_once('.')
         .unwrap_or_default();
     let minor = rest.split('.').next().unwrap_or_default();
+
     let values = [
         ("gitVersion", version),
         ("gitMajor", major),
@@ -158,6 +164,7 @@ pub(super) fn linker_flags(go_mod: &str) -> String {
     let settings = packages.iter().flat_map(|package| {
         values.map(|(variable, value)| format!("-X {package}.{variable}={value}"))
     });
+
     ["-s".to_owned(), "-w".to_owned()]
         .into_iter()
         .chain(settings)
@@ -165,7 +172,7 @@ pub(super) fn linker_flags(go_mod: &str) -> String {
         .join(" ")
 }
 
-/// Finds the version behind `name` in a `go.mod`.
+/// Returns the version that a `go.mod` specifies for `name`, or an empty string if there is none.
 pub(crate) fn module_version<'a>(go_mod: &'a str, name: &str) -> &'a str {
     let words = |line: &'a str| line.trim().split_once(' ');
     go_mod

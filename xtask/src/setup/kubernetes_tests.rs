@@ -3,6 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    process::Command,
 };
 
 use anyhow::Context;
@@ -10,26 +11,28 @@ use anyhow::Context;
 use super::kubernetes::{in_module, linker_flags, module, run};
 use crate::cache::{Cache, LockedCache, PEERS};
 
-/// The folder of the programs in [`PEERS`].
+/// The cache folder for the Kubernetes test binaries, relative to [`PEERS`].
 const FOLDER: &str = "kubernetes-tests";
-/// What the programs were built from.
+/// The name of the file that records which sources the cached test binaries were built from.
 const INPUTS: &str = "inputs.txt";
 
-/// The program that runs tests in parallel, and those in the images.
+/// The Go packages of Ginkgo, the parallel test runner, and of the programs in the test images.
 const PROGRAMS: [&str; 3] = [
     "github.com/onsi/ginkgo/v2/ginkgo",
     "k8s.io/kubernetes/test/images/agnhost",
     "k8s.io/kubernetes/test/images/regression-issue-74839",
 ];
-/// The files beside the program `agnhost` in its image.
+/// The TLS certificate and key that the `agnhost` test image contains next to its binary.
 const CERTIFICATE: [&str; 2] = ["localhost.crt", "localhost.key"];
 
-/// Whether the cache has the tests of the module in this source tree.
+/// Whether the cache contains the Kubernetes tests as built from the current Go module.
 pub(crate) fn is_built(cache: &Cache) -> bool {
     let built = fs::read_to_string(cache.peers().join(FOLDER).join(INPUTS));
     built.is_ok_and(|built| inputs().is_ok_and(|inputs| inputs == built))
 }
 
+/// Builds the Kubernetes network tests and their helper programs with the toolchain `go`, and moves
+/// them into the cache. Returns their cache folder.
 pub(crate) fn build(go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathBuf> {
     let staging = locked.staging(FOLDER)?;
     let programs = staging.path().join("bin");
@@ -43,13 +46,23 @@ pub(crate) fn build(go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathB
         .args(flags)
         .arg(&programs)
         .args(PROGRAMS))?;
+
     let tests = programs.join("e2e.test");
     run(in_module(go, &module, &inputs)
         .args(["test", "-c"])
         .args(flags)
         .arg(tests)
         .arg("./e2e"))?;
+    copy_certificate(in_module(go, &module, &inputs), &programs)?;
 
+    // Record the Go module's files, so that `is_built` can detect an outdated build.
+    fs::write(staging.path().join(INPUTS), inputs).context("cannot write into the cache")?;
+    locked.publish(staging.path(), &Path::new(PEERS).join(FOLDER))
+}
+
+/// Copies the TLS certificate and key of `agnhost` from the Kubernetes sources to `programs`. `go`
+/// must be a `go` command that runs in the Go module.
+fn copy_certificate(mut go: Command, programs: &Path) -> anyhow::Result<()> {
     let list = [
         "list",
         "-mod=readonly",
@@ -58,21 +71,20 @@ pub(crate) fn build(go: &Path, locked: &LockedCache<'_>) -> anyhow::Result<PathB
         "{{.Dir}}",
         "k8s.io/kubernetes",
     ];
-    let output = run(in_module(go, &module, &inputs).args(list))?;
+    let output = run(go.args(list))?;
     let source = output
         .lines()
         .last()
         .context("`go list` does not know Kubernetes")?;
     let source = Path::new(source).join("test/images/agnhost/porter");
+
     for name in CERTIFICATE {
         let content = fs::read(source.join(name));
         let content =
             content.with_context(|| format!("cannot read {name} in {}", source.display()))?;
         fs::write(programs.join(name), content).context("cannot write into the cache")?;
     }
-
-    fs::write(staging.path().join(INPUTS), inputs).context("cannot write into the cache")?;
-    locked.publish(staging.path(), &Path::new(PEERS).join(FOLDER))
+    Ok(())
 }
 
 fn inputs() -> anyhow::Result<String> {

@@ -12,7 +12,8 @@ use crate::{
 
 /// The folder name of the L7 test software, both in `tests` and in [`PEERS`].
 const FOLDER: &str = "layer7";
-const INPUTS: [&str; 2] = ["requirements.txt", "pom.xml"];
+const PIP_REQUIREMENTS: &str = "requirements.txt";
+const INPUTS: [&str; 2] = [PIP_REQUIREMENTS, "pom.xml"];
 
 fn source() -> PathBuf {
     workspace::root().join("tests").join(FOLDER)
@@ -25,36 +26,23 @@ pub(super) fn is_installed(cache: &Cache) -> bool {
     })
 }
 
+/// Downloads the L7 test software into the cache with pip and Maven. Returns its cache folder.
 pub(super) fn install(locked: &LockedCache<'_>) -> anyhow::Result<PathBuf> {
     let staging = locked.staging(FOLDER)?;
     for file in INPUTS {
         fs::copy(source().join(file), staging.path().join(file))
             .context("cannot write into the cache")?;
     }
-    let commands: [&[&str]; 2] = [
-        &[
-            "python3",
-            "-m",
-            "pip",
-            "install",
-            "--target",
-            "python",
-            "--requirement",
-            INPUTS[0],
-        ],
-        &[
-            "mvn",
-            "--batch-mode",
-            "dependency:copy-dependencies",
-            "-DoutputDirectory=kafka",
-        ],
-    ];
-    for words in commands {
-        process::run_quietly(
-            Command::new(words[0])
-                .args(&words[1..])
-                .current_dir(staging.path()),
-        )?;
-    }
+
+    let mut pip = Command::new("python3");
+    pip.args(["-m", "pip", "install", "--target", "python"]);
+    pip.args(["--requirement", PIP_REQUIREMENTS]);
+    process::run_quietly(pip.current_dir(staging.path()))?;
+
+    let mut maven = Command::new("mvn");
+    maven.args(["--batch-mode", "dependency:copy-dependencies"]);
+    maven.arg("-DoutputDirectory=kafka");
+    process::run_quietly(maven.current_dir(staging.path()))?;
+
     locked.publish(staging.path(), &Path::new(PEERS).join(FOLDER))
 }

@@ -66,7 +66,8 @@ impl Linux {
         releases.any(|release| release.path().join("kernel/drivers/net/bonding").is_dir())
     }
 
-    /// Unpacks the newest kernel of the series, and returns its release.
+    /// Downloads the newest Debian kernel of this series, and puts its image and modules into the
+    /// cache. Returns the kernel release, as `uname -r` prints it.
     pub(crate) fn unpack(
         self,
         mirror: &Mirror,
@@ -88,26 +89,10 @@ impl Linux {
             .download(&packages)?
             .iter()
             .try_for_each(|package| apt::unpack(package, &unpacked))?;
+        let modules = move_kernel_files(&unpacked, &kernel_dir, &release, &packages)?;
 
-        // Newer packages have everything below `usr`, also the kernel itself.
-        let find = |places: [PathBuf; 2]| {
-            let found = places
-                .into_iter()
-                .map(|place| unpacked.join(place))
-                .find(|path| path.exists() && !path.is_symlink());
-            found.with_context(|| format!("unknown layout of the packages {}", packages.join(", ")))
-        };
-        let modules = Path::new("lib/modules").join(&release);
-        let in_usr = Path::new("usr").join(&modules);
-        let image = find([
-            format!("boot/vmlinuz-{release}").into(),
-            in_usr.join("vmlinuz"),
-        ])?;
-        fs::create_dir_all(kernel_dir.join("lib/modules"))?;
-        fs::rename(image, kernel_dir.join("vmlinuz"))?;
-        fs::rename(find([in_usr, modules.clone()])?, kernel_dir.join(&modules))?;
-
-        remove_drivers(&kernel_dir.join(modules).join("kernel"))?;
+        // Drop the hardware drivers to save space, then index the remaining modules for `modprobe`.
+        remove_drivers(&modules.join("kernel"))?;
         process::run_quietly(
             Command::new("/sbin/depmod")
                 .arg("--basedir")
@@ -123,7 +108,39 @@ impl Linux {
     }
 }
 
-/// Removes the drivers of real hardware, which are most of a kernel. Virtual network devices are files in `drivers/net`.
+/// Moves the kernel image and modules of `release` from the unpacked Debian `packages` to
+/// `kernel_dir`. Returns the new folder of the modules.
+fn move_kernel_files(
+    unpacked: &Path,
+    kernel_dir: &Path,
+    release: &str,
+    packages: &[String],
+) -> anyhow::Result<PathBuf> {
+    let find = |candidates: [PathBuf; 2]| {
+        candidates
+            .into_iter()
+            .map(|candidate| unpacked.join(candidate))
+            .find(|path| path.exists() && !path.is_symlink())
+            .with_context(|| format!("unknown layout of the packages {}", packages.join(", ")))
+    };
+
+    // Look in two places, because newer packages keep the modules and the kernel image below `usr`.
+    let modules = Path::new("lib/modules").join(release);
+    let usr_modules = Path::new("usr").join(&modules);
+    let image = find([
+        format!("boot/vmlinuz-{release}").into(),
+        usr_modules.join("vmlinuz"),
+    ])?;
+
+    fs::create_dir_all(kernel_dir.join("lib/modules"))?;
+    fs::rename(image, kernel_dir.join("vmlinuz"))?;
+    let modules_dir = kernel_dir.join(&modules);
+    fs::rename(find([usr_modules, modules])?, &modules_dir)?;
+    Ok(modules_dir)
+}
+
+/// Removes the folders of hardware drivers, which make up most of a kernel's size. Files directly
+/// in `drivers/net` are kept, because they include the drivers of virtual network devices.
 fn remove_drivers(kernel: &Path) -> anyhow::Result<()> {
     const KEPT: [&str; 5] = ["bonding", "net", "virtio", "vxlan", "wireguard"];
     for folder in ["drivers", "drivers/net", "sound"] {
@@ -140,18 +157,20 @@ fn remove_drivers(kernel: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Finds the newest release of a series among the names of packages. Returns it with its packages.
+/// Finds the newest kernel release of `series` among the Debian package `names`. Returns the
+/// release and the packages that contain it.
 fn newest(names: &[String], series: &str) -> Option<(String, Vec<String>)> {
     let releases = names
         .iter()
         .filter_map(|name| name.strip_prefix("linux-image-"));
-    // Other flavours have a word before the architecture, such as `cloud` or `rt`.
+    // Accept only generic kernels, whose version is directly followed by the architecture. Other
+    // flavours have a word such as `cloud` or `rt` in between.
     let is_generic = |release: &&str| {
         release
             .strip_suffix("-amd64")
             .is_some_and(|rest| rest.ends_with(|c: char| c.is_ascii_digit()))
     };
-    let numbers = |release: &&str| -> Vec<u32> {
+    let version_numbers = |release: &&str| -> Vec<u32> {
         release
             .split(['.', '-', '+'])
             .filter_map(|part| part.parse().ok())
@@ -160,8 +179,9 @@ fn newest(names: &[String], series: &str) -> Option<(String, Vec<String>)> {
     let release = releases
         .filter(|release| release.starts_with(&format!("{series}.")))
         .filter(is_generic)
-        .max_by_key(numbers)?;
-    // Since 6.19, the image is split into several packages.
+        .max_by_key(version_numbers)?;
+
+    // Since Linux 6.19, Debian splits a kernel into several packages, so take each part that exists.
     let packages =
         ["image", "base", "binary", "modules"].map(|part| format!("linux-{part}-{release}"));
     Some((

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use super::Extra;
 
-/// A current Rust with library sources. Debian maintains it for web browsers.
+/// The packages of a recent Rust toolchain with standard library sources, which Debian maintains
+/// for building web browsers.
 pub(crate) const RUST: [&str; 3] = ["rustc-web", "cargo-web", "rust-web-src"];
 
 /// The major version of LLVM that the compiler in the [`RUST`] packages uses.
@@ -13,7 +14,8 @@ pub(crate) const RUST_LLVM_MAJOR: u32 = 22;
 /// Dependencies of the LLVM libraries.
 pub(crate) const LLVM_LIBRARIES: [&str; 2] = ["libzstd-dev", "zlib1g-dev"];
 
-/// A C linker, protoc for the crate `etcd-client`, and [`NODE`] for the page of `clusterctl ui`.
+/// The packages that the build needs: a C linker, `protoc` for the `etcd-client` crate, and Node.js
+/// for the web page of `clusterctl ui`.
 pub(crate) const BUILD: [&str; 6] = [
     "gcc",
     "libc6-dev",
@@ -26,7 +28,7 @@ pub(crate) const BUILD: [&str; 6] = [
 /// Node.js and npm. Third-party repositories ship both in a single package.
 pub(crate) const NODE: [&str; 2] = ["nodejs", "npm"];
 
-/// Programs that tests run.
+/// The packages with the command-line tools that tests run.
 pub(crate) const TEST: [&str; 8] = [
     "containernetworking-plugins",
     "ethtool",
@@ -38,8 +40,8 @@ pub(crate) const TEST: [&str; 8] = [
     ETCD_CLIENT,
 ];
 
-/// The package with etcdctl. The version of the distribution is installed, a newer one is unpacked into the
-/// cache.
+/// The package that contains etcdctl. Setup installs the distribution's version, and unpacks a
+/// newer version into the cache.
 pub(crate) const ETCD_CLIENT: &str = "etcd-client";
 
 /// The etcd server package. It is only unpacked into the cache, because installing it would start a
@@ -49,7 +51,7 @@ pub(crate) const ETCD_SERVER: &str = "etcd-server";
 /// The LLVM versions that bpf-linker 0.13 supports.
 pub(crate) const LLVM_MAJORS: [u32; 3] = [21, 22, 23];
 
-/// The package with the headers and `llvm-config`.
+/// Returns the name of the package with the LLVM headers and `llvm-config`.
 pub(crate) fn llvm_dev(major: u32) -> String {
     format!("llvm-{major}-dev")
 }
@@ -64,9 +66,9 @@ pub(crate) fn all(extras: &[Extra]) -> Vec<String> {
         .chain(&TEST)
         .chain(&[ETCD_SERVER])
         .copied();
-    let of_extras = of_extras(extras).map(|(package, _)| package);
+    let extra_packages = of_extras(extras).map(|(package, _)| package);
     fixed
-        .chain(of_extras)
+        .chain(extra_packages)
         .map(str::to_owned)
         .chain(LLVM_MAJORS.map(llvm_dev))
         .collect()
@@ -91,7 +93,8 @@ pub(crate) fn commands(extras: &[Extra]) -> impl Iterator<Item = &'static str> {
         .chain(of_extras(extras).map(|(_, command)| command))
 }
 
-/// The commands in [`BUILD`] and [`TEST`], for distributions without apt.
+/// The commands that builds and tests need. On distributions without apt, setup looks for these
+/// commands instead of the [`BUILD`] and [`TEST`] packages.
 pub(crate) const COMMANDS: [&str; 11] = [
     "cc", "protoc", "node", "npm", "ethtool", "ip", "ping", "pgrep", "socat", "tcpdump", "etcdctl",
 ];

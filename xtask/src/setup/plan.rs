@@ -1,4 +1,5 @@
-//! Decides which steps setup runs. Pure, so that tests can describe any machine.
+//! Decides which installation steps setup runs. This module does no I/O, so that tests can simulate
+//! any machine.
 
 use std::{fmt, path::PathBuf};
 
@@ -17,9 +18,10 @@ use super::{
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
-    /// The steps to run, in order.
+    /// The installation steps that setup runs, in order.
     pub(crate) steps: Vec<Step>,
-    /// Tasks for the user. Setup fails with this text after its steps.
+    /// Instructions for what the user must install manually. If there are any, setup runs its own
+    /// steps and then fails with these instructions.
     pub(crate) by_hand: Vec<String>,
     /// Notes about missing software that does not make setup fail.
     pub(crate) notes: Vec<String>,
@@ -68,15 +70,17 @@ impl Plan {
         self.steps.is_empty() && self.by_hand.is_empty()
     }
 
-    /// The disk space for the steps with their downloads, and for the build after them. Measured on Debian
-    /// 12, rounded up.
+    /// Estimates the disk space needed by the setup steps, including downloads, and by the build
+    /// that follows. The sizes were measured on Debian 12 and rounded up.
     pub(crate) fn needs(&self) -> Vec<Need> {
-        let needs = self.steps.iter().map(Step::needs);
-        let build = (!self.steps.is_empty()).then_some(Need {
-            place: Place::Target,
-            megabytes: 2000,
-        });
-        needs.chain(build).collect()
+        let mut needs: Vec<Need> = self.steps.iter().map(Step::needs).collect();
+        if !self.steps.is_empty() {
+            needs.push(Need {
+                place: Place::Target,
+                megabytes: 2000,
+            });
+        }
+        needs
     }
 }
 
@@ -94,7 +98,7 @@ impl Step {
             Self::InstallBpfLinker { .. } => (Place::Cache, 500),
             Self::InstallNextest => (Place::Cache, 1500),
             Self::UnpackLinux(..) => (Place::Cache, 700),
-            // This estimate includes the Go build cache.
+            // The disk space estimate for Kubernetes includes the Go build cache.
             Self::BuildKubernetes { .. } => (Place::Cache, 6000),
             Self::BuildKubernetesTests { .. } => (Place::Cache, 1000),
             Self::BuildPrograms { .. } => (Place::Cache, 3000),
@@ -107,6 +111,7 @@ impl Step {
 }
 
 impl fmt::Display for Step {
+    /// Describes the setup step for `--dry-run`, as a phrase that completes "setup: would …".
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::RefreshPackageLists => f.write_str("update the package lists (apt-get update)"),
@@ -150,7 +155,8 @@ impl fmt::Display for Step {
     }
 }
 
-/// Plans the steps for a machine.
+/// Plans how to install the build tools and the optional software in `extras` on the machine that
+/// `facts` describes.
 pub(crate) fn plan(facts: &Facts, extras: &[Extra]) -> Plan {
     let mut plan = match &facts.distro {
         Distro::Other { name } => plan_without_apt(facts, name, extras),
@@ -192,54 +198,52 @@ fn step_for(extra: Extra, facts: &Facts) -> Result<Option<Step>, &'static str> {
     }))
 }
 
+/// Returns the packages that the build, the tests and the optional software in `extras` need, but
+/// that are not installed.
+fn missing_packages(facts: &Facts, bpf_toolchain: &BpfToolchain, extras: &[Extra]) -> Vec<String> {
+    let mut names = bpf_toolchain.packages.clone();
+    names.extend(packages::BUILD.map(str::to_owned));
+    names.extend(packages::TEST.map(str::to_owned));
+    names.extend(packages::of_extras(extras).map(|(package, _)| package.to_owned()));
+    names.retain(|name| !facts.installed.contains(name));
+    names
+}
+
+/// Whether the build fails without a package. Node.js is optional: without it, the build only omits
+/// the web page of `clusterctl ui`.
+fn is_required_for_build(package: &str) -> bool {
+    packages::BUILD.contains(&package) && !packages::NODE.contains(&package)
+}
+
+/// Plans the installation of packages, the BPF toolchain and etcd on a distribution with apt.
+///
+/// Only root can install packages. For other users, the plan contains the command to run manually,
+/// and omits the BPF toolchain steps until the toolchain's packages are installed.
 fn plan_with_apt(facts: &Facts, extras: &[Extra]) -> Plan {
     let mut plan = Plan::default();
-    let kernel_build = plan_kernel_build(facts);
-    let of_extras = packages::of_extras(extras).map(|(package, _)| package);
-    let fixed = packages::BUILD
-        .into_iter()
-        .chain(packages::TEST)
-        .chain(of_extras)
-        .map(str::to_owned);
+    let bpf_toolchain = plan_bpf_toolchain(facts);
+    let manual_packages = plan_packages(
+        facts,
+        missing_packages(facts, &bpf_toolchain, extras),
+        &mut plan,
+    );
 
-    let missing = kernel_build
-        .packages
+    let lacks_bpf_packages = manual_packages
         .iter()
-        .cloned()
-        .chain(fixed)
-        .filter(|name| !facts.installed.contains(name));
-    let (missing, not_offered): (Vec<_>, Vec<_>) = missing.partition(|name| facts.offers(name));
-    let waits_for_packages = !facts.is_root
-        && kernel_build
-            .packages
-            .iter()
-            .any(|name| missing.contains(name));
+        .any(|name| bpf_toolchain.packages.contains(name));
+    let lacks_build_packages = manual_packages
+        .iter()
+        .any(|name| is_required_for_build(name));
+    plan.lacks_build_tools =
+        lacks_bpf_packages || lacks_build_packages || bpf_toolchain.by_hand.is_some();
 
-    // The build works without Node.js, and only omits the web page of `clusterctl ui`.
-    let is_for_build = |name: &String| {
-        packages::BUILD.contains(&name.as_str()) && !packages::NODE.contains(&name.as_str())
-    };
-    plan.lacks_build_tools = waits_for_packages
-        || kernel_build.by_hand.is_some()
-        || !facts.is_root && missing.iter().any(is_for_build);
-
-    if !not_offered.is_empty() {
-        let names = not_offered.join(" ");
-        plan.notes.push(format!(
-            "apt has no package {names}: tests that need it will be skipped"
-        ));
+    if !lacks_bpf_packages {
+        plan.steps.extend(bpf_toolchain.steps);
     }
-    if !missing.is_empty() && facts.is_root {
-        plan.steps.push(Step::InstallPackages(missing));
-    } else if !missing.is_empty() {
-        plan.by_hand.push(apt_by_hand(facts, &missing));
-    }
-    if !waits_for_packages {
-        plan.steps.extend(kernel_build.steps);
-    }
-    plan.by_hand.extend(kernel_build.by_hand);
+    plan.by_hand.extend(bpf_toolchain.by_hand);
     plan_etcd(facts, &mut plan);
 
+    // apt needs current package lists before it can download anything, so update them first.
     let uses_apt = plan
         .steps
         .iter()
@@ -248,6 +252,29 @@ fn plan_with_apt(facts: &Facts, extras: &[Extra]) -> Plan {
         plan.steps.insert(0, Step::RefreshPackageLists);
     }
     plan
+}
+
+/// Adds the installation of the `missing` packages to `plan`, with a note about packages that apt
+/// does not offer. Returns the packages that the user must install because setup is not root.
+fn plan_packages(facts: &Facts, missing: Vec<String>, plan: &mut Plan) -> Vec<String> {
+    let (installable, not_offered): (Vec<String>, Vec<String>) =
+        missing.into_iter().partition(|name| facts.offers(name));
+    if !not_offered.is_empty() {
+        let names = not_offered.join(" ");
+        plan.notes.push(format!(
+            "apt has no package {names}: tests that need it will be skipped"
+        ));
+    }
+
+    if installable.is_empty() {
+        Vec::new()
+    } else if facts.is_root {
+        plan.steps.push(Step::InstallPackages(installable));
+        Vec::new()
+    } else {
+        plan.by_hand.push(apt_by_hand(facts, &installable));
+        installable
+    }
 }
 
 fn apt_by_hand(facts: &Facts, missing: &[String]) -> String {
@@ -265,15 +292,20 @@ fn apt_by_hand(facts: &Facts, missing: &[String]) -> String {
 
 /// The requirements for building the BPF programs.
 #[derive(Default)]
-struct KernelBuild {
-    /// All required packages, including installed ones.
+struct BpfToolchain {
+    /// All Debian packages that the BPF toolchain needs, whether or not they are installed.
     packages: Vec<String>,
     steps: Vec<Step>,
     by_hand: Option<String>,
 }
 
-fn plan_kernel_build(facts: &Facts) -> KernelBuild {
-    let mut build = KernelBuild::default();
+/// Plans the installation of the two tools that build the BPF programs: a rustc with the standard
+/// library sources, and bpf-linker.
+fn plan_bpf_toolchain(facts: &Facts) -> BpfToolchain {
+    let mut build = BpfToolchain::default();
+
+    // Prefer an installed rustc, then the distribution's packages, then rustup's nightly toolchain,
+    // whose LLVM version is not known in advance.
     let llvm_of_rustc = match &facts.rustc {
         Some(rustc) => rustc.llvm_major,
         None if packages::RUST.iter().all(|name| facts.offers(name)) => {
@@ -297,6 +329,8 @@ fn plan_kernel_build(facts: &Facts) -> KernelBuild {
     if facts.has_bpf_linker {
         return build;
     }
+
+    // bpf-linker reads rustc's bitcode, so build it with an LLVM that is at least as new as rustc's.
     if let Some(llvm_major) = choose_llvm(facts, llvm_of_rustc) {
         build.packages.push(packages::llvm_dev(llvm_major));
         build
@@ -333,13 +367,13 @@ fn choose_llvm(facts: &Facts, llvm_of_rustc: Option<u32>) -> Option<u32> {
     }
 }
 
-/// Plans etcd and etcdctl: from a newer Debian release if possible, else from the distribution.
+/// Adds the step that unpacks etcd into the cache, unless a recent etcd and etcdctl are cached.
+/// They come from a newer Debian release if possible. Otherwise, the distribution's etcd is used.
 fn plan_etcd(facts: &Facts, plan: &mut Plan) {
-    let is_new = |newest: &EtcdVersion| *newest >= OLDEST_WANTED;
-    if [&facts.etcds, &facts.etcdctls]
-        .iter()
-        .all(|found| found.last().is_some_and(is_new))
-    {
+    let is_recent = |version: &EtcdVersion| *version >= OLDEST_WANTED;
+    let has_recent_server = facts.etcds.last().is_some_and(is_recent);
+    let has_recent_client = facts.etcdctls.last().is_some_and(is_recent);
+    if has_recent_server && has_recent_client {
         return;
     }
 
@@ -357,6 +391,7 @@ fn plan_etcd(facts: &Facts, plan: &mut Plan) {
         }
     }
 
+    // Fall back to the distribution's etcd, unless apt lacks package lists that only root can fetch.
     let waits_for_lists = !facts.is_root && facts.offered == Offered::Unknown;
     if facts.etcds.is_empty() && !waits_for_lists {
         if facts.offers(packages::ETCD_SERVER) {
@@ -412,7 +447,8 @@ fn plan_without_apt(facts: &Facts, name: &str, extras: &[Extra]) -> Plan {
 }
 
 impl Facts {
-    /// Whether apt can install a package. Without package lists, assumes the packages of Debian and Ubuntu.
+    /// Whether apt can install a package. Without package lists, every package is assumed to be
+    /// available, except that only Debian itself has the Rust packages.
     fn offers(&self, name: &str) -> bool {
         match &self.offered {
             Offered::Known(names) => names.contains(name),

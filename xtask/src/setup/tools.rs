@@ -1,4 +1,4 @@
-//! The pinned tools that setup builds.
+//! Finds and installs the pinned versions of bpf-linker and cargo-nextest.
 
 use std::{
     env,
@@ -17,10 +17,10 @@ use crate::{
 /// and write the same BTF.
 pub(crate) const BPF_LINKER_VERSION: &str = "0.13.0";
 
-/// Returns bpf-linker, to be built with the LLVM of the distribution.
+/// Describes how to build bpf-linker against the distribution's LLVM of version `llvm_major`.
 pub(crate) fn bpf_linker(llvm_major: u32) -> CargoTool {
     let prefix = format!("/usr/lib/llvm-{llvm_major}");
-    // The build finds LLVM with the first `llvm-config` in the PATH.
+    // Put the chosen LLVM first in `PATH`, because bpf-linker builds with the first `llvm-config`.
     let path = format!("{prefix}/bin:{}", env::var("PATH").unwrap_or_default());
     CargoTool {
         name: "bpf-linker",
@@ -64,37 +64,37 @@ fn is_new_nextest(output: &str) -> bool {
         .is_some_and(|version| numbers(version) >= numbers(NEXTEST_VERSION))
 }
 
-/// Takes cargo-nextest from conda-forge if this machine has a client for it. Otherwise builds it.
-pub(crate) fn install_nextest(locked: &LockedCache<'_>) -> anyhow::Result<()> {
-    if let Some(conda) = ["micromamba", "mamba", "conda"]
-        .into_iter()
-        .find_map(|name| on_path(name).next())
-    {
-        let staging = locked.staging("conda")?;
-        let prefix = staging.path().join("prefix");
-        let package = format!("{NEXTEST}={NEXTEST_VERSION}");
-        let mut create = Command::new(conda);
-        create.args([
-            "create",
-            "--yes",
-            "--override-channels",
-            "--channel",
-            "conda-forge",
-            &package,
-            "--prefix",
-        ]);
+/// Tries to install a prebuilt cargo-nextest from conda-forge into the cache. Returns its path, or
+/// `None` if there is no conda client, the installation fails, or the binary does not run.
+fn download_nextest(locked: &LockedCache<'_>) -> anyhow::Result<Option<PathBuf>> {
+    let clients = ["micromamba", "mamba", "conda"];
+    let Some(conda) = clients.into_iter().find_map(|name| on_path(name).next()) else {
+        return Ok(None);
+    };
 
-        let program = prefix.join("bin").join(NEXTEST);
-        if process::run_quietly(create.arg(&prefix)).is_ok()
-            && let Ok(place) = locked.publish(&program, &Path::new(TOOLS_BIN).join(NEXTEST))
-            && is_nextest(&place)
-        {
-            println!(
-                "setup: installed {NEXTEST} {NEXTEST_VERSION} from conda-forge as {}",
-                place.display()
-            );
-            return Ok(());
-        }
+    let staging = locked.staging("conda")?;
+    let prefix = staging.path().join("prefix");
+    let package = format!("{NEXTEST}={NEXTEST_VERSION}");
+    let mut create = Command::new(conda);
+    create.args(["create", "--yes", "--override-channels"]);
+    create.args(["--channel", "conda-forge", &package, "--prefix"]);
+    if process::run_quietly(create.arg(&prefix)).is_err() {
+        return Ok(None);
+    }
+
+    let program = prefix.join("bin").join(NEXTEST);
+    let cached_program = locked.publish(&program, &Path::new(TOOLS_BIN).join(NEXTEST));
+    Ok(cached_program.ok().filter(|path| is_nextest(path)))
+}
+
+/// Installs cargo-nextest from conda-forge if possible, and otherwise builds it from source.
+pub(crate) fn install_nextest(locked: &LockedCache<'_>) -> anyhow::Result<()> {
+    if let Some(program) = download_nextest(locked)? {
+        println!(
+            "setup: installed {NEXTEST} {NEXTEST_VERSION} from conda-forge as {}",
+            program.display()
+        );
+        return Ok(());
     }
 
     let arguments = vec![
@@ -111,7 +111,8 @@ pub(crate) fn install_nextest(locked: &LockedCache<'_>) -> anyhow::Result<()> {
     tool.install(locked).map(drop)
 }
 
-/// Whether a program is a bpf-linker of the pinned minor version, and starts with its LLVM.
+/// Whether `program` is a bpf-linker of the pinned minor version. Running it also verifies that its
+/// LLVM library can be loaded.
 pub(crate) fn is_bpf_linker(program: &Path) -> bool {
     process::query(Command::new(program).arg("--version"))
         .is_some_and(|output| has_pinned_version(&output))
