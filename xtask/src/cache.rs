@@ -1,4 +1,4 @@
-//! The folder for tools and software that setup does not install into the system.
+//! The cache folder, which holds the software that `cargo xtask setup` does not install system-wide.
 //!
 //! ```text
 //! <cache>/lock                       locked by the xtask process that changes the cache
@@ -8,22 +8,23 @@
 //! <cache>/.staging-*                 incomplete downloads and builds
 //! ```
 //!
-//! Everything is created in a staging folder and then renamed. So files with their final name are complete.
+//! Every download or build is created in a staging folder and then renamed, so a file that has its
+//! final name is always complete.
 
 use std::{
     env,
     ffi::OsString,
     fs::{self, File, TryLockError},
-    io::{Read, Seek, Write},
+    io::{self, Read, Seek, Write},
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context, anyhow};
 
-/// The folder for tools that cargo built.
+/// The cache subfolder for the binaries of tools such as bpf-linker and cargo-nextest.
 pub(crate) const TOOLS_BIN: &str = "tools/bin";
 
-/// The folder for other software that tests and benchmarks run.
+/// The cache subfolder for third-party software that tests and benchmarks run, such as etcd.
 pub(crate) const PEERS: &str = "peers";
 
 const STAGING_PREFIX: &str = ".staging-";
@@ -59,7 +60,8 @@ impl Cache {
         self.dir.join(PEERS)
     }
 
-    /// Locks the cache. Waits if another xtask process changes it, and prints a message.
+    /// Takes the exclusive lock on the cache, and removes incomplete files left by killed processes.
+    /// Waits if another xtask process holds the lock.
     pub(crate) fn lock(&self) -> anyhow::Result<LockedCache<'_>> {
         fs::create_dir_all(&self.dir)
             .with_context(|| format!("cannot create the cache folder {}", self.dir.display()))?;
@@ -73,28 +75,7 @@ impl Cache {
             .truncate(false)
             .open(&path)
             .with_context(context)?;
-
-        match file.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                let mut holder = String::new();
-                file.read_to_string(&mut holder).with_context(context)?;
-                let holder = match holder.trim() {
-                    "" => "another process".to_owned(),
-                    process => format!("process {process}"),
-                };
-                println!(
-                    "setup: waiting for {holder}, which has locked {}",
-                    path.display()
-                );
-                file.lock().with_context(context)?;
-            }
-            Err(TryLockError::Error(error)) => return Err(error).with_context(context),
-        }
-
-        file.set_len(0).with_context(context)?;
-        file.rewind().with_context(context)?;
-        writeln!(file, "{}", std::process::id()).with_context(context)?;
+        acquire_lock(&mut file, &path).with_context(context)?;
 
         let locked = LockedCache {
             cache: self,
@@ -103,6 +84,32 @@ impl Cache {
         locked.remove_stale_staging()?;
         Ok(locked)
     }
+}
+
+/// Locks `file`, which was opened from `path`, and writes this process's ID into it. If the file is
+/// already locked, prints which process holds the lock and waits.
+fn acquire_lock(file: &mut File, path: &Path) -> io::Result<()> {
+    match file.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => {
+            let mut holder = String::new();
+            file.read_to_string(&mut holder)?;
+            let holder = match holder.trim() {
+                "" => "another process".to_owned(),
+                process => format!("process {process}"),
+            };
+            println!(
+                "setup: waiting for {holder}, which has locked {}",
+                path.display()
+            );
+            file.lock()?;
+        }
+        Err(TryLockError::Error(error)) => return Err(error),
+    }
+
+    file.set_len(0)?;
+    file.rewind()?;
+    writeln!(file, "{}", std::process::id())
 }
 
 fn find(variable: impl Fn(&str) -> Option<OsString>) -> Option<PathBuf> {
@@ -123,9 +130,10 @@ pub(crate) struct LockedCache<'a> {
 }
 
 impl LockedCache<'_> {
-    /// Creates an empty staging folder. It is removed when the result is dropped.
+    /// Creates an empty temporary folder for a download or build. Dropping the result removes it.
     ///
-    /// The name contains the process ID, because a child of a killed xtask may still write to its own folder.
+    /// The folder name contains the process ID, because a child of a killed xtask process may still
+    /// be writing to that process's folder.
     pub(crate) fn staging(&self, purpose: &str) -> anyhow::Result<Staging> {
         let path = self
             .cache
@@ -183,7 +191,7 @@ impl Staging {
 
 impl Drop for Staging {
     fn drop(&mut self) {
-        // After an error, the next process that locks the cache removes the folder.
+        // Ignore errors, because the next process that locks the cache removes leftover folders.
         let _ = fs::remove_dir_all(&self.path);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{
     path::{Path, PathBuf},
+    process::Command,
     time::Instant,
 };
 
@@ -11,14 +12,14 @@ use crate::{
     process::{self, CommandError},
 };
 
-/// A tool from crates.io.
+/// A tool that `cargo install` builds from crates.io.
 pub(crate) struct CargoTool {
     /// The name of the package and of its binary.
     pub(crate) name: &'static str,
     pub(crate) version: &'static str,
-    /// More arguments for `cargo install`.
+    /// Additional arguments for `cargo install`, such as feature flags.
     pub(crate) arguments: Vec<String>,
-    /// Environment variables for the build.
+    /// The environment variables to set while the tool is built.
     pub(crate) variables: Vec<(&'static str, String)>,
     /// The approximate build time on 2 cores.
     pub(crate) minutes: u8,
@@ -36,41 +37,40 @@ impl CargoTool {
 
         let start = Instant::now();
         let staging = cache.staging(name)?;
-        let mut install = cargo::cargo_for_install();
-        // An optimised build takes three times as long, and these tools spend little time in their own code.
-        install.args([
-            "install",
-            "--locked",
-            "--no-track",
-            "--debug",
-            &format!("{name}@{version}"),
-        ]);
-        install
-            .args(&self.arguments)
-            .env("CARGO_PROFILE_DEV_DEBUG", "0");
-        install.arg("--root").arg(staging.path());
-        install.envs(
-            self.variables
-                .iter()
-                .map(|(variable, value)| (variable, value)),
-        );
-        install.env("CARGO_TARGET_DIR", staging.path().join("target"));
-
+        let mut install = self.install_command(staging.path());
         process::run_quietly(&mut install).map_err(|error| {
-            let next = next_step(&error, name);
-            anyhow::Error::new(error).context(next)
+            let advice = next_step(&error, name);
+            anyhow::Error::new(error).context(advice)
         })?;
 
-        let place = cache.publish(
+        let binary = cache.publish(
             &staging.path().join("bin").join(name),
             &Path::new(TOOLS_BIN).join(name),
         )?;
         println!(
             "setup: installed {name} {version} as {} ({:.0?})",
-            place.display(),
+            binary.display(),
             start.elapsed()
         );
-        Ok(place)
+        Ok(binary)
+    }
+
+    /// Returns the `cargo install` command that builds the tool and installs it below `root`.
+    fn install_command(&self, root: &Path) -> Command {
+        let mut command = cargo::cargo_for_install();
+        // Use a debug build: an optimised build takes three times as long, and these tools spend
+        // little time in their own code.
+        command.args(["install", "--locked", "--no-track", "--debug"]);
+        command.arg(format!("{}@{}", self.name, self.version));
+        command.args(&self.arguments);
+        command.arg("--root").arg(root);
+
+        command.env("CARGO_PROFILE_DEV_DEBUG", "0");
+        for (variable, value) in &self.variables {
+            command.env(variable, value);
+        }
+        command.env("CARGO_TARGET_DIR", root.join("target"));
+        command
     }
 }
 

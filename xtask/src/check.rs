@@ -1,4 +1,4 @@
-//! `cargo xtask check`: the static checks of CI.
+//! `cargo xtask check`: runs the same static checks as CI.
 
 mod bindings;
 mod cargo_deny;
@@ -20,9 +20,11 @@ use report::{Outcome, Report};
 #[derive(clap::Args)]
 pub(crate) struct Args {}
 
+/// Runs every static check, even after a failure, and prints a summary of the results.
 pub(crate) fn run(_: &Args) -> ExitCode {
-    // Lints and documentation need the BPF programs, and these need the tools of setup.
+    // Clippy and rustdoc compile the BPF programs, so install the BPF build tools first.
     setup::install_or_warn(&[]);
+
     let mut report = Report::default();
     report.record("format", || {
         stream(cargo::cargo().args(["fmt", "--all", "--check"]))
@@ -30,6 +32,7 @@ pub(crate) fn run(_: &Args) -> ExitCode {
     report.record("format, bpf/programs", check_bpf_format);
     report.record("layers", || check_sources(layers::violations));
     report.record("bindings", || check_sources(bindings::violations));
+
     report.record("lints", || {
         let arguments = [
             "clippy",
@@ -42,10 +45,13 @@ pub(crate) fn run(_: &Args) -> ExitCode {
         ];
         stream(cargo::cargo().args(arguments))
     });
-    // Tests enable the loader's feature `trial` for the whole workspace, but releases are built without it.
+
+    // Also compile the BPF loader on its own, as releases do. In a workspace build, the tests
+    // enable the loader's `trial` feature.
     report.record("loader without test features", || {
         stream(cargo::cargo().args(["check", "--package", "landbridge-bpf-loader", "--locked"]))
     });
+
     cargo_deny::check(&mut report);
     report.record("documentation", || {
         let arguments = ["doc", "--workspace", "--no-deps", "--locked"];

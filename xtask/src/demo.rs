@@ -1,4 +1,4 @@
-//! `cargo xtask demo`: from a new clone to connected clusters in one command.
+//! `cargo xtask demo`: installs the tools, builds Landbridge and starts connected demo clusters.
 
 use std::{
     ffi::OsString,

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 
 use crate::workspace;
 
-/// The screenshots that the browser's test takes, with their names in `docs/pictures`.
+/// The screenshots that the browser test takes, each with its file name in `docs/pictures`.
 const PICTURES: [(&str, &str); 2] = [
     ("demo-light.png", "map.png"),
     ("drill-light.png", "drill.png"),
@@ -22,6 +22,8 @@ pub(crate) struct Args {
     pictures: bool,
 }
 
+/// Regenerates the documentation by running its tests in write mode. With `--pictures`, also runs
+/// the browser tests and copies their screenshots to `docs/pictures`.
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let screenshots = workspace::target_dir().join("screenshots");
     fs::create_dir_all(&screenshots)
@@ -44,12 +46,12 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     if !args.pictures {
         return Ok(());
     }
-    for (taken, name) in PICTURES {
+    for (screenshot, name) in PICTURES {
         let copied = fs::copy(
-            screenshots.join(taken),
+            screenshots.join(screenshot),
             workspace::root().join("docs/pictures").join(name),
         );
-        copied.with_context(|| format!("no screenshot {taken}: run the command as root"))?;
+        copied.with_context(|| format!("no screenshot {screenshot}: run the command as root"))?;
     }
     Ok(())
 }

@@ -89,7 +89,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes the image of the debug build, for tests and the demo.
+/// Builds a container image from the debug binaries, for tests and the demo.
 pub(crate) fn write_debug() -> anyhow::Result<()> {
     write(&[Architecture::host()?], Build::Debug).map(drop)
 }
@@ -112,7 +112,7 @@ pub(crate) fn write(architectures: &[Architecture], build: Build) -> anyhow::Res
     Ok(archive)
 }
 
-/// Writes the files of the image.
+/// Writes the container image's root filesystem to `root`.
 fn install(architecture: Architecture, build: Build, root: &Path) -> anyhow::Result<()> {
     let programs = root.join("usr/bin");
     programs::install(architecture, build, &programs::OF_CLUSTERS, &programs)?;
@@ -123,7 +123,8 @@ fn install(architecture: Architecture, build: Build, root: &Path) -> anyhow::Res
         programs::install_libraries(&programs, root)?;
     }
 
-    // Container runtimes refer to network namespaces by the legacy path `/var/run`.
+    // Link `/var/run` to `/run`, because container runtimes use that legacy path to refer to
+    // network namespaces.
     fs::create_dir_all(root.join("run"))?;
     fs::create_dir_all(root.join("var"))?;
     symlink("/run", root.join("var/run")).context("the folder of the image is not empty")

@@ -43,7 +43,7 @@ Examples:
   # Remove labs of killed tests
   cargo xtask lab clean";
 
-/// The program that runs a command under another kernel.
+/// The name of the program that runs a command in a virtual machine with a chosen Linux kernel.
 pub(crate) const GUEST: &str = "landbridge-guest";
 
 pub(crate) fn run(Args { rest }: Args) -> anyhow::Result<ExitCode> {
@@ -64,8 +64,10 @@ pub(crate) fn run(Args { rest }: Args) -> anyhow::Result<ExitCode> {
         }
         _ => (None, "landbridge-demo", rest),
     };
+
     setup::install(extra.as_slice())?;
     cargo::build_programs(&[&cargo::PROGRAMS[..], &[program]].concat())?;
+
     let mut command = Command::new(workspace::target_dir().join("debug").join(program));
     command.args(arguments);
     process::become_command(command)

@@ -1,6 +1,6 @@
-//! The developer commands `cargo xtask …`. Each has a file of its own.
+//! The `cargo xtask` developer commands, with one module per command.
 //!
-//! Decisions are plain functions with tests. Only thin functions around them start processes.
+//! The logic lives in pure, unit-tested functions, and only thin wrappers start processes.
 //! This is the first crate that new contributors compile, so it has few dependencies.
 
 mod bench;

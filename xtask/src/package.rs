@@ -1,10 +1,10 @@
 //! `cargo xtask package`: writes the Debian package with all programs and their systemd units.
 //!
 //! ```text
-//! /usr/bin/               programs that need no library, and the plugin `kubectl landbridge`
-//! /usr/share/             manual of clusterctl, and completion in shells
-//! /usr/lib/systemd/       units, which are not enabled
-//! /etc/landbridge/*.env   settings of the units, which upgrades keep
+//! /usr/bin/               statically linked programs, and the `kubectl landbridge` plugin
+//! /usr/share/             man pages and shell completions for clusterctl
+//! /usr/lib/systemd/       systemd units, which are not enabled
+//! /etc/landbridge/*.env   settings for the units, which are preserved on upgrade
 //! ```
 
 use std::{
@@ -38,7 +38,8 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 const UNITS: &str = "usr/lib/systemd/system";
 const SETTINGS: &str = "etc/landbridge";
 
-/// Tells systemd about new units. Running services keep their old program until the user restarts them.
+/// The package's `postinst` script, which reloads the systemd units. Running services keep using
+/// the old binaries until the user restarts them.
 const AFTER_INSTALL: &str =
     "#!/bin/sh\nset -e\nif [ -d /run/systemd/system ]; then systemctl daemon-reload; fi\n";
 const BEFORE_REMOVAL: &str = "\
@@ -62,11 +63,13 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes the package of the debug build, for tests.
+/// Builds a Debian package from the debug binaries, for tests.
 pub(crate) fn write_debug() -> anyhow::Result<()> {
     write(Architecture::host()?, Build::Debug).map(drop)
 }
 
+/// Assembles the package's files in a temporary folder, and builds the Debian package from them.
+/// Returns the path of the `.deb` file.
 fn write(architecture: Architecture, build: Build) -> anyhow::Result<PathBuf> {
     let folder = workspace::target_dir().join("packages");
     let root = folder.join("staging");
@@ -76,27 +79,10 @@ fn write(architecture: Architecture, build: Build) -> anyhow::Result<PathBuf> {
     programs::install(architecture, build, &programs, &root.join("usr/bin"))?;
     let settings = install_files(&root)?;
     install_help(architecture, &root)?;
-
-    let control = format!(
-        "Package: landbridge\nVersion: {VERSION}\nArchitecture: {}\nMaintainer: Landbridge\nSection: net\nPriority: optional\n\
-         Description: connects Kubernetes clusters and Linux hosts into one network\n \
-         The apiserver runs the store of a cluster, and the agent the network of a host.\n",
-        architecture.name()
-    );
-    let conffiles = settings.iter().fold(String::new(), |list, name| {
-        list + "/" + SETTINGS + "/" + name + "\n"
-    });
-    for (name, content, mode) in [
-        ("control", control.as_str(), 0o644),
-        ("conffiles", &conffiles, 0o644),
-        ("postinst", AFTER_INSTALL, 0o755),
-        ("prerm", BEFORE_REMOVAL, 0o755),
-    ] {
-        install(&root.join("DEBIAN").join(name), content, mode)?;
-    }
+    install_control_files(architecture, &settings, &root)?;
 
     let package = folder.join(format!("landbridge_{VERSION}_{}.deb", architecture.name()));
-    // A debug package does not need to be small, because tests unpack it right away.
+    // Do not compress a debug package, because tests unpack it right away.
     let compression = if build == Build::Debug {
         "-Znone"
     } else {
@@ -107,8 +93,37 @@ fn write(architecture: Architecture, build: Build) -> anyhow::Result<PathBuf> {
         .arg(&root)
         .arg(&package);
     process::run_quietly(&mut dpkg).context("cannot build the package")?;
+
     workspace::remove(&root)?;
     Ok(package)
+}
+
+/// Writes the package metadata and maintainer scripts to `DEBIAN`. `settings` names the
+/// configuration files that dpkg must preserve on upgrade.
+fn install_control_files(
+    architecture: Architecture,
+    settings: &[String],
+    root: &Path,
+) -> anyhow::Result<()> {
+    let control = format!(
+        "Package: landbridge\nVersion: {VERSION}\nArchitecture: {}\nMaintainer: Landbridge\nSection: net\nPriority: optional\n\
+         Description: connects Kubernetes clusters and Linux hosts into one network\n \
+         The apiserver runs the store of a cluster, and the agent the network of a host.\n",
+        architecture.name()
+    );
+    let conffiles = settings.iter().fold(String::new(), |list, name| {
+        list + "/" + SETTINGS + "/" + name + "\n"
+    });
+
+    for (name, content, mode) in [
+        ("control", control.as_str(), 0o644),
+        ("conffiles", &conffiles, 0o644),
+        ("postinst", AFTER_INSTALL, 0o755),
+        ("prerm", BEFORE_REMOVAL, 0o755),
+    ] {
+        install(&root.join("DEBIAN").join(name), content, mode)?;
+    }
+    Ok(())
 }
 
 /// Installs the systemd units and their settings files. Returns the names of the settings files.
@@ -138,12 +153,13 @@ fn install_files(root: &Path) -> anyhow::Result<Vec<String>> {
 
     ensure!(!settings.is_empty(), "{} has no settings", source.display());
     settings.sort();
-    // The default folder for manifests.
+
+    // Ship the default folder for the user's manifests, although it starts out empty.
     fs::create_dir_all(root.join(SETTINGS).join("manifests"))?;
     Ok(settings)
 }
 
-/// Installs the manual of clusterctl, completion in shells, and the links by which kubectl finds clusterctl.
+/// Installs the kubectl plugin links, the shell completions and the man pages for `clusterctl`.
 fn install_help(architecture: Architecture, root: &Path) -> anyhow::Result<()> {
     for plugin in ["kubectl-landbridge", "kubectl_complete-landbridge"] {
         symlink("clusterctl", root.join("usr/bin").join(plugin))
@@ -167,7 +183,8 @@ fn install_help(architecture: Architecture, root: &Path) -> anyhow::Result<()> {
         install(&root.join("usr/share").join(path), script, 0o644)?;
     }
 
-    // `clusterctl` generates its man pages, but a cross-compiled binary cannot run on this machine.
+    // `clusterctl` generates its own man pages. A cross-compiled binary cannot run on this machine,
+    // so build a native binary in that case.
     let program = if architecture == Architecture::host()? {
         root.join("usr/bin/clusterctl")
     } else {

@@ -35,7 +35,8 @@ impl CommandError {
     }
 }
 
-/// Runs a command without input. Returns standard output and standard error, in the order of writing.
+/// Runs a command with no standard input, and returns its interleaved standard output and standard
+/// error. If the command fails, the error contains that output.
 pub(crate) fn run_quietly(command: &mut Command) -> Result<String, CommandError> {
     let shown = describe(command);
     let not_started = |source| CommandError::NotStarted {
@@ -43,6 +44,7 @@ pub(crate) fn run_quietly(command: &mut Command) -> Result<String, CommandError>
         source,
     };
 
+    // Send both output streams to the same pipe, so that their lines stay in order.
     let (mut reader, writer) = io::pipe().map_err(not_started)?;
     let second_writer = writer.try_clone().map_err(not_started)?;
     let spawned = command
@@ -84,7 +86,8 @@ pub(crate) fn query(command: &mut Command) -> Option<String> {
         .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Replaces this process by a command, so that signals and the exit code are its own.
+/// Replaces this process with `command`, so that the command receives signals directly and
+/// determines the exit code.
 pub(crate) fn become_command(mut command: Command) -> anyhow::Result<ExitCode> {
     let error = command.exec();
     Err(error).with_context(|| format!("cannot start `{}`", describe(&command)))
@@ -94,7 +97,7 @@ pub(crate) fn become_command(mut command: Command) -> anyhow::Result<ExitCode> {
 pub(crate) fn describe(command: &Command) -> String {
     let mut text = String::new();
     for (name, value) in command.get_envs() {
-        // PATH is long and does not help to understand an error.
+        // Leave out `PATH`, which is long and does not help to understand an error.
         if let Some(value) = value
             && name != "PATH"
         {
@@ -121,7 +124,7 @@ fn quoted(word: &OsStr) -> String {
     }
 }
 
-/// Returns the last lines of an output, indented.
+/// Returns the last lines of a command's output, indented for use in an error message.
 pub(crate) fn tail(output: &str) -> String {
     let lines: Vec<&str> = output
         .lines()

@@ -11,7 +11,7 @@ use anyhow::{Context, bail, ensure};
 
 use crate::{cargo, process, workspace};
 
-/// The programs of a node and of the control plane, with their crates.
+/// The programs that run on nodes and in the control plane, as pairs of crate and binary.
 pub(crate) const OF_CLUSTERS: [(&str, &str); 5] = [
     ("landbridge-agent", "landbridge-agent"),
     ("landbridge-agent", "landbridge-cni"),
@@ -34,11 +34,11 @@ pub(crate) enum Architecture {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Build {
-    /// The programs that tests and the demo have built. They need the libraries of this machine.
+    /// The existing debug binaries from tests or the demo, which need this machine's libraries.
     Debug,
-    /// The programs that benchmarks have built. They need the libraries of this machine.
+    /// The existing optimized binaries from benchmarks, which need this machine's libraries.
     Optimized,
-    /// New programs with a static C library, which run on every Linux of their architecture.
+    /// Freshly built static binaries, which run on any Linux system of their architecture.
     Release,
 }
 
@@ -76,7 +76,7 @@ impl Architecture {
     }
 }
 
-/// Writes programs without debug information to `folder`.
+/// Copies stripped binaries of `programs` to `folder`. Release binaries are built first.
 pub(crate) fn install(
     architecture: Architecture,
     build: Build,
@@ -84,7 +84,7 @@ pub(crate) fn install(
     folder: &Path,
 ) -> anyhow::Result<()> {
     fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
-    let built = match build {
+    let build_dir = match build {
         Build::Debug => workspace::target_dir().join("debug"),
         Build::Optimized => workspace::target_dir().join("release"),
         Build::Release => build_release(architecture, programs)?,
@@ -96,7 +96,7 @@ pub(crate) fn install(
             strip
                 .arg("-o")
                 .arg(folder.join(program))
-                .arg(built.join(program)),
+                .arg(build_dir.join(program)),
         )?;
     }
     Ok(())
@@ -105,12 +105,13 @@ pub(crate) fn install(
 /// Builds statically linked programs, and returns the directory that contains them.
 fn build_release(architecture: Architecture, programs: &[(&str, &str)]) -> anyhow::Result<PathBuf> {
     let target = format!("{}-unknown-linux-gnu", architecture.rust());
-    let variables = format!("CARGO_TARGET_{}", target.to_uppercase().replace('-', "_"));
+    let env_prefix = format!("CARGO_TARGET_{}", target.to_uppercase().replace('-', "_"));
+
     let mut cargo = cargo::cargo();
     // An explicit `--target` keeps the static linking flags away from build scripts and procedural
     // macros, which cannot be linked statically.
     cargo.args(["build", "--release", "--bins", "--target", &target]);
-    // Released programs always have the page of `clusterctl ui`.
+    // Require the web page of `clusterctl ui`, which is optional in development builds.
     cargo.env("LANDBRIDGE_REQUIRE_MAP", "1");
     cargo.args(
         programs
@@ -118,13 +119,13 @@ fn build_release(architecture: Architecture, programs: &[(&str, &str)]) -> anyho
             .flat_map(|(package, _)| ["--package", package]),
     );
     cargo.env(
-        format!("{variables}_RUSTFLAGS"),
+        format!("{env_prefix}_RUSTFLAGS"),
         "-Ctarget-feature=+crt-static",
     );
 
     let is_host = architecture.rust() == ARCH;
     if !is_host {
-        cargo.env(format!("{variables}_LINKER"), architecture.tool("gcc"));
+        cargo.env(format!("{env_prefix}_LINKER"), architecture.tool("gcc"));
     }
 
     let status = cargo.status().context("cannot run cargo")?;
@@ -142,7 +143,7 @@ fn build_release(architecture: Architecture, programs: &[(&str, &str)]) -> anyho
     Ok(workspace::target_dir().join(target).join("release"))
 }
 
-/// Copies the libraries that programs need to the same paths below `root`.
+/// Copies the shared libraries that the binaries in `programs` need to the same paths below `root`.
 pub(crate) fn install_libraries(programs: &Path, root: &Path) -> anyhow::Result<()> {
     for program in fs::read_dir(programs)? {
         for library in libraries(&process::run_quietly(

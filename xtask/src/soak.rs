@@ -54,6 +54,8 @@ Examples:
   # Run etcd's own tests of leases against the store
   cargo xtask soak etcd --focus Lease";
 
+/// Runs the test suite that the first argument names, after installing the software that the suite
+/// needs. If no suite is named, runs the random scenarios in a release build.
 pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     if args.rest.first().is_some_and(|first| first == "etcd") {
         return etcd::run(&etcd::Args::parse_from(args.rest));
@@ -70,12 +72,15 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
         _ => &[],
     };
     let is_matrix = args.rest.first().is_some_and(|first| first == "matrix");
-    if is_matrix || !extras.is_empty() {
+    let is_named_suite = is_matrix || !extras.is_empty();
+    if is_named_suite {
         setup::install(extras)?;
         cargo::build_programs(&[&cargo::PROGRAMS[..], &["landbridge-soak"]].concat())?;
-        if !is_matrix && extras != setup::KUBERNETES_TESTS {
+        let needs_image = !is_matrix && extras != setup::KUBERNETES_TESTS;
+        if needs_image {
             images::write_debug()?;
         }
+
         let mut command = Command::new(workspace::target_dir().join("debug/landbridge-soak"));
         command.args(args.rest);
         return process::become_command(command);

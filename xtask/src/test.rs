@@ -42,9 +42,10 @@ const PURE_CRATES: [&str; 5] = [
     "landbridge-kvstore-schema",
     "landbridge-kvstore-store",
 ];
-/// See `.config/nextest.toml`.
+/// The number of nextest threads per CPU. `.config/nextest.toml` sets how many a test occupies.
 const SLOTS_PER_PROCESSOR: usize = 5;
-/// The seed of property tests. `cargo xtask soak` uses random ones.
+/// The environment variable that fixes the random seed of property tests. `cargo xtask soak` uses
+/// random seeds instead.
 const PROPTEST_SEED: &str = "PROPTEST_RNG_SEED";
 
 /// Run the default test suite, which gates CI, or the full suite
@@ -85,8 +86,8 @@ pub(crate) struct Args {
     show_output: bool,
 }
 
+/// Runs the selected tests that this machine can build, and prints a summary.
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let is_root = rustix::process::geteuid().is_root();
     let limits = setup::limits(&[Extra::Tests])?;
     for advice in &limits.advice {
         println!("test: {advice}");
@@ -94,52 +95,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
     let mut run = Run::default();
     if limits.lacks_build_tools {
-        println!(
-            "test: without these tools, only the tests of the pure crates run: {}",
-            PURE_CRATES.join(", ")
-        );
-        run.notes.push(
-            "only the pure crates were tested, because tools of the build are missing: see the first lines"
-                .to_owned(),
-        );
-        if args.kernel.is_some() || env::var_os("CI").is_some_and(|value| value == "true") {
-            run.problems
-                .push("the other tests cannot be built".to_owned());
-        }
-        run_libtest(
-            args.cargo_test(PURE_CRATES.iter().flat_map(|name| ["--package", name])),
-            &mut run,
-        )?;
+        test_pure_crates(args, &mut run)?;
     } else {
-        if !is_root && args.kernel.is_none() {
-            println!(
-                "test: without root, tests with network namespaces or eBPF are skipped; \
-                 `cargo xtask test --kernel 6.12 FILTER` runs them in a virtual machine"
-            );
-        }
-
-        setup::install_or_warn(&[Extra::Tests]);
-        build()?;
-        let tests = list_part_tests()?;
-        for pattern in selection::unused_patterns(&tests) {
-            run.problems.push(format!(
-                "no test matches {pattern}: correct xtask/src/test/parts.rs"
-            ));
-        }
-
-        let selection = Selection {
-            tests: &tests,
-            filters: &args.filters,
-            is_full: args.full,
-            kernel: args.kernel,
-        };
-        prepare(&selection.needs(is_root), &limits.advice)?;
-
-        run_nextest(args, selection, &mut run)?;
-        if args.filters.is_empty() && args.kernel.is_none() {
-            run_libtest(args.cargo_test(["--workspace", "--doc"]), &mut run)?;
-        }
-        run.notes.extend(selection.left_to_full());
+        test_workspace(args, &limits.advice, &mut run)?;
     }
 
     let verdict = run.verdict();
@@ -154,7 +112,69 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// What setup installs for all tests of the gate, or for those of `--full`.
+/// Tests only the crates that build with cargo alone, on a machine that lacks other build tools.
+/// In CI or with `--kernel`, such a partial run counts as a failure.
+fn test_pure_crates(args: &Args, run: &mut Run) -> anyhow::Result<()> {
+    println!(
+        "test: without these tools, only the tests of the pure crates run: {}",
+        PURE_CRATES.join(", ")
+    );
+    run.notes.push(
+        "only the pure crates were tested, because build tools are missing: see the first lines"
+            .to_owned(),
+    );
+    if args.kernel.is_some() || env::var_os("CI").is_some_and(|value| value == "true") {
+        run.problems
+            .push("the other tests cannot be built".to_owned());
+    }
+
+    run_libtest(
+        args.cargo_test(PURE_CRATES.iter().flat_map(|name| ["--package", name])),
+        run,
+    )
+}
+
+/// Builds the workspace, installs what the selected tests need, runs them, and records the results
+/// in `run`. `printed_advice` holds the hints about missing software that the user has already seen.
+fn test_workspace(args: &Args, printed_advice: &[String], run: &mut Run) -> anyhow::Result<()> {
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root && args.kernel.is_none() {
+        println!(
+            "test: without root, tests with network namespaces or eBPF are skipped; \
+             `cargo xtask test --kernel 6.12 FILTER` runs them in a virtual machine"
+        );
+    }
+
+    setup::install_or_warn(&[Extra::Tests]);
+    build()?;
+
+    // Name patterns assign tests to groups ("parts") that declare which software they need. Report
+    // any pattern that no longer matches a test.
+    let tests = list_part_tests()?;
+    for pattern in selection::unused_patterns(&tests) {
+        run.problems.push(format!(
+            "no test matches {pattern}: correct xtask/src/test/parts.rs"
+        ));
+    }
+
+    let selection = Selection {
+        tests: &tests,
+        filters: &args.filters,
+        is_full: args.full,
+        kernel: args.kernel,
+    };
+    prepare(&selection.needs(is_root), printed_advice)?;
+
+    run_nextest(args, selection, run)?;
+    // nextest cannot run doc tests, so an unfiltered run on the host adds them with `cargo test`.
+    if args.filters.is_empty() && args.kernel.is_none() {
+        run_libtest(args.cargo_test(["--workspace", "--doc"]), run)?;
+    }
+    run.notes.extend(selection.left_to_full());
+    Ok(())
+}
+
+/// Returns the optional software that the default test suite needs, or the full suite if `is_full`.
 pub(crate) fn extras(is_full: bool) -> Vec<Extra> {
     extras_of(&selection::all_needs(is_full))
 }
@@ -173,8 +193,8 @@ fn extras_of(needs: &[Need]) -> Vec<Extra> {
 }
 
 fn build() -> anyhow::Result<()> {
-    // nextest would build the programs, too. But the image and the package need them before. `--tests`
-    // alone builds only the programs of crates that have integration tests.
+    // Build the binaries before nextest runs, because the container image and the Debian package
+    // are made from them. Without `--bins`, only crates with integration tests get their binaries.
     let mut build = cargo::cargo();
     build.args(["build", "--workspace", "--bins", "--tests"]);
     let status = build.status().context("cannot run cargo")?;
@@ -228,22 +248,23 @@ fn prepare(needs: &[Need], printed_advice: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn run_nextest(args: &Args, selection: Selection<'_>, run: &mut Run) -> anyhow::Result<()> {
-    let profile = match (args.kernel, args.full) {
-        (Some(_), _) => "guest",
-        (None, true) => "full",
-        (None, false) => "default",
-    };
-
+/// Returns the `cargo nextest run` command for the selected tests, with the given nextest profile.
+fn nextest_run_command(
+    args: &Args,
+    selection: Selection<'_>,
+    profile: &str,
+) -> anyhow::Result<Command> {
     let mut nextest = nextest_command("run")?;
     nextest.args(["--profile", profile]);
-    // `#[ignore]` must not skip a test unnoticed. The verdict reports a run without tests.
+    // Run ignored tests too, so that `#[ignore]` cannot silently disable a test. An empty selection
+    // may pass here, because the final summary reports it as an error.
     nextest.args([
         "--run-ignored=all",
         "--no-tests=pass",
         "--filterset",
         &selection.filterset(),
     ]);
+
     if env::var_os("NEXTEST_TEST_THREADS").is_none() {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         nextest.arg(format!(
@@ -254,7 +275,9 @@ fn run_nextest(args: &Args, selection: Selection<'_>, run: &mut Run) -> anyhow::
     if args.show_output {
         nextest.args(["--status-level=pass", "--success-output=immediate"]);
     }
+
     if let Some(linux) = args.kernel {
+        // Have nextest start each test through a runner that boots a VM with the chosen kernel.
         let runner = serde_json::json!([
             workspace::target_dir().join("debug").join(lab::GUEST),
             linux.series
@@ -263,10 +286,23 @@ fn run_nextest(args: &Args, selection: Selection<'_>, run: &mut Run) -> anyhow::
             .arg("--config")
             .arg(format!("target.x86_64-unknown-linux-gnu.runner={runner}"));
     }
+    Ok(nextest)
+}
 
+/// Runs the selected tests with nextest, and adds the passed, failed and skipped tests to `run`.
+fn run_nextest(args: &Args, selection: Selection<'_>, run: &mut Run) -> anyhow::Result<()> {
+    let profile = match (args.kernel, args.full) {
+        (Some(_), _) => "guest",
+        (None, true) => "full",
+        (None, false) => "default",
+    };
+    let mut nextest = nextest_run_command(args, selection, profile)?;
+
+    // nextest counts a test that skips itself as passed, so such tests report to a separate log.
     let skip_log = SkipLog::create()?;
     args.set_variables(&mut nextest)
         .env(skip_log::VARIABLE, skip_log.path());
+
     let report = workspace::root()
         .join("target/nextest")
         .join(profile)
@@ -293,7 +329,8 @@ fn run_nextest(args: &Args, selection: Selection<'_>, run: &mut Run) -> anyhow::
     Ok(())
 }
 
-/// Runs `cargo test`, for doc tests, which nextest cannot run, and on machines without the tools of the build.
+/// Runs a `cargo test` command and adds its results to `run`. This is used for doc tests, which
+/// nextest cannot run, and on machines that lack build tools.
 fn run_libtest(mut cargo: Command, run: &mut Run) -> anyhow::Result<()> {
     let shown = process::describe(&cargo);
     let mut child = cargo

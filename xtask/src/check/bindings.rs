@@ -45,7 +45,7 @@ pub(super) fn violations(workspace: &Path) -> anyhow::Result<Vec<String>> {
     Ok(messages)
 }
 
-/// Returns the line numbers of the offending `let` statements outside of modules named `tests`.
+/// Returns the line numbers of statements like `let (a, b) = (x, y);`, except in test modules.
 fn packed_bindings(code: TokenStream) -> Vec<usize> {
     use TokenTree::{Group, Ident, Punct};
 

@@ -14,7 +14,8 @@ use crate::{cache::Cache, cargo, cargo_tool::CargoTool, process, workspace};
 
 const VERSION: &str = "0.20.2";
 
-/// Checks the dependencies of the workspace and of the BPF programs.
+/// Checks the dependencies of the workspace and of the BPF programs against `deny.toml` and the
+/// security advisories, and records the results in `report`.
 pub(crate) fn check(report: &mut Report) {
     let program = match program() {
         Ok(program) => program,
@@ -24,23 +25,27 @@ pub(crate) fn check(report: &mut Report) {
             });
         }
     };
+
     let workspace = workspace::root().join("Cargo.toml");
     let bpf_programs = workspace::bpf_programs_manifest();
     let rules = ["licenses", "bans", "sources"];
     report.record("dependencies", || {
         stream(deny(&program, &workspace).arg("check").args(rules))
     });
+
     report.record("dependencies, bpf/programs", || {
         if !bpf_programs.is_file() {
             return Outcome::Skipped("there is no bpf/programs/Cargo.toml".to_owned());
         }
-        // The BPF programs have few dependencies, which do not use all allowed licences.
+        // Do not warn about unused entries in the licence allowlist, because the BPF programs have
+        // only a few dependencies.
         stream(
             deny(&program, &bpf_programs)
                 .args(["check", "--allow", "license-not-encountered"])
                 .args(rules),
         )
     });
+
     report.record("advisories", || {
         check_advisories(&program, &[workspace, bpf_programs])
     });
@@ -55,6 +60,7 @@ fn program() -> anyhow::Result<PathBuf> {
             return Ok(program);
         }
     }
+
     let tool = CargoTool {
         name: "cargo-deny",
         version: VERSION,
@@ -86,6 +92,7 @@ fn check_advisories(program: &Path, manifests: &[PathBuf]) -> Outcome {
             let last = text.lines().last().unwrap_or_default().trim();
             return Outcome::Skipped(format!("cannot fetch the advisory database: {last}"));
         }
+
         let checked =
             stream(deny(program, manifest).args(["check", "--disable-fetch", "advisories"]));
         if checked != Outcome::Ok {

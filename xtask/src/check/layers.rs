@@ -1,4 +1,4 @@
-//! Checks that a module uses only the layers below it.
+//! Checks that a module imports only from modules in lower layers of its crate.
 //!
 //! The root of a crate lists its modules from the top layer down, with an empty line after each layer. Modules of one
 //! layer do not use each other. Tests and links in comments may name any module.
@@ -28,7 +28,7 @@ pub(super) fn violations(workspace: &Path) -> anyhow::Result<Vec<String>> {
             .with_context(|| format!("cannot read {}", path.display()))
     };
 
-    let mut lines = Vec::new();
+    let mut messages = Vec::new();
     for root in ROOTS.map(Path::new) {
         let layers = Layers::parse(&read(root)?);
         let folder = root.parent().context("a root is in a folder")?;
@@ -40,17 +40,17 @@ pub(super) fn violations(workspace: &Path) -> anyhow::Result<Vec<String>> {
                 .parse()
                 .map_err(|error| anyhow!("{}: {error}", file.display()))?;
 
-            for (line, used) in layers.upward_imports(&module, code) {
+            for (line, imported_module) in layers.upward_imports(&module, code) {
                 let file = file.display();
                 let root = root.display();
-                let user = module[0];
-                lines.push(format!(
-"{file}:{line}: {user} uses {used}, which is not below it in {root}: move the item down"
+                let importing_module = module[0];
+                messages.push(format!(
+"{file}:{line}: {importing_module} uses {imported_module}, which is not below it in {root}: move the item down"
 ));
             }
         }
     }
-    Ok(lines)
+    Ok(messages)
 }
 
 struct Layers {
@@ -90,7 +90,8 @@ impl Layers {
         }
     }
 
-    /// Returns the line and the module of each forbidden path in `code`, the file of `module`.
+    /// Finds the imports in `code`, the source of `module`, that refer to another module in the
+    /// same or a higher layer. Returns the line number and the imported module for each.
     fn upward_imports(&self, module: &[&str], code: TokenStream) -> Vec<(usize, &str)> {
         if module.contains(&"tests") {
             return Vec::new();
@@ -115,17 +116,26 @@ impl Layers {
 /// The number of tokens in a path segment such as `super::`: a name and two colons.
 const SEGMENT_TOKENS: usize = 3;
 
-/// Returns the first name of each path that begins at the root of the crate. `code` is `depth` modules below the root.
+/// The number of tokens in an inline module: the keyword `mod`, the name and the body.
+const INLINE_MODULE_TOKENS: usize = 3;
+
+/// Returns the top-level modules and items that `code` refers to, such as `a` for `crate::a::b`.
+///
+/// `code` is `depth` modules below the crate root, so a path that starts with `depth` times
+/// `super::` also refers to the root. Modules named `tests` are ignored.
 fn names_in_root(code: TokenStream, depth: usize) -> Vec<Ident> {
     let tokens: Vec<TokenTree> = code.into_iter().collect();
     let mut names = Vec::new();
     let mut rest = &tokens[..];
     while let Some(first) = rest.first() {
-        let supers = rest
+        let super_count = rest
             .chunks(SEGMENT_TOKENS)
             .take_while(|segment| is_segment(segment, "super"))
             .count();
-        let length = match rest {
+        let starts_at_root = is_segment(rest, "crate") || super_count == depth;
+
+        let consumed_tokens = match rest {
+            // The body of an inline module is one level further from the crate root.
             [
                 TokenTree::Ident(keyword),
                 TokenTree::Ident(name),
@@ -135,21 +145,23 @@ fn names_in_root(code: TokenStream, depth: usize) -> Vec<Ident> {
                 if name != "tests" {
                     names.extend(names_in_root(body.stream(), depth + 1));
                 }
-                3
+                INLINE_MODULE_TOKENS
             }
-            _ if is_segment(rest, "crate") || supers == depth => {
-                let length = SEGMENT_TOKENS * supers.max(1);
-                names.extend(rest.get(length).map(first_names).unwrap_or_default());
-                length + 1
+            _ if starts_at_root => {
+                // Skip the `crate::` or `super::` prefix, and collect the names directly after it.
+                let prefix_len = SEGMENT_TOKENS * super_count.max(1);
+                names.extend(rest.get(prefix_len).map(first_names).unwrap_or_default());
+                prefix_len + 1
             }
             _ => {
                 if let TokenTree::Group(group) = first {
                     names.extend(names_in_root(group.stream(), depth));
                 }
-                (SEGMENT_TOKENS * supers).max(1)
+                // Skip a `super::` chain that does not end at the crate root, or else one token.
+                (SEGMENT_TOKENS * super_count).max(1)
             }
         };
-        rest = rest.get(length..).unwrap_or_default();
+        rest = rest.get(consumed_tokens..).unwrap_or_default();
     }
     names
 }

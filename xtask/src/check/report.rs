@@ -1,11 +1,11 @@
-//! The results of all checks.
+//! Collects the results of `cargo xtask check` and formats its summary.
 
 use std::time::{Duration, Instant};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Ok,
-    /// The check failed. The string is the command that failed.
+    /// The check failed. The string names the failed command or describes the problem.
     Failed(String),
     /// Contains the reason why the check was skipped.
     Skipped(String),
@@ -28,7 +28,7 @@ impl Report {
         self.count(|outcome| matches!(outcome, Outcome::Failed(_))) > 0
     }
 
-    /// Returns a line for each check, and one with the totals.
+    /// Formats the summary: one line for each check, followed by a line with the totals.
     pub(crate) fn lines(&self) -> Vec<String> {
         let width = self
             .checks
@@ -36,27 +36,28 @@ impl Report {
             .map(|(name, ..)| name.len())
             .max()
             .unwrap_or(0);
-        let line = |(name, outcome, took): &(&'static str, Outcome, Duration)| {
+        let line = |(name, outcome, duration): &(&'static str, Outcome, Duration)| {
             let outcome = match outcome {
-                Outcome::Ok => format!("ok ({:.1} s)", took.as_secs_f64()),
-                Outcome::Failed(what) => format!("failed: {what}"),
+                Outcome::Ok => format!("ok ({:.1} s)", duration.as_secs_f64()),
+                Outcome::Failed(cause) => format!("failed: {cause}"),
                 Outcome::Skipped(reason) => format!("skipped: {reason}"),
             };
             format!("check: {name:width$}  {outcome}")
         };
-        let sums = format!(
+
+        let totals = format!(
             "check: {} ok, {} failed, {} skipped",
             self.count(|outcome| *outcome == Outcome::Ok),
             self.count(|outcome| matches!(outcome, Outcome::Failed(_))),
             self.count(|outcome| matches!(outcome, Outcome::Skipped(_))),
         );
-        self.checks.iter().map(line).chain([sums]).collect()
+        self.checks.iter().map(line).chain([totals]).collect()
     }
 
-    fn count(&self, wanted: impl Fn(&Outcome) -> bool) -> usize {
+    fn count(&self, predicate: impl Fn(&Outcome) -> bool) -> usize {
         self.checks
             .iter()
-            .filter(|(_, outcome, _)| wanted(outcome))
+            .filter(|(_, outcome, _)| predicate(outcome))
             .count()
     }
 }

@@ -1,4 +1,5 @@
-//! Writes an OCI archive (OCI image specification, "Image Layout"). Equal programs give an equal archive.
+//! Writes an OCI archive (OCI image specification, "Image Layout"). The output is reproducible: the
+//! same binaries always produce the same archive.
 
 use std::{
     fs,
@@ -12,7 +13,8 @@ use serde_json::{Value, json};
 use super::{NAME, VERSION};
 use crate::{process, programs::Architecture};
 
-/// Packs one root filesystem for each architecture. `staging` is a folder for temporary files.
+/// Writes an OCI archive with one image per architecture. `images` holds the root filesystem of
+/// each image, and `staging` is a folder for temporary files.
 pub(super) fn write(
     images: &[(Architecture, PathBuf)],
     staging: &Path,
@@ -27,13 +29,15 @@ pub(super) fn write(
         .iter()
         .map(|(architecture, root)| layout.add_image(*architecture, root));
     let mut platforms = platforms.collect::<anyhow::Result<Vec<_>>>()?;
+
+    // The archive has a single tagged entry, so wrap multiple architectures in an image index.
     let mut entry = if platforms.len() == 1 {
         platforms.remove(0)
     } else {
-        let kind = "application/vnd.oci.image.index.v1+json";
+        let media_type = "application/vnd.oci.image.index.v1+json";
         layout.add_json(
-            &json!({"schemaVersion": 2, "mediaType": kind, "manifests": platforms}),
-            kind,
+            &json!({"schemaVersion": 2, "mediaType": media_type, "manifests": platforms}),
+            media_type,
         )?
     };
     entry["annotations"] = json!({
@@ -55,10 +59,12 @@ struct Layout {
 }
 
 impl Layout {
-    /// Adds an image with a single layer. Returns its descriptor.
+    /// Adds the layer, config and manifest of a single-layer image with the root filesystem `root`.
+    /// Returns the OCI descriptor of the manifest.
     fn add_image(&self, architecture: Architecture, root: &Path) -> anyhow::Result<Value> {
         let layer = root.with_extension("tar");
         pack(root, &layer)?;
+        // The image config identifies a layer by its uncompressed digest, so hash before gzip runs.
         let diff_id = digest(&layer)?;
         process::run_quietly(
             Command::new("gzip")
@@ -78,14 +84,14 @@ impl Layout {
             "Labels": {"org.opencontainers.image.version": VERSION},
         });
 
-        let kind = "application/vnd.oci.image.manifest.v1+json";
+        let media_type = "application/vnd.oci.image.manifest.v1+json";
         let manifest = json!({
             "schemaVersion": 2,
-            "mediaType": kind,
+            "mediaType": media_type,
             "config": self.add_json(&config, "application/vnd.oci.image.config.v1+json")?,
             "layers": [layer],
         });
-        let mut descriptor = self.add_json(&manifest, kind)?;
+        let mut descriptor = self.add_json(&manifest, media_type)?;
         descriptor["platform"] = platform;
         Ok(descriptor)
     }
@@ -106,7 +112,7 @@ impl Layout {
     }
 }
 
-/// Packs the content of a folder, without times and owners of this machine.
+/// Writes a folder's contents to a tar file, with fixed timestamps and owners for reproducibility.
 fn pack(folder: &Path, archive: &Path) -> anyhow::Result<()> {
     let mut tar = Command::new("tar");
     tar.args([

@@ -1,6 +1,6 @@
 //! `cargo xtask soak etcd`: etcd's own test suites, with `landbridge-kvstore` in the place of etcd.
 //!
-//! Each test is a process in its own network namespace, because all use the same ports.
+//! Each test runs as a process in its own network namespace, because all tests use the same ports.
 
 use std::{
     fs::{self, File},
@@ -46,6 +46,13 @@ enum Outcome {
     Skipped,
 }
 
+/// A test from one of etcd's test suites.
+struct Test {
+    suite: &'static str,
+    name: String,
+}
+
+/// Builds etcd's test suites, runs the selected tests, and prints the totals.
 pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     ensure!(
         rustix::process::geteuid().is_root(),
@@ -53,42 +60,16 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     );
 
     let folder = prepare(args.reference)?;
-    let mut tests = Vec::new();
-    for suite in SUITES {
-        let names = process::run_quietly(
-            Command::new(program(&folder, suite)).args(["-test.list", &args.focus]),
-        )?;
-        tests.extend(
-            names
-                .lines()
-                .filter(|name| name.starts_with("Test"))
-                .map(|name| (suite, name.to_owned())),
-        );
-    }
-
+    let mut tests = list_tests(&folder, &args.focus)?;
     let selected = tests.len();
-    tests.retain(|(_, name)| args.all || !is_known_failure(name));
+    tests.retain(|test| args.all || !is_known_failure(&test.name));
     println!(
         "running {} tests, without {} known failures",
         tests.len(),
         selected - tests.len()
     );
 
-    let queue = Mutex::new(tests.into_iter());
-    let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let work = || {
-        std::iter::from_fn(next)
-            .map(|(suite, name)| run_test(&folder, suite, &name))
-            .collect::<Vec<_>>()
-    };
-    let outcomes = thread::scope(|scope| {
-        let workers = [(); WORKERS].map(|()| scope.spawn(work));
-        let outcomes = workers
-            .into_iter()
-            .flat_map(|worker| worker.join().expect("workers do not panic"));
-        outcomes.collect::<anyhow::Result<Vec<_>>>()
-    })?;
-
+    let outcomes = run_in_parallel(&folder, tests)?;
     let count = |kind: Outcome| outcomes.iter().filter(|outcome| **outcome == kind).count();
     let passed = count(Outcome::Passed);
     let failed = count(Outcome::Failed);
@@ -101,7 +82,46 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Returns a folder with the suites, the programs that they start, and their certificates.
+/// Lists the tests whose names match the regular expression `focus`, in the suites in `folder`.
+fn list_tests(folder: &Path, focus: &str) -> anyhow::Result<Vec<Test>> {
+    let mut tests = Vec::new();
+    for suite in SUITES {
+        let names =
+            process::run_quietly(Command::new(program(folder, suite)).args(["-test.list", focus]))?;
+        for name in names.lines().filter(|name| name.starts_with("Test")) {
+            tests.push(Test {
+                suite,
+                name: name.to_owned(),
+            });
+        }
+    }
+    Ok(tests)
+}
+
+/// Runs `tests` on [`WORKERS`] threads, and returns the outcomes in no particular order.
+fn run_in_parallel(folder: &Path, tests: Vec<Test>) -> anyhow::Result<Vec<Outcome>> {
+    let queue = Mutex::new(tests.into_iter());
+    let next_test = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let work = || {
+        std::iter::from_fn(next_test)
+            .map(|test| run_test(folder, test.suite, &test.name))
+            .collect::<Vec<_>>()
+    };
+
+    thread::scope(|scope| {
+        let workers = [(); WORKERS].map(|()| scope.spawn(work));
+        let outcomes = workers
+            .into_iter()
+            .flat_map(|worker| worker.join().expect("workers do not panic"));
+        outcomes.collect::<anyhow::Result<Vec<_>>>()
+    })
+}
+
+/// Compiles etcd's test suites into a new folder, and adds links to the programs and certificates
+/// that the tests use. Returns the folder.
+///
+/// The link `etcd` points to the server under test: the real etcd if `is_reference` is set, and
+/// `landbridge-kvstore` otherwise.
 fn prepare(is_reference: bool) -> anyhow::Result<PathBuf> {
     let cache = Cache::open()?;
     let go = setup::build_on_demand(&setup::ETCD, &cache)?;
@@ -150,6 +170,8 @@ fn program(folder: &Path, suite: &str) -> PathBuf {
     folder.join(format!("{suite}.test"))
 }
 
+/// Runs one etcd test in its own network namespace. The test's folder and log are kept only if the
+/// test fails.
 fn run_test(folder: &Path, suite: &str, name: &str) -> anyhow::Result<Outcome> {
     let test_dir = folder.join(format!("{suite}-{name}"));
     fs::create_dir(&test_dir).with_context(|| format!("cannot create {}", test_dir.display()))?;
@@ -190,7 +212,8 @@ fn run_test(folder: &Path, suite: &str, name: &str) -> anyhow::Result<Outcome> {
     Ok(outcome)
 }
 
-/// Reads the result from the log. The exit code is also 1 if the test leaves a goroutine behind.
+/// Reads a test's result from its log. The exit code is not used, because it is also 1 if a passing
+/// test leaks a goroutine.
 fn outcome(log: &str, name: &str) -> Outcome {
     let has = |result| {
         log.lines()

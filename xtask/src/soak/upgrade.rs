@@ -10,9 +10,10 @@ use anyhow::{Context, ensure};
 
 use crate::{cache::Cache, cargo, process, workspace};
 
-/// The first commit that runs on the kernels of distributions.
+/// The commit that the test upgrades from: the first commit that runs on distribution kernels.
 const EARLIER: &str = "3cb975700013acd58071e7fd39296b3c1e1c4d2c";
-/// The later version is the last commit with these numbers doubled: its layout, and the size of a map.
+/// The constants that are doubled in `HEAD` to simulate a future version: the schema version of the
+/// BPF maps, and the size of one map. Each entry is a file and the start of the declaration.
 const CHANGES: [(&str, &str); 2] = [
     ("bpf/maps/src/lib.rs", "pub const SCHEMA: u32 = "),
     ("bpf/maps/src/host.rs", "pub const EXEMPTIONS_LEN: u32 = "),
@@ -35,9 +36,11 @@ pub(super) fn run() -> anyhow::Result<ExitCode> {
             &earlier,
         )?;
     }
+
     let later = folder().join("later");
     build("HEAD", &CHANGES, &["landbridge-agent"], &later)?;
     cargo::build_programs(&[&cargo::PROGRAMS[..], &["landbridge-soak"]].concat())?;
+
     let mut command = Command::new(workspace::target_dir().join("debug/landbridge-soak"));
     command
         .arg("upgrade")
@@ -54,49 +57,25 @@ fn folder() -> PathBuf {
     workspace::target_dir().join("upgrade")
 }
 
-/// Builds programs of a commit, and puts them into a new folder `to`.
+/// Builds `programs` from a Git commit, after doubling the constants listed in `changes`. Replaces
+/// the folder `destination` with a folder that holds the binaries.
 fn build(
     commit: &str,
     changes: &[(&str, &str)],
     programs: &[&str],
-    to: &Path,
+    destination: &Path,
 ) -> anyhow::Result<()> {
     // Keep the sources in the cache, because cargo refuses a workspace that is nested in another
     // workspace.
     let source = Cache::open()?.peers().join("upgrade-source");
-    let archive = folder().join("source.tar");
-    let unfinished = to.with_extension("new");
-    for new in [&source, &unfinished] {
-        let _ = fs::remove_dir_all(new);
-        fs::create_dir_all(new)?;
+    let staging = destination.with_extension("new");
+    for directory in [&source, &staging] {
+        let _ = fs::remove_dir_all(directory);
+        fs::create_dir_all(directory)?;
     }
-    fs::create_dir_all(folder())?;
-    process::run_quietly(
-        Command::new("git")
-            .current_dir(workspace::root())
-            .args(["archive", commit, "--output"])
-            .arg(&archive),
-    )
-    .context("the test needs the history of the repository: run `git fetch --unshallow`")?;
-    process::run_quietly(
-        Command::new("tar")
-            .args(["--extract", "--touch", "--file"])
-            .arg(&archive)
-            .current_dir(&source),
-    )?;
 
-    for (file, start) in changes {
-        let text = fs::read_to_string(source.join(file))?;
-        ensure!(
-            text.contains(start),
-            "{file} no longer has `{start}`: change CHANGES in {}",
-            file!()
-        );
-        fs::write(
-            source.join(file),
-            text.replace(start, &format!("{start}2 * ")),
-        )?;
-    }
+    extract_commit(commit, &source)?;
+    double_constants(&source, changes)?;
 
     let mut build = cargo::cargo();
     build
@@ -108,13 +87,50 @@ fn build(
         .args(programs.iter().flat_map(|program| ["--bin", program]));
     ensure!(build.status()?.success(), "cannot build commit {commit}");
 
+    // Collect the binaries in a staging folder first, so that `destination` is never incomplete.
     for program in programs {
-        fs::copy(
-            folder().join("debug").join(program),
-            unfinished.join(program),
+        fs::copy(folder().join("debug").join(program), staging.join(program))?;
+    }
+    let _ = fs::remove_dir_all(destination);
+    fs::rename(staging, destination)?;
+    Ok(fs::remove_dir_all(source)?)
+}
+
+/// Extracts the files of a Git commit into the folder `source`.
+fn extract_commit(commit: &str, source: &Path) -> anyhow::Result<()> {
+    let archive = folder().join("source.tar");
+    fs::create_dir_all(folder())?;
+    process::run_quietly(
+        Command::new("git")
+            .current_dir(workspace::root())
+            .args(["archive", commit, "--output"])
+            .arg(&archive),
+    )
+    .context("the test needs the history of the repository: run `git fetch --unshallow`")?;
+
+    process::run_quietly(
+        Command::new("tar")
+            .args(["--extract", "--touch", "--file"])
+            .arg(&archive)
+            .current_dir(source),
+    )?;
+    Ok(())
+}
+
+/// Doubles constants in the source tree `source`. Each of `changes` is a file and the start of a
+/// constant's declaration, up to its value.
+fn double_constants(source: &Path, changes: &[(&str, &str)]) -> anyhow::Result<()> {
+    for (file, declaration) in changes {
+        let text = fs::read_to_string(source.join(file))?;
+        ensure!(
+            text.contains(declaration),
+            "{file} no longer has `{declaration}`: change CHANGES in {}",
+            file!()
+        );
+        fs::write(
+            source.join(file),
+            text.replace(declaration, &format!("{declaration}2 * ")),
         )?;
     }
-    let _ = fs::remove_dir_all(to);
-    fs::rename(unfinished, to)?;
-    Ok(fs::remove_dir_all(source)?)
+    Ok(())
 }

@@ -6,7 +6,7 @@ use std::ops::Add;
 pub(crate) struct Counts {
     pub(crate) passed: usize,
     pub(crate) failed: usize,
-    /// Tests with `#[ignore]`.
+    /// The number of tests that did not run because they are marked `#[ignore]`.
     pub(crate) ignored: usize,
 }
 
@@ -22,7 +22,7 @@ impl Add for Counts {
     }
 }
 
-/// Adds up all results in an output. `None` if there are none.
+/// Adds up the summary lines in the output of `cargo test`. Returns `None` if there are none.
 ///
 /// ```text
 /// test result: ok. 3 passed; 0 failed; 1 ignored; 0 measured; 2 filtered out; finished in 0.00s
@@ -49,7 +49,7 @@ fn parse_test_result(result: &str) -> Counts {
     }
 }
 
-/// Reads the totals of the report `junit.xml`. `None` if it has none.
+/// Reads the test totals from nextest's `junit.xml` report. Returns `None` if they are missing.
 ///
 /// ```text
 /// <testsuites name="nextest-run" tests="12" failures="1" errors="0" …>

@@ -1,4 +1,4 @@
-//! Named groups of tests, and what has to be installed for them.
+//! Named groups of tests, called parts, and the software that each group needs.
 //!
 //! A new test needs an entry only if it needs software that no matching pattern provides.
 
@@ -17,12 +17,13 @@ pub(super) enum Need {
 }
 
 pub(super) struct Part {
-    /// The name that selects this part when it is given as a filter.
+    /// The name that selects this group of tests when it is passed to `cargo xtask test`.
     pub(super) name: &'static str,
     /// A pattern for `binary::module::test`, in which `*` matches any text.
     pub(super) pattern: &'static str,
     pub(super) needs: &'static [Need],
-    /// Without root, these tests are skipped, so nothing is built for them.
+    /// Whether the group's tests need root. Without root they are skipped, so the software that they
+    /// need is not installed.
     pub(super) needs_root: bool,
 }
 
@@ -30,7 +31,7 @@ const KUBERNETES: Need = Need::Setup(Extra::Kubernetes);
 const HELM_CLI: Need = Need::Setup(Extra::Programs(&HELM));
 const HUBBLE_CLIENTS: Need = Need::Setup(Extra::Programs(&HUBBLE));
 
-/// A test belongs to the first part that matches it.
+/// All test groups. A test belongs to the first group whose pattern matches the test's name.
 pub(super) const PARTS: &[Part] = &[
     part("kernels", "*::kernels::*_on_6_1", &[guest(LINUX_6_1)]),
     part("kernels", "*::kernels::*_on_6_12", &[guest(LINUX_6_12)]),
@@ -90,7 +91,7 @@ pub(super) const PARTS: &[Part] = &[
     part("edge", "*::edge::full::*", &[]),
     part("ejections", "*::ejections::full::*", &[]),
     part("outages", "*::outages::full::*", &[]),
-    // These tests check that other tests find planted bugs.
+    // Mutation tests inject bugs on purpose, to check that other tests detect them.
     part("mutations", "*::injected_faults::full::*", &[]),
     part("mutations", "*::planted::full::*", &[]),
     part("mutations", "*::full::planted_*", &[]),
@@ -112,7 +113,7 @@ pub(super) const fn guest(linux: Linux) -> Need {
 }
 
 impl Part {
-    /// Returns the part of a test, or `None` for an ordinary test of the gate.
+    /// Returns the group that a test belongs to, or `None` for an ordinary test of the default suite.
     pub(super) fn of(binary: &str, test: &str) -> Option<&'static Self> {
         let path = format!("{binary}::{test}");
         PARTS

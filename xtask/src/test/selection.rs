@@ -1,7 +1,7 @@
-//! Decides which tests a command runs. This module is pure.
+//! Decides which tests `cargo xtask test` runs. This module does no I/O.
 //!
 //! A test in a module named `full` runs only with `--full`, and a test in a module named `guest`
-//! runs only with `--kernel`. All other tests form the gate.
+//! runs only with `--kernel`. All other tests form the default suite, which gates CI.
 
 use std::collections::BTreeMap;
 
@@ -10,19 +10,19 @@ use serde::Deserialize;
 use super::parts::{Need, PARTS, Part, guest};
 use crate::setup::{Extra, Linux};
 
-/// Where a test runs.
+/// The suite that a test belongs to, which determines the options that make the test run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Level {
-    /// `cargo xtask test`, and `--full`.
+    /// A test of the default suite, which `cargo xtask test` runs with or without `--full`.
     Gate,
-    /// Only `--full`.
+    /// A test that runs only with `cargo xtask test --full`.
     Full,
-    /// Only `--kernel`. Tests of the other levels start them in virtual machines.
+    /// A test that runs only in a virtual machine, started by `--kernel` or by another test.
     Guest,
 }
 
 impl Level {
-    /// Returns the level of a test name or of a pattern.
+    /// Derives the suite from the module names in a test name or name pattern.
     fn of(path: &str) -> Self {
         let mut modules = path.rsplit("::").skip(1);
         modules
@@ -35,14 +35,16 @@ impl Level {
     }
 }
 
-/// A test that belongs to a part, because it is outside the gate or needs more than the build.
+/// A test that belongs to a named group ([`Part`]), because it is not in the default suite or needs
+/// additional software.
 pub(super) struct PartTest {
     /// The test name with its modules, but without the binary.
     name: String,
     part: &'static Part,
 }
 
-/// Finds the tests of all parts in the output of `cargo nextest list --message-format=json`.
+/// Returns the tests that belong to a named group ([`Part`]), from the output of
+/// `cargo nextest list --message-format=json`.
 pub(super) fn parse_listing(json: &[u8]) -> serde_json::Result<Vec<PartTest>> {
     #[derive(Deserialize)]
     #[serde(rename_all = "kebab-case")]
@@ -70,7 +72,7 @@ pub(super) fn parse_listing(json: &[u8]) -> serde_json::Result<Vec<PartTest>> {
     Ok(tests)
 }
 
-/// Returns the patterns that have no test, for example because a module was renamed.
+/// Returns the test group patterns that match no test, for example because a module was renamed.
 pub(super) fn unused_patterns(tests: &[PartTest]) -> impl Iterator<Item = &'static str> {
     PARTS
         .iter()
@@ -78,7 +80,8 @@ pub(super) fn unused_patterns(tests: &[PartTest]) -> impl Iterator<Item = &'stat
         .filter(move |&pattern| tests.iter().all(|test| test.part.pattern != pattern))
 }
 
-/// Returns what the whole gate needs, or all of `--full`. This works before any test is built.
+/// Returns the prerequisites of the default test suite, or of the full suite if `is_full`. This
+/// works before any test is built.
 pub(super) fn all_needs(is_full: bool) -> Vec<Need> {
     let parts = PARTS
         .iter()
@@ -86,7 +89,7 @@ pub(super) fn all_needs(is_full: bool) -> Vec<Need> {
     distinct_needs(parts.flat_map(|part| part.needs).copied())
 }
 
-/// Returns what every test needs, followed by the given needs without duplicates.
+/// Returns the tools that every test needs, followed by `additional_needs` without duplicates.
 fn distinct_needs(additional_needs: impl Iterator<Item = Need>) -> Vec<Need> {
     let mut needs = vec![Need::Setup(Extra::Tests)];
     for need in additional_needs {
@@ -97,11 +100,11 @@ fn distinct_needs(additional_needs: impl Iterator<Item = Need>) -> Vec<Need> {
     needs
 }
 
-/// The options of `cargo xtask test` that select tests, and the tests of all parts.
+/// The options of `cargo xtask test` that select tests, along with all tests in named groups.
 #[derive(Clone, Copy)]
 pub(super) struct Selection<'a> {
     pub(super) tests: &'a [PartTest],
-    /// Substrings of test names, or names of parts. Without any, all tests of the level run.
+    /// Substrings of test names, or names of test groups. If empty, the whole suite runs.
     pub(super) filters: &'a [String],
     pub(super) is_full: bool,
     pub(super) kernel: Option<Linux>,
@@ -137,7 +140,7 @@ impl<'a> Selection<'a> {
         )
     }
 
-    /// Returns what the selected tests need, each thing once.
+    /// Returns what must be installed or built for the selected tests, without duplicates.
     pub(super) fn needs(self, is_root: bool) -> Vec<Need> {
         let test_needs = self
             .selected()
@@ -147,7 +150,7 @@ impl<'a> Selection<'a> {
         distinct_needs(test_needs.chain(self.kernel.map(guest)))
     }
 
-    /// Returns a line about the tests that match the filters, and that only `--full` would run.
+    /// Returns a note for the summary that says how many more matching tests `--full` would run.
     pub(super) fn left_to_full(self) -> Option<String> {
         let mut names: Vec<&str> = self
             .tests

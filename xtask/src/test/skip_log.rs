@@ -10,10 +10,10 @@ use serde::Deserialize;
 
 use crate::workspace;
 
-/// The environment variable with the path of the file, for tests.
+/// The environment variable that tells tests the path of the log of skipped tests.
 pub(crate) const VARIABLE: &str = "LANDBRIDGE_SKIP_LOG";
 
-/// A skipped test.
+/// A record of a test that skipped itself because this machine lacks a requirement.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub(crate) struct Skip {
     /// The missing requirement: `ebpf`, `namespaces`, `etcd`, …
@@ -29,7 +29,7 @@ pub(crate) struct UnreadableSkip {
     line: String,
 }
 
-/// The file for one run.
+/// The temporary file in which the tests of one run record that they were skipped.
 pub(crate) struct SkipLog {
     path: PathBuf,
 }
@@ -37,7 +37,7 @@ pub(crate) struct SkipLog {
 impl SkipLog {
     pub(crate) fn create() -> anyhow::Result<Self> {
         let folder = workspace::target_dir().join("skips");
-        // Each process has its own file, because several can run at the same time.
+        // Name the log after the process ID, because several test runs can be active at once.
         let path = folder.join(format!("{}.jsonl", std::process::id()));
         let context = || format!("cannot create the skip log {}", path.display());
         fs::create_dir_all(&folder).with_context(context)?;
@@ -59,12 +59,12 @@ impl SkipLog {
 
 impl Drop for SkipLog {
     fn drop(&mut self) {
-        // Its contents were printed.
+        // The log is no longer needed, because the test summary lists the skipped tests.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// Reads the log. Sorts the skips and removes duplicates.
+/// Parses the log of skipped tests, and returns them sorted and without duplicates.
 fn parse(text: &str) -> Result<Vec<Skip>, UnreadableSkip> {
     let lines = text
         .lines()

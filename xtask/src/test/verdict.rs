@@ -2,32 +2,35 @@
 
 use super::{counts::Counts, skip_log::Skip};
 
-/// The results of a run.
+/// The results collected during one run of `cargo xtask test`.
 #[derive(Debug, Default)]
 pub(crate) struct Run {
-    /// The counts of the runners. Skipped tests count as passed.
+    /// The test totals from nextest and `cargo test`, which count self-skipped tests as passed.
     pub(crate) counts: Counts,
     pub(crate) skips: Vec<Skip>,
-    /// Errors that the counts do not show.
+    /// Errors other than failed tests that fail the run, such as a crash of the test runner.
     pub(crate) problems: Vec<String>,
-    /// Tests that were not selected.
+    /// Notes for the summary about tests that this run left out.
     pub(crate) notes: Vec<String>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Verdict {
-    /// The last line is `N passed, N failed, N skipped`.
+    /// The lines of the test summary. The last line is `N passed, N failed, N skipped`.
     pub(crate) lines: Vec<String>,
     pub(crate) ok: bool,
 }
 
 impl Run {
+    /// Formats the summary of the test run. The run succeeds if it included at least one test, no
+    /// test failed, and no other error occurred.
     pub(crate) fn verdict(&self) -> Verdict {
         let Counts {
             passed,
             failed,
             ignored,
         } = self.counts;
+
         let mut lines: Vec<String> = self
             .skips
             .iter()
@@ -37,14 +40,17 @@ impl Run {
             lines.push(format!("skipped {ignored} tests with #[ignore]"));
         }
         lines.extend(self.notes.iter().map(|note| format!("note: {note}")));
+
         let mut errors = self.problems.clone();
         if errors.is_empty() && passed + failed == 0 {
             errors.push("no test ran: check the filter".to_owned());
         }
         lines.extend(errors.iter().map(|error| format!("error: {error}")));
-        let ran = passed.saturating_sub(self.skips.len());
+
+        // The test runners count a test that skipped itself as passed, so subtract those tests.
+        let passed_count = passed.saturating_sub(self.skips.len());
         lines.push(format!(
-            "{ran} passed, {failed} failed, {} skipped",
+            "{passed_count} passed, {failed} failed, {} skipped",
             self.skips.len() + ignored
         ));
         Verdict {
