@@ -4,9 +4,9 @@ use crate::faults::fault::Target;
 use crate::faults::{Direction, Effect, Fault, InjectRequest, Remote};
 
 /// The maximum lease duration of an injected fault. It also bounds the fault's deadline in the
-/// kernel, so that no fault outlives its drill for long.
+/// kernel, so that a fault expires soon after `clusterctl drill` stops renewing it.
 pub const MAX_LEASE_MILLIS: u32 = 60_000;
-/// The value of [`Effect::loss`] that loses all packets.
+/// The packet loss rate ([`Effect::loss`], in thousandths) at which all packets are dropped.
 pub const ALL: u32 = 1000;
 const MAX_DELAY_MILLIS: u32 = 10_000;
 const MAX_ID_LEN: usize = 63;
@@ -19,6 +19,7 @@ impl InjectRequest {
     pub fn checked(&self) -> Result<&Fault, String> {
         let fault = self.fault.as_ref().ok_or("the request has no fault")?;
         fault.check()?;
+
         let lease = self.lease_millis;
         if !self.dry_run && !(1..=MAX_LEASE_MILLIS).contains(&lease) {
             return Err(format!(
@@ -30,15 +31,17 @@ impl InjectRequest {
 }
 
 impl Fault {
+    /// Validates the fault's ID and target, and checks that the target supports the effect.
     fn check(&self) -> Result<(), String> {
-        let is_valid =
+        let is_id_character =
             |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        if !(1..=MAX_ID_LEN).contains(&self.id.len()) || !self.id.bytes().all(is_valid) {
+        if !(1..=MAX_ID_LEN).contains(&self.id.len()) || !self.id.bytes().all(is_id_character) {
             return Err(format!(
                 "{:?} is not the ID of a fault; use at most {MAX_ID_LEN} lower-case letters, digits and \"-\"",
                 self.id
             ));
         }
+
         match &self.target {
             None => Err(
                 "the fault has no target; name a cluster, or the leader of the store".to_owned(),
@@ -57,10 +60,9 @@ impl Fault {
             },
             Some(Target::Remote(remote)) => {
                 remote.check()?;
-                self.effect
-                    .as_ref()
-                    .ok_or("the fault has no effect")?
-                    .check(!remote.service.is_empty())
+                let effect = self.effect.as_ref().ok_or("the fault has no effect")?;
+                let is_for_service = !remote.service.is_empty();
+                effect.check(is_for_service)
             }
         }
     }
@@ -79,6 +81,9 @@ impl Remote {
 }
 
 impl Effect {
+    /// Checks that the values are in range and that at least one effect is set. Only a fault that
+    /// targets a service can refuse connections or withdraw backends, and withdrawing cannot be
+    /// combined with another effect.
     fn check(&self, is_for_service: bool) -> Result<(), String> {
         let Self {
             direction,
@@ -87,6 +92,7 @@ impl Effect {
             refuse,
             withdraw,
         } = *self;
+
         if Direction::try_from(direction).is_err() {
             return Err(format!(
                 "{direction} is not a direction; use BOTH, TO or FROM"
@@ -102,19 +108,21 @@ impl Effect {
                 "the delay is {delay} ms; the maximum is {MAX_DELAY_MILLIS}"
             ));
         }
+
         if refuse && !is_for_service {
             return Err(
                 "only the backends of a service can refuse connections; name a service".to_owned(),
             );
         }
-        let has_others = loss > 0 || delay > 0 || refuse;
-        if withdraw && (has_others || !is_for_service) {
+
+        let disturbs_traffic = loss > 0 || delay > 0 || refuse;
+        if withdraw && (disturbs_traffic || !is_for_service) {
             return Err(
                 "only the backends of a service can be withdrawn, without another effect"
                     .to_owned(),
             );
         }
-        if !has_others && !withdraw {
+        if !disturbs_traffic && !withdraw {
             return Err(
                 "the fault has no effect; set a loss or a delay, or let a service refuse"
                     .to_owned(),

@@ -41,8 +41,9 @@ pub mod hubble {
 
 /// How `clusterctl` logs in to the admin API on Kubernetes, through a port-forward.
 ///
-/// After the TLS handshake, it sends a token and a line break. The apiserver answers with a line: [`login::ACCEPTED`], or the reason
-/// for its refusal. HTTP/2 follows.
+/// After the TLS handshake, `clusterctl` sends a token and a line break. The apiserver answers with
+/// one line: [`login::ACCEPTED`], or the reason for the rejection. The connection then switches to
+/// HTTP/2.
 pub mod login {
     /// The login port, on which the apiserver listens at 127.0.0.1 in its pod.
     pub const PORT: u16 = 2392;
@@ -51,13 +52,13 @@ pub mod login {
     /// A token of this service account grants read-only access.
     pub const READER_ACCOUNT: &str = "landbridge-reader";
     pub const ACCEPTED: &str = "ok";
-    /// The maximum line length in bytes. A token is about 1 KiB long.
+    /// The maximum length in bytes of a line in the login exchange. A token is about 1 KiB long.
     pub const MAX_LINE_BYTES: u64 = 16 << 10;
 }
 
-/// How agents on Kubernetes get their certificates.
+/// The API and constants with which agents on Kubernetes obtain their TLS certificates.
 pub mod certificates {
-    /// The audience that a service account token needs.
+    /// The audience that a service account token must have for the apiserver to accept it.
     pub const AUDIENCE: &str = "landbridge.io";
     /// The ConfigMap with the certificates of the cluster's CA, under the key `ca.crt`.
     pub const CA_CONFIG_MAP: &str = "landbridge-ca-certificate";

@@ -10,44 +10,56 @@ pub const POLICY_CRDS: [&str; 3] = [
     include_str!("../../deploy/crds/cilium.io_ciliumcidrgroups.yaml"),
 ];
 
-/// Describes the supported fields that Kubernetes removes from objects because the CRD `other`
-/// lacks them. `ours` and `other` are both complete CRD objects.
-pub fn lacking_fields(ours: &Value, other: &Value) -> Option<String> {
+/// Compares an installed CRD with Landbridge's version, and returns a warning that lists the
+/// supported fields that the installed CRD lacks. Kubernetes rejects or prunes such fields.
+///
+/// Both arguments are complete CRD objects. Returns `None` if no field is missing.
+pub fn lacking_fields(our_crd: &Value, installed_crd: &Value) -> Option<String> {
     const MAX_NAMES: usize = 5;
-    let used = ours["spec"]["versions"][0]["name"].as_str()?;
-    let schema = |crd: &Value| {
-        let versions = crd["spec"]["versions"].as_array()?;
-        let version = versions
-            .iter()
-            .find(|version| version["name"] == used && version["served"] == true)?;
-        Some(version["schema"]["openAPIV3Schema"].clone())
-    };
-    let name = ours["metadata"]["name"].as_str().unwrap_or_default();
-    let Some(other) = schema(other) else {
+
+    let version = our_crd["spec"]["versions"][0]["name"].as_str()?;
+    let name = our_crd["metadata"]["name"].as_str().unwrap_or_default();
+    let Some(installed_schema) = served_schema(installed_crd, version) else {
         return Some(format!(
-            "CRD {name} does not serve version {used}, so its objects are not read"
+            "CRD {name} does not serve version {version}, so its objects are not read"
         ));
     };
-    let mut missing = Vec::new();
-    compare(&schema(ours)?, &other, "", &mut missing);
+    let our_schema = served_schema(our_crd, version)?;
+
+    let mut missing_fields = Vec::new();
+    compare(our_schema, installed_schema, "", &mut missing_fields);
     // Do not report the fields under `specs`, which repeat the fields under `spec`. Cilium's CRDs
     // also omit the fields that a deny rule cannot use.
-    missing.retain(|path| {
+    missing_fields.retain(|path| {
         !path.starts_with("specs[")
             && !path.contains("Deny[")
             && !path.starts_with("spec.ingress[].toPorts[].rules")
     });
-    let more = missing.len().saturating_sub(MAX_NAMES);
-    missing.truncate(MAX_NAMES);
-    missing.extend((more > 0).then(|| format!("{more} more fields")));
-    (!missing.is_empty()).then(|| {
-        format!(
-            "CRD {name} lacks {}, which Kubernetes refuses or removes",
-            missing.join(", ")
-        )
-    })
+    if missing_fields.is_empty() {
+        return None;
+    }
+
+    let omitted_count = missing_fields.len().saturating_sub(MAX_NAMES);
+    if omitted_count > 0 {
+        missing_fields.truncate(MAX_NAMES);
+        missing_fields.push(format!("{omitted_count} more fields"));
+    }
+    Some(format!(
+        "CRD {name} lacks {}, which Kubernetes refuses or removes",
+        missing_fields.join(", ")
+    ))
 }
 
+/// Returns the schema of one version of a CRD, or `None` if the CRD does not serve that version.
+fn served_schema<'a>(crd: &'a Value, version_name: &str) -> Option<&'a Value> {
+    let versions = crd["spec"]["versions"].as_array()?;
+    let version = versions
+        .iter()
+        .find(|version| version["name"] == version_name && version["served"] == true)?;
+    Some(&version["schema"]["openAPIV3Schema"])
+}
+
+/// Recursively collects the paths of the fields that our schema defines and the other schema lacks.
 fn compare(ours: &Value, other: &Value, path: &str, missing: &mut Vec<String>) {
     if ours["items"].is_object() && other["items"].is_object() {
         compare(

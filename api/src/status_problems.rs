@@ -8,7 +8,7 @@ use landbridge_checks::Problem;
 use crate::admin::GetStatusResponse;
 
 impl GetStatusResponse {
-    /// Replaces the problems of the cluster.
+    /// Sets the cluster problems that this status response reports, replacing any previous list.
     pub fn set_problems(&mut self, problems: Vec<Problem>) {
         (self.problem_codes, self.problems) = problems
             .into_iter()
@@ -16,7 +16,8 @@ impl GetStatusResponse {
             .unzip();
     }
 
-    /// Returns the problems of the cluster. Their codes are empty if the apiserver sent none.
+    /// Returns the cluster problems in this status response. A problem's check code is empty if the
+    /// apiserver did not send one.
     pub fn iter_problems(&self) -> impl Iterator<Item = Problem> {
         let mut codes = self.problem_codes.iter();
         self.problems.iter().map(move |text| Problem {

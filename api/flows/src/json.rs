@@ -26,7 +26,7 @@ impl Default for FlowJson {
 impl FlowJson {
     /// Converts the protobuf-encoded flow of `response` to JSON. Returns `None` if it is malformed.
     pub fn encode(&self, response: &GetFlowsResponse, encoded: &[u8]) -> Option<Value> {
-        // Hubble's JSON output uses the original protobuf field names, such as `node_name`.
+        // Keep the protobuf field names, such as `node_name`, as Hubble's JSON output does.
         let options = SerializeOptions::new().use_proto_field_name(true);
         let flow = DynamicMessage::decode(self.0.clone(), encoded).ok()?;
         let flow = flow

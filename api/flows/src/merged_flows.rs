@@ -1,4 +1,4 @@
-//! Reads the flows of several servers as one stream, in the order of their time.
+//! Merges the flows of several servers into one stream that is sorted by time.
 //!
 //! ```text
 //! server ─► stream ─┐
@@ -6,8 +6,8 @@
 //! server ─► stream ─┘
 //! ```
 //!
-//! - At most one response of each server is in memory, and up to [`MAX_NEWEST`] for a client that wants a number. When the
-//!   client does not read, the servers wait.
+//! - At most one response per server is buffered, plus up to [`MAX_NEWEST`] flows if the client
+//!   requests the last N flows. A client that stops reading applies backpressure to the servers.
 //! - In follow mode, the merge waits for a quiet server until [`FOLLOW_PATIENCE`] after that
 //!   server's last flow arrived, so the waits for several servers overlap. Failed servers are
 //!   retried.
@@ -35,9 +35,10 @@ use landbridge_api::hubble::observer::observer_client::ObserverClient;
 use landbridge_api::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
 use landbridge_api::hubble::relay::{NodeState, NodeStatusEvent};
 
-/// Maximum size of a response. The labels of the two pods take up most of that space.
+/// Maximum size of a flow response. Most of a response consists of the labels of the source and
+/// destination pods.
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
-/// A server has to find the first flow within this time.
+/// The timeout for opening a flow stream, which includes the server's search for its first flow.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the merge waits for a server's next flow, which may be older than the flows of other
 /// servers, when the client is not in follow mode.
@@ -55,7 +56,7 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
 /// more gets the requested number from each server.
 pub const MAX_NEWEST: u64 = 2000;
 
-/// A server with flows: an agent, or the relay of a cluster.
+/// A server from which flows are read: a node's agent, or the relay of a cluster.
 #[derive(Clone)]
 pub struct FlowServer {
     /// The server name: `<cluster>/<node>` for an agent, or the cluster name for a relay.
@@ -64,7 +65,8 @@ pub struct FlowServer {
     pub is_relay: bool,
     /// The gRPC channel to the server, or the reason why there is no channel.
     pub channel: Result<Channel, String>,
-    /// Checks the responses of a server that is not trusted. An error of such a server never ends the whole stream.
+    /// Validates the responses of an untrusted server, and is `None` for a trusted server. An error
+    /// from an untrusted server never ends the merged stream.
     pub check: Option<ResponseCheck>,
 }
 
@@ -72,7 +74,8 @@ pub struct FlowServer {
 /// rejected.
 pub type ResponseCheck = Arc<dyn Fn(&mut GetFlowsResponse) -> Result<(), String> + Send + Sync>;
 
-/// Returns the current list of servers. In follow mode, it is called periodically.
+/// A function that returns the current list of flow servers. In follow mode, the function is called
+/// periodically to discover new servers.
 pub type FlowServers = Arc<dyn Fn() -> Vec<FlowServer> + Send + Sync>;
 
 /// Merges the flow responses of all servers into one stream. The number of flows in the request
@@ -96,7 +99,8 @@ struct MergedFlows {
     metadata: MetadataMap,
     started_at: SystemTime,
     known: BTreeMap<Server, ServerState>,
-    /// The pending stream event of each server that has no flow buffered in `order`.
+    /// The stream opens and reads that are in progress. A server is not read while one of its flows is
+    /// waiting to be sorted in `order`.
     events: FuturesUnordered<BoxFuture<'static, Event>>,
     order: TimeOrder<Head>,
     /// The most recent flows received so far, buffered while the servers send flows that predate
@@ -122,13 +126,21 @@ struct ServerState {
     check: Option<ResponseCheck>,
 }
 
-/// A flow, and the stream that it came from.
+/// The next flow of a server, which is waiting to be sorted, and the stream that it came from.
 struct Head {
     flow: GetFlowsResponse,
     stream: Streaming<GetFlowsResponse>,
     /// The time by which the flow is sorted.
     sort_time: SystemTime,
     arrived_at: Instant,
+}
+
+/// Whether streams are opened at the start of the client's request, or later for new and failed
+/// servers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    Initial,
+    Retry,
 }
 
 enum Event {
@@ -174,11 +186,14 @@ impl MergedFlows {
             retry_at: Instant::now() + DISCOVERY_INTERVAL,
             changes: StateChanges::default(),
         };
-        merged.open_missing(true);
+        merged.open_missing(Attempt::Initial);
         merged
     }
 
     /// Returns the next merged response, or `None` at the end of the stream.
+    ///
+    /// Until a response is ready, this reads from the servers and releases their flows in time order.
+    /// In follow mode, it also reconnects to failed servers periodically.
     async fn next(&mut self) -> Option<Result<GetFlowsResponse, Status>> {
         loop {
             if let Some(response) = self.ready.pop_front() {
@@ -191,7 +206,7 @@ impl MergedFlows {
             if Instant::now() >= self.retry_at {
                 self.retry_at = Instant::now() + DISCOVERY_INTERVAL;
                 if self.request.follow {
-                    self.open_missing(false);
+                    self.open_missing(Attempt::Retry);
                 }
             }
 
@@ -201,6 +216,7 @@ impl MergedFlows {
                     continue;
                 }
                 Next::Wait(until) => until.min(self.retry_at),
+                // No more flows are expected for now, so the selection of the last N flows is final.
                 Next::Idle if self.newest.is_some() => {
                     self.send_newest();
                     continue;
@@ -208,6 +224,7 @@ impl MergedFlows {
                 Next::Idle if !self.request.follow && self.events.is_empty() => return None,
                 Next::Idle => self.retry_at,
             };
+
             tokio::select! {
                 biased;
                 Some(event) = self.events.next() => self.handle(event, Instant::now()),
@@ -216,51 +233,42 @@ impl MergedFlows {
         }
     }
 
-    /// Opens a stream to every server that has none. The first call sends the client's request.
-    /// Later calls resume after the last flow that each server has sent.
-    fn open_missing(&mut self, is_first: bool) {
+    /// Opens a flow stream to every server that has none. The initial attempt sends the client's
+    /// request unchanged. A retry resumes after the last flow that the server has sent.
+    fn open_missing(&mut self, attempt: Attempt) {
+        // Forget the servers that are no longer listed, once their streams have closed.
         let servers = (self.servers)();
-        self.known.retain(|name, known| {
-            known.is_open || servers.iter().any(|server| *server.name == **name)
+        self.known.retain(|name, state| {
+            state.is_open || servers.iter().any(|server| *server.name == **name)
         });
 
-        for FlowServer {
-            name,
-            is_relay,
-            channel,
-            check,
-        } in servers
-        {
-            let name: Server = name.into();
-            let known = self.known.entry(Arc::clone(&name)).or_default();
-            if known.is_open {
+        for server in servers {
+            let name: Server = server.name.into();
+            let state = self.known.entry(Arc::clone(&name)).or_default();
+            if state.is_open {
                 continue;
             }
-            known.is_open = true;
-            known.is_relay = is_relay;
-            known.check = check;
+            state.is_open = true;
+            state.is_relay = server.is_relay;
+            state.check = server.check;
 
-            let mut message = self.request.clone();
-            if !is_first {
-                message.number = 0;
-                let after = known
-                    .last
-                    .and_then(|last| last.checked_add(Duration::from_nanos(1)));
-                message.since = after
-                    .map(Into::into)
-                    .or(message.since)
-                    .or(Some(self.started_at.into()));
-            }
-            let mut request = Request::new(message);
+            let last_flow_time = state.last;
+            let mut request = Request::new(match attempt {
+                Attempt::Initial => self.request.clone(),
+                Attempt::Retry => self.resume_request(last_flow_time),
+            });
             *request.metadata_mut() = self.metadata.clone();
 
-            let patience = match (is_first, self.request.follow) {
-                (true, true) => FIRST_PATIENCE,
-                (true, false) => PATIENCE,
+            // Hold back the flows of other servers for a while, because this server may have older flows.
+            let patience = match attempt {
+                Attempt::Initial if self.request.follow => FIRST_PATIENCE,
+                Attempt::Initial => PATIENCE,
                 // The server may be down, so the flows of other servers do not wait for it.
-                (false, _) => Duration::ZERO,
+                Attempt::Retry => Duration::ZERO,
             };
             let expected = self.order.expect(name, Instant::now() + patience);
+
+            let channel = server.channel;
             self.changes.opening += 1;
             self.events.push(Box::pin(async {
                 Event::Opened(expected, open(channel, request).await)
@@ -268,7 +276,21 @@ impl MergedFlows {
         }
     }
 
-    /// Accepts the oldest flow, and reads the next response of its server.
+    /// Builds the request for a server's flows after `last_flow_time`. If the server has not sent a
+    /// flow yet, the request starts at the client's `since`, or else at the start of the merge.
+    fn resume_request(&self, last_flow_time: Option<SystemTime>) -> GetFlowsRequest {
+        let resume_time = last_flow_time.and_then(|time| time.checked_add(Duration::from_nanos(1)));
+
+        let mut request = self.request.clone();
+        request.number = 0;
+        request.since = resume_time
+            .map(Into::into)
+            .or(request.since)
+            .or(Some(self.started_at.into()));
+        request
+    }
+
+    /// Passes the oldest buffered flow on to the client, and reads the next response from its server.
     fn advance(&mut self, server: Server, head: Head) {
         let Head {
             flow,
@@ -277,6 +299,7 @@ impl MergedFlows {
             arrived_at,
         } = head;
         self.accept(flow, sort_time, self.is_peer(&server));
+
         let until = match (self.request.follow, sort_time > self.started_at) {
             (false, _) => Instant::now() + PATIENCE,
             (true, false) => (arrived_at + FOLLOW_PATIENCE).max(Instant::now() + HISTORY_PATIENCE),
@@ -314,7 +337,7 @@ impl MergedFlows {
     fn is_peer(&self, server: &Server) -> bool {
         self.known
             .get(server)
-            .is_some_and(|known| known.check.is_some())
+            .is_some_and(|state| state.check.is_some())
     }
 
     fn handle(&mut self, event: Event, arrived_at: Instant) {
@@ -344,6 +367,11 @@ impl MergedFlows {
         }
     }
 
+    /// Handles a response from a server: a flow is buffered for sorting, and any other response is
+    /// forwarded immediately.
+    ///
+    /// A peer (the untrusted relay of a connected cluster) is treated as failed if its response is
+    /// invalid or arrives after the deadline.
     fn received(
         &mut self,
         expected: Expected,
@@ -351,14 +379,14 @@ impl MergedFlows {
         mut response: GetFlowsResponse,
         arrived_at: Instant,
     ) {
-        let known = self.known.entry(Arc::clone(&expected.server)).or_default();
-        if let Some(check) = &known.check
+        let state = self.known.entry(Arc::clone(&expected.server)).or_default();
+        if let Some(check) = &state.check
             && let Err(reason) = check(&mut response)
         {
             return self.failed(expected, &Status::data_loss(reason));
         }
 
-        let is_peer = known.check.is_some();
+        let is_peer = state.check.is_some();
         let now = SystemTime::now();
         if is_peer && self.peer_limits.is_overdue(now) {
             return self.failed(expected, &unfinished());
@@ -366,7 +394,9 @@ impl MergedFlows {
 
         if let Some(ResponseTypes::Flow(_)) = response.response_types {
             let time = time(&response);
-            known.last = Some(time.min(now));
+            state.last = Some(time.min(now));
+
+            // A peer could backdate its flows to crowd out local flows, so limit its timestamps.
             let sort_time = if is_peer {
                 self.peer_limits.place(time, now)
             } else {
@@ -390,12 +420,12 @@ impl MergedFlows {
     }
 
     /// Sends a flow to the client, or buffers it while newer flows may still displace it.
-    fn accept(&mut self, flow: GetFlowsResponse, sort_time: SystemTime, is_of_peer: bool) {
+    fn accept(&mut self, flow: GetFlowsResponse, sort_time: SystemTime, is_from_peer: bool) {
         if self.request.follow && sort_time > self.started_at {
             self.send_newest();
         }
         if let Some(newest) = &mut self.newest {
-            return newest.push(flow, is_of_peer);
+            return newest.push(flow, is_from_peer);
         }
         self.remaining -= 1;
         self.ready.push_back(Ok(flow));
@@ -412,20 +442,22 @@ impl MergedFlows {
     }
 
     fn connected(&mut self, server: &Server) {
-        let known = self.known.entry(Arc::clone(server)).or_default();
-        known.has_failed = false;
-        if !known.is_relay {
+        let state = self.known.entry(Arc::clone(server)).or_default();
+        state.has_failed = false;
+        if !state.is_relay {
             self.changes.connected.push(server.to_string());
         }
     }
 
+    /// Marks a server's stream as closed, and queues a status event for the client unless the failure
+    /// has already been reported.
     fn failed(&mut self, expected: Expected, status: &Status) {
         let server = Arc::clone(&expected.server);
         self.order.ended(expected);
-        let known = self.known.entry(Arc::clone(&server)).or_default();
-        known.is_open = false;
+        let state = self.known.entry(Arc::clone(&server)).or_default();
+        state.is_open = false;
 
-        if status.code() == Code::InvalidArgument && known.check.is_none() {
+        if status.code() == Code::InvalidArgument && state.check.is_none() {
             // All servers get the same request, so an invalid request ends the whole stream.
             self.ready
                 .push_back(Err(Status::invalid_argument(status.message())));
@@ -434,7 +466,7 @@ impl MergedFlows {
                 opening: self.changes.opening,
                 ..StateChanges::default()
             };
-        } else if !std::mem::replace(&mut known.has_failed, true) {
+        } else if !std::mem::replace(&mut state.has_failed, true) {
             let is_unavailable =
                 matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
             let state = if is_unavailable {

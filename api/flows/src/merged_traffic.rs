@@ -34,7 +34,7 @@ const MAX_EDGES: usize = 5000;
 /// The maximum number of edges (traffic between two workloads) that all connected clusters may
 /// contribute to a response. The rest is reserved for this cluster.
 const MAX_PEER_EDGES: usize = MAX_EDGES / 2;
-/// How long a response waits for late servers.
+/// How long a merged traffic response is delayed for servers that have not reported yet.
 const PATIENCE: Duration = Duration::from_millis(500);
 /// How long the first response waits for late servers. It is shorter, because a user is waiting.
 const FIRST_PATIENCE: Duration = Duration::from_millis(400);
@@ -46,7 +46,7 @@ const MAX_SILENCE: Duration = Duration::from_secs(3);
 const MIN_INTERVAL: Duration = Duration::from_millis(1500);
 /// How often new servers are discovered and failed servers are retried.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
-/// A server has to send its first response within this time.
+/// The timeout for opening a traffic stream to a server.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of responses from one peer that are merged into a response. A peer normally sends
 /// one response per interval, and the limit bounds memory use.
@@ -82,11 +82,11 @@ struct MergedTraffic {
     known: BTreeMap<ServerName, ServerState>,
     /// The number of servers that are relays of connected clusters.
     peers: usize,
-    /// The pending event of each server's response stream.
+    /// The stream opens and reads that are in progress, at most one per server.
     events: FuturesUnordered<BoxFuture<'static, Event>>,
     totals: TrafficTotals,
-    /// The interval length that connected clusters report. It is used only if no other server has
-    /// sent data.
+    /// The longest reporting interval, in milliseconds, that a connected cluster has sent. The merged
+    /// response uses this value only if no trusted server has reported an interval.
     peer_interval_millis: u32,
     /// When the first data for the next merged response arrived.
     begun_at: Option<Instant>,
@@ -118,7 +118,7 @@ enum ServerKind {
     #[default]
     Agent,
     Relay,
-    /// The relay of a connected cluster, whose responses are checked.
+    /// The relay of a connected cluster. It is not trusted, so its responses are sanitized.
     Peer,
 }
 
@@ -170,7 +170,7 @@ impl MergedTraffic {
         merged
     }
 
-    /// Returns the next response.
+    /// Collects the servers' traffic reports until the next merged response is due, and returns it.
     ///
     /// # Errors
     /// If the request is invalid.
@@ -201,30 +201,32 @@ impl MergedTraffic {
             return self.last_sent_at.unwrap_or(self.started_at) + MAX_SILENCE;
         };
 
-        let awaited = self.known.values().filter(|known| known.is_awaited());
+        let awaited = self.known.values().filter(|state| state.is_awaited());
         let patience = awaited
-            .map(|known| known.kind.patience(self.last_sent_at.is_none()))
+            .map(|state| state.kind.patience(self.last_sent_at.is_none()))
             .max();
         earliest.max(begun_at + patience.unwrap_or_default())
     }
 
+    /// Builds the merged response for the current interval, and resets the state for the next one.
     fn finish(&mut self) -> WatchResponse {
         let mut totals = std::mem::take(&mut self.totals);
         let is_first = self.last_sent_at.is_none();
-        for (name, known) in &mut self.known {
-            known.missed = if known.has_sent {
+        for (name, state) in &mut self.known {
+            state.missed = if state.has_sent {
                 0
             } else {
-                known.missed.saturating_add(1)
+                state.missed.saturating_add(1)
             };
-            if !known.is_open || known.missed >= MAX_MISSED || is_first && !known.has_sent {
+            let is_silent = state.missed >= MAX_MISSED || (is_first && !state.has_sent);
+            if !state.is_open || is_silent {
                 totals.add_missing(name);
             } else {
-                totals.add_reporting(&known.clusters);
+                totals.add_reporting(&state.clusters);
             }
-            known.has_sent = false;
-            known.received = 0;
-            known.edges = 0;
+            state.has_sent = false;
+            state.received = 0;
+            state.edges = 0;
         }
 
         self.begun_at = None;
@@ -237,15 +239,18 @@ impl MergedTraffic {
         response
     }
 
-    /// Asks all servers without a stream for their traffic.
+    /// Refreshes the list of servers, and opens a traffic stream to every server that has none.
     fn open_missing(&mut self) {
         let servers = (self.servers)();
+        // Only the relays of connected clusters have a response check.
         self.peers = servers
             .iter()
             .filter(|server| server.check.is_some())
             .count();
-        self.known.retain(|name, known| {
-            known.is_open || servers.iter().any(|server| *server.name == **name)
+
+        // Forget the servers that are no longer listed, once their streams have closed.
+        self.known.retain(|name, state| {
+            state.is_open || servers.iter().any(|server| *server.name == **name)
         });
 
         for FlowServer {
@@ -256,13 +261,13 @@ impl MergedTraffic {
         } in servers
         {
             let name: ServerName = name.into();
-            let known = self.known.entry(Arc::clone(&name)).or_default();
-            if known.is_open {
+            let state = self.known.entry(Arc::clone(&name)).or_default();
+            if state.is_open {
                 continue;
             }
 
-            known.is_open = true;
-            known.kind = match (is_relay, check) {
+            state.is_open = true;
+            state.kind = match (is_relay, check) {
                 (_, Some(_)) => ServerKind::Peer,
                 (true, None) => ServerKind::Relay,
                 (false, None) => ServerKind::Agent,
@@ -291,7 +296,7 @@ impl MergedTraffic {
                 let is_trusted = self
                     .known
                     .get(&name)
-                    .is_some_and(|known| known.kind != ServerKind::Peer);
+                    .is_some_and(|state| state.kind != ServerKind::Peer);
                 if status.code() == Code::InvalidArgument && is_trusted {
                     // All servers get the same request, so an invalid request ends the stream.
                     return Err(Status::invalid_argument(status.message()));
@@ -305,32 +310,32 @@ impl MergedTraffic {
     }
 
     fn received(&mut self, name: &ServerName, mut response: WatchResponse) {
-        let known = self.known.entry(Arc::clone(name)).or_default();
-        if known.kind == ServerKind::Peer {
-            known.received += 1;
-            if known.received > MAX_PEER_RESPONSES {
+        let state = self.known.entry(Arc::clone(name)).or_default();
+        if state.kind == ServerKind::Peer {
+            state.received += 1;
+            if state.received > MAX_PEER_RESPONSES {
                 return;
             }
             peer_response::restrict(
                 name,
                 &mut response,
-                (MAX_PEER_EDGES / self.peers.max(1)).saturating_sub(known.edges),
+                (MAX_PEER_EDGES / self.peers.max(1)).saturating_sub(state.edges),
             );
-            known.edges += response.edges.len();
+            state.edges += response.edges.len();
             let interval_millis = std::mem::take(&mut response.interval_millis);
             self.peer_interval_millis = self.peer_interval_millis.max(interval_millis);
         }
 
-        known.has_sent = true;
-        known.clusters.clone_from(&response.reporting_clusters);
+        state.has_sent = true;
+        state.clusters.clone_from(&response.reporting_clusters);
         self.begun_at.get_or_insert_with(Instant::now);
         self.totals.add(response);
     }
 
     fn failed(&mut self, name: &ServerName) {
         self.known.entry(Arc::clone(name)).or_default().is_open = false;
-        if self.known.values().all(|known| !known.is_open) {
-            // No server is left to wait for.
+        if self.known.values().all(|state| !state.is_open) {
+            // All servers have failed, so schedule the merged response without waiting for data.
             self.begun_at.get_or_insert_with(Instant::now);
         }
     }

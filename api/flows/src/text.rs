@@ -10,7 +10,7 @@ use landbridge_api::hubble::flow::{
 use landbridge_api::hubble::observer::GetFlowsResponse;
 use landbridge_bpf_maps::Reason;
 
-/// The year 10000, in seconds since 1970.
+/// The Unix time of the start of the year 10000. RFC 3339 can only represent earlier timestamps.
 const MAX_SECONDS: i64 = 253_402_300_800;
 
 // The event types of Hubble flows.
@@ -20,7 +20,8 @@ pub(crate) const EVENT_POLICY_VERDICT: i32 = 5;
 pub(crate) const EVENT_TRACE_SOCK: i32 = 7;
 pub(crate) const EVENT_L7: i32 = 129;
 
-/// Numbers and names of observation points (Cilium `pkg/monitor/api/types.go`).
+/// The numbers and names of the points in the datapath at which packets are traced (Cilium
+/// `pkg/monitor/api/types.go`).
 pub(crate) const TRACE_POINTS: [(i32, &str); 10] = [
     (0, "to-endpoint"),
     (2, "to-host"),
@@ -64,6 +65,8 @@ pub struct FlowText {
 }
 
 impl FlowText {
+    /// Formats the fields of a flow. For a reply, source and destination are swapped, so that the
+    /// client of a connection is always shown first.
     pub fn new(flow: &Flow) -> Self {
         let (source_port, destination_port) = ports(flow);
         let ip = flow.ip.as_ref();
@@ -103,7 +106,7 @@ impl FlowText {
         }
     }
 
-    /// Formats the time of a response by RFC 3339, with milliseconds.
+    /// Formats the timestamp of a flow response as RFC 3339, with millisecond precision.
     pub fn time(response: &GetFlowsResponse) -> String {
         humantime::format_rfc3339_millis(time(response)).to_string()
     }
@@ -133,7 +136,8 @@ impl FlowText {
     }
 }
 
-/// Returns the time of a flow. Later years than 9999 cannot be printed.
+/// Returns the time of a flow, or the Unix epoch if the timestamp is missing or outside the
+/// printable years 1970 to 9999.
 pub(crate) fn time(response: &GetFlowsResponse) -> SystemTime {
     let time = response
         .time
@@ -156,6 +160,7 @@ fn ports(flow: &Flow) -> (u32, u32) {
 /// its service, DNS name or IP address is shown instead.
 fn endpoint(endpoint: Option<&Endpoint>, service: Option<&Service>, ip: &str, port: u32) -> String {
     let service = service.map(|service| format!("{}/{}", service.namespace, service.name));
+    // For a pod, the service through which it was reached is appended as `(service NAME)`.
     let (name, called_service) = match endpoint.filter(|endpoint| !endpoint.pod_name.is_empty()) {
         Some(Endpoint {
             cluster_name,
@@ -180,22 +185,27 @@ fn endpoint(endpoint: Option<&Endpoint>, service: Option<&Service>, ip: &str, po
         port => format!("{name}:{port}"),
     };
 
-    let identity = endpoint.map_or(0, |endpoint| endpoint.identity);
-    let identity = match RESERVED_IDENTITIES
-        .iter()
-        .find(|(reserved, _)| *reserved == identity)
-    {
-        Some((_, name)) => format!(" ({name})"),
-        None if identity != 0 => format!(" (ID:{identity})"),
-        None => String::new(),
-    };
-
+    let identity = identity_suffix(endpoint.map_or(0, |endpoint| endpoint.identity));
     let called_service = called_service
         .map(|service| format!(" (service {service})"))
         .unwrap_or_default();
     format!("{name_and_port}{identity}{called_service}")
 }
 
+/// Formats a security identity as ` (world)` if it is reserved, and as ` (ID:1234)` otherwise.
+/// Returns an empty string for the unknown identity 0.
+fn identity_suffix(identity: u32) -> String {
+    match RESERVED_IDENTITIES
+        .iter()
+        .find(|(reserved, _)| *reserved == identity)
+    {
+        Some((_, name)) => format!(" ({name})"),
+        None if identity != 0 => format!(" (ID:{identity})"),
+        None => String::new(),
+    }
+}
+
+/// Describes the event that produced a flow, such as a drop reason or a trace point.
 fn event(flow: &Flow) -> String {
     let Some(event) = &flow.event_type else {
         return "unknown".to_owned();
@@ -214,34 +224,36 @@ fn event(flow: &Flow) -> String {
             )
         }
         EVENT_POLICY_VERDICT => format!("policy-verdict:{} {}", match_type(flow), direction(flow)),
-        EVENT_TRACE_SOCK => {
-            let names = [
-                "unknown",
-                "pre-xlate-fwd",
-                "post-xlate-fwd",
-                "pre-xlate-rev",
-                "post-xlate-rev",
-            ];
-            let point = usize::try_from(flow.sock_xlate_point)
-                .ok()
-                .and_then(|point| names.get(point));
-            (*point.unwrap_or(&"unknown")).to_owned()
-        }
-        EVENT_L7 => {
-            let kind = if flow.is_reply == Some(true) {
-                "response"
-            } else {
-                "request"
-            };
-            match flow.l7.as_ref().map(|l7| (&l7.dns, &l7.http, &l7.kafka)) {
-                Some((Some(_), ..)) => format!("dns-{kind} proxy"),
-                Some((_, Some(_), _)) => format!("http-{kind}"),
-                Some((.., Some(_))) => format!("kafka-{kind}"),
-                _ if flow.auth_type != 0 => "mtls".to_owned(),
-                _ => "l7".to_owned(),
-            }
-        }
+        EVENT_TRACE_SOCK => socket_translation_point(flow).to_owned(),
+        EVENT_L7 => l7_event(flow),
         other => format!("event {other}"),
+    }
+}
+
+/// Returns Hubble's name for the stage of socket load balancing at which a flow was traced.
+const fn socket_translation_point(flow: &Flow) -> &'static str {
+    match flow.sock_xlate_point {
+        1 => "pre-xlate-fwd",
+        2 => "post-xlate-fwd",
+        3 => "pre-xlate-rev",
+        4 => "post-xlate-rev",
+        _ => "unknown",
+    }
+}
+
+/// Describes an L7 flow by its protocol and direction, such as `http-request`.
+fn l7_event(flow: &Flow) -> String {
+    let kind = if flow.is_reply == Some(true) {
+        "response"
+    } else {
+        "request"
+    };
+    match &flow.l7 {
+        Some(l7) if l7.dns.is_some() => format!("dns-{kind} proxy"),
+        Some(l7) if l7.http.is_some() => format!("http-{kind}"),
+        Some(l7) if l7.kafka.is_some() => format!("kafka-{kind}"),
+        _ if flow.auth_type != 0 => "mtls".to_owned(),
+        _ => "l7".to_owned(),
     }
 }
 
@@ -266,9 +278,10 @@ const fn match_type(flow: &Flow) -> &'static str {
     }
 }
 
-/// Names the policies that decided about a packet.
+/// Describes which network policies decided a flow's verdict, such as `denied by KIND NAME`.
+/// Returns an empty string if the flow names no policy.
 fn policy(flow: &Flow) -> String {
-    let deciding = [
+    let policy_lists = [
         &flow.ingress_denied_by,
         &flow.egress_denied_by,
         &flow.ingress_allowed_by,
@@ -282,11 +295,12 @@ fn policy(flow: &Flow) -> String {
         "" => format!("{kind} {name}"),
         namespace => format!("{kind} {namespace}/{name}"),
     };
-    let names: Vec<_> = deciding.into_iter().flatten().map(name).collect();
+    let names: Vec<_> = policy_lists.into_iter().flatten().map(name).collect();
 
     let verb = match (flow.verdict(), flow.policy_match_type) {
         _ if names.is_empty() => return String::new(),
         (Verdict::Forwarded, _) => "allowed by",
+        // Match type 0 means that no rule matched, so the packet was denied by default.
         (_, 0) => "not allowed by",
         _ => "denied by",
     };
@@ -298,7 +312,7 @@ fn policy(flow: &Flow) -> String {
     format!("{verb} {}{details}", names.join(", "))
 }
 
-/// Explains why flows are missing.
+/// Returns a message for the user that explains why an agent lost flows.
 pub fn loss_reason(lost: &LostEvent) -> &'static str {
     match lost.source() {
         LostEventSource::HubbleRingBuffer => "newer ones replaced them in the memory of its agent",

@@ -8,11 +8,12 @@ use landbridge_api::traffic::{DropCount, Edge, LatencyBucket, Requests, WatchRes
 /// The maximum number of edges, each of which describes the traffic between two workloads. Further
 /// edges are omitted, because connected clusters are not trusted.
 const MAX_EDGES: usize = 50_000;
-/// Maximum number of policies listed for each drop reason of an edge.
+/// Maximum number of policies listed per drop reason for the traffic between two workloads.
 const MAX_POLICIES: usize = 10;
-/// Maximum number of drop reasons per edge. Cilium defines fewer reasons than this.
+/// Maximum number of drop reasons for the traffic between two workloads. Cilium defines fewer
+/// reasons than this.
 const MAX_REASONS: usize = 100;
-/// Maximum number of missing nodes that are listed by name.
+/// Maximum number of nodes that a response lists as not having reported their traffic.
 const MAX_MISSING: usize = 1000;
 
 /// The sum of the traffic that nodes have reported so far for one interval.
@@ -36,6 +37,26 @@ struct EdgeKey {
     counted_by_destination: bool,
 }
 
+/// Identifies the traffic from one workload to a port of another, regardless of the service used.
+#[derive(PartialEq, Eq, Hash)]
+struct TrafficPath {
+    source: Workload,
+    destination: Workload,
+    port: u32,
+    protocol: String,
+}
+
+impl EdgeKey {
+    fn path(&self) -> TrafficPath {
+        TrafficPath {
+            source: self.source.clone(),
+            destination: self.destination.clone(),
+            port: self.port,
+            protocol: self.protocol.clone(),
+        }
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 struct EdgeTotals {
     connections: u64,
@@ -46,13 +67,13 @@ struct EdgeTotals {
     received: Option<RequestTotals>,
 }
 
-/// A sum of [`Requests`].
+/// The L7 request counts and duration histogram, summed over several [`Requests`] reports.
 #[derive(Clone, Debug, Default)]
 pub struct RequestTotals {
     count: u64,
     failed: u64,
     denied: u64,
-    /// Number of requests by [`latency_bound`].
+    /// The request duration histogram: the number of requests for each [`latency_bound`].
     durations: BTreeMap<u32, u64>,
 }
 
@@ -85,6 +106,8 @@ impl TrafficTotals {
         }
     }
 
+    /// Adds an edge (the traffic between two workloads) to the totals. Once the maximum number of
+    /// edges is reached, a new edge is only counted as omitted.
     pub fn add_edge(&mut self, edge: Edge) {
         let key = EdgeKey {
             source: edge.source.unwrap_or_default(),
@@ -102,30 +125,14 @@ impl TrafficTotals {
         let totals = self.edges.entry(key).or_default();
         totals.connections = totals.connections.saturating_add(edge.connections);
         add_buckets(&mut totals.latencies, &edge.latencies);
-        for (sum, requests) in [
-            (&mut totals.sent, edge.sent),
-            (&mut totals.received, edge.received),
-        ] {
-            if let Some(requests) = requests {
-                sum.get_or_insert_default().add(&requests);
-            }
+        if let Some(requests) = &edge.sent {
+            totals.sent.get_or_insert_default().add(requests);
         }
-
-        for DropCount {
-            reason,
-            name,
-            packets,
-            policies,
-        } in edge.drops
-        {
-            let reason = (reason, name);
-            if totals.drops.len() >= MAX_REASONS && !totals.drops.contains_key(&reason) {
-                continue;
-            }
-            let drops = totals.drops.entry(reason).or_default();
-            drops.packets = drops.packets.saturating_add(packets);
-            let room = MAX_POLICIES.saturating_sub(drops.policies.len());
-            drops.policies.extend(policies.into_iter().take(room));
+        if let Some(requests) = &edge.received {
+            totals.received.get_or_insert_default().add(requests);
+        }
+        for drop_count in edge.drops {
+            totals.add_drops(drop_count);
         }
     }
 
@@ -173,53 +180,67 @@ impl TrafficTotals {
 
     /// Attributes the dropped packets between two workloads to the service that the source called.
     ///
-    /// Only the node of the source knows the service, but the node of the destination may drop the packets.
+    /// Only the source node knows the service, but the destination node may drop the packets. If
+    /// several services connect the same workloads, the drops are attributed to the busiest service.
     fn assign_drops_to_services(&mut self) {
-        let pair = |key: &EdgeKey| {
-            (
-                key.source.clone(),
-                key.destination.clone(),
-                key.port,
-                key.protocol.clone(),
-            )
-        };
         let is_without_service =
             |key: &EdgeKey, totals: &EdgeTotals| key.service.is_empty() && totals.connections == 0;
-        let unassigned: Vec<EdgeKey> = self
+        let unassigned_edges: Vec<EdgeKey> = self
             .edges
             .iter()
             .filter(|(key, totals)| is_without_service(key, totals) && !totals.drops.is_empty())
             .map(|(key, _)| key.clone())
             .collect();
-        if unassigned.is_empty() {
+        if unassigned_edges.is_empty() {
             return;
         }
 
-        // If several services connect the same workloads, the busiest service gets the drops.
+        let services = self.busiest_services();
+        for key in unassigned_edges {
+            let Some((_, service_edge)) = services.get(&key.path()) else {
+                continue;
+            };
+            let Some(totals) = self.edges.remove(&key) else {
+                continue;
+            };
+            self.add_edge(totals.into_edge(service_edge.clone()));
+        }
+    }
+
+    /// Finds the service with the most connections for each pair of workloads and port. Returns the
+    /// service's connection count and edge key. Ties are broken by service name.
+    fn busiest_services(&self) -> HashMap<TrafficPath, (u64, EdgeKey)> {
         let mut services: HashMap<_, (u64, EdgeKey)> = HashMap::new();
         for (key, totals) in self.edges.iter().filter(|(key, _)| !key.service.is_empty()) {
             let (most_connections, busiest_edge) = services
-                .entry(pair(key))
+                .entry(key.path())
                 .or_insert_with(|| (0, key.clone()));
             if (totals.connections, &key.service) > (*most_connections, &busiest_edge.service) {
                 *most_connections = totals.connections;
                 busiest_edge.clone_from(key);
             }
         }
-
-        for key in unassigned {
-            let Some((_, service)) = services.get(&pair(&key)) else {
-                continue;
-            };
-            let Some(totals) = self.edges.remove(&key) else {
-                continue;
-            };
-            self.add_edge(totals.into_edge(service.clone()));
-        }
+        services
     }
 }
 
 impl EdgeTotals {
+    /// Adds the packets dropped for one reason. Reasons beyond [`MAX_REASONS`] and policy names beyond
+    /// [`MAX_POLICIES`] are ignored.
+    fn add_drops(&mut self, drop_count: DropCount) {
+        let reason = (drop_count.reason, drop_count.name);
+        if self.drops.len() >= MAX_REASONS && !self.drops.contains_key(&reason) {
+            return;
+        }
+
+        let drops = self.drops.entry(reason).or_default();
+        drops.packets = drops.packets.saturating_add(drop_count.packets);
+        let room = MAX_POLICIES.saturating_sub(drops.policies.len());
+        drops
+            .policies
+            .extend(drop_count.policies.into_iter().take(room));
+    }
+
     fn into_edge(self, key: EdgeKey) -> Edge {
         let drops = self
             .drops
@@ -263,7 +284,9 @@ impl RequestTotals {
         if let Some(requests) = sent.as_ref().or(received.as_ref()) {
             self.add(requests);
         }
-        if let Some((_, received)) = sent.as_ref().zip(received.as_ref()) {
+        if sent.is_some()
+            && let Some(received) = received
+        {
             self.denied = self.denied.saturating_add(received.denied);
         }
     }
@@ -310,7 +333,8 @@ fn buckets(histogram: BTreeMap<u32, u64>) -> Vec<LatencyBucket> {
         .collect()
 }
 
-/// Returns the sort key of an edge: most connections, requests and drops first, then by name.
+/// Returns the sort key of a traffic graph edge. Edges with the most connections, requests and
+/// drops come first, and ties are sorted by workload name.
 fn rank(edge: &Edge) -> impl Ord + '_ {
     fn name(workload: Option<&Workload>) -> Option<(&str, &str, &str)> {
         workload.map(|workload| (&*workload.cluster, &*workload.namespace, &*workload.name))
@@ -341,7 +365,7 @@ fn rank(edge: &Edge) -> impl Ord + '_ {
 #[must_use]
 pub fn latency_bound(micros: u32) -> u32 {
     let micros = micros.max(1);
-    // Every number with at most 5 significant bits is the upper bound of a histogram bucket.
+    // Round up to 5 significant bits, which gives 16 histogram buckets per power of two.
     let unit = 1 << (u32::BITS - micros.leading_zeros()).saturating_sub(5);
     micros.checked_next_multiple_of(unit).unwrap_or(u32::MAX)
 }

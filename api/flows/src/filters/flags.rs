@@ -276,13 +276,15 @@ fn flow_flags() -> Vec<Flag> {
     ]
 }
 
-/// Flags that need no value.
+/// Returns the filter flags that can be given without a value, such as `--reply` and `--ipv4`.
+/// Each flag has an implied value, which is parsed as if the user had typed it.
 fn switches() -> Vec<Flag> {
     let switch = |short, implied, flag| Flag {
         short,
         implied: Some(implied),
         ..flag
     };
+
     let all_namespaces = ["all-namespaces", "from-all-namespaces", "to-all-namespaces"];
     let reply = flow(
         "reply",
@@ -293,6 +295,7 @@ fn switches() -> Vec<Flag> {
     let encrypted = |filter: &mut FlowFilter, value: &str| {
         push(&mut filter.encrypted, parse(value, "use no value"))
     };
+
     vec![
         switch(
             Some('A'),

@@ -4,7 +4,8 @@ use landbridge_api::hubble::flow::FlowFilter;
 
 use super::flags::Outcome;
 
-/// The namespaces given with one kind of flag. An empty name matches all namespaces.
+/// The namespaces selected with `--namespace`, `--from-namespace` or `--to-namespace`. An empty
+/// name matches all namespaces.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Namespaces(pub(super) Vec<String>);
 
@@ -23,7 +24,7 @@ impl Namespaces {
             return Ok(());
         }
         if pods.is_empty() && services.is_empty() {
-            // The empty string is a prefix of every pod name.
+            // Select all pods of the namespaces: an empty name is a prefix of every pod name.
             pods.push(String::new());
         }
         self.qualify_all([pods, services])

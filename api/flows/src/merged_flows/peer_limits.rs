@@ -1,6 +1,7 @@
 //! Prevents connected clusters from crowding out the flows of this cluster. This module does no I/O.
 //!
-//! A peer is not trusted: it chooses the times, the number and the pace of its flows.
+//! A peer (a connected cluster) is not trusted: it controls the timestamps, the number and the rate
+//! of its flows.
 
 use std::collections::VecDeque;
 use std::time::{Duration, SystemTime};
@@ -52,7 +53,8 @@ impl PeerLimits {
         self.deadline.is_some_and(|deadline| now > deadline)
     }
 
-    /// Returns the time by which a flow of a peer is sorted.
+    /// Returns the time by which a flow from a connected cluster is sorted. The timestamp is moved
+    /// forward if the flow lags too far behind, or if peers already fill half of the first N flows.
     pub(super) fn place(&mut self, time: SystemTime, now: SystemTime) -> SystemTime {
         if self.first_places == 0 {
             return time.max(now);
@@ -66,7 +68,8 @@ impl PeerLimits {
     }
 }
 
-/// The most recent flows so far. Peers cannot displace local flows from their half of the buffer.
+/// A buffer of the most recent flows. Half of its capacity is reserved for local flows, which flows
+/// from connected clusters cannot evict.
 pub(super) struct Newest<T> {
     flows: VecDeque<BufferedFlow<T>>,
     capacity: u64,

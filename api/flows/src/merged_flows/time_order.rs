@@ -1,4 +1,4 @@
-//! Merges the items of several servers in time order. This module does no I/O.
+//! Merges several time-sorted streams, one per server, into one. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,14 +6,16 @@ use std::time::SystemTime;
 
 use tokio::time::Instant;
 
-/// Name of a server.
+/// The name of a flow server: an agent, or the relay of a cluster.
 pub(super) type Server = Arc<str>;
 
-/// Holds the next item of each server. Every server sends its items in time order.
+/// Merges the time-sorted streams of several servers by buffering the next item (a flow) of each
+/// server and releasing the oldest item first.
 #[derive(Debug)]
 pub(super) struct TimeOrder<T> {
     heads: BTreeMap<(SystemTime, Server), T>,
-    /// Servers whose next item may be older than the items in `heads`, sorted by wait deadline.
+    /// The servers that the merge is waiting for, because their next flow may be older than the
+    /// buffered flows. Sorted by the deadline of the wait.
     expected: BTreeSet<(Instant, Server)>,
 }
 
@@ -26,11 +28,12 @@ pub(super) struct Expected {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next<T> {
-    /// The oldest item and its server. No other item of that server is buffered.
+    /// The oldest buffered flow and the server that sent it. That server must be read again now.
     Item(Server, T),
-    /// No item can be released before this deadline, unless an expected item arrives.
+    /// The buffered flows are held back until this deadline, or until all awaited servers have sent
+    /// their next flow.
     Wait(Instant),
-    /// No item from any server is buffered.
+    /// No flow is buffered, and the merge is not waiting for any server.
     Idle,
 }
 
@@ -42,7 +45,7 @@ impl<T> TimeOrder<T> {
         }
     }
 
-    /// Holds back all items until the next item of `server` arrives or the deadline passes.
+    /// Holds back all buffered flows until `server` sends its next flow or the deadline passes.
     pub(super) fn expect(&mut self, server: Server, until: Instant) -> Expected {
         self.expected.insert((until, Arc::clone(&server)));
         Expected { server, until }
@@ -54,7 +57,7 @@ impl<T> TimeOrder<T> {
         self.ended(expected);
     }
 
-    /// Stops waiting for a server.
+    /// Stops holding back the flows of other servers while waiting for this server.
     pub(super) fn ended(&mut self, expected: Expected) {
         self.expected.remove(&(expected.until, expected.server));
     }

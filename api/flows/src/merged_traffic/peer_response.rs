@@ -2,15 +2,16 @@
 
 use landbridge_api::traffic::{DropCount, Edge, WatchResponse, Workload};
 
-/// Upper bound for each count, so that the sum of many counts still fits into 64 bits.
+/// The upper bound for each traffic counter that a connected cluster reports, so that the sum of
+/// many counters still fits into 64 bits.
 const MAX_COUNT: u64 = 1 << 32;
-/// The longest time that a response can cover.
+/// The longest reporting interval, in milliseconds, that is accepted from a connected cluster.
 const MAX_INTERVAL_MILLIS: u32 = 60_000;
 
 /// Removes what `peer` may not report: connections of other clusters, and strings with control
 /// characters.
 ///
-/// Keeps the first `max_edges` edges, which have the most traffic.
+/// Keeps only the first `max_edges` edges of the traffic graph, which have the most traffic.
 pub(super) fn restrict(peer: &str, response: &mut WatchResponse, max_edges: usize) {
     response
         .edges
@@ -38,11 +39,12 @@ pub(super) fn restrict(peer: &str, response: &mut WatchResponse, max_edges: usiz
     }
 }
 
-/// Removes the latencies and request counts of an edge that only another cluster can have measured.
+/// Removes the latencies and request counts that `peer` cannot have measured itself from an edge
+/// (the traffic between two workloads).
 fn remove_foreign_measurements(peer: &str, edge: &mut Edge) {
     let source = edge.source.as_ref().map_or("", |source| &source.cluster);
     if !edge.counted_by_destination && !source.is_empty() && source != peer {
-        // Latencies are measured by the source cluster.
+        // Only the source cluster measures latencies, so discard the values from this peer.
         edge.latencies.clear();
     }
     if source != peer {
@@ -97,8 +99,8 @@ fn may_report(peer: &str, edge: &Edge) -> bool {
     is_in_peer(&edge.source) || is_in_peer(&edge.destination) && is_by_destination
 }
 
-/// Returns all string fields of an edge. The patterns name every field, so that a new field does
-/// not compile until it is handled here.
+/// Returns all string fields of a traffic graph edge, for validation. The structs are destructured
+/// exhaustively, so that a new field does not compile until it is handled here.
 fn texts(edge: &Edge) -> impl Iterator<Item = &String> {
     let Edge {
         source,
