@@ -1,4 +1,4 @@
-//! Gateway API 1.6: turns its objects into records for the agents, Services and status.
+//! Translates Gateway API 1.6 objects into routing records for the agents, Services, and statuses.
 //!
 //! ```text
 //! GatewayClass, Gateway, ListenerSet, Secret ─► listeners ─┐                   ┌─► records
@@ -98,14 +98,15 @@ pub const FEATURES: [&str; 45] = [
     "UDPRoute",
 ];
 
-/// The records, Services and statuses that are derived from all Gateway API objects.
+/// The desired state derived from all Gateway API objects: the routing configuration for the agents,
+/// a Service for each Gateway, and the status of each object.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// The encoded records for the agents, by store key.
+    /// The encoded Gateways, routes and certificates to publish to the agents, keyed by store key.
     pub records: BTreeMap<String, Arc<[u8]>>,
     /// The Gateways whose class Landbridge serves.
     pub gateways: BTreeMap<NamespacedName, PlannedGateway>,
-    /// The ports of services that are parents of routes in their own namespace.
+    /// The Service ports to which a route from the Service's own namespace is attached.
     pub routed_ports: BTreeMap<NamespacedName, BTreeSet<u16>>,
     /// The statuses of all objects except Gateways. A Gateway's status is computed later, because it
     /// also depends on the Gateway's Service and on the nodes.
@@ -117,7 +118,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Computes the records, Services and statuses for the Gateway API objects in `objects`.
+    /// Computes the routing configuration, Services and statuses for the Gateway API objects.
     /// `has_addresses` is false if another CNI assigns pod addresses.
     pub fn new(objects: &Objects, has_addresses: bool) -> Self {
         let mut plan = Self::default();
@@ -136,7 +137,8 @@ impl Plan {
             plan.add_record(&RoutingKey::Certificates(name), certificates);
         }
 
-        // In a standalone cluster, there is no other controller that could serve a Gateway.
+        // Report Gateways of an unknown class in a standalone cluster, where no other controller could
+        // serve them.
         for gateway in objects.gateways.values() {
             if !objects.has_control_plane && !plan.gateways.contains_key(&gateway.name) {
                 plan.problems.push(format!(
@@ -150,7 +152,8 @@ impl Plan {
         plan
     }
 
-    /// Returns a sentence for each certificate in use that is not valid at `now`, in seconds since 1970, or that expires soon.
+    /// Returns a warning for each Gateway certificate that is not valid at `now` or expires soon. `now`
+    /// is in seconds since the Unix epoch.
     ///
     /// Gateways still present these certificates, so that a wrong clock cannot close their listeners.
     pub fn validity_warnings(&self, now: i64) -> impl Iterator<Item = String> {
@@ -162,11 +165,13 @@ impl Plan {
         })
     }
 
-    /// Cheaply checks whether two versions of the objects would produce the same plan.
+    /// Cheaply checks whether two snapshots of the cluster's objects yield the same Gateway
+    /// configuration, so that recomputing it can be skipped.
     pub fn is_same_for(previous: &Objects, current: &Objects) -> bool {
         let is_unused =
             |objects: &Objects| objects.gateways.is_empty() && objects.routes().next().is_none();
-        // Using the same maps on both sides excludes these kinds from the comparison.
+        // Exclude namespaces, nodes, pods, services and endpoint slices from the comparison by giving
+        // both snapshots the same maps.
         let inputs = |objects: &Objects| Objects {
             namespaces: previous.namespaces.clone(),
             nodes: previous.nodes.clone(),
@@ -187,10 +192,12 @@ impl Plan {
         self.records.insert(key.to_string(), record.encode().into());
     }
 
-    /// Adds the status of each class that Landbridge serves. Returns whether each class is accepted.
+    /// Adds the status of each `GatewayClass` that Landbridge serves. Returns these classes by name,
+    /// each with the reason for its rejection if it is not accepted.
     fn add_classes<'a>(&mut self, objects: &'a Objects) -> BTreeMap<&'a str, Result<(), Fault>> {
         let mut classes = BTreeMap::from([(DEFAULT_CLASS, Ok(()))]);
         for (name, class) in &objects.gateway_classes {
+            // A declared class overrides the built-in default class, even if it names another controller.
             classes.remove(name.as_str());
             if class.spec.controller_name != CONTROLLER {
                 continue;
@@ -222,7 +229,8 @@ impl Plan {
     }
 }
 
-/// Resolves the Gateways of the given classes. When a limit is reached, older Gateways win.
+/// Validates the Gateways of the given classes and resolves their references. Gateways are admitted
+/// oldest first. A Gateway that exceeds a limit is still returned, so that its status can say why.
 fn resolve_gateways<'a>(
     classes: &BTreeMap<&str, Result<(), Fault>>,
     has_addresses: bool,
@@ -239,18 +247,19 @@ fn resolve_gateways<'a>(
             continue;
         };
 
-        let obstacle = admit_gateway(
+        let admission_fault = admit_gateway(
             &gateway.name,
             has_addresses,
             served_count,
             &mut references.budgets,
         )
         .err();
-        if obstacle.is_none() {
+        if admission_fault.is_none() {
             served_count += 1;
         }
 
-        let resolved_gateway = ResolvedGateway::new(gateway, class.clone(), obstacle, references);
+        let resolved_gateway =
+            ResolvedGateway::new(gateway, class.clone(), admission_fault, references);
         gateways.insert(gateway.name.clone(), resolved_gateway);
     }
     gateways

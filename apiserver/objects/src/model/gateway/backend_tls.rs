@@ -10,7 +10,7 @@ use super::references::{CertificateUse, QualifiedKind, References, Referrer};
 use super::status::{Fault, Status, condition};
 use super::types::BackendTlsPolicy;
 use super::{CONTROLLER, GROUP};
-use crate::model::{Kind, in_namespace};
+use crate::model::{Kind, Objects, in_namespace};
 
 /// The maximum number of entries in `status.ancestors`, as set by the CRD.
 const MAX_ANCESTORS: usize = 16;
@@ -19,7 +19,7 @@ const MAX_ANCESTORS: usize = 16;
 #[derive(Default)]
 pub(super) struct BackendPolicies(BTreeMap<NamespacedName, ResolvedPolicy>);
 
-/// A policy that targets a given service port.
+/// A `BackendTLSPolicy` that targets a service port, either by name or through the whole service.
 struct Candidate<'a> {
     policy: &'a BackendTlsPolicy,
     targets_all_ports: bool,
@@ -50,26 +50,9 @@ impl BackendPolicies {
             return None;
         }
 
-        let objects = references.objects;
-        let mut candidates = Vec::new();
-        for policy in in_namespace(&objects.backend_tls_policies, &service.namespace) {
-            for target in &policy.spec.target_refs {
-                if target.kind_or(QualifiedKind::SERVICE) == QualifiedKind::SERVICE
-                    && target.name == service.name.as_str()
-                    && target
-                        .section_name
-                        .as_ref()
-                        .is_none_or(|name| name == port_name)
-                {
-                    candidates.push(Candidate {
-                        policy,
-                        targets_all_ports: target.section_name.is_none(),
-                    });
-                }
-            }
-        }
-        candidates.sort_by_key(|candidate| (candidate.targets_all_ports, candidate.policy.age()));
+        let candidates = candidates_by_precedence(references.objects, service, port_name);
 
+        // Resolve the losing policies too, because each policy needs a status.
         for candidate in &candidates {
             let resolved_policy = self
                 .0
@@ -97,7 +80,8 @@ impl BackendPolicies {
         Some(self.0.get(&winner.name)?.tls.clone())
     }
 
-    /// Returns the status of every policy. A policy that no Gateway uses has no ancestors.
+    /// Returns the status of every `BackendTLSPolicy`. `status.ancestors` is empty for a policy that no
+    /// Gateway uses.
     pub(super) fn statuses<'a>(
         &'a self,
         references: &'a References<'_>,
@@ -121,7 +105,37 @@ impl BackendPolicies {
     }
 }
 
+/// Returns the TLS policies that target a service port. Port-specific policies come first, and
+/// equally specific policies are sorted oldest first.
+fn candidates_by_precedence<'a>(
+    objects: &'a Objects,
+    service: &'a NamespacedName,
+    port_name: &str,
+) -> Vec<Candidate<'a>> {
+    let mut candidates = Vec::new();
+    for policy in in_namespace(&objects.backend_tls_policies, &service.namespace) {
+        for target in &policy.spec.target_refs {
+            let targets_service = target.kind_or(QualifiedKind::SERVICE) == QualifiedKind::SERVICE
+                && target.name == service.name.as_str();
+            let targets_port = target
+                .section_name
+                .as_ref()
+                .is_none_or(|name| name == port_name);
+            if targets_service && targets_port {
+                candidates.push(Candidate {
+                    policy,
+                    targets_all_ports: target.section_name.is_none(),
+                });
+            }
+        }
+    }
+
+    candidates.sort_by_key(|candidate| (candidate.targets_all_ports, candidate.policy.age()));
+    candidates
+}
+
 impl ResolvedPolicy {
+    /// Validates a `BackendTLSPolicy` and resolves its CA certificates.
     fn new(policy: &BackendTlsPolicy, references: &mut References<'_>) -> Self {
         let validation = &policy.spec.validation;
         let referrer = Referrer {
@@ -157,6 +171,7 @@ impl ResolvedPolicy {
             Ok(())
         };
         if accepted.is_err() {
+            // Fail closed: a rejected policy still requires TLS, but trusts no CA.
             cas.clear();
         }
 

@@ -1,4 +1,5 @@
-//! The certificates in Secrets and ConfigMaps. Nothing else of these objects is kept, and no error quotes their data.
+//! Extracts TLS certificates from Secrets and ConfigMaps. All other data in these objects is
+//! discarded, and error messages never quote their contents.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -18,12 +19,13 @@ use crate::model::policy::parse;
 const MAX_BYTES: usize = 512 << 10;
 /// The size limit for a PEM private key.
 const MAX_KEY_BYTES: usize = MAX_BYTES / 8;
-/// The status warns this long before a certificate expires, but only once its renewal is overdue.
+/// How many seconds before a certificate expires a warning is shown, provided that its renewal is
+/// also overdue.
 const WARNING_SECONDS: i64 = 7 * 24 * 3600;
 /// The allowed clock skew between an issuer and the apiserver.
 const CLOCK_SKEW_SECONDS: i64 = 300;
 
-/// A Secret or a ConfigMap.
+/// A Secret or ConfigMap from which Gateways can load TLS certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateSource {
     pub name: NamespacedName,
@@ -35,6 +37,8 @@ pub struct CertificateSource {
 }
 
 impl CertificateSource {
+    /// Reads the certificate chain and private key from a TLS Secret.
+    ///
     /// # Errors
     /// [`FieldError`] if the object's name is invalid.
     pub fn from_secret(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
@@ -46,6 +50,8 @@ impl CertificateSource {
         })
     }
 
+    /// Reads the CA certificates from the `ca.crt` key of a ConfigMap.
+    ///
     /// # Errors
     /// [`FieldError`] if the object's name is invalid.
     pub fn from_config_map(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
@@ -99,28 +105,32 @@ fn chain(text: &str) -> Option<Vec<CertificateDer<'static>>> {
     Some(chain)
 }
 
+/// Returns the value of a key in a Secret, or an empty string if it is missing or malformed. Plain
+/// `stringData` takes precedence over base64-encoded `data`.
+fn secret_value(secret: &Value, key: &str) -> String {
+    if let Some(text) = secret["stringData"][key].as_str() {
+        return text.to_owned();
+    }
+
+    let encoded = secret["data"][key]
+        .as_str()
+        .unwrap_or_default()
+        .replace(['\n', '\r'], "");
+    let bytes = BASE64_STANDARD.decode(encoded).unwrap_or_default();
+    String::from_utf8(bytes).unwrap_or_default()
+}
+
+/// Extracts the certificate chain and private key from a TLS Secret, and checks that they match.
+/// An error is a phrase that follows the Secret's name in a status message.
 fn key_pair(secret: &Value) -> Result<Certificates, &'static str> {
-    // On Kubernetes, the apiserver only watches Secrets of this type. Manifests get the same rule.
+    // On Kubernetes, the apiserver only watches TLS Secrets, so require that type in manifests too.
     if secret["type"] != "kubernetes.io/tls" {
         return Err("needs the type kubernetes.io/tls");
     }
 
-    let text = |key: &str| {
-        let encoded = || {
-            secret["data"][key]
-                .as_str()
-                .map(|text| text.replace(['\n', '\r'], ""))
-        };
-        let decoded = || String::from_utf8(BASE64_STANDARD.decode(encoded()?).ok()?).ok();
-        secret["stringData"][key]
-            .as_str()
-            .map(str::to_owned)
-            .or_else(decoded)
-            .unwrap_or_default()
-    };
     let pem = Certificates {
-        chain: text("tls.crt"),
-        key: text("tls.key"),
+        chain: secret_value(secret, "tls.crt"),
+        key: secret_value(secret, "tls.key"),
     };
 
     let chain = chain(&pem.chain)

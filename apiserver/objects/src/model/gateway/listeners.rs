@@ -116,13 +116,15 @@ impl<'a> ResolvedGateway<'a> {
         }
     }
 
-    /// Adds the Gateway's record and the statuses of its `ListenerSets` to `plan`.
+    /// Adds the Gateway's configuration for the agents and the statuses of its `ListenerSets` to `plan`.
+    /// Returns the Gateway's Service ports and the part of its status that is known so far.
     pub(super) fn finish(self, plan: &mut Plan) -> PlannedGateway {
         let name = &self.source.name;
         let attached_sets = self.add_listener_set_statuses(plan);
 
         let ports = self.service_ports();
         if !ports.is_empty() {
+            // Publish only working listeners. A rejected Gateway is published without any listener.
             let programmed_listeners = self
                 .all_listeners()
                 .filter(|listener| self.accepted.is_ok() && listener.programmed().is_ok())
@@ -156,6 +158,8 @@ impl<'a> ResolvedGateway<'a> {
     }
 
     /// Adds the status of each `ListenerSet` to `plan`. Returns the number of accepted sets.
+    ///
+    /// A set is accepted if its Gateway is accepted, allows the set, and one of its listeners works.
     fn add_listener_set_statuses(&self, plan: &mut Plan) -> u32 {
         let name = &self.source.name;
         let mut attached_sets = 0;
@@ -398,8 +402,8 @@ fn mark_conflicts(
     accepted_listeners.extend(reject_conflicts_with(listeners, &remaining_listeners));
 }
 
-/// Rejects each listener that conflicts with any of `rivals`. Returns the records of the listeners
-/// that are still accepted.
+/// Rejects each listener that has a protocol or hostname conflict with any of `rivals`. Returns the
+/// configuration of the listeners that are still accepted.
 fn reject_conflicts_with(
     listeners: &mut [ResolvedListener<'_>],
     rivals: &[schema::Listener],
@@ -448,6 +452,8 @@ fn find_conflict(listener: &schema::Listener, rival: &schema::Listener) -> Optio
 impl<'a> ResolvedListener<'a> {
     /// Validates a listener that `owner` declares. `prefix` is prepended to the listener's name to
     /// make the name unique within the Gateway.
+    ///
+    /// An invalid listener is returned too, with the errors that its status conditions will report.
     fn new(
         source: &'a Listener,
         owner: Referrer<'_>,
@@ -465,21 +471,10 @@ impl<'a> ResolvedListener<'a> {
             other_references: Ok(()),
         };
 
-        let tls_mode = source.tls.mode.as_deref().unwrap_or("Terminate");
-        let (protocol, supported_kinds): (_, &[Kind]) = match (source.protocol.as_str(), tls_mode) {
-            ("HTTP", _) => (ListenerProtocol::Http, &[Kind::HttpRoute, Kind::GrpcRoute]),
-            ("HTTPS", "Terminate") => {
-                (ListenerProtocol::Https, &[Kind::HttpRoute, Kind::GrpcRoute])
-            }
-            ("TLS", "Terminate") => (ListenerProtocol::Tls, &[Kind::TlsRoute]),
-            ("TLS", "Passthrough") => (ListenerProtocol::TlsPassthrough, &[Kind::TlsRoute]),
-            ("TCP", _) => (ListenerProtocol::Tcp, &[Kind::TcpRoute]),
-            ("UDP", _) => (ListenerProtocol::Udp, &[Kind::UdpRoute]),
-            (other, _) => {
-                let message = format!(
-                    "the protocol {other:?} is not supported like this; use HTTP, HTTPS, TLS, TCP or UDP"
-                );
-                listener.accepted = Err(Fault::new("UnsupportedProtocol", message));
+        let protocol = match listener_protocol(source) {
+            Ok(protocol) => protocol,
+            Err(fault) => {
+                listener.accepted = Err(fault);
                 return listener;
             }
         };
@@ -492,7 +487,7 @@ impl<'a> ResolvedListener<'a> {
             return listener;
         }
 
-        listener.resolve_route_kinds(supported_kinds);
+        listener.resolve_route_kinds(supported_route_kinds(protocol));
         listener.accepted = check_listener(source);
 
         let has_hostname = !matches!(protocol, ListenerProtocol::Tcp | ListenerProtocol::Udp);
@@ -544,8 +539,8 @@ impl<'a> ResolvedListener<'a> {
         }
     }
 
-    /// Adds the server certificates and the client validation settings to the record of a listener
-    /// that terminates TLS.
+    /// Adds the server certificates and the client validation settings to the configuration of a
+    /// listener that terminates TLS. Errors are stored in `self` for the listener's status.
     fn resolve_tls(
         &mut self,
         record: &mut schema::Listener,
@@ -588,8 +583,8 @@ impl<'a> ResolvedListener<'a> {
         }
     }
 
-    /// Returns the record names of the CAs that verify client certificates. Rejects the listener if
-    /// no CA is valid.
+    /// Resolves the CAs that verify client certificates, and returns the names under which they are
+    /// published to the agents. Rejects the listener if no CA is valid.
     fn client_cas(
         &mut self,
         validation: &ClientValidation,
@@ -607,7 +602,7 @@ impl<'a> ResolvedListener<'a> {
         if names.is_empty() {
             self.accepted = Err(Fault::new(
                 "NoValidCACertificate",
-                "no CA for the certificates of clients is valid",
+                "there is no valid CA for verifying client certificates",
             ));
         }
         names
@@ -659,6 +654,35 @@ impl<'a> ResolvedListener<'a> {
             "attachedRoutes": self.attached_routes,
             "conditions": conditions,
         })
+    }
+}
+
+/// Determines a listener's protocol from its `protocol` and `tls.mode` fields.
+fn listener_protocol(listener: &Listener) -> Result<ListenerProtocol, Fault> {
+    let tls_mode = listener.tls.mode.as_deref().unwrap_or("Terminate");
+    match (listener.protocol.as_str(), tls_mode) {
+        ("HTTP", _) => Ok(ListenerProtocol::Http),
+        ("HTTPS", "Terminate") => Ok(ListenerProtocol::Https),
+        ("TLS", "Terminate") => Ok(ListenerProtocol::Tls),
+        ("TLS", "Passthrough") => Ok(ListenerProtocol::TlsPassthrough),
+        ("TCP", _) => Ok(ListenerProtocol::Tcp),
+        ("UDP", _) => Ok(ListenerProtocol::Udp),
+        (other, _) => {
+            let message = format!(
+                "the protocol {other:?} is not supported in this configuration; use HTTP, HTTPS, TLS, TCP or UDP"
+            );
+            Err(Fault::new("UnsupportedProtocol", message))
+        }
+    }
+}
+
+/// Returns the route kinds that can attach to a listener with this protocol.
+const fn supported_route_kinds(protocol: ListenerProtocol) -> &'static [Kind] {
+    match protocol {
+        ListenerProtocol::Http | ListenerProtocol::Https => &[Kind::HttpRoute, Kind::GrpcRoute],
+        ListenerProtocol::Tls | ListenerProtocol::TlsPassthrough => &[Kind::TlsRoute],
+        ListenerProtocol::Tcp => &[Kind::TcpRoute],
+        ListenerProtocol::Udp => &[Kind::UdpRoute],
     }
 }
 

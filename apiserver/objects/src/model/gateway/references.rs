@@ -47,9 +47,10 @@ impl QualifiedKind<'static> {
 #[derive(Clone, Copy)]
 pub(super) struct CertificateUse {
     kind: Kind,
-    /// The reason to report if the reference names an unexpected kind.
+    /// The status condition reason to report if a certificate reference names an unexpected kind.
     wrong_kind_reason: &'static str,
-    /// The reason to report if the object is missing or has no usable certificates.
+    /// The status condition reason to report if the Secret or ConfigMap is missing or has no usable
+    /// certificates.
     invalid_reason: &'static str,
 }
 
@@ -83,7 +84,8 @@ impl CertificateUse {
 /// Resolves references between objects, and collects the certificates that are in use.
 pub(super) struct References<'a> {
     pub(super) objects: &'a Objects,
-    /// The referenced certificates, by record name. Only these certificates are sent to agents.
+    /// The referenced certificates, keyed by `<kind>/<namespace>/<name>`. Only these certificates are
+    /// sent to agents.
     pub(super) used: BTreeMap<String, &'a Certificates>,
     /// The validity of the certificate in each used Secret.
     pub(super) validities: BTreeMap<NamespacedName, Validity>,
@@ -91,7 +93,7 @@ pub(super) struct References<'a> {
 }
 
 impl Reference {
-    /// Returns the group and kind of the target. Omitted fields are taken from `default`.
+    /// Returns the API group and kind of the referenced object. Omitted fields are taken from `default`.
     pub(super) fn kind_or<'a>(&'a self, default: QualifiedKind<'a>) -> QualifiedKind<'a> {
         QualifiedKind {
             group: self.group.as_deref().unwrap_or(default.group),
@@ -99,7 +101,8 @@ impl Reference {
         }
     }
 
-    /// Returns the name of the target, or `None` if it is invalid. `namespace` is the default namespace.
+    /// Returns the name of the referenced object, or `None` if the name is invalid. `namespace` applies
+    /// if the reference does not specify one.
     pub(super) fn target(&self, namespace: &ObjectName) -> Option<NamespacedName> {
         NamespacedName::new(
             self.namespace.as_deref().unwrap_or(namespace.as_str()),
@@ -160,7 +163,7 @@ impl<'a> References<'a> {
     }
 
     /// Resolves a reference to a Secret or a ConfigMap, marks its certificates as used, and returns
-    /// the name of their record.
+    /// the name under which they are published to the agents.
     ///
     /// # Errors
     /// If the reference is not allowed, the object has no usable certificates, or they exceed the
@@ -184,7 +187,7 @@ impl<'a> References<'a> {
             ));
         }
 
-        let (sources, missing) = match purpose.kind {
+        let (sources, not_found_message) = match purpose.kind {
             Kind::Secret => (
                 &self.objects.secrets,
                 "does not exist, or its type is not kubernetes.io/tls",
@@ -194,31 +197,33 @@ impl<'a> References<'a> {
         let name = reference.target(referrer.namespace).ok_or_else(|| {
             Fault::new(
                 purpose.invalid_reason,
-                format!("{kind} {:?} {missing}", reference.name),
+                format!("{kind} {:?} {not_found_message}", reference.name),
             )
         })?;
+        // Check the grant before the lookup, so that errors do not reveal another namespace's objects.
         self.check_grant(referrer, target_kind, &name)?;
 
         let source = sources.get(&name);
-        let content = source.map_or(Err(&missing), |source| source.content.as_ref());
+        let content = source.map_or(Err(&not_found_message), |source| source.content.as_ref());
         let content = content.map_err(|defect| {
             Fault::new(purpose.invalid_reason, format!("{kind} {name} {defect}"))
         })?;
 
-        let record = format!("{kind}/{name}");
+        // A namespace is charged for a certificate only once, however often it refers to it.
+        let record_name = format!("{kind}/{name}");
         let mut cost = Cost::default();
         cost.add_shared(
             Resource::CertificateBytes,
-            record.clone(),
+            record_name.clone(),
             content.encode().len(),
         );
         self.budgets.charge(referrer.namespace, &cost)?;
 
-        self.used.insert(record.clone(), content);
+        self.used.insert(record_name.clone(), content);
         if let Some(validity) = source.and_then(|source| source.validity) {
             self.validities.insert(name, validity);
         }
-        Ok(record)
+        Ok(record_name)
     }
 
     /// Whether a parent in `parent_namespace` allows objects in `child_namespace` to attach to it.

@@ -47,8 +47,8 @@ impl Objects {
     }
 }
 
-/// Attaches every route to its parents. Adds the route records, and the statuses of routes and
-/// backend TLS policies, to `plan`.
+/// Attaches every route to its parents (Gateway listeners or Services). Adds the accepted routes,
+/// and the statuses of all routes and backend TLS policies, to `plan`.
 pub(super) fn attach_all(
     plan: &mut Plan,
     gateways: &mut Gateways<'_>,
@@ -73,21 +73,12 @@ pub(super) fn attach_all(
 
         let mut translation = Translation::new(kind, route, &parents, &mut policies, references);
         let rules = if attachments.is_empty() {
+            // No parent belongs to Landbridge, so the rules are left to other controllers.
             Ok(Vec::new())
         } else {
             translation.rules()
         };
-        let record = rules.and_then(|rules| {
-            let record = schema::Route {
-                created: route.revision.created.clone(),
-                parents: parents.clone(),
-                rules,
-            };
-            if !parents.is_empty() {
-                budgets.charge(&route.name.namespace, &cost_of(&record))?;
-            }
-            Ok(record)
-        });
+        let record = rules.and_then(|rules| admit_route(route, &parents, rules, &mut budgets));
 
         let parent_statuses: Value = attachments
             .iter()
@@ -99,6 +90,7 @@ pub(super) fn attach_all(
             json!({"parents": parent_statuses}),
         ));
 
+        // Publish the route to the agents only if it is valid and a parent has accepted it.
         if let Ok(record) = record
             && !parents.is_empty()
         {
@@ -112,7 +104,26 @@ pub(super) fn attach_all(
     set_attached_routes(gateways, &route_counts);
 }
 
-/// Returns the parents that have accepted a route, without duplicates.
+/// Builds a route's configuration for the agents. If any parent has accepted the route, it is charged
+/// to the budget of its namespace, and rejected if it does not fit.
+fn admit_route(
+    route: &Route,
+    parents: &[RouteParent],
+    rules: Vec<schema::RouteRule>,
+    budgets: &mut Budgets,
+) -> Result<schema::Route, Fault> {
+    let record = schema::Route {
+        created: route.revision.created.clone(),
+        parents: parents.to_vec(),
+        rules,
+    };
+    if !parents.is_empty() {
+        budgets.charge(&route.name.namespace, &cost_of(&record))?;
+    }
+    Ok(record)
+}
+
+/// Returns the listeners and Services that have accepted a route, without duplicates.
 fn accepted_parents(attachments: &[Attachment<'_>]) -> Vec<RouteParent> {
     let mut parents = Vec::new();
     for attachment in attachments {
@@ -168,8 +179,8 @@ fn register_with_parents(parents: &[RouteParent], plan: &mut Plan, route_counts:
                     .entry((gateway.clone(), listener.clone()))
                     .or_default() += 1;
             }
-            // A consumer route must not change the Service for other clients. Instead, each agent
-            // redirects the pods in the route's namespace to the proxy.
+            // A consumer route (one from another namespace) must not affect the Service's other
+            // clients. Each agent instead redirects only that namespace's pods to the proxy.
             RouteParent::Service {
                 clients: Some(_), ..
             } => {}
@@ -204,7 +215,8 @@ fn set_attached_routes(gateways: &mut Gateways<'_>, route_counts: &RouteCounts) 
 fn cost_of(route: &schema::Route) -> Cost {
     let mut cost = Cost::of(Resource::RouteBytes, route.encode().len());
 
-    // Each match is copied into the routing table of every hostname or port of the parents.
+    // Count the hostnames and ports of the route's parents, because each has a routing table with
+    // its own copy of every match.
     let mut copies = 0;
     for parent in &route.parents {
         match parent {
@@ -215,7 +227,8 @@ fn cost_of(route: &schema::Route) -> Cost {
                 clients,
             } => {
                 copies += ports.len();
-                if clients.is_some() {
+                let is_consumer_route = clients.is_some();
+                if is_consumer_route {
                     for port in ports {
                         cost.add_shared(Resource::ConsumerPorts, format!("{service}:{port}"), 1);
                     }
@@ -257,13 +270,14 @@ fn attach(
             let result = attach_to_service(kind, route, parent, name, objects);
             return Some(result.map(|service| vec![service]));
         }
+        // The group defaults to the Gateway API group, so the user has probably forgotten to set it.
         (GROUP, "Service") => {
             return Some(Err(Fault::new(
                 "NoMatchingParent",
                 format!("the parent Service {name} needs group: \"\""),
             )));
         }
-        // In a standalone cluster, no other controller could report the missing Gateway.
+        // Report a missing Gateway only in a standalone cluster, which has no other controller.
         (GROUP, "Gateway")
             if !objects.has_control_plane && !objects.gateways.contains_key(&name) =>
         {
@@ -285,6 +299,7 @@ fn attach(
         _ => return None,
     };
 
+    // A parent reference can narrow down the listeners by name and by port.
     let is_selected = |listener: &&ResolvedListener<'_>| {
         parent
             .section_name
@@ -362,7 +377,7 @@ fn attach_to_listeners(
     if parents.is_empty() {
         return Err(Fault::new(
             "NoMatchingListenerHostname",
-            format!("no listener of {owner} has one of its hostnames"),
+            format!("no listener of {owner} matches any of the route's hostnames"),
         ));
     }
     Ok(parents)
@@ -424,13 +439,14 @@ fn attach_to_service(
     })?;
 
     let ports = service.properties.ports.iter().filter(|port| {
-        port.protocol == Protocol::Tcp
-            && port.app_protocol.as_deref().is_none_or(is_http)
-            && parent.port.is_none_or(|number| number == port.port.get())
-            && parent
-                .section_name
-                .as_ref()
-                .is_none_or(|port_name| *port_name == port.name)
+        let may_carry_http =
+            port.protocol == Protocol::Tcp && port.app_protocol.as_deref().is_none_or(is_http);
+        let matches_number = parent.port.is_none_or(|number| number == port.port.get());
+        let matches_name = parent
+            .section_name
+            .as_ref()
+            .is_none_or(|port_name| *port_name == port.name);
+        may_carry_http && matches_number && matches_name
     });
     let ports: BTreeSet<_> = ports.map(|port| port.port.get()).collect();
     if ports.is_empty() {

@@ -14,10 +14,11 @@ use super::listeners::is_hostname;
 use super::references::{QualifiedKind, References, Referrer};
 use super::status::Fault;
 use super::types::{Filter, Match, Method, Reference, RequestMirror, Route, Rule};
-use crate::model::{ClusterIps, Kind};
+use crate::model::{ClusterIps, Kind, Service};
 
 const UNSUPPORTED: &str = "UnsupportedValue";
-/// Rule fields from the experimental channel. They are ignored because a rule works without them.
+/// Route rule fields from the Gateway API's experimental channel. They are ignored because a rule
+/// works without them.
 const IGNORED: [&str; 2] = ["retry", "sessionPersistence"];
 /// Headers that filters must not change, because that would allow request smuggling.
 const FRAMING_HEADERS: [&str; 4] = [
@@ -27,7 +28,8 @@ const FRAMING_HEADERS: [&str; 4] = [
     "upgrade",
 ];
 const HTTP2_PROTOCOLS: [&str; 4] = ["kubernetes.io/h2c", "h2c", "http2", "grpc"];
-/// The limits of the CRD. They are checked here because manifests bypass CRD validation.
+/// The maximum number of rules per route, as set by the CRD. The limit is checked here because
+/// manifests bypass CRD validation.
 const MAX_RULES: usize = 16;
 const MAX_MATCHES: usize = 128;
 
@@ -46,11 +48,12 @@ pub(super) struct Translation<'a, 'o> {
     pub(super) resolved: Result<(), Fault>,
     /// The error for the first rule that is dropped or that responds with status 500.
     pub(super) invalid: Option<Fault>,
-    /// The warning for the last field that was ignored.
+    /// The status warning for the last unsupported rule field that was ignored, such as `retry`.
     pub(super) ignored: Option<Fault>,
 }
 
 impl<'a, 'o> Translation<'a, 'o> {
+    /// Prepares the translation of a route. `parents` are the listeners and Services that accepted it.
     pub(super) fn new(
         kind: Kind,
         route: &'a Route,
@@ -87,7 +90,7 @@ impl<'a, 'o> Translation<'a, 'o> {
         }
     }
 
-    /// Translates all rules. A rule with invalid matches is dropped. A rule that is invalid in
+    /// Translates a route's rules. A rule with invalid matches is dropped. A rule that is invalid in
     /// another way keeps its matches but has no backends, so its requests fail.
     ///
     /// # Errors
@@ -103,6 +106,7 @@ impl<'a, 'o> Translation<'a, 'o> {
             ));
         }
 
+        // A route without rules gets one default rule, which matches everything and has no backends.
         let default_rules = [Rule::default()];
         let declared_rules = if spec.rules.is_empty() {
             &default_rules[..]
@@ -167,6 +171,7 @@ impl<'a, 'o> Translation<'a, 'o> {
 
     /// Translates the backends, filters and timeouts of a rule. The caller adds the matches.
     fn rule(&mut self, rule: &Rule, matches: &[RouteMatch]) -> Result<RouteRule, String> {
+        // Filters may replace a path prefix only if every match of the rule is a prefix match.
         let only_prefix_matches = matches
             .iter()
             .all(|route_match| route_match.path.kind == MatchKind::PathPrefix);
@@ -186,21 +191,7 @@ impl<'a, 'o> Translation<'a, 'o> {
             });
         }
 
-        let parse_millis = |text: &String| match humantime::parse_duration(text) {
-            Ok(duration) => Ok(u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)),
-            Err(_) => Err(format!("invalid timeout {text:?}; use one such as 10s")),
-        };
-        let timeouts = rule
-            .timeouts
-            .request
-            .iter()
-            .chain(&rule.timeouts.backend_request)
-            .map(parse_millis)
-            .collect::<Result<Vec<_>, _>>()?;
-        // The shorter timeout applies. Zero means no timeout, so it sorts last.
-        let timeout_millis = timeouts
-            .into_iter()
-            .min_by_key(|millis| (*millis == 0, *millis));
+        let timeout_millis = timeout_millis(rule)?;
 
         Ok(RouteRule {
             matches: Vec::new(),
@@ -226,6 +217,7 @@ impl<'a, 'o> Translation<'a, 'o> {
                         .mirrors
                         .extend(self.mirror(filter.request_mirror.as_ref().ok_or_else(missing)?));
                 }
+                // Only the mirror filter may be repeated.
                 _ if declared[..index].iter().any(|other| other.kind == kind) => {
                     return Err(format!("it has the filter {kind} twice"));
                 }
@@ -273,7 +265,13 @@ impl<'a, 'o> Translation<'a, 'o> {
         })
     }
 
-    fn find_backend(&mut self, reference: &Reference) -> Result<RouteBackend, Fault> {
+    /// Looks up the Service for a backend reference, which names a Service or a `ServiceImport`.
+    ///
+    /// # Errors
+    /// If the kind is unsupported, no `ReferenceGrant` permits the reference, or the Service is missing
+    /// or has the type `ExternalName`.
+    fn find_service(&self, reference: &Reference) -> Result<&'o Service, Fault> {
+        let objects = self.references.objects;
         let namespace = &self.route.name.namespace;
         let backend_kind = reference.kind_or(QualifiedKind::SERVICE);
         let is_import = backend_kind == QualifiedKind::SERVICE_IMPORT;
@@ -281,18 +279,14 @@ impl<'a, 'o> Translation<'a, 'o> {
             return Err(Fault::new(
                 "InvalidKind",
                 format!(
-                    "the kind {} of group {:?} is no backend; use a Service or a ServiceImport",
+                    "the kind {} of group {:?} is not a valid backend; use a Service or a ServiceImport",
                     backend_kind.kind, backend_kind.group
                 ),
             ));
         }
 
-        let not_found = |defect: &str| {
-            Fault::new(
-                "BackendNotFound",
-                format!("{} {} {defect}", backend_kind.kind, reference.name),
-            )
-        };
+        let not_found = |defect: &str| backend_not_found(reference, defect);
+        // The Service that is derived from a `ServiceImport` cannot be referenced by its internal name.
         let target = reference
             .target(namespace)
             .filter(|name| name.exported_name().is_none())
@@ -312,13 +306,20 @@ impl<'a, 'o> Translation<'a, 'o> {
             Some(target)
         };
         let service = name
-            .and_then(|name| self.references.objects.services.get(&name))
+            .and_then(|name| objects.services.get(&name))
             .ok_or_else(|| not_found("does not exist"))?;
         if service.cluster_ips == ClusterIps::EXTERNAL_NAME {
             return Err(not_found(
                 "has the type ExternalName, which is not supported",
             ));
         }
+        Ok(service.as_ref())
+    }
+
+    /// Resolves a backend reference to a Service port, and determines whether the proxy connects to
+    /// that port with TLS and with HTTP/2.
+    fn find_backend(&mut self, reference: &Reference) -> Result<RouteBackend, Fault> {
+        let service = self.find_service(reference)?;
 
         let protocol = if self.kind == Kind::UdpRoute {
             Protocol::Udp
@@ -331,7 +332,9 @@ impl<'a, 'o> Translation<'a, 'o> {
             .ports
             .iter()
             .find(|port| port.protocol == protocol && port.port.get() == number);
-        let port = port.ok_or_else(|| not_found(&format!("has no {protocol} port {number}")))?;
+        let port = port.ok_or_else(|| {
+            backend_not_found(reference, &format!("has no {protocol} port {number}"))
+        })?;
 
         let tls = if protocol == Protocol::Tcp {
             self.policies
@@ -358,15 +361,47 @@ impl<'a, 'o> Translation<'a, 'o> {
     }
 }
 
-fn translate_match(
-    Match {
+fn backend_not_found(reference: &Reference, defect: &str) -> Fault {
+    let kind = reference.kind_or(QualifiedKind::SERVICE).kind;
+    Fault::new(
+        "BackendNotFound",
+        format!("{kind} {} {defect}", reference.name),
+    )
+}
+
+/// Returns the shorter of a rule's request and backend request timeouts, in milliseconds, or `None`
+/// if the rule sets neither.
+fn timeout_millis(rule: &Rule) -> Result<Option<u32>, String> {
+    let parse_millis = |text: &String| match humantime::parse_duration(text) {
+        Ok(duration) => Ok(u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)),
+        Err(_) => Err(format!(
+            "invalid timeout {text:?}; use a duration such as 10s"
+        )),
+    };
+    let timeouts = rule
+        .timeouts
+        .request
+        .iter()
+        .chain(&rule.timeouts.backend_request)
+        .map(parse_millis)
+        .collect::<Result<Vec<_>, _>>()?;
+
+    // Zero disables a timeout, so treat it as longer than any other value.
+    Ok(timeouts
+        .into_iter()
+        .min_by_key(|millis| (*millis == 0, *millis)))
+}
+
+/// Validates and normalizes one match of an HTTP or gRPC route. A gRPC method match is converted to
+/// a path match.
+fn translate_match(declared_match: &Match) -> Result<RouteMatch, String> {
+    let Match {
         path,
         method,
         headers,
         query_params,
         unknown,
-    }: &Match,
-) -> Result<RouteMatch, String> {
+    } = declared_match;
     Fault::check_fields(UNSUPPORTED, "matches", unknown).map_err(|fault| fault.message)?;
 
     let (path, method) = match method {
@@ -382,26 +417,17 @@ fn translate_match(
         None => (path.clone(), None),
     };
 
+    // Header names are case-insensitive, whereas query parameter names are case-sensitive.
     let headers = first_match_per_name(headers, str::to_ascii_lowercase);
     let query_params = first_match_per_name(query_params, str::to_owned);
 
     if path.kind != MatchKind::RegularExpression && !path.value.starts_with('/') {
         return Err(format!("the path {:?} does not begin with /", path.value));
     }
-    let values = headers
-        .iter()
-        .chain(&query_params)
-        .map(|value_match| (value_match.kind, &value_match.value));
-    for (_, text) in values
-        .chain([(path.kind, &path.value)])
-        .filter(|(kind, _)| *kind == MatchKind::RegularExpression)
-    {
-        RouteMatch::pattern(text).map_err(|_| {
-            format!(
-                "the regular expression {text:?} is invalid or too large; use the syntax of RE2"
-            )
-        })?;
+    for value_match in headers.iter().chain(&query_params) {
+        check_pattern(value_match.kind, &value_match.value)?;
     }
+    check_pattern(path.kind, &path.value)?;
 
     Ok(RouteMatch {
         path,
@@ -409,6 +435,16 @@ fn translate_match(
         headers,
         query_params,
     })
+}
+
+/// Checks that the value of a regular expression match compiles. Other kinds of matches always pass.
+fn check_pattern(kind: MatchKind, text: &str) -> Result<(), String> {
+    if kind == MatchKind::RegularExpression && RouteMatch::pattern(text).is_err() {
+        return Err(format!(
+            "the regular expression {text:?} is invalid or too large; use RE2 syntax"
+        ));
+    }
+    Ok(())
 }
 
 /// Normalizes the names of header or query matches. If a name occurs several times, only its first

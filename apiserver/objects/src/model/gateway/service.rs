@@ -1,4 +1,5 @@
-//! The Service of a Gateway, its pod on each node, and the part of its status that depends on them.
+//! Builds a Gateway's Service, the synthetic pod that represents the Gateway on each node, and the
+//! part of the Gateway's status that depends on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,6 +35,14 @@ pub struct PlannedGateway {
     pub(super) status: Value,
 }
 
+/// An address that a load balancer has assigned to a Gateway's Service.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct AssignedAddress<'a> {
+    /// The parsed IP, or `None` if the load balancer address is a hostname.
+    ip: Option<IpAddr>,
+    text: &'a str,
+}
+
 /// Returns the name of a Gateway's Service. If the name is too long or contains dots, it is
 /// truncated, its dots are replaced, and a hash is appended.
 pub(super) fn service_name(gateway: &NamespacedName) -> NamespacedName {
@@ -47,7 +56,7 @@ pub(super) fn service_name(gateway: &NamespacedName) -> NamespacedName {
     }
     NamespacedName {
         namespace: gateway.namespace.clone(),
-        name: ObjectName::new(&name).expect("it has the characters of a name"),
+        name: ObjectName::new(&name).expect("bug: the generated Service name is invalid"),
     }
 }
 
@@ -119,7 +128,7 @@ impl PlannedGateway {
         });
 
         if let [ip] = &requested_ips[..] {
-            // Cloud load balancers read this field instead of the annotation.
+            // Also set `loadBalancerIP`, because cloud load balancers ignore Landbridge's annotation.
             service["spec"]["loadBalancerIP"] = json!(ip);
         }
         service
@@ -196,72 +205,91 @@ impl PlannedGateway {
     /// `service` is the Service with the [expected name](PlannedGateway::service_name), if it exists.
     /// `is_ready` says whether any node serves the Gateway.
     pub fn status(&self, service: Option<&Service>, is_ready: bool) -> Status {
-        let name = service_name(&self.source.name);
-        let requested_ips = self.requested_ips();
-        let owned_service = service.filter(|service| self.owns(service));
-
-        // A load balancer address that does not parse as an IP is a hostname.
-        let mut addresses: Vec<_> = owned_service
-            .iter()
-            .flat_map(|service| &service.load_balancers)
-            .map(|text| (text.parse::<IpAddr>().ok(), text))
-            .collect();
-        if !requested_ips.is_empty() {
-            addresses.retain(|(ip, _)| ip.is_some_and(|ip| requested_ips.contains(&ip)));
-        }
-        addresses.sort();
-        addresses.dedup();
-        let missing_ip = requested_ips.iter().find(|ip| {
-            !addresses
-                .iter()
-                .any(|(assigned_ip, _)| assigned_ip.as_ref() == Some(ip))
-        });
-
-        let programmed = if let Err(fault) = &self.accepted {
-            Err(Fault {
-                reason: "Invalid",
-                ..fault.clone()
-            })
-        } else if service.is_some() && owned_service.is_none() {
-            Err(Fault::new(
-                "NoResources",
-                format!("it needs the name of Service {name}; rename that"),
-            ))
-        } else if let Some(ip) = missing_ip {
-            Err(Fault::new(
-                "AddressNotUsable",
-                format!("Service {name} has not got {ip}; use a free address of the load balancer"),
-            ))
-        } else if addresses.is_empty() {
-            let message = format!(
-                "Service {name} has no address yet; without a load balancer of a cloud, set loadBalancer.pool"
-            );
-            Err(Fault::new("AddressNotAssigned", message))
-        } else if is_ready {
-            Ok(())
-        } else {
-            Err(Fault::new(
-                "Pending",
-                "no node serves it yet; look at the agents and their proxies",
-            ))
-        };
+        let addresses = self.assigned_addresses(service);
+        let programmed = self.check_programmed(service, &addresses, is_ready);
 
         let mut status = self.status.clone();
         status["addresses"] = addresses
             .iter()
-            .map(|(ip, value)| {
-                let address_type = if ip.is_some() {
+            .map(|address| {
+                let address_type = if address.ip.is_some() {
                     "IPAddress"
                 } else {
                     "Hostname"
                 };
-                json!({"type": address_type, "value": value})
+                json!({"type": address_type, "value": address.text})
             })
             .collect();
         if let Some(conditions) = status["conditions"].as_array_mut() {
             conditions.push(condition("Programmed", &programmed));
         }
         Status::new(Kind::Gateway, &self.source, status)
+    }
+
+    /// Returns the sorted load balancer addresses of the Gateway's own Service. If the Gateway requests
+    /// specific IPs, all other addresses are left out.
+    fn assigned_addresses<'a>(&self, service: Option<&'a Service>) -> Vec<AssignedAddress<'a>> {
+        let Some(service) = service.filter(|service| self.owns(service)) else {
+            return Vec::new();
+        };
+
+        let requested_ips = self.requested_ips();
+        let mut addresses = Vec::new();
+        for text in &service.load_balancers {
+            let ip = text.parse::<IpAddr>().ok();
+            if requested_ips.is_empty() || ip.is_some_and(|ip| requested_ips.contains(&ip)) {
+                addresses.push(AssignedAddress { ip, text });
+            }
+        }
+
+        addresses.sort();
+        addresses.dedup();
+        addresses
+    }
+
+    /// Evaluates the Gateway's `Programmed` condition. The Gateway must be accepted, own its Service,
+    /// have its addresses, and be served by a node (`is_ready`). Returns the first unmet requirement.
+    fn check_programmed(
+        &self,
+        service: Option<&Service>,
+        addresses: &[AssignedAddress<'_>],
+        is_ready: bool,
+    ) -> Result<(), Fault> {
+        if let Err(fault) = &self.accepted {
+            return Err(Fault {
+                reason: "Invalid",
+                ..fault.clone()
+            });
+        }
+
+        let name = service_name(&self.source.name);
+        if service.is_some_and(|service| !self.owns(service)) {
+            let message = format!("it needs the name of Service {name}; rename that Service");
+            return Err(Fault::new("NoResources", message));
+        }
+
+        for ip in self.requested_ips() {
+            if !addresses.iter().any(|address| address.ip == Some(ip)) {
+                let message = format!(
+                    "Service {name} was not assigned {ip}; request a free load balancer address"
+                );
+                return Err(Fault::new("AddressNotUsable", message));
+            }
+        }
+        if addresses.is_empty() {
+            let message = format!(
+                "Service {name} has no address yet; without a cloud load balancer, set loadBalancer.pool"
+            );
+            return Err(Fault::new("AddressNotAssigned", message));
+        }
+
+        if !is_ready {
+            return Err(Fault::new(
+                "Pending",
+                "no node serves it yet; look at the agents and their proxies",
+            ));
+        }
+        Ok(())
     }
 
     fn requested_ips(&self) -> BTreeSet<IpAddr> {

@@ -10,14 +10,14 @@ use super::types::{Declared, Revision, Unknown};
 use crate::model::budgets::{OVER_BUDGET, OverBudget};
 use crate::model::{Kind, ObjectId};
 
-/// The status lists to which several controllers add entries.
+/// The lists in a route's or policy's status that Landbridge shares with other Gateway controllers.
 const SHARED_LISTS: [&str; 2] = ["parents", "ancestors"];
-/// Conditions that are true if something is wrong.
+/// The status condition types with negative polarity: the value `True` indicates a problem.
 const NEGATIVE: [&str; 2] = ["Conflicted", "PartiallyInvalid"];
 /// The length limit for condition messages, which can quote text that tenants control.
 const MAX_MESSAGE_CHARS: usize = 400;
 
-/// The status that an object should have.
+/// The desired status of a Gateway API object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     pub kind: Kind,
@@ -28,7 +28,7 @@ pub struct Status {
     pub(super) wanted: Value,
 }
 
-/// Why a condition does not hold.
+/// The reason and message with which a status condition reports a problem.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Fault {
     /// The machine-readable `reason` of the condition.
@@ -85,6 +85,26 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
+/// Whether a status condition reports a problem. `ListenersNotValid` is not counted, because it only
+/// repeats what the listeners' own conditions report.
+fn reports_problem(condition: &Value) -> bool {
+    let is_true = condition["status"] == "True";
+    let is_negative = NEGATIVE.iter().any(|name| condition["type"] == *name);
+    is_true == is_negative && condition["reason"] != "ListenersNotValid"
+}
+
+/// Whether a status field already has the desired value. The order of list entries is ignored,
+/// because other controllers may reorder them.
+fn is_field_up_to_date(current_value: &Value, desired_value: &Value) -> bool {
+    match desired_value.as_array() {
+        Some(entries) => {
+            entries.len() == items(current_value).count()
+                && items(current_value).all(|old_entry| entries.contains(old_entry))
+        }
+        None => current_value == desired_value,
+    }
+}
+
 impl Status {
     pub(super) fn new<S>(
         kind: Kind,
@@ -108,8 +128,9 @@ impl Status {
         )
     }
 
-    /// Returns one sentence for each distinct problem that the conditions report.
+    /// Returns one message for each distinct problem that the object's status conditions report.
     pub fn problems(&self) -> Vec<String> {
+        // Conditions appear per listener, parent and ancestor, and at the top level of the status.
         let parts = ["listeners"]
             .iter()
             .chain(&SHARED_LISTS)
@@ -117,15 +138,10 @@ impl Status {
             .chain([&self.wanted]);
 
         let mut problems = Vec::new();
-        for (part, condition) in parts
-            .flat_map(|part| items(&part["conditions"]).map(move |condition| (part, condition)))
-        {
-            let is_true = condition["status"] == "True";
-            let is_negative = NEGATIVE.iter().any(|name| condition["type"] == *name);
-            let is_problem = is_true == is_negative;
-
-            // `ListenersNotValid` only repeats what the listeners' own conditions report.
-            if is_problem && condition["reason"] != "ListenersNotValid" {
+        for part in parts {
+            for condition in
+                items(&part["conditions"]).filter(|condition| reports_problem(condition))
+            {
                 let listener = part["name"]
                     .as_str()
                     .map(|name| format!(", listener {name}"))
@@ -146,41 +162,39 @@ impl Status {
     /// Returns the status fields to write, or `None` if the object is up to date. `now` is an
     /// RFC 3339 timestamp.
     pub fn change(&self, now: &str) -> Option<Value> {
-        let current = &self.revision.status;
-        let mut next = self.wanted.clone();
-        self.stamp_conditions(&mut next, current, now);
+        let current_status = &self.revision.status;
+        let mut new_status = self.wanted.clone();
+        self.stamp_conditions(&mut new_status, current_status, now);
 
         for list in ["listeners"].into_iter().chain(SHARED_LISTS) {
-            let Some(entries) = next.get_mut(list).and_then(Value::as_array_mut) else {
+            let Some(entries) = new_status.get_mut(list).and_then(Value::as_array_mut) else {
                 continue;
             };
             for entry in entries.iter_mut() {
+                // Find the same listener or parent in the current status, to keep its transition times.
                 let keys = ["name", "parentRef", "ancestorRef", "controllerName"];
-                let old_entry = items(&current[list])
+                let old_entry = items(&current_status[list])
                     .find(|old_entry| keys.iter().all(|key| old_entry[key] == entry[key]));
                 self.stamp_conditions(entry, old_entry.unwrap_or(&Value::Null), now);
             }
 
-            // Preserve the entries that other controllers have written to a shared list.
-            entries.extend(
-                items(&current[list])
-                    .filter(|old_entry| {
-                        list != "listeners" && old_entry["controllerName"] != CONTROLLER
-                    })
-                    .cloned(),
-            );
+            // Preserve the parent and ancestor statuses that other controllers have written.
+            if SHARED_LISTS.contains(&list) {
+                let foreign_entries = items(&current_status[list])
+                    .filter(|old_entry| old_entry["controllerName"] != CONTROLLER);
+                entries.extend(foreign_entries.cloned());
+            }
         }
 
-        // Ignore the order of list entries, because other controllers may reorder them.
-        let is_same = |(field, value): (&String, &Value)| match value.as_array() {
-            Some(entries) => {
-                entries.len() == items(&current[field]).count()
-                    && items(&current[field]).all(|old_entry| entries.contains(old_entry))
-            }
-            None => current[field] == *value,
-        };
-        let is_up_to_date = next.as_object()?.iter().all(is_same);
-        if is_up_to_date { None } else { Some(next) }
+        let is_up_to_date = new_status
+            .as_object()?
+            .iter()
+            .all(|(field, value)| is_field_up_to_date(&current_status[field], value));
+        if is_up_to_date {
+            None
+        } else {
+            Some(new_status)
+        }
     }
 
     /// Sets `lastTransitionTime` and `observedGeneration` in the conditions of `part`. A condition

@@ -24,7 +24,8 @@ pub type Route = Declared<RouteSpec>;
 pub type ReferenceGrant = Declared<GrantSpec>;
 pub type BackendTlsPolicy = Declared<BackendTlsSpec>;
 
-/// Fields that Landbridge does not know.
+/// The fields of a Gateway API object that Landbridge does not recognize. They are kept so that the
+/// object's status can report them.
 pub(super) type Unknown = BTreeMap<String, Value>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,6 +80,8 @@ impl<S> Declared<S> {
     }
 }
 
+/// Parses a namespaced Gateway API object, such as a Gateway or a route.
+///
 /// # Errors
 /// [`FieldError`] if the name or the structure is invalid.
 pub(in crate::model) fn namespaced<S: DeserializeOwned>(
@@ -88,6 +91,8 @@ pub(in crate::model) fn namespaced<S: DeserializeOwned>(
     Declared::read(object, namespaced_name)
 }
 
+/// Parses a `GatewayClass`, which is cluster-scoped.
+///
 /// # Errors
 /// [`FieldError`] if the name or the structure is invalid.
 pub(in crate::model) fn class(
