@@ -22,7 +22,7 @@ pub struct NamedPolicy {
     pub name: PolicyName,
     /// The creation time, which most manifests omit.
     pub created: Option<Timestamp>,
-    /// A Cilium policy with `specs` has several rules.
+    /// The rules of the policy. A Cilium policy that uses `specs` can have more than one.
     pub rules: Vec<Policy>,
 }
 
@@ -48,11 +48,11 @@ impl fmt::Display for PolicyName {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PolicyKind {
-    /// `cilium.io/v2 CiliumNetworkPolicy`
+    /// A namespaced `CiliumNetworkPolicy` (`cilium.io/v2`).
     Cilium,
-    /// `cilium.io/v2 CiliumClusterwideNetworkPolicy`
+    /// A cluster-scoped `CiliumClusterwideNetworkPolicy` (`cilium.io/v2`).
     CiliumClusterwide,
-    /// `networking.k8s.io/v1 NetworkPolicy`
+    /// A standard Kubernetes `NetworkPolicy` (`networking.k8s.io/v1`).
     Kubernetes,
 }
 

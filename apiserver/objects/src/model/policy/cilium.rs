@@ -21,8 +21,8 @@ use std::cell::RefCell;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use landbridge_kvstore_schema::{
-    CLUSTER_LABEL, LabelKey, ObjectName, PeerReference, Policy, PolicyPeer, PolicyRule, Selector,
-    ServiceName,
+    CLUSTER_LABEL, DnsPattern, LabelKey, ObjectName, PeerReference, Policy, PolicyPeer, PolicyRule,
+    Selector, ServiceName,
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -173,8 +173,8 @@ struct K8sService {
 /// An unparsed list from a manifest, with its field name for error messages.
 struct ListField {
     name: &'static str,
-    /// The entries, or `None` if the field is missing. A missing list of peers selects all peers,
-    /// whereas an empty list selects no peer.
+    /// The unparsed list elements, or `None` if the manifest omits the field. A missing list of peers
+    /// selects all peers, whereas an empty list selects no peer.
     entries: Option<Vec<Value>>,
 }
 
@@ -209,7 +209,7 @@ struct DirectionRule {
     authentication: Option<Authentication>,
 }
 
-/// The other side of the traffic in a rule.
+/// A peer in a policy rule: the source of ingress traffic or the destination of egress traffic.
 enum RulePeer {
     Peer(PolicyPeer),
     Service(ServiceName),
@@ -218,7 +218,7 @@ enum RulePeer {
     Nothing,
 }
 
-/// Parses one entry in a list of peers.
+/// A function that parses one element of a rule's peer list, such as `fromEndpoints` or `toCIDR`.
 type PeerReader = fn(&FieldPath, &Value) -> Result<RulePeer, FieldError>;
 
 /// The peers of a rule, grouped by the field of [`PolicyRule`] that holds them.
@@ -266,8 +266,8 @@ impl From<EgressRule> for DirectionRule {
 }
 
 impl NamedPolicy {
-    /// Reads a `CiliumNetworkPolicy`, or a `CiliumClusterwideNetworkPolicy` if `clusterwide` is set. A part
-    /// that cannot be evaluated allows nothing, or denies everything, with a warning.
+    /// Parses a `CiliumNetworkPolicy`, or a `CiliumClusterwideNetworkPolicy` if `clusterwide` is set.
+    /// Invalid parts fail closed with a warning: they allow nothing, or deny everything in a deny rule.
     ///
     /// # Errors
     /// [`FieldError`] if it is unknown which pods and directions the policy applies to.
@@ -297,6 +297,7 @@ impl NamedPolicy {
             }
         };
 
+        // A policy can have one rule in `spec`, a list of rules in `specs`, or both.
         let spec = spec.map(|rule| (FieldPath::of(&["spec"]), rule));
         let path = FieldPath::of(&["specs"]);
         let specs = specs
@@ -321,8 +322,11 @@ impl NamedPolicy {
     }
 }
 
-/// Reads a rule. A rule with an unknown field denies all traffic of the pods that it selects.
-/// Returns `None` if the rule cannot apply to anything.
+/// Parses a policy's `spec`, or one element of `specs`. A rule with a `nodeSelector` instead of an
+/// `endpointSelector` is a host firewall rule.
+///
+/// A rule with an unknown field denies all traffic of the pods that it selects. Returns `None` if the
+/// rule cannot apply to anything.
 fn read_rule(
     path: &FieldPath,
     rule: &Value,
@@ -392,6 +396,8 @@ fn deny_all_traffic(
 }
 
 impl Rule {
+    /// Converts the ingress and egress sections into a policy for the pods or nodes that `subject`
+    /// selects. Warns if the policy restricts neither direction.
     fn read(self, path: &FieldPath, subject: Selector, warnings: &mut Warnings) -> Policy {
         let default_deny = self.enable_default_deny.unwrap_or_default();
         let policy = Policy {
@@ -424,8 +430,8 @@ impl Rule {
     }
 }
 
-/// Reads the selector of the policy's own pods. A namespaced policy always applies to its own namespace, as
-/// in Cilium.
+/// Parses the selector for the pods that a policy applies to. As in Cilium, a namespaced policy always
+/// applies to its own namespace, so conditions on other namespaces are dropped with a warning.
 fn read_subject(
     path: &FieldPath,
     selector: &LabelSelector,
@@ -468,6 +474,7 @@ fn read_direction<R: DeserializeOwned + Into<DirectionRule>>(
             let path = path.field(list.name).index(index);
             match parse::<R>(&path, rule).and_then(|rule| rule.into().read(&path, deny, warnings)) {
                 Ok(policy_rules) => rules.extend(policy_rules),
+                // Fail closed: dropping an invalid rule that restricts traffic would allow too much.
                 Err(error) if deny || restricts_other_rules(rule) => {
                     warnings.push(with_effect(error, Effect::RuleDeniesAll));
                     rules.push(PolicyRule {
@@ -482,7 +489,8 @@ fn read_direction<R: DeserializeOwned + Into<DirectionRule>>(
     Some(rules)
 }
 
-/// Whether a rule has conditions that the peers of all other rules must meet, too (Cilium, "Additional Label Requirements").
+/// Whether a rule uses `fromRequires` or `toRequires`, which also restrict the peers of all other
+/// rules (Cilium, "Additional Label Requirements").
 fn restricts_other_rules(rule: &Value) -> bool {
     ["fromRequires", "toRequires"]
         .iter()
@@ -490,7 +498,8 @@ fn restricts_other_rules(rule: &Value) -> bool {
 }
 
 impl DirectionRule {
-    /// Converts the rule into [`PolicyRule`]s. Returns an empty list if the rule selects nothing.
+    /// Converts one ingress or egress rule into [`PolicyRule`]s by combining its peers, ports and
+    /// authentication mode. A rule with neither peers nor ports selects nothing and yields no rules.
     fn read(
         self,
         path: &FieldPath,
@@ -498,17 +507,14 @@ impl DirectionRule {
         warnings: &mut Warnings,
     ) -> Result<Vec<PolicyRule>, FieldError> {
         self.check_single_peer_kind(path)?;
-        let has_peer_list = self.peer_lists().iter().any(|list| list.entries.is_some());
-        let RulePeers {
-            peers,
-            services,
-            references,
-        } = self.read_peers(path, deny, warnings)?;
+        let has_peer_list = self.has_peer_list();
+        let peers = self.read_peers(path, deny, warnings)?;
 
         let names_path = path.field(self.names.name);
         if deny && self.names.entries.is_some() {
-            return Err(names_path
-                .error("names cannot be denied, use rules.dns to limit what pods may ask for"));
+            return Err(names_path.error(
+                "names cannot be denied, use rules.dns to limit which names pods may resolve",
+            ));
         }
         let names = names(&names_path, self.names.as_slice(), warnings);
 
@@ -523,29 +529,8 @@ impl DirectionRule {
             return Ok(Vec::new());
         }
 
-        let rule = PolicyRule {
-            deny,
-            ..PolicyRule::default()
-        };
-        let mut rules = Vec::new();
-        if !services.is_empty() {
-            // `PolicyRule` requires services to be in a separate rule.
-            rules.push(PolicyRule {
-                peers: (!deny).then(Vec::new),
-                services,
-                ..rule.clone()
-            });
-        }
-        if rules.is_empty() || !peers.is_empty() || !references.is_empty() {
-            rules.push(PolicyRule {
-                peers: has_peer_list.then_some(peers),
-                names,
-                references,
-                ..rule
-            });
-        }
-
-        let rules = rules
+        let rules = self
+            .rules_for_peers(peers, names, deny)
             .into_iter()
             .flat_map(|rule| with_ports(rule, ports.clone()))
             .collect();
@@ -555,6 +540,47 @@ impl DirectionRule {
             }
             None => Ok(rules),
         }
+    }
+
+    /// Builds the rules that select the given peers and DNS names, still without ports.
+    fn rules_for_peers(
+        &self,
+        rule_peers: RulePeers,
+        names: Vec<DnsPattern>,
+        deny: bool,
+    ) -> Vec<PolicyRule> {
+        let RulePeers {
+            peers,
+            services,
+            references,
+        } = rule_peers;
+        let has_only_services = !services.is_empty() && peers.is_empty() && references.is_empty();
+
+        let mut rules = Vec::new();
+        if !services.is_empty() {
+            // `PolicyRule` cannot mix services with other peers, so services get a rule of their own.
+            rules.push(PolicyRule {
+                deny,
+                peers: (!deny).then(Vec::new),
+                services,
+                ..PolicyRule::default()
+            });
+        }
+        if !has_only_services {
+            rules.push(PolicyRule {
+                deny,
+                peers: self.has_peer_list().then_some(peers),
+                names,
+                references,
+                ..PolicyRule::default()
+            });
+        }
+        rules
+    }
+
+    /// Whether the rule has a list of peers, even an empty one. Otherwise, it applies to all peers.
+    fn has_peer_list(&self) -> bool {
+        self.peer_lists().iter().any(|list| list.entries.is_some())
     }
 
     fn peer_lists(&self) -> [&ListField; 7] {
@@ -588,7 +614,8 @@ impl DirectionRule {
         Ok(())
     }
 
-    /// Reads all peers except DNS names.
+    /// Parses the pods, entities, nodes, CIDRs and services that a policy rule lists as peers. DNS names
+    /// are parsed separately.
     fn read_peers(
         &self,
         path: &FieldPath,
@@ -691,7 +718,7 @@ fn read_entity(path: &FieldPath, entity: &Value) -> Result<RulePeer, FieldError>
         Some("world-ipv4") => read_cidr(path, &"0.0.0.0/0".into()),
         Some("world-ipv6") => read_cidr(path, &"::/0".into()),
         Some("ingress") => {
-            // This entity selects the Gateways of all namespaces and clusters.
+            // Cilium's `ingress` entity selects the Gateways of all namespaces and clusters.
             let expressions = [NAMESPACE_LABEL, CLUSTER_LABEL]
                 .map(|key| json!({"key": key, "operator": "Exists"}));
             let selector = json!({
@@ -700,8 +727,8 @@ fn read_entity(path: &FieldPath, entity: &Value) -> Result<RulePeer, FieldError>
             });
             read_pods(path, &selector)
         }
-        // These entities have no members: a pod gets its identity before it gets a network, and
-        // health probes are answered by nodes.
+        // The entities `none`, `init`, `unmanaged` and `health` match nothing: a pod gets its identity
+        // before it gets a network, and health probes are answered by nodes.
         Some("none" | "init" | "unmanaged" | "health") => Ok(RulePeer::Nothing),
         _ => parse(path, entity)
             .map(PolicyPeer::Entity)

@@ -1,4 +1,4 @@
-//! Reads `authentication` of a rule. Only TCP between pods can have mTLS.
+//! Parses the `authentication` field of a policy rule. mTLS is only supported for TCP between pods.
 
 use landbridge_kvstore_schema::{PolicyPeer, PolicyPort, PolicyRule, Protocol};
 use schemars::JsonSchema;
@@ -17,7 +17,7 @@ impl Authentication {
     /// Applies the authentication mode to the [`PolicyRule`]s that one declared rule was split into.
     ///
     /// # Errors
-    /// If the mode lets all handshakes fail, or the rule is about traffic that cannot have mTLS.
+    /// If the mode is `test-always-fail`, or the rule selects traffic that cannot use mTLS.
     pub(super) fn apply(
         &self,
         path: &FieldPath,
@@ -42,25 +42,8 @@ impl Authentication {
         }
 
         let mut has_non_tcp_ports = false;
-        let mut restrict_to_tcp = |protocol: &mut Protocol| {
-            let has_tcp = matches!(protocol, Protocol::Tcp | Protocol::Any);
-            *protocol = Protocol::Tcp;
-            has_non_tcp_ports |= !has_tcp;
-            has_tcp
-        };
         for rule in &mut rules {
-            let all_tcp_ports = || {
-                vec![PolicyPort {
-                    protocol: Protocol::Tcp,
-                    port: None,
-                    end_port: None,
-                }]
-            };
-            rule.ports
-                .get_or_insert_with(all_tcp_ports)
-                .retain_mut(|port| restrict_to_tcp(&mut port.protocol));
-            rule.port_names
-                .retain_mut(|port| restrict_to_tcp(&mut port.protocol));
+            has_non_tcp_ports |= restrict_to_tcp(rule);
             rule.is_authenticated = true;
         }
 
@@ -72,6 +55,30 @@ impl Authentication {
         }
         Ok(rules)
     }
+}
+
+/// Narrows a rule to TCP: ports with the protocol `ANY` become TCP ports, and a rule without ports
+/// gets all TCP ports. Returns whether ports of other protocols were removed.
+fn restrict_to_tcp(rule: &mut PolicyRule) -> bool {
+    let mut has_removed_ports = false;
+    let mut keep_as_tcp = |protocol: &mut Protocol| {
+        let has_tcp = matches!(protocol, Protocol::Tcp | Protocol::Any);
+        *protocol = Protocol::Tcp;
+        has_removed_ports |= !has_tcp;
+        has_tcp
+    };
+
+    let all_tcp_ports = PolicyPort {
+        protocol: Protocol::Tcp,
+        port: None,
+        end_port: None,
+    };
+    rule.ports
+        .get_or_insert_with(|| vec![all_tcp_ports])
+        .retain_mut(|port| keep_as_tcp(&mut port.protocol));
+    rule.port_names
+        .retain_mut(|port| keep_as_tcp(&mut port.protocol));
+    has_removed_ports
 }
 
 /// Returns the reason why a rule cannot require mTLS, if there is such a reason.

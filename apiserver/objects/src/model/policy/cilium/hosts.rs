@@ -1,4 +1,4 @@
-//! Reads the rules that have a `nodeSelector` (Cilium, "Host Policies").
+//! Parses host firewall rules, which have a `nodeSelector` (Cilium, "Host Policies").
 
 use landbridge_kvstore_schema::{ObjectName, Policy, Selector};
 use serde_json::Value;
@@ -24,6 +24,7 @@ pub(super) fn read_rule(
 
     let selector = parse(&selector_path, &rule["nodeSelector"])
         .and_then(|selector| read_selector(&selector_path, &selector));
+    // Fail closed: an invalid selector is replaced with the empty selector, which matches all nodes.
     let subject = Selector::of_nodes(selector.clone().unwrap_or_default());
     let mut policy = match selector.and_then(|_| parse::<Rule>(path, rule)) {
         Ok(parsed) => parsed.read(path, subject, warnings),
@@ -38,7 +39,7 @@ pub(super) fn read_rule(
         }
     };
 
-    // Host traffic does not pass through a proxy, so DNS rules, L7 rules and mTLS cannot apply.
+    // Remove DNS rules, L7 rules and mTLS rules, because host traffic does not pass through a proxy.
     for rule in policy.egress.iter_mut().flatten() {
         rule.names = Vec::new();
         rule.dns = None;
@@ -60,7 +61,8 @@ fn elements<'a>(path: &FieldPath, parent: &'a Value, field: &str) -> Vec<(FieldP
         .collect()
 }
 
-/// Creates a warning about an unsupported feature. `subject` includes the verb, "is" or "are".
+/// Creates a warning that the host firewall does not support a feature. `subject` is the start of the
+/// sentence including its verb, such as "authentication is".
 fn unsupported(path: &FieldPath, subject: &str, effect: Effect) -> FieldError {
     with_effect(
         path.error(format!("{subject} not supported for nodes")),
@@ -93,6 +95,7 @@ fn warn_about_dns_rules(path: &FieldPath, spec: &Value, warnings: &mut Warnings)
     }
 }
 
+/// Warns about rules that require mTLS or filter L7 requests, which the host firewall cannot enforce.
 fn warn_about_mtls_and_l7_rules(path: &FieldPath, spec: &Value, warnings: &mut Warnings) {
     let rules = ["ingress", "egress"]
         .into_iter()
@@ -118,7 +121,7 @@ fn warn_about_mtls_and_l7_rules(path: &FieldPath, spec: &Value, warnings: &mut W
             if has_l7_rules {
                 warnings.push(unsupported(
                     &path,
-                    "rules for requests are",
+                    "L7 rules are",
                     Effect::PartAllowsNothing,
                 ));
             }
@@ -139,7 +142,7 @@ fn warn_about_named_ports(path: &FieldPath, spec: &Value, warnings: &mut Warning
         {
             warnings.push(unsupported(
                 &path.field("port"),
-                "names of ports are",
+                "named ports are",
                 Effect::PartMatchesNothing,
             ));
         }

@@ -11,7 +11,7 @@ use crate::model::{FieldError, FieldPath};
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct IcmpRule {
-    /// Without any, the rule matches nothing, as in Cilium.
+    /// The ICMP types that the rule matches. An empty list matches nothing, as in Cilium.
     #[serde(default)]
     fields: Vec<IcmpField>,
 }
@@ -52,7 +52,7 @@ const V6: [(&str, u8); 10] = [
     ("NeighborAdvertisement", 136),
 ];
 
-/// Reads an element of `icmps`.
+/// Parses one element of a policy rule's `icmps` list into the ICMP types that it matches.
 pub(super) fn icmp_types(path: &FieldPath, rule: &Value) -> Result<Vec<RulePort>, FieldError> {
     let IcmpRule { fields } = parse(path, rule)?;
     let path = path.field("fields");

@@ -13,12 +13,13 @@ use crate::model::{FieldError, FieldPath, Warnings};
 pub(super) struct NameSelector {
     match_name: Option<String>,
     match_pattern: Option<String>,
-    /// Not in Cilium, but in published examples.
+    /// A list of DNS names. Cilium has no `matchNames` field, but published example policies use it.
     #[schemars(skip)]
     match_names: Option<Vec<String>>,
 }
 
-/// Reads the list of `toFQDNs` or `rules.dns`. An element that cannot be read allows nothing, with a warning.
+/// Parses the DNS names in `toFQDNs` or `rules.dns`. An invalid element is skipped with a warning, so
+/// it allows no traffic.
 pub(super) fn names(path: &FieldPath, list: &[Value], warnings: &mut Warnings) -> Vec<DnsPattern> {
     let mut all_patterns = Vec::new();
     for (index, selector) in list.iter().enumerate() {
@@ -32,6 +33,8 @@ pub(super) fn names(path: &FieldPath, list: &[Value], warnings: &mut Warnings) -
     all_patterns
 }
 
+/// Parses one DNS name selector, which must set exactly one of `matchName`, `matchPattern` and
+/// `matchNames`. An empty string counts as unset.
 fn read(
     path: &FieldPath,
     selector: &Value,

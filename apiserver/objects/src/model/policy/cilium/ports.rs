@@ -46,14 +46,66 @@ struct PortProtocol {
     protocol: Option<String>,
 }
 
-/// How to read a list of L7 rules.
+/// The kind of L7 rules in a `toPorts` element, which determines how the rules are parsed.
 enum L7Kind {
     Dns,
     /// HTTP rules, Kafka rules or TLS server names, with the function that parses them.
     Requests(requests::Reader),
 }
 
-/// Reads an element of `toPorts`.
+/// An unparsed list of L7 rules from a `toPorts` element, such as `rules.http`.
+struct L7List {
+    path: FieldPath,
+    entries: Vec<Value>,
+    kind: L7Kind,
+}
+
+/// Returns the only non-empty list of L7 rules in a `toPorts` element, or `None` if all are empty.
+///
+/// # Errors
+/// If the element combines several kinds of L7 rules.
+fn single_l7_list(
+    path: &FieldPath,
+    rules: Rules,
+    server_names: Vec<Value>,
+) -> Result<Option<L7List>, FieldError> {
+    let rules_path = path.field("rules");
+    let lists = [
+        L7List {
+            path: rules_path.field("dns"),
+            entries: rules.dns,
+            kind: L7Kind::Dns,
+        },
+        L7List {
+            path: rules_path.field("http"),
+            entries: rules.http,
+            kind: L7Kind::Requests(requests::http),
+        },
+        L7List {
+            path: rules_path.field("kafka"),
+            entries: rules.kafka,
+            kind: L7Kind::Requests(requests::kafka),
+        },
+        L7List {
+            path: path.field("serverNames"),
+            entries: server_names,
+            kind: L7Kind::Requests(requests::server_names),
+        },
+    ];
+
+    let mut used_lists = lists.into_iter().filter(|list| !list.entries.is_empty());
+    let first_list = used_lists.next();
+    if let Some(second_list) = used_lists.next() {
+        return Err(second_list.path.error(
+            "use only one of rules.dns, rules.http, rules.kafka and serverNames for these ports",
+        ));
+    }
+    Ok(first_list)
+}
+
+/// Parses one element of a policy rule's `toPorts`: a list of ports, optionally with L7 rules.
+///
+/// Deny rules cannot have L7 rules, and DNS rules are only valid for egress.
 pub(super) fn ports(
     path: &FieldPath,
     rule: &Value,
@@ -77,35 +129,19 @@ pub(super) fn ports(
         .map(|(index, declared)| declared.read(&ports_path.index(index)));
     let ports: Vec<RulePort> = ports.collect::<Result<_, _>>()?;
 
-    let Rules { dns, http, kafka } = rules.unwrap_or_default();
-    let rules_path = path.field("rules");
-    let l7_lists = [
-        (rules_path.field("dns"), dns, L7Kind::Dns),
-        (
-            rules_path.field("http"),
-            http,
-            L7Kind::Requests(requests::http),
-        ),
-        (
-            rules_path.field("kafka"),
-            kafka,
-            L7Kind::Requests(requests::kafka),
-        ),
-        (
-            path.field("serverNames"),
-            server_names.unwrap_or_default(),
-            L7Kind::Requests(requests::server_names),
-        ),
-    ];
-    let mut lists = l7_lists.into_iter().filter(|(_, list, _)| !list.is_empty());
-    let Some((list_path, list, kind)) = lists.next() else {
+    let l7_list = single_l7_list(
+        path,
+        rules.unwrap_or_default(),
+        server_names.unwrap_or_default(),
+    )?;
+    let Some(L7List {
+        path: list_path,
+        entries,
+        kind,
+    }) = l7_list
+    else {
         return Ok(ports);
     };
-    if let Some((second_path, ..)) = lists.next() {
-        return Err(second_path.error(
-            "use only one of rules.dns, rules.http, rules.kafka and serverNames for these ports",
-        ));
-    }
 
     match kind {
         L7Kind::Requests(read) => {
@@ -116,23 +152,22 @@ pub(super) fn ports(
             }
 
             let Some(ports) = ports.into_iter().map(for_tcp).collect::<Option<_>>() else {
-                return Err(
-                    ports_path.error("rules for requests need ports other than 0, with TCP or ANY")
-                );
+                return Err(ports_path.error("L7 rules need ports other than 0, with TCP or ANY"));
             };
-            let rules = read(&list_path, &list, warnings)?;
+            let rules = read(&list_path, &entries, warnings)?;
             Ok(vec![RulePort::Requests(ports, Arc::new(rules))])
         }
         L7Kind::Dns => {
             if direction != Direction::Egress || deny {
-                return Err(list_path.error("rules for DNS belong into egress"));
+                return Err(list_path.error("DNS rules are only supported in egress"));
             }
 
             let Some(ports) = ports.iter().map(for_dns).collect::<Option<_>>() else {
-                return Err(ports_path
-                    .error("rules for DNS need single ports by number, with UDP, TCP or ANY"));
+                return Err(
+                    ports_path.error("DNS rules need single ports by number, with UDP, TCP or ANY")
+                );
             };
-            let names = names(&list_path, &list, warnings).into_iter().collect();
+            let names = names(&list_path, &entries, warnings).into_iter().collect();
             Ok(vec![RulePort::Dns(DnsRule { ports, names })])
         }
     }
@@ -168,7 +203,8 @@ fn for_tcp(port: RulePort) -> Option<RulePort> {
 }
 
 impl PortProtocol {
-    /// Port 0 and a missing port mean all ports (Cilium `PortProtocol`).
+    /// Parses a port number, port range or named port, with its protocol. Port 0 and a missing port mean
+    /// all ports (Cilium `PortProtocol`).
     fn read(&self, path: &FieldPath) -> Result<RulePort, FieldError> {
         let text = match &self.port {
             None => "0".to_owned(),
@@ -193,6 +229,7 @@ impl PortProtocol {
             Err(_) if end_port.is_none() => {
                 return RulePort::named(&path.field("port"), protocol, &text);
             }
+            // A named port cannot start a range, which the validation of `endPort` reports below.
             Err(_) => None,
         };
         let end_port = end_port
