@@ -6,7 +6,8 @@
 //! identity records of the store ───┘                     └ release_unused ─────► deleted records
 //! ```
 //!
-//! - The records in the store are the allocation. The next publisher reads them and continues.
+//! - The identity records in the store are the source of truth. An apiserver that takes over
+//!   publishing restores the allocator from these records.
 //! - An identity keeps its labels while it is used, and for [`RELEASE_AFTER`] after that.
 //! - Pods cannot choose the labels that describe their origin, such as namespace and cluster.
 

@@ -9,7 +9,7 @@
 //! - All modules here are pure: no files, no clock, no store.
 //! - Objects are validated when they are read: names are valid in keys, ports are not 0, addresses are
 //!   parsed.
-//! - Fields that no record depends on are dropped.
+//! - Object fields that do not affect what is published to the store are dropped.
 
 pub mod addresses;
 pub mod annotations;
@@ -65,13 +65,14 @@ pub use service_policy::{
     ServicePolicy,
 };
 
-/// Objects of one kind by name.
+/// The Kubernetes objects of one kind, keyed by name.
 ///
 /// A clone shares its content with the original, so a new version of a large map is cheap to create
 /// and to compare with the previous version.
 pub type ObjectMap<K, T> = OrdMap<K, Arc<T>>;
 
-/// Receives the latest objects. The value is `None` until the initial read is complete.
+/// A watch channel for the latest snapshot of the cluster's Kubernetes objects. The value is `None`
+/// until the initial read is complete.
 pub type LatestObjects = watch::Receiver<Option<Arc<Objects>>>;
 
 impl Objects {
@@ -95,7 +96,8 @@ impl Objects {
                 share_name(&self.nodes, node);
             }
 
-            // Replicas of a workload have similar names, so they are neighbors in the map.
+            // Look for equal values in the pods that are adjacent by name, which are likely to be
+            // replicas of the same workload.
             let name = new_pod.name.clone();
             let preceding_pods = self.pods.range::<_, NamespacedName>(..&name);
             let following_pods = self.pods.range::<_, NamespacedName>(&name..);
@@ -158,7 +160,8 @@ impl FromIterator<Object> for Objects {
     }
 }
 
-/// Makes `reference` share the allocation of the equal key in `objects`, if there is such a key.
+/// Saves memory by replacing a name with a reference-counted clone of the equal key in `objects`,
+/// if there is such a key.
 fn share_name<T>(objects: &ObjectMap<ObjectName, T>, reference: &mut ObjectName) {
     if let Some((name, _)) = objects.get_key_value(reference) {
         reference.clone_from(name);
@@ -184,7 +187,7 @@ pub fn in_namespace<'a, T>(
     objects: &'a ObjectMap<NamespacedName, T>,
     namespace: &'a ObjectName,
 ) -> impl Iterator<Item = &'a Arc<T>> {
-    // No name sorts before "0".
+    // Start the range scan at "0", which is the lowest valid object name.
     let first = ObjectName::new("0").map(|name| NamespacedName {
         namespace: namespace.clone(),
         name,

@@ -24,8 +24,8 @@ const FIRST_WITHIN_CLUSTER: u32 = 256;
 pub struct IdentityAllocator {
     cluster: ClusterId,
     range: RangeInclusive<u32>,
-    /// The position at which the search for a free number starts. The cursor only grows; modulo the
-    /// length of `range`, it is an offset into the range.
+    /// Where the search for a free identity number starts. The cursor only grows; modulo the length
+    /// of `range`, it is an offset into the cluster's identity range.
     cursor: u64,
     by_number: BTreeMap<NumericIdentity, Labels>,
     by_labels: BTreeMap<Labels, LabelSet>,
@@ -98,13 +98,14 @@ impl IdentityAllocator {
         }
     }
 
-    /// Returns the position at which the search for a free identity starts. Save it before deleting
-    /// the record of a released identity.
+    /// Returns the allocation cursor, where the search for a free identity number starts. Persist the
+    /// cursor before deleting a released identity from the store, so its number is not reused early.
     pub const fn cursor(&self) -> u64 {
         self.cursor
     }
 
-    /// Continues at a saved [cursor](Self::cursor), after all existing identities were inserted.
+    /// Restores a saved [allocation cursor](Self::cursor). Call this after inserting all existing
+    /// identities.
     pub fn restore_cursor(&mut self, saved: u64) {
         self.cursor = self.cursor.max(saved);
     }
@@ -123,19 +124,20 @@ impl IdentityAllocator {
         positions.find(|position| !self.by_number.contains_key(&self.number_at(*position)))
     }
 
-    /// Notes that one more pod has these labels.
+    /// Increments the number of pods that use the identity with these labels.
     pub fn add_user(&mut self, labels: Labels) {
         self.update(labels, |set| set.users += 1);
     }
 
-    /// Notes that a pod with these labels is gone.
+    /// Decrements the number of pods that use the identity with these labels.
     pub fn remove_user(&mut self, labels: &Labels) {
         self.update(labels.clone(), |set| {
             set.users = set.users.saturating_sub(1);
         });
     }
 
-    /// Applies `change` to the entry for `labels`, and keeps `unused` and `missing` consistent with it.
+    /// Applies `change` to the pod count and identities of a label set. Then updates which identities
+    /// are unused and whether the label set still needs an identity.
     fn update(&mut self, labels: Labels, change: impl FnOnce(&mut LabelSet)) {
         let set = self.by_labels.entry(labels.clone()).or_default();
         change(set);
@@ -179,8 +181,8 @@ impl IdentityAllocator {
 
     /// Returns the next free identity number after the most recently allocated number.
     ///
-    /// Reuse is a risk: a cluster that was disconnected for a long time may still use the number for its old
-    /// labels.
+    /// Numbers are reused as late as possible, because a cluster that was disconnected for a long time
+    /// may still associate a number with its old labels.
     ///
     /// # Errors
     /// [`Exhausted`] if all numbers of the cluster are in use.
@@ -202,7 +204,7 @@ impl IdentityAllocator {
             .filter(|labels| self.has_budget_for(labels))
     }
 
-    /// Whether the namespace in these labels may have another identity.
+    /// Whether the namespace named in these labels is still below its limit of identities.
     pub fn has_budget_for(&self, labels: &Labels) -> bool {
         let count = labels
             .get(NAMESPACE_LABEL)

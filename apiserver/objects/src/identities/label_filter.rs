@@ -6,16 +6,16 @@
 
 use regex::{Regex, RegexSet, RegexSetBuilder};
 
-/// Source of labels that come from Kubernetes.
+/// The source prefix of labels that come from Kubernetes, as in `k8s:app=web`.
 pub(super) const SOURCE: &str = "k8s";
 /// Source of labels that pods never have, such as `reserved:host`. Patterns with this source are
 /// accepted because Cilium's `labels` setting often contains them.
 const RESERVED: &str = "reserved";
 
-/// Patterns that always apply.
+/// The label patterns that always apply, in addition to the configured patterns.
 ///
-/// Kubernetes adds the excluded labels itself. They differ between the pods of a workload, between zones, or
-/// between the runs of a job.
+/// Kubernetes adds the excluded labels itself. Their values differ between the pods of a workload,
+/// between zones, or between the runs of a job.
 const DEFAULT: [&str; 20] = [
     r"app\.kubernetes\.io",
     r"io\.kubernetes\.pod\.namespace",
@@ -43,7 +43,7 @@ const DEFAULT: [&str; 20] = [
 #[derive(Clone, Debug)]
 pub struct LabelFilter {
     patterns: Vec<Pattern>,
-    /// Finds all matching `patterns` in one search.
+    /// All label patterns compiled into one set, so that a single search finds every match for a key.
     set: RegexSet,
     /// Whether labels without a matching pattern are excluded.
     is_inclusive: bool,
@@ -110,13 +110,14 @@ impl LabelFilter {
 
             let pattern = Pattern::parse(key)?;
             is_inclusive |= !pattern.excludes;
+            // Pods never have reserved labels, so only patterns for Kubernetes labels are kept.
             if source == SOURCE {
                 all_patterns.push(pattern);
             }
         }
 
         let keys = || all_patterns.iter().map(|pattern| pattern.key.as_str());
-        // The set needs no size limit because each pattern has already passed the default limit.
+        // Lift the size limit for the regex set: each pattern has already passed the default limit.
         let set = RegexSetBuilder::new(keys())
             .size_limit(usize::MAX)
             .build()
@@ -137,7 +138,7 @@ impl LabelFilter {
     /// If patterns contradict each other, the longest match that includes the label must be longer than the
     /// shortest match that excludes it.
     pub fn is_relevant(&self, key: &str) -> bool {
-        // The next two variables are match lengths in bytes, and stay 0 if no pattern matches.
+        // Track how many bytes of the key the patterns match. A length of 0 means no match.
         let mut longest_inclusion = 0;
         let mut shortest_exclusion = 0;
         for index in self.set.matches(key) {
@@ -171,7 +172,7 @@ impl Pattern {
 
         // Parse the pattern on its own first: `a)(b` would be valid inside the anchored group.
         let parsed = Regex::new(key).and_then(|_| Regex::new(&format!("^(?:{key})")));
-        // The last line of a regex error gives the reason. The other lines show the position.
+        // Report only the last line of a regex error, which gives the reason.
         let reason = |error: regex::Error| {
             error
                 .to_string()

@@ -9,7 +9,8 @@ use super::label_filter::{LabelFilter, SOURCE};
 use crate::model::Pod;
 use crate::model::label_keys::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX, SERVICE_ACCOUNT_LABEL};
 
-/// Reserved keys: pods cannot set these labels themselves.
+/// Reserved label key prefixes. A pod's own labels with these prefixes are ignored, so that the pod
+/// cannot forge its origin.
 const RESERVED: [&str; 2] = ["io.cilium.k8s.", NAMESPACE_LABEL];
 
 /// Returns the labels that define the identity of `pod`.

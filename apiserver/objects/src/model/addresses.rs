@@ -17,7 +17,7 @@ use crate::model::load_balancer_pool::LoadBalancerPool;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExternalIps {
     pub is_enabled: bool,
-    /// The allowed ranges. An empty list allows all addresses.
+    /// The CIDRs from which services may take external IPs. An empty list allows all addresses.
     pub cidrs: Vec<IpPrefix>,
     /// The addresses at which this apiserver reaches the Kubernetes API. If a service took over such
     /// an address, the apiserver would never learn that the service was deleted.
@@ -54,7 +54,7 @@ pub enum Ipam {
 }
 
 impl ClusterCidrs {
-    /// The service CIDRs of both families.
+    /// Returns the cluster's IPv4 and IPv6 service CIDRs.
     pub fn service_cidrs(&self) -> impl Iterator<Item = IpPrefix> {
         self.services
             .map(IpPrefix::V4)
@@ -63,7 +63,8 @@ impl ClusterCidrs {
     }
 }
 
-/// Returns the addresses of this cluster, including node pod CIDRs outside the configured ranges.
+/// Returns this cluster's pod CIDRs, service CIDRs and node IPs. Node pod CIDRs outside the
+/// configured ranges are included.
 pub fn local_addresses<'a>(
     cidrs: &ClusterCidrs,
     objects: Option<&Objects>,
@@ -71,14 +72,14 @@ pub fn local_addresses<'a>(
 ) -> Addresses {
     let is_underlay =
         |address: &&NodeAddress| address.address_type != AddressType::CiliumInternalIp;
-    let mut local = Addresses {
+    let mut addresses = Addresses {
         pod_cidrs: cidrs.pods.clone(),
         service_cidrs: service_cidrs(cidrs, objects),
         nodes: BTreeSet::new(),
     };
 
     for node in nodes {
-        local.nodes.extend(
+        addresses.nodes.extend(
             node.addresses
                 .iter()
                 .filter(is_underlay)
@@ -88,25 +89,25 @@ pub fn local_addresses<'a>(
         let extra_cidrs = node
             .pod_cidrs()
             .filter(|cidr| !cidrs.pods.iter().any(|pods| contains(pods, cidr)));
-        local.pod_cidrs.extend(extra_cidrs);
+        addresses.pod_cidrs.extend(extra_cidrs);
     }
-    local
+    addresses
 }
 
 /// Returns the service CIDRs of this cluster. `ServiceCIDR` objects take precedence over the
 /// configured CIDRs.
 pub fn service_cidrs(cidrs: &ClusterCidrs, objects: Option<&Objects>) -> Vec<IpPrefix> {
-    let declared = objects
+    let declared_cidrs = objects
         .into_iter()
         .flat_map(|objects| objects.service_cidrs.values());
-    let declared: Vec<_> = declared
-        .flat_map(|declared| &declared.cidrs)
+    let declared_cidrs: Vec<_> = declared_cidrs
+        .flat_map(|service_cidr| &service_cidr.cidrs)
         .copied()
         .collect();
-    if declared.is_empty() {
+    if declared_cidrs.is_empty() {
         cidrs.service_cidrs().collect()
     } else {
-        declared
+        declared_cidrs
     }
 }
 

@@ -14,28 +14,29 @@ pub const OVER_BUDGET: &str = "NamespaceBudgetExceeded";
 /// A resource for which each namespace has a budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource {
-    /// Each port with DNS rules costs the proxy four file descriptors and 180 KB.
+    /// The ports that have DNS policy rules. Each port costs the proxy four file descriptors and 180 KB.
     DnsPorts,
-    /// Each port in a policy takes a map entry per peer, and may also be in the proxy configuration.
+    /// The distinct ports in network policies. Each port takes a BPF map entry per peer, and may also
+    /// appear in the proxy configuration.
     PolicyPorts,
     PolicyBytes,
-    /// The memory of the compiled expressions in HTTP rules.
+    /// The memory, in bytes, of the compiled regular expressions in HTTP policy rules.
     RegexBytes,
-    /// Each Gateway takes a pod address and an interface.
+    /// The number of Gateways. Each Gateway takes a pod IP and a network interface on every node.
     Gateways,
     Listeners,
-    /// Each UDP listener has its own sockets and buffers.
+    /// The number of UDP listeners on Gateways. Each UDP listener has its own sockets and buffers.
     UdpListeners,
     CertificateBytes,
     RouteBytes,
     /// A route match takes one routing table entry per host name or port of the route's parents.
     RouteMatches,
-    /// The regular expressions in route matches.
+    /// The number of regular expressions in the matches of Gateway API routes.
     RoutePatterns,
     /// Counts the service ports in other namespaces that routes attach to. Each such port takes a
     /// BPF map entry for every pod in the route's namespace.
     ConsumerPorts,
-    /// Each health check node port is a listening socket of the agent.
+    /// The number of health check node ports. The agent opens a listening socket for each port.
     HealthCheckPorts,
     ExternalAddresses,
     Identities,
@@ -83,7 +84,7 @@ impl Resource {
     }
 }
 
-/// The resources that one object consumes.
+/// The resources that one Kubernetes object consumes from the budget of its namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
     exclusive: BTreeMap<Resource, usize>,
@@ -103,7 +104,8 @@ impl Cost {
         *sum = sum.saturating_add(amount);
     }
 
-    /// Adds something that other objects of the namespace may use too, such as a port.
+    /// Adds a named resource, such as a port, that is charged only once per namespace even if several
+    /// objects use it.
     pub fn add_shared(&mut self, resource: Resource, name: String, amount: usize) {
         self.shared.insert((resource, name), amount);
     }

@@ -27,13 +27,16 @@ pub(super) struct CidrGroupSpec {
 }
 
 impl CidrGroup {
+    /// Validates a `CiliumCIDRGroup`. An invalid spec or CIDR only produces a warning and marks the
+    /// group as damaged, so that deny rules that refer to the group fail closed.
+    ///
     /// # Errors
     /// [`FieldError`] if the name or the labels of the group are invalid.
     pub fn from_kubernetes(object: &Value, warnings: &mut Warnings) -> Result<Self, FieldError> {
         let metadata: ObjectMeta = parse(&FieldPath::of(&["metadata"]), &object["metadata"])?;
         let spec_path = FieldPath::of(&["spec"]);
         let initial_warning_count = warnings.len();
-        let mut refuse = |error: FieldError| {
+        let mut add_warning = |error: FieldError| {
             warnings.push(error.path.error(format!(
                 "{}; rules that deny this group deny all addresses outside",
                 error.message
@@ -42,14 +45,14 @@ impl CidrGroup {
 
         let texts = parse::<CidrGroupSpec>(&spec_path, &object["spec"])
             .map(|spec| spec.external_cidrs)
-            .map_err(&mut refuse)
+            .map_err(&mut add_warning)
             .unwrap_or_default();
         let cidrs_path = spec_path.field("externalCIDRs");
         let mut cidrs = Vec::new();
         for (index, text) in texts.iter().enumerate() {
             match addresses(&cidrs_path.index(index), text) {
                 Ok(cidr) => cidrs.push(cidr),
-                Err(error) => refuse(error),
+                Err(error) => add_warning(error),
             }
         }
 

@@ -6,8 +6,8 @@
 //! allocations from the store ┘              └─► allocations for the store
 //! ```
 //!
-//! - An allocation stays for as long as its object is declared. [`Allocations`] are in the store, so that
-//!   they survive a restart and the next publisher continues with them.
+//! - An allocation lasts as long as its object is declared. [`Allocations`] are persisted in the
+//!   store, so they survive a restart or a failover to another apiserver.
 //! - No two services get the same cluster IP or node port, and no two nodes get overlapping pod CIDRs. Values
 //!   that an object requests are reserved first. If a value cannot be assigned, a problem says why.
 
@@ -53,6 +53,8 @@ pub fn assign_pod_cidrs(
     objects: &Objects,
     cidrs: &ClusterCidrs,
 ) -> (BTreeMap<ObjectName, Vec<IpPrefix>>, Vec<String>) {
+    // During a migration, the previous CNI still hands out addresses from its own pod CIDRs, so an
+    // overlapping range would produce duplicate pod IPs.
     let mut former_cidrs = objects.nodes.values().flat_map(|node| &node.ignored_cidrs);
     if cidrs.ipam == Ipam::Migration
         && let Some(former) =
@@ -64,6 +66,7 @@ pub fn assign_pod_cidrs(
         return (BTreeMap::new(), vec![problem]);
     }
 
+    // One call assigns one family and prefers IPv4, so IPv6 needs a second call with only its ranges.
     let assign = |pods: &[IpPrefix], problems: &mut _| {
         pod_cidrs::assign(&mut objects.clone(), &BTreeMap::new(), pods, problems)
     };
@@ -80,8 +83,7 @@ pub fn assign_pod_cidrs(
     let mut cidrs_by_node = BTreeMap::new();
     for (node, primary_cidr) in primary_cidrs {
         let mut node_cidrs = vec![primary_cidr];
-        // In an IPv6-only cluster, the primary assignment and the IPv6 assignment yield the same
-        // CIDR.
+        // Avoid a duplicate: in an IPv6-only cluster, the primary CIDR already is the IPv6 CIDR.
         if let Some(&ipv6_cidr) = ipv6_cidrs.get(&node)
             && ipv6_cidr != primary_cidr
         {
@@ -92,13 +94,15 @@ pub fn assign_pod_cidrs(
     (cidrs_by_node, problems)
 }
 
-/// The result of [`complete`].
+/// The declared objects with their assigned addresses, ports and endpoint slices, as returned by
+/// [`complete`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Completed {
     pub objects: Objects,
-    /// The allocations, which must be written to the store before `objects` are published.
+    /// The allocated addresses, node ports and pod CIDRs, which must be written to the store before
+    /// `objects` are published.
     pub allocations: Allocations,
-    /// Values that could not be assigned, one sentence each.
+    /// One message for each address, node port or pod CIDR that could not be assigned.
     pub problems: Vec<String>,
 }
 
@@ -109,6 +113,7 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
     let mut released = earlier.released.clone();
     let mut problems = Vec::new();
 
+    // A cluster without an IPv4 service CIDR gives its services IPv6 cluster IPs instead.
     if cidrs.services.is_none() {
         update_all(&mut objects.services, |_, service| {
             service.cluster_ips = service.cluster_ips.in_ipv6_cluster();
@@ -130,30 +135,21 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
         cidrs.services6,
         &mut problems,
     );
-    update_all(&mut objects.services, |name, service| {
-        let cluster_ips = service.cluster_ips;
-        let external = &mut service.external.addresses;
-        for address in external.extract_if(.., |address| !cluster_ips.has_family_of(address)) {
-            problems.push(format!(
-                "service {name} does not use its address {address}, because the cluster has no service CIDR \
-                 of this family; add one with --service-cidr"
-            ));
-        }
-    });
+    remove_unusable_external_addresses(&mut objects, &mut problems);
 
-    let assigned = assign_load_balancer_ips(
+    let assignment = assign_load_balancer_ips(
         &objects,
         &earlier.load_balancer_ips,
         &mut released.load_balancer_ips,
         &cidrs.load_balancers,
     );
     update_all(&mut objects.services, |name, service| {
-        if let Some(ips) = assigned.ips.get(name) {
+        if let Some(ips) = assignment.ips.get(name) {
             service.set_load_balancer_ips(ips);
         }
     });
-    problems.extend(assigned.problems.into_values());
-    let load_balancer_ips = assigned.ips;
+    problems.extend(assignment.problems.into_values());
+    let load_balancer_ips = assignment.ips;
 
     let node_ports = node_ports::assign(
         &mut objects,
@@ -183,4 +179,18 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
         allocations,
         problems,
     }
+}
+
+/// Removes and reports each external address of a service that has no cluster IP of that family.
+fn remove_unusable_external_addresses(objects: &mut Objects, problems: &mut Vec<String>) {
+    update_all(&mut objects.services, |name, service| {
+        let cluster_ips = service.cluster_ips;
+        let addresses = &mut service.external.addresses;
+        for address in addresses.extract_if(.., |address| !cluster_ips.has_family_of(address)) {
+            problems.push(format!(
+                "service {name} does not use its address {address}, because the cluster has no service CIDR \
+                 of this family; add one with --service-cidr"
+            ));
+        }
+    });
 }

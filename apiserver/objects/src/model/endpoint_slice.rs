@@ -13,7 +13,7 @@ use landbridge_kvstore_schema::{NamespacedName, ObjectName, Protocol, TopologyHi
 
 use super::Objects;
 
-/// Endpoints of a service with the same ports.
+/// A validated `EndpointSlice`: a group of service backends that share the same ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndpointSlice {
     pub name: NamespacedName,
@@ -99,7 +99,7 @@ pub struct EndpointSubset {
 /// as pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// The addresses of this one backend.
+    /// The IP addresses of the backend.
     pub addresses: Box<[IpAddr]>,
     /// Whether the endpoint accepts new connections.
     pub ready: bool,
@@ -110,7 +110,7 @@ pub struct Endpoint {
     /// The name of the backing pod, in the slice's namespace. It is only set for slices that are
     /// managed by the Kubernetes endpoint slice controller.
     pub pod: Option<ObjectName>,
-    /// Host name in a headless service.
+    /// The DNS hostname of the endpoint within a headless service.
     pub hostname: Option<Box<str>>,
     pub zone: Option<Arc<str>>,
     pub hints: Option<Box<TopologyHints>>,

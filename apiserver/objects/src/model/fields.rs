@@ -1,4 +1,4 @@
-//! Validates the fields that several kinds have. An error names the invalid field.
+//! Validates the fields that several Kubernetes kinds have in common. Errors name the invalid field.
 //!
 //! In the `types` module of each kind, missing, `null` and unknown fields never fail to deserialize.
 
@@ -39,7 +39,7 @@ impl FieldPath {
         self.0.starts_with(&parent.0)
     }
 
-    /// Returns field names and indexes, from the root.
+    /// Returns the field names and list indexes that make up the path, starting at the object's root.
     pub fn segments(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(String::as_str)
     }
@@ -75,7 +75,8 @@ pub struct FieldError {
     pub message: String,
 }
 
-/// Separates a path from the text after it. An error about the whole object has no path.
+/// Returns the separator between a field path and its error message. The separator is empty for an
+/// error about the whole object, which has no path.
 fn separator(path: &FieldPath) -> &'static str {
     if path.0.is_empty() { "" } else { ": " }
 }
@@ -137,7 +138,8 @@ pub(super) fn labels(
     Ok(labels)
 }
 
-/// Parses an address. Numbers with leading zeros are decimal: Kubernetes accepted them for years (KEP-4858).
+/// Parses an IP address. IPv4 octets with leading zeros are read as decimal, because Kubernetes
+/// accepted them for years (KEP-4858).
 pub(super) fn ip(path: &FieldPath, text: &str) -> Result<IpAddr, FieldError> {
     let decimal = || {
         let without_zeros = text
@@ -163,7 +165,7 @@ pub(super) fn ip(path: &FieldPath, text: &str) -> Result<IpAddr, FieldError> {
 const MAX_TYPO_DISTANCE: usize = 2;
 
 /// Warns about annotations that look like misspellings of the names in `known` or `switches`, and
-/// about switches whose value is neither true nor false.
+/// about switches (boolean annotations) whose value is neither true nor false.
 ///
 /// Other unknown annotations are accepted, because they may belong to other programs.
 pub(super) fn check_annotations(
@@ -258,7 +260,7 @@ pub(super) fn metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Obj
     })
 }
 
-/// Parses an address or a range. Clears the host bits of a range, as Cilium does.
+/// Parses an IP address or a CIDR. Clears the host bits of a CIDR, as Cilium does.
 pub(super) fn addresses(path: &FieldPath, text: &str) -> Result<IpPrefix, FieldError> {
     let invalid = || path.error(format!("invalid address range {text:?}"));
     let Some((address, len)) = text.split_once('/') else {

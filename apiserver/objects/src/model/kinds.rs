@@ -22,12 +22,12 @@ use super::{
     Warnings,
 };
 
-/// Generates [`Kind`], [`Object`] and [`Objects`] from the table.
+/// Generates [`Kind`], [`Object`] and [`Objects`] from a table with one row per Kubernetes kind.
 macro_rules! kinds {
     ($($map:ident: $key:ty => $variant:ident($value:ty) {
         $($kind:ident: $api_version:literal, $name:literal, $plural:literal, $scope:ident, $origin:ident, $method:ident $read:expr;)+
     })+) => {
-        /// A kind of Kubernetes objects.
+        /// A Kubernetes resource kind that Landbridge reads, such as `Pod` or `Service`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Kind {
             $($($kind,)+)+
@@ -52,7 +52,7 @@ macro_rules! kinds {
             }
         }
 
-        /// A valid object of any kind.
+        /// A validated Kubernetes object of any kind.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub enum Object {
             $($variant(Arc<$value>),)+
@@ -67,23 +67,23 @@ macro_rules! kinds {
             }
         }
 
-        /// All objects of a cluster.
+        /// A snapshot of all Kubernetes objects that Landbridge has read from a cluster.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct Objects {
-            /// Whether all objects are known.
+            /// Whether the snapshot contains all of the cluster's objects.
             ///
-            /// `false` while a part of the source is unreadable and its earlier content is unknown. Then a missing
-            /// object may still exist, and its records must not be deleted.
+            /// This is `false` while a part of the source is unreadable and its earlier content is
+            /// unknown. A missing object may then still exist, and must not be deleted from the store.
             pub is_complete: bool,
-            /// `false` while the exports of a connected cluster are unknown. A missing
-            /// `ServiceImport` then keeps its addresses.
+            /// Whether the service exports of all connected clusters are known. If they are not, the
+            /// cluster IPs of a missing `ServiceImport` stay allocated.
             pub has_all_imports: bool,
             /// Whether a Kubernetes control plane has assigned cluster IPs, node ports, pod CIDRs and endpoint
             /// slices. Otherwise, [`control_plane`](super::control_plane) does.
             pub has_control_plane: bool,
-            /// Policies with an invalid manifest and no earlier valid version. If such a policy has
-            /// a published record, the record stays. Otherwise, all pods that the policy may select
-            /// are isolated.
+            /// The network policies with an invalid manifest and no earlier valid version. If such a
+            /// policy is already in the store, that version stays in force. Otherwise, all pods that
+            /// the policy may select are isolated.
             pub unreadable_policies: std::collections::BTreeSet<PolicyName>,
             $(pub $map: ObjectMap<$key, $value>,)+
         }
@@ -109,7 +109,7 @@ macro_rules! kinds {
                 }
             }
 
-            /// Removes an object, if it is there.
+            /// Removes the Kubernetes object with this ID from the snapshot, if it is present.
             pub fn remove(&mut self, id: &ObjectId) {
                 match Kind::named(id.kind()) {
                     $(Some($(Kind::$kind)|+) => drop(<$key>::of(id).and_then(|key| self.$map.remove(&key))),)+
@@ -134,7 +134,7 @@ macro_rules! kinds {
                     && self.has_control_plane == other.has_control_plane
             }
 
-            /// Counts, for each map, the objects that are missing from `next`.
+            /// Counts, by kind, the objects in this snapshot that are missing from the `next` snapshot.
             pub(crate) fn missing_in(&self, next: &Self) -> Vec<MissingCount> {
                 vec![$(MissingCount {
                     kind: [$(Kind::$kind),+][0],
@@ -143,7 +143,7 @@ macro_rules! kinds {
                 },)+]
             }
 
-            /// Adds the objects that only `other` has.
+            /// Adds the objects from the `other` snapshot that are missing from this snapshot.
             pub(crate) fn add_missing(&mut self, other: Self) {
                 $(self.$map = std::mem::take(&mut self.$map).union(other.$map);)+
             }
@@ -236,11 +236,11 @@ kinds! {
     }
 }
 
-/// How many objects of one map are missing from a newer version of [`Objects`].
+/// How many Kubernetes objects of one kind are missing from a newer snapshot of the cluster.
 pub(crate) struct MissingCount {
-    /// The kind of the objects. For a map that holds several kinds, this is the first kind.
+    /// The Kubernetes kind that was counted. All network policy kinds count as `NetworkPolicy`.
     pub(crate) kind: Kind,
-    /// The number of objects in the older version.
+    /// The number of objects of this kind in the older snapshot.
     pub(crate) total: usize,
     pub(crate) missing: usize,
 }
@@ -258,13 +258,14 @@ enum Scope {
     Namespaced,
 }
 
-/// Where objects of a kind are read.
+/// Where the objects of a kind come from: manifest files, the Kubernetes API, or both.
 enum Origin {
     /// The kind is read from manifests and from every Kubernetes API.
     Always,
     /// The kind is read from manifests, and from the Kubernetes API if its CRD is installed.
     WithCrd,
-    /// Like `WithCrd`, but the kind is only watched if the Gateway API is enabled.
+    /// The kind is read from manifests, and from the Kubernetes API if Gateway API support is enabled
+    /// and the cluster serves the kind.
     ForGateways,
     /// The kind is only read from manifests.
     InManifests,
@@ -315,7 +316,7 @@ impl Kind {
         matches!(self.row().scope, Namespaced)
     }
 
-    /// Whether a Kubernetes API may lack this kind.
+    /// Whether a Kubernetes API server may not serve this kind, for example because its CRD is missing.
     pub const fn is_optional(self) -> bool {
         matches!(self.row().origin, WithCrd | ForGateways | InNewerApi)
     }

@@ -16,7 +16,7 @@ pub const CLASSES: [&str; 2] = ["landbridge.io/l2-announcer", "io.cilium/l2-anno
 pub struct LoadBalancerPool {
     /// The address ranges. The list is empty if the cluster assigns no load balancer addresses.
     pub ranges: Vec<AddressRange>,
-    /// Whether services without a class get addresses, too.
+    /// Whether the pool also assigns addresses to services that set no `loadBalancerClass`.
     pub is_default: bool,
 }
 
@@ -34,7 +34,7 @@ impl LoadBalancerPool {
         self.ranges.iter().any(|range| range.contains(address))
     }
 
-    /// Returns all addresses of one family, in the order of assignment.
+    /// Returns all IPv4 or all IPv6 addresses of the load balancer pool, in allocation order.
     pub(crate) fn addresses(&self, is_ipv4: bool) -> impl Iterator<Item = IpAddr> {
         self.ranges
             .iter()

@@ -20,6 +20,8 @@ pub struct Namespace {
 }
 
 impl Namespace {
+    /// Validates a Kubernetes `Namespace`.
+    ///
     /// # Errors
     /// [`FieldError`] with the first invalid field.
     pub fn from_kubernetes(

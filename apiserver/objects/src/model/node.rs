@@ -14,18 +14,20 @@ use landbridge_kvstore_schema::{
 pub struct Node {
     pub name: ObjectName,
     pub labels: BTreeMap<String, String>,
-    /// IP addresses in `status.addresses`.
+    /// The node's internal and external IPs, from `status.addresses`.
     pub addresses: Vec<NodeAddress>,
     /// The node's IPv4 pod CIDR, or `None` until one is assigned.
     pub pod_cidr: Option<Ipv4Prefix>,
     pub pod_cidr6: Option<Ipv6Prefix>,
     /// The pod CIDRs that the apiserver has assigned and recorded in the node's annotation.
     pub assigned_cidrs: (Option<Ipv4Prefix>, Option<Ipv6Prefix>),
-    /// The pod CIDRs from the node's `spec` that [`Node::ignore_declared_cidrs`] has set aside.
+    /// The pod CIDRs from the node's `spec` that are not used because Landbridge assigns its own. See
+    /// [`Node::ignore_declared_cidrs`].
     pub ignored_cidrs: Vec<IpPrefix>,
-    /// A cloud has set the condition `NetworkUnavailable`, so that the node gets no pods.
+    /// Whether the cloud provider has set the `NetworkUnavailable` condition, which keeps pods from
+    /// being scheduled on the node.
     pub is_network_unavailable: bool,
-    /// The condition `Ready` is `Unknown`, which means that the kubelet has stopped reporting.
+    /// Whether the node's `Ready` condition is `Unknown`, meaning that the kubelet has stopped reporting.
     pub is_lost: bool,
     /// An ID that changes each time the node boots. It is empty if unknown.
     pub boot_id: String,
@@ -45,7 +47,7 @@ impl Node {
     /// addresses.
     pub const MAX_POD_CIDR6_LEN: u8 = 125;
 
-    /// Uses only the pod CIDRs that the apiserver has assigned.
+    /// Replaces the pod CIDRs from the node's `spec` with the pod CIDRs that the apiserver has assigned.
     pub fn ignore_declared_cidrs(&mut self) {
         if (self.pod_cidr, self.pod_cidr6) != self.assigned_cidrs {
             self.ignored_cidrs = self

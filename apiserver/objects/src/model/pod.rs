@@ -1,4 +1,4 @@
-//! Pods. The types here are kept small because a cluster has many pods.
+//! The validated form of a Kubernetes `Pod`. The types are kept small because pods are numerous.
 
 pub mod types;
 mod validation;
@@ -24,7 +24,7 @@ pub struct Pod {
     /// The pod IPs. The list is empty until the pod has a network interface.
     pub addresses: Box<[IpAddr]>,
     pub readiness: Readiness,
-    /// Container ports with a name.
+    /// The pod's named container ports, to which services and policies can refer by name.
     pub named_ports: Arc<[NamedPort]>,
     pub host_ports: Box<[HostPort]>,
     pub rate_limits: RateLimits,
@@ -57,8 +57,8 @@ impl Pod {
         !self.host_network && !self.readiness.ended
     }
 
-    /// Shares the allocations of fields that are equal in `other`. This saves memory because most
-    /// pods are replicas.
+    /// Makes this pod share the memory of labels and other fields that are equal in the `other` pod.
+    /// This pays off because most pods are replicas.
     pub(super) fn share(&mut self, other: &Self) {
         fn share<T: Clone + PartialEq>(ours: &mut T, theirs: &T) {
             if ours == theirs {

@@ -1,4 +1,4 @@
-//! Assigns ports, addresses and CIDRs so that no two owners get the same item.
+//! Assigns items (ports, addresses and CIDRs) to owners (services and nodes) without overlaps.
 //!
 //! ```text
 //! 1. keep     owners keep what they were assigned earlier
@@ -16,7 +16,8 @@ use landbridge_kvstore_schema::{Family, Prefix};
 
 /// Something that can be assigned: a port, an address, or a CIDR.
 pub(super) trait Item: Copy {
-    /// The first and last number that the item covers. Two items conflict if they have a number in common.
+    /// Returns the first and last port or address that this value covers, as integers. Two values
+    /// conflict if their ranges overlap.
     fn span(self) -> (u128, u128);
 }
 
@@ -38,7 +39,8 @@ impl Item for Ipv6Addr {
     }
 }
 
-/// IPv4 addresses are mapped into IPv6 (RFC 4291, section 2.5.5.2).
+/// Maps IPv4 addresses into the IPv6 address space (RFC 4291, section 2.5.5.2), so that one
+/// allocator can hold both families.
 impl Item for IpAddr {
     fn span(self) -> (u128, u128) {
         match self {
@@ -58,7 +60,7 @@ impl<A: Family> Item for Prefix<A> {
 /// The assigned ports, addresses or CIDRs, with their owners. No two assignments overlap.
 #[derive(Debug)]
 pub(super) struct Allocator<T, Owner> {
-    /// The assignments, keyed by the first number that their item covers.
+    /// The assigned ports, addresses or CIDRs, keyed by the first port or address that each covers.
     assigned: BTreeMap<u128, Assignment<T, Owner>>,
 }
 
@@ -77,11 +79,12 @@ impl<T: Item, Owner: Clone> Allocator<T, Owner> {
         }
     }
 
-    /// Returns the lowest assigned item that overlaps `item`, and its owner.
+    /// Returns the lowest assigned port, address or CIDR that overlaps `item`, and its owner.
     pub(super) fn conflict(&self, item: T) -> Option<(T, &Owner)> {
         let (first, last) = item.span();
 
-        // Assigned items do not overlap, so only the nearest preceding item can extend into `item`.
+        // Assigned ranges never overlap each other, so of the ranges that start before `item`, only the
+        // nearest needs to be checked.
         let preceding_conflict = self
             .assigned
             .range(..first)
@@ -92,7 +95,8 @@ impl<T: Item, Owner: Clone> Allocator<T, Owner> {
         Some((assignment.item, &assignment.owner))
     }
 
-    /// Assigns `item` to `owner`. Returns the conflicting item and its owner if it is not free.
+    /// Assigns a specific port, address or CIDR to `owner`. Fails with the conflicting assignment and
+    /// its owner if the value is already taken.
     pub(super) fn reserve(&mut self, item: T, owner: &Owner) -> Result<(), (T, Owner)> {
         if let Some((conflicting, other)) = self.conflict(item) {
             return Err((conflicting, other.clone()));
@@ -108,9 +112,8 @@ impl<T: Item, Owner: Clone> Allocator<T, Owner> {
         Ok(())
     }
 
-    /// Step 1: assigns earlier items again if they are free and `may_keep` allows it.
-    ///
-    /// Returns the items that were kept.
+    /// Restores the previously assigned ports, addresses or CIDRs that are still free and that
+    /// `may_keep` accepts, and returns them. Call this before making new assignments.
     pub(super) fn keep<'a, Key: Clone + Ord + 'a>(
         &mut self,
         earlier: &'a BTreeMap<Key, T>,
@@ -126,9 +129,9 @@ impl<T: Item, Owner: Clone> Allocator<T, Owner> {
         kept_items
     }
 
-    /// Step 3: assigns the next free item of `pool`. `None` if the pool is exhausted.
+    /// Assigns the next free port, address or CIDR from `pool`. Returns `None` if the pool is exhausted.
     ///
-    /// Pass the same iterator for all owners, so that each item is checked once.
+    /// Pass the same iterator for all owners, so that each candidate is checked only once.
     pub(super) fn assign(
         &mut self,
         pool: &mut impl Iterator<Item = T>,

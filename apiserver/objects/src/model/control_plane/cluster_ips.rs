@@ -11,7 +11,8 @@ use crate::model::{ClusterIps, Objects, RequestedAddress, Service, update_all};
 
 /// Assigns a cluster IP to each service that needs one. Returns the automatically allocated IPs.
 ///
-/// `field` returns the address of this family in a service.
+/// Services first keep their `earlier` IPs, then explicitly requested IPs are reserved, and the
+/// remaining services get free IPs. `field` selects a service's cluster IP of this address family.
 pub(super) fn assign<A: Family + Item>(
     objects: &mut Objects,
     field: fn(&mut ClusterIps) -> &mut RequestedAddress<A>,
@@ -26,7 +27,7 @@ pub(super) fn assign<A: Family + Item>(
         .iter()
         .map(|(name, service)| (name.clone(), request(service)))
         .collect();
-    let needs_any = |request: &RequestedAddress<A>| match request {
+    let needs_allocation = |request: &RequestedAddress<A>| match request {
         RequestedAddress::Any => true,
         RequestedAddress::AnyIfPossible => cidr.is_some(),
         RequestedAddress::Given(_) | RequestedAddress::None | RequestedAddress::Headless => false,
@@ -37,52 +38,32 @@ pub(super) fn assign<A: Family + Item>(
         earlier,
         |name| name,
         |name, address| {
-            // If the objects are incomplete, a missing service may still exist.
+            // Keep the IP of a missing service if the service may only be missing because some
+            // objects or imports could not be read.
             let may_exist = !objects.is_complete
                 || (!objects.has_all_imports && name.exported_name().is_some());
-            requests.get(name).map_or(may_exist, needs_any)
+            requests.get(name).map_or(may_exist, needs_allocation)
                 && cidr.is_some_and(|cidr| cidr.contains(address))
         },
     );
 
-    let mut requested_ips = BTreeMap::new();
-    for (name, request) in &requests {
-        let RequestedAddress::Given(address) = *request else {
-            continue;
-        };
-        match reserve(&mut allocator, name, address, cidr) {
-            Ok(()) => drop(requested_ips.insert(name, address)),
-            Err(reason) => {
-                problems.push(format!(
-                    "service {name} requests clusterIP {address}, {reason}"
-                ));
-            }
-        }
-    }
+    let requested_ips = reserve_requested(&mut allocator, &requests, cidr, problems);
 
+    // Hand out released IPs last, because clients may still have them cached.
     released.add(earlier.values(), allocated_ips.values());
     let mut pool = released.last_in(cidr.into_iter().flat_map(usable_addresses));
     for (name, request) in &requests {
-        if !needs_any(request) || allocated_ips.contains_key(name) {
+        if !needs_allocation(request) || allocated_ips.contains_key(name) {
             continue;
         }
         if let Some(address) = allocator.assign(&mut pool, name) {
             allocated_ips.insert(name.clone(), address);
         } else {
-            let family = A::NAME;
-            problems.push(match cidr {
-                Some(cidr) => format!(
-                    "service {name} has no {family} clusterIP, because the service CIDR {cidr} has no free \
-                     address; use a larger --service-cidr"
-                ),
-                None => format!(
-                    "service {name} has no {family} clusterIP, because the cluster has no {family} service \
-                     CIDR; add one with --service-cidr"
-                ),
-            });
+            problems.push(no_address_message(name, cidr));
         }
     }
 
+    // Write the IPs to the services. A service whose requested IP was refused is left without one.
     update_all(&mut objects.services, |name, service| {
         let address = field(&mut service.cluster_ips);
         let assigned = requested_ips.get(name).or_else(|| allocated_ips.get(name));
@@ -94,6 +75,45 @@ pub(super) fn assign<A: Family + Item>(
         };
     });
     allocated_ips
+}
+
+/// Reserves and returns the cluster IPs that services explicitly request. Reports a problem for each
+/// IP that is not available.
+fn reserve_requested<'a, A: Family + Item>(
+    allocator: &mut Allocator<A, NamespacedName>,
+    requests: &'a BTreeMap<NamespacedName, RequestedAddress<A>>,
+    cidr: Option<Prefix<A>>,
+    problems: &mut Vec<String>,
+) -> BTreeMap<&'a NamespacedName, A> {
+    let mut requested_ips = BTreeMap::new();
+    for (name, request) in requests {
+        let RequestedAddress::Given(address) = *request else {
+            continue;
+        };
+        if let Err(reason) = reserve(allocator, name, address, cidr) {
+            problems.push(format!(
+                "service {name} requests clusterIP {address}, {reason}"
+            ));
+        } else {
+            requested_ips.insert(name, address);
+        }
+    }
+    requested_ips
+}
+
+/// Explains why no cluster IP could be allocated: the service CIDR is exhausted or not configured.
+fn no_address_message<A: Family>(name: &NamespacedName, cidr: Option<Prefix<A>>) -> String {
+    let family = A::NAME;
+    match cidr {
+        Some(cidr) => format!(
+            "service {name} has no {family} clusterIP, because the service CIDR {cidr} has no free \
+             address; use a larger --service-cidr"
+        ),
+        None => format!(
+            "service {name} has no {family} clusterIP, because the cluster has no {family} service \
+             CIDR; add one with --service-cidr"
+        ),
+    }
 }
 
 /// Reserves the address that a service requests, or returns why it is not available.
@@ -124,8 +144,8 @@ fn reserve<A: Family + Item>(
 
 /// Returns the usable addresses of `cidr` in the order of assignment.
 ///
-/// The lower part comes last, because users choose static addresses from it: 1/16 of the CIDR, but 16 to 256
-/// addresses (KEP-3070).
+/// The lowest 1/16 of the CIDR (at least 16 and at most 256 addresses) comes last, because users
+/// choose static cluster IPs from that band (KEP-3070).
 fn usable_addresses<A: Family>(cidr: Prefix<A>) -> impl Iterator<Item = A> {
     let first = cidr.network().number();
     let size = cidr.last_host().saturating_add(1);

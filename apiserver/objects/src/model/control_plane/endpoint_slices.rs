@@ -14,10 +14,11 @@ use crate::model::{
 
 type SlicePorts = BTreeMap<String, (Protocol, NonZeroU16)>;
 
-/// Maximum number of slices per service.
+/// Maximum number of endpoint slices that are generated for one service.
 const MAX_SLICES: u32 = 10_000;
 
-/// Generates slices for the services that need them, with names that no declared slice uses.
+/// Generates endpoint slices from the pods that each service selects. For a service that has neither
+/// a selector nor declared slices, its `Endpoints` object is mirrored instead.
 pub(super) fn generate(objects: &Objects) -> Vec<EndpointSlice> {
     let pods = PodsByLabel::new(objects);
     let services_with_slices: BTreeSet<_> = objects
@@ -57,8 +58,8 @@ pub(super) fn generate(objects: &Objects) -> Vec<EndpointSlice> {
     slices
 }
 
-/// Returns the pods of a service, with one subset for each set of port numbers. Pods can use different
-/// numbers for a port name.
+/// Returns the endpoints for the pods that a service selects, grouped by their port numbers. There
+/// can be several groups because a named target port may resolve differently in each pod.
 fn selected_subsets(
     objects: &Objects,
     service: &Service,
@@ -78,7 +79,7 @@ fn selected_subsets(
         .collect()
 }
 
-/// Pods by namespace and label, so that a service is not compared with all pods.
+/// An index of pods by namespace and label, which avoids matching each selector against every pod.
 struct PodsByLabel<'a>(BTreeMap<(&'a ObjectName, &'a str, &'a str), Vec<&'a Pod>>);
 
 impl<'a> PodsByLabel<'a> {
@@ -124,7 +125,7 @@ impl<'a> PodsByLabel<'a> {
     }
 }
 
-/// Returns the pod's addresses of the families that the service uses.
+/// Returns the pod's IPs in the address families that the service uses.
 fn addresses(service: &Service, pod: &Pod) -> impl Iterator<Item = IpAddr> {
     pod.addresses
         .iter()
@@ -152,20 +153,19 @@ fn resolve_ports(service: &Service, pod: &Pod) -> SlicePorts {
     ports.collect()
 }
 
+/// Builds the endpoint for a pod that backs a service, including the topology hints for the
+/// service's `trafficDistribution`.
 fn endpoint(objects: &Objects, service: &Service, pod: &Pod) -> Endpoint {
     let readiness = pod.readiness;
     let node = pod.node.as_ref().and_then(|node| objects.nodes.get(node));
+    // A pod has a DNS hostname only within the service that its subdomain names.
     let hostname = pod
         .hostname
         .as_ref()
         .filter(|hostname| hostname.subdomain == service.name.name.as_str());
+
     let zone = node.and_then(|node| node.zone());
-    let hints = |prefers_node: bool| {
-        let nodes = if prefers_node {
-            pod.node.iter().cloned().collect()
-        } else {
-            Vec::new()
-        };
+    let hints = |nodes: Vec<ObjectName>| {
         Box::new(TopologyHints {
             nodes,
             zones: zone.iter().map(ToString::to_string).collect(),
@@ -183,8 +183,8 @@ fn endpoint(objects: &Objects, service: &Service, pod: &Pod) -> Endpoint {
         zone: zone.map(Into::into),
         hints: match service.distribution {
             TrafficDistribution::Any => None,
-            TrafficDistribution::SameZone => Some(hints(false)),
-            TrafficDistribution::SameNode => Some(hints(true)),
+            TrafficDistribution::SameZone => Some(hints(Vec::new())),
+            TrafficDistribution::SameNode => Some(hints(pod.node.iter().cloned().collect())),
         },
     }
 }

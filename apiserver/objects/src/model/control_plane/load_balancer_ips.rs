@@ -1,4 +1,4 @@
-//! Assigns addresses of the pool to services of type `LoadBalancer`: one for each address family of the service.
+//! Assigns IPs from the pool to services of type `LoadBalancer`, one per address family.
 //!
 //! - A service keeps its addresses for as long as it asks for them.
 //! - No two services share an address. A service never gets a node IP or an address that another
@@ -18,7 +18,7 @@ use crate::model::{LoadBalancer, Objects, Service};
 /// The load balancer IPs of each service.
 pub type LoadBalancerIps = BTreeMap<NamespacedName, BTreeSet<IpAddr>>;
 
-/// The result of [`assign`].
+/// The load balancer IPs that [`assign`] gave to services, and the reasons for failed assignments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AssignedIps {
     pub ips: LoadBalancerIps,
@@ -41,7 +41,8 @@ impl Client<'_> {
             .find(|address| address.is_ipv4() == is_ipv4)
     }
 
-    /// Whether the service wants an address that it had before.
+    /// Whether the service may keep a load balancer IP: it must still use that address family and must
+    /// not request a different IP.
     fn may_keep(&self, address: IpAddr) -> bool {
         self.has_family(address.is_ipv4())
             && self
@@ -57,7 +58,8 @@ impl Client<'_> {
     }
 }
 
-/// Assigns addresses to all services that `pool` serves. `earlier` holds their previous addresses.
+/// Assigns load balancer IPs to all services that `pool` serves. Services keep their `earlier` IPs
+/// where possible. IPs that are no longer used are added to `released`, and are reused last.
 pub fn assign(
     objects: &Objects,
     earlier: &LoadBalancerIps,
@@ -82,7 +84,7 @@ pub fn assign(
         }
     }
 
-    // Each step can only take addresses that the preceding steps have left free.
+    // Claim addresses in order of precedence: IPs already in use, then requested IPs, then free IPs.
     let mut allocator = Allocator::new();
     reserve_node_ips(objects, pool, &mut allocator);
     keep_earlier(
@@ -100,7 +102,7 @@ pub fn assign(
     assigned
 }
 
-/// Reserves the node IPs that lie within the pool.
+/// Reserves the node IPs that lie within the load balancer pool, so that no service gets them.
 fn reserve_node_ips(
     objects: &Objects,
     pool: &LoadBalancerPool,
@@ -113,13 +115,13 @@ fn reserve_node_ips(
             .iter()
             .filter(|address| pool.contains(address.ip))
         {
-            // Two nodes with the same address are reported elsewhere.
+            // Ignore a conflict here, because duplicate node IPs are reported elsewhere.
             allocator.reserve(address.ip, &owner).ok();
         }
     }
 }
 
-/// Gives services their previous addresses again, if they still want them.
+/// Lets services keep their previous load balancer IPs, if the IPs still match their requests.
 fn keep_earlier(
     objects: &Objects,
     earlier: &LoadBalancerIps,
@@ -131,7 +133,8 @@ fn keep_earlier(
     for (name, addresses) in earlier {
         let may_keep = |address: &IpAddr| match clients.get(name) {
             Some(client) => client.may_keep(*address),
-            // If the objects are incomplete, a missing service may still exist.
+            // Keep the IP of a missing service while some objects are unreadable, because the service
+            // may still exist.
             None => !objects.is_complete && !objects.services.contains_key(name),
         };
         let owner = owner(name);
@@ -158,7 +161,7 @@ fn reserve_foreign_ips(
 ) {
     for (name, service) in &objects.services {
         for address in &service.external.addresses {
-            // The external addresses of a service also include the addresses from this pool.
+            // Skip the addresses that this pool assigned, which also count as external addresses.
             let is_from_pool = service
                 .load_balancer
                 .as_ref()
@@ -174,7 +177,8 @@ fn owner(service: &NamespacedName) -> String {
     format!("service {service}")
 }
 
-/// Assigns the addresses that services explicitly request.
+/// Assigns the load balancer IPs that services explicitly request. Reports a problem if an IP is
+/// outside the pool or already taken.
 fn assign_requested(
     clients: &BTreeMap<&NamespacedName, Client<'_>>,
     pool: &LoadBalancerPool,
@@ -227,7 +231,7 @@ fn assign_free(
                 continue;
             }
 
-            // It is not a problem for a dual-stack service if the pool lacks one of the families.
+            // Do not report a dual-stack service if the pool has no range of this address family.
             let needs_family = pool_has_family || !client.has_family(!is_ipv4);
             if let Some(address) = allocator.assign(&mut free_ips, &owner(name)) {
                 assigned

@@ -17,6 +17,9 @@ type ServicePortKey = (NamespacedName, NonZeroU16);
 
 /// Assigns a node port to each service port that needs one. Returns the automatically allocated
 /// node ports.
+///
+/// Services first keep their `earlier` node ports, then explicitly requested ports are reserved,
+/// and the remaining service ports get free node ports. Recently `released` ports are reused last.
 pub(super) fn assign(
     objects: &mut Objects,
     earlier: &BTreeMap<ServicePortKey, NonZeroU16>,
@@ -41,7 +44,8 @@ pub(super) fn assign(
                 Some(service) => {
                     ports_to_assign.contains(key) && !requests_node_port(service, number)
                 }
-                // If the objects are incomplete, a missing service may still exist.
+                // Keep the node port of a missing service while some objects are unreadable, because
+                // the service may still exist.
                 None => !objects.is_complete,
             };
             may_keep && range.contains(number.get())
@@ -72,6 +76,12 @@ pub(super) fn assign(
         }
     }
 
+    set_node_ports(objects, &allocated_ports);
+    allocated_ports
+}
+
+/// Writes the allocated node ports to the service ports that did not request a specific node port.
+fn set_node_ports(objects: &mut Objects, allocated_ports: &BTreeMap<ServicePortKey, NonZeroU16>) {
     update_all(&mut objects.services, |name, service| {
         for port in service
             .ports
@@ -83,7 +93,6 @@ pub(super) fn assign(
             }
         }
     });
-    allocated_ports
 }
 
 /// Copies a requested node port to the same service port of other protocols.
@@ -148,7 +157,7 @@ fn reserve_requested(
         let RequestedNodePort::Given(number) = port.node_port else {
             continue;
         };
-        // Several protocols of the same service share the port.
+        // Skip a node port that this service has already reserved for another protocol.
         if allocator
             .conflict(number)
             .is_some_and(|(_, owner)| owner == name)
@@ -161,7 +170,7 @@ fn reserve_requested(
             let problem = format!(
                 "service {name} requests nodePort {number}, {reason}; use another port, or omit nodePort"
             );
-            // Report a port once, not for each protocol.
+            // Report an unavailable node port only once, even if several protocols request it.
             if problems.last() != Some(&problem) {
                 problems.push(problem);
             }
@@ -192,7 +201,8 @@ fn reserve(
     reserved.map_err(|(_, owner)| format!("which service {owner} uses"))
 }
 
-/// Returns all node ports in the order of assignment: the static ports come last.
+/// Returns all node ports in allocation order. The lowest ports come last, because users choose
+/// static node ports from them.
 fn ports_in_order(range: NodePortRange) -> impl Iterator<Item = NonZeroU16> {
     let (first, last) = range.ports().into_inner();
     // Users choose static ports from the lower 1/32 of the range, 16 to 128 ports (KEP-3668).

@@ -8,7 +8,7 @@ use landbridge_kvstore_schema::{Family, IpPrefix, Ipv4Prefix, Ipv6Prefix, Object
 use super::allocator::Allocator;
 use crate::model::{Node, ObjectMap, Objects, update_all};
 
-/// Lengths of the pod CIDRs that are assigned to nodes, as Kubernetes' `--node-cidr-mask-size`.
+/// The prefix length of the pod CIDR that each node gets, like Kubernetes' `--node-cidr-mask-size`.
 const NODE_CIDR_LEN: u8 = 24;
 const NODE_CIDR6_LEN: u8 = 64;
 
@@ -22,39 +22,32 @@ pub(super) fn assign(
     pods: &[IpPrefix],
     problems: &mut Vec<String>,
 ) -> BTreeMap<ObjectName, IpPrefix> {
-    let as_ipv4 = |cidr: &IpPrefix| {
-        if let IpPrefix::V4(cidr) = cidr {
-            Some(*cidr)
-        } else {
-            None
-        }
-    };
-    let as_ipv6 = |cidr: &IpPrefix| {
-        if let IpPrefix::V6(cidr) = cidr {
-            Some(*cidr)
-        } else {
-            None
-        }
-    };
-    let pods4: Vec<Ipv4Prefix> = pods.iter().filter_map(as_ipv4).collect();
-    let pods6: Vec<Ipv6Prefix> = pods.iter().filter_map(as_ipv6).collect();
+    let ipv4_ranges: Vec<Ipv4Prefix> = pods.iter().filter_map(as_ipv4).collect();
+    let ipv6_ranges: Vec<Ipv6Prefix> = pods.iter().filter_map(as_ipv6).collect();
 
-    let v4 = PodCidrField {
+    let ipv4_field = PodCidrField {
         get: |node| node.pod_cidr,
         set: |node| &mut node.pod_cidr,
-        pods: &pods4,
+        pods: &ipv4_ranges,
     };
-    let v6 = PodCidrField {
+    let ipv6_field = PodCidrField {
         get: |node| node.pod_cidr6,
         set: |node| &mut node.pod_cidr6,
-        pods: &pods6,
+        pods: &ipv6_ranges,
     };
 
-    if pods4.is_empty() {
-        reserve_declared(&mut objects.nodes, &v4, &mut Allocator::new(), problems);
+    // Assign CIDRs in one address family. In the other family, only check the declared CIDRs for
+    // overlaps, by reserving them in a temporary allocator.
+    if ipv4_ranges.is_empty() {
+        reserve_declared(
+            &mut objects.nodes,
+            &ipv4_field,
+            &mut Allocator::new(),
+            problems,
+        );
         let assigned_cidrs = assign_family(
             objects,
-            &v6,
+            &ipv6_field,
             &filter_family(earlier, as_ipv6),
             NODE_CIDR6_LEN,
             problems,
@@ -64,10 +57,15 @@ pub(super) fn assign(
             .map(|(name, cidr)| (name, IpPrefix::V6(cidr)))
             .collect()
     } else {
-        reserve_declared(&mut objects.nodes, &v6, &mut Allocator::new(), problems);
+        reserve_declared(
+            &mut objects.nodes,
+            &ipv6_field,
+            &mut Allocator::new(),
+            problems,
+        );
         let assigned_cidrs = assign_family(
             objects,
-            &v4,
+            &ipv4_field,
             &filter_family(earlier, as_ipv4),
             NODE_CIDR_LEN,
             problems,
@@ -79,7 +77,23 @@ pub(super) fn assign(
     }
 }
 
-/// Returns the CIDRs of one address family.
+const fn as_ipv4(cidr: &IpPrefix) -> Option<Ipv4Prefix> {
+    if let IpPrefix::V4(cidr) = cidr {
+        Some(*cidr)
+    } else {
+        None
+    }
+}
+
+const fn as_ipv6(cidr: &IpPrefix) -> Option<Ipv6Prefix> {
+    if let IpPrefix::V6(cidr) = cidr {
+        Some(*cidr)
+    } else {
+        None
+    }
+}
+
+/// Returns the node pod CIDRs that belong to one address family.
 fn filter_family<A>(
     cidrs: &BTreeMap<ObjectName, IpPrefix>,
     as_family: impl Fn(&IpPrefix) -> Option<Prefix<A>>,
@@ -98,6 +112,11 @@ struct PodCidrField<'a, A> {
     pods: &'a [Prefix<A>],
 }
 
+/// Assigns a pod CIDR of one address family, with prefix length `len`, to each node that declares
+/// none. Returns the assigned CIDRs.
+///
+/// Nodes first keep their `earlier` CIDRs, then declared CIDRs are reserved, and the remaining nodes
+/// get free CIDRs from the cluster's first pod range.
 fn assign_family<A: Family>(
     objects: &mut Objects,
     field: &PodCidrField<'_, A>,
@@ -117,7 +136,8 @@ fn assign_family<A: Family>(
         earlier,
         |name| name,
         |name, cidr| {
-            // If the objects are incomplete, a missing node may still exist.
+            // Keep the CIDR of a missing node while some objects are unreadable, because the node may
+            // still exist.
             let may_keep = objects
                 .nodes
                 .get(name)

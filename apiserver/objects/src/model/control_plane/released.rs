@@ -1,6 +1,7 @@
 //! Remembers released addresses and ports, so that they are reused as late as possible.
 //!
-//! DNS caches, external load balancers and nodes with outdated records still lead the clients of a deleted service to its address.
+//! DNS caches, external load balancers and out-of-date nodes may still send the clients of a deleted
+//! service to its old address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -54,7 +55,8 @@ impl<T: Copy + Ord> Released<T> {
         self.0.drain(..excess);
     }
 
-    /// Returns the items of `pool` in the order of assignment: unused items first, and then the released ones.
+    /// Reorders a pool of addresses or ports so that recently released values come last, starting with
+    /// the value that has been free the longest.
     pub(super) fn last_in(&self, pool: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
         let ranks: BTreeMap<T, usize> = self.0.iter().copied().zip(0..).collect();
         let mut pool = pool.fuse();

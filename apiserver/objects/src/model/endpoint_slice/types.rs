@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use crate::model::fields::metadata;
 
-/// `discovery.k8s.io/v1 EndpointSlice`
+/// The fields that Landbridge reads from a `discovery.k8s.io/v1` `EndpointSlice`.
 #[derive(Clone, Debug, Deserialize, Resource)]
 #[resource(inherit = discovery::EndpointSlice)]
 #[serde(rename_all = "camelCase")]
@@ -55,7 +55,7 @@ pub struct EndpointConditions {
     pub terminating: Option<bool>,
 }
 
-/// `v1 Endpoints`
+/// The fields that Landbridge reads from a Kubernetes `v1` `Endpoints` object.
 #[derive(Clone, Debug, Deserialize, Resource)]
 #[resource(inherit = core::Endpoints)]
 pub struct Endpoints {

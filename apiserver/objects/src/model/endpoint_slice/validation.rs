@@ -11,7 +11,8 @@ use crate::model::fields::{FieldError, FieldPath, Warnings, ip, namespaced_name,
 use crate::model::label_keys::{HEADLESS_LABEL, SLICE_MANAGER, SLICE_MANAGER_LABEL};
 use crate::model::{Endpoint, EndpointSlice, EndpointSubset, Endpoints};
 
-/// Controllers that copy the backends of other clusters. A cluster must not offer these as its own.
+/// The controllers whose endpoint slices hold backends copied from other clusters. These slices are
+/// ignored, so that a cluster does not publish remote backends as its own.
 const COPYING_MANAGERS: [&str; 2] = [SLICE_MANAGER, "endpointslice-mesh-controller.cilium.io"];
 
 /// The built-in endpoint slice controller. Slices from other controllers may refer to pods in other
@@ -69,6 +70,7 @@ impl EndpointSlice {
 
         let endpoints_path = FieldPath::of(&["endpoints"]);
         let mut endpoints = object.endpoints.unwrap_or_default();
+        // Other controllers may name pods that are not in this cluster, so discard their pod references.
         if !refers_to_pods {
             for endpoint in &mut endpoints {
                 endpoint.target_ref = None;
@@ -93,8 +95,9 @@ impl EndpointSlice {
     }
 }
 
-/// Label and annotation of endpoints that Kubernetes does not copy to slices (KEP-1412).
+/// Kubernetes does not mirror an `Endpoints` object with this label to endpoint slices (KEP-1412).
 const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
+/// Marks an `Endpoints` object as a leader election lock, which is not mirrored to endpoint slices.
 const LEADER_ANNOTATION: &str = "control-plane.alpha.kubernetes.io/leader";
 
 impl Endpoints {
@@ -133,6 +136,8 @@ impl Endpoints {
     }
 }
 
+/// Validates one subset of a `v1 Endpoints` object. Its ready and not-ready addresses are converted
+/// to the `EndpointSlice` format, so that both APIs share the same validation.
 fn subset(
     path: &FieldPath,
     declared: types::EndpointSubset,
@@ -191,7 +196,8 @@ fn ports(
     Ok(ports)
 }
 
-/// A missing condition has Kubernetes' default: ready, serving, and not terminating.
+/// Validates one endpoint of an `EndpointSlice`. Missing conditions take Kubernetes' defaults: ready,
+/// serving, and not terminating.
 fn endpoint(
     path: &FieldPath,
     declared: types::Endpoint,

@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use crate::model::fields::metadata;
 
-/// `v1 Namespace`
+/// The fields that Landbridge reads from a Kubernetes `v1` `Namespace`.
 #[derive(Clone, Debug, Deserialize, Resource)]
 #[resource(inherit = core::Namespace)]
 pub struct Namespace {

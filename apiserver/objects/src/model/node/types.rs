@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use crate::model::fields::metadata;
 
-/// `v1 Node`
+/// The fields that Landbridge reads from a Kubernetes `v1` `Node`.
 #[derive(Clone, Debug, Deserialize, Resource)]
 #[resource(inherit = core::Node)]
 pub struct Node {

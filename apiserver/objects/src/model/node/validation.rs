@@ -1,4 +1,4 @@
-//! Validates nodes.
+//! Validates Kubernetes `Node` objects and converts them to the internal model.
 
 use std::net::SocketAddr;
 
@@ -12,6 +12,8 @@ use crate::model::annotations;
 use crate::model::fields::{FieldError, FieldPath, Warnings, ip, labels, object_name};
 
 impl Node {
+    /// Validates a Kubernetes `Node`, and extracts its pod CIDRs, IPs and conditions.
+    ///
     /// # Errors
     /// [`FieldError`] with the first invalid field.
     pub fn from_kubernetes(
@@ -38,25 +40,9 @@ impl Node {
         let (pod_cidr, pod_cidr6) = pod_cidrs(declared_spec.as_ref().unwrap_or(&assigned_spec))?;
 
         let status = object.status.unwrap_or_default();
-        let path = FieldPath::of(&["status", "addresses"]);
-        let mut addresses = Vec::new();
-        for (index, address) in status.addresses.iter().flatten().enumerate() {
-            let address_type = match address.address_type.as_deref() {
-                Some("InternalIP") => AddressType::InternalIp,
-                Some("ExternalIP") => AddressType::ExternalIp,
-                _ => continue, // a host name or DNS name
-            };
-            // Kubernetes does not validate node addresses, so an invalid address is only a warning.
-            match ip(
-                &path.index(index).field("address"),
-                address.address.as_deref().unwrap_or_default(),
-            ) {
-                Ok(ip) => addresses.push(NodeAddress { address_type, ip }),
-                Err(error) => warnings.push(error),
-            }
-        }
+        let addresses = node_addresses(&status, warnings);
 
-        // A typo in the annotation must not make the whole node invalid.
+        // Only warn about an invalid public address annotation, so a typo does not invalidate the node.
         let public_address = annotation(annotations::PUBLIC_ADDRESS).and_then(|text| {
             public_address(text)
                 .map_err(|error| warnings.push(error))
@@ -80,6 +66,27 @@ impl Node {
                 .unwrap_or_default(),
         }))
     }
+}
+
+/// Returns a node's internal and external IPs, and skips its hostnames and DNS names. Kubernetes does
+/// not validate node addresses, so an invalid IP only produces a warning.
+fn node_addresses(status: &types::NodeStatus, warnings: &mut Warnings) -> Vec<NodeAddress> {
+    let path = FieldPath::of(&["status", "addresses"]);
+    let mut addresses = Vec::new();
+    for (index, address) in status.addresses.iter().flatten().enumerate() {
+        let address_type = match address.address_type.as_deref() {
+            Some("InternalIP") => AddressType::InternalIp,
+            Some("ExternalIP") => AddressType::ExternalIp,
+            _ => continue,
+        };
+
+        let text = address.address.as_deref().unwrap_or_default();
+        match ip(&path.index(index).field("address"), text) {
+            Ok(ip) => addresses.push(NodeAddress { address_type, ip }),
+            Err(error) => warnings.push(error),
+        }
+    }
+    addresses
 }
 
 fn has_condition(status: &types::NodeStatus, condition_type: &str, value: &str) -> bool {

@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use crate::model::fields::metadata;
 
-/// `v1 Pod`
+/// The fields that Landbridge reads from a Kubernetes `v1` `Pod`.
 #[derive(Clone, Debug, Deserialize, Resource)]
 #[resource(inherit = core::Pod)]
 pub struct Pod {
@@ -22,7 +22,7 @@ pub struct Pod {
 pub struct PodSpec {
     pub node_name: Option<String>,
     pub service_account_name: Option<String>,
-    /// Older name of `service_account_name`.
+    /// The deprecated alias for the pod's `serviceAccountName`.
     pub service_account: Option<String>,
     pub host_network: Option<bool>,
     pub hostname: Option<String>,
@@ -34,7 +34,7 @@ pub struct PodSpec {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Container {
-    /// `Always` makes an init container a sidecar (KEP-753).
+    /// The container's restart policy. `Always` makes an init container a sidecar (KEP-753).
     pub restart_policy: Option<String>,
     pub ports: Option<Vec<ContainerPort>>,
 }

@@ -1,4 +1,4 @@
-//! Validates pods.
+//! Validates Kubernetes `Pod` objects and converts them to the internal model.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -15,10 +15,13 @@ use crate::model::{Pod, PodHostname, Readiness};
 
 /// Kubernetes sets this service account if a pod has none.
 const DEFAULT_SERVICE_ACCOUNT: &str = "default";
-/// Annotation of the mirror of a static pod. Its value is the UID that the kubelet and the container runtime use.
+/// The annotation on a mirror pod, which represents a static pod in the API. Its value is the UID
+/// that the kubelet and the container runtime use for the pod.
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 impl Pod {
+    /// Validates a Kubernetes `Pod`, and keeps only the fields that matter for networking.
+    ///
     /// # Errors
     /// [`FieldError`] with the first invalid field.
     pub fn from_kubernetes(
@@ -48,6 +51,7 @@ impl Pod {
 
         let account = [&spec.service_account_name, &spec.service_account];
         let account = account.into_iter().flatten().find(|name| !name.is_empty());
+        // The container runtime knows a static pod by the UID in this annotation, so prefer that UID.
         let static_uid = object
             .metadata
             .annotations
@@ -165,9 +169,11 @@ fn addresses(
     }
 }
 
-/// Returns the named ports and the host ports of all containers that run as long as the pod. Sidecars come last, as in
-/// Kubernetes' search for a `targetPort` (`pkg/api/v1/pod.FindPort`).
-fn ports(spec: &types::PodSpec) -> Result<(Vec<NamedPort>, Vec<HostPort>), FieldError> {
+/// Returns the containers that run for the pod's whole lifetime, with their field paths. Sidecars come
+/// last, as in Kubernetes' search for a `targetPort` (`pkg/api/v1/pod.FindPort`).
+fn long_running_containers(
+    spec: &types::PodSpec,
+) -> impl Iterator<Item = (FieldPath, &types::Container)> {
     let containers = spec.containers.iter().flatten().enumerate();
     let containers = containers.map(|(index, container)| {
         (
@@ -175,6 +181,7 @@ fn ports(spec: &types::PodSpec) -> Result<(Vec<NamedPort>, Vec<HostPort>), Field
             container,
         )
     });
+
     let sidecars = spec.init_containers.iter().flatten().enumerate();
     let sidecars =
         sidecars.filter(|(_, container)| container.restart_policy.as_deref() == Some("Always"));
@@ -184,10 +191,14 @@ fn ports(spec: &types::PodSpec) -> Result<(Vec<NamedPort>, Vec<HostPort>), Field
             container,
         )
     });
+    containers.chain(sidecars)
+}
 
+/// Validates the ports of a pod's containers and sidecars. Returns the named ports and the host ports.
+fn ports(spec: &types::PodSpec) -> Result<(Vec<NamedPort>, Vec<HostPort>), FieldError> {
     let mut named_ports = Vec::new();
     let mut host_ports = Vec::new();
-    for (path, container) in containers.chain(sidecars) {
+    for (path, container) in long_running_containers(spec) {
         for (index, declared) in container.ports.iter().flatten().enumerate() {
             let path = path.field("ports").index(index);
             let port = NamedPort {
@@ -208,7 +219,7 @@ fn ports(spec: &types::PodSpec) -> Result<(Vec<NamedPort>, Vec<HostPort>), Field
                     .map(|address| ip(&path.field("hostIP"), address))
                     .transpose()?;
                 host_ports.push(HostPort {
-                    // The unspecified address stands for all addresses of the node.
+                    // A `hostIP` of `0.0.0.0` or `::` means all node IPs, so treat it as unset.
                     address: address.filter(|address| !address.is_unspecified()),
                     host_port: self::port(&path.field("hostPort"), number)?,
                     container_port: port.port,
