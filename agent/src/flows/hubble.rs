@@ -1,4 +1,4 @@
-//! Hubble's API, so that the tools of Cilium's users show the flows of this node.
+//! Implements the Hubble API, so that Cilium's observability tools can show this node's flows.
 
 pub(crate) mod field_mask;
 pub(crate) mod filter;

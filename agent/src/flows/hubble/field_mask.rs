@@ -1,10 +1,11 @@
-//! The fields of a flow that a client wants.
+//! Applies a Hubble client's field mask, which selects the flow fields that the client receives.
 
 use landbridge_api::hubble::flow::{Endpoint, Flow};
 
 type Clear = fn(&mut Flow);
 
-/// Fields that can be left out. A message such as `IP` is left out as a whole, or not at all.
+/// The flow fields that a field mask can omit, each with a function that clears the field. Nested
+/// messages such as `IP` can only be omitted as a whole.
 const FIELDS: [(&str, Clear); 37] = [
     ("time", |flow| flow.time = None),
     ("uuid", |flow| flow.uuid.clear()),
@@ -79,7 +80,7 @@ fn edit_endpoint(endpoint: &mut Option<Endpoint>, change: impl FnOnce(&mut Endpo
     }
 }
 
-/// What to remove from each flow.
+/// Clears the flow fields that a Hubble client did not request.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FieldMask(Vec<Clear>);
 

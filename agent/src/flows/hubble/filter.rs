@@ -1,4 +1,4 @@
-//! The filters of a request for flows.
+//! Compiles and evaluates the flow filters in a Hubble `GetFlows` request.
 //!
 //! ```text
 //! FlowFilter ─► conditions that must all match    whitelist: any filter, or none is given
@@ -40,13 +40,14 @@ const MAX_REGEX_BYTES: usize = 256 << 10;
 
 type Condition = Box<dyn Fn(&Flow) -> bool + Send + Sync>;
 
-/// Selects the flows that a client gets.
+/// The compiled filters of a Hubble client. A flow must match the whitelist, unless that is empty,
+/// and must not match the blacklist.
 pub(super) struct Filters {
     whitelist: Vec<Vec<Condition>>,
     blacklist: Vec<Vec<Condition>>,
 }
 
-/// Why a filter cannot be used.
+/// The reason why a Hubble client's flow filter is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum InvalidFilter {
     #[error(
@@ -84,11 +85,11 @@ impl InvalidFilter {
 }
 
 impl Filters {
-    /// Parses encoded filters for the local `node`. `has_arrivals` says whether the flows include
+    /// Compiles protobuf-encoded flow filters for `node`. `has_arrivals` says whether the flows include
     /// traces of arriving packets.
     ///
     /// # Errors
-    /// If a filter is malformed or unknown, or asks for something that no flow has, or if there are too many.
+    /// Fails if a filter is malformed, uses an unknown or unsupported field, or exceeds the limits.
     pub(super) fn parse(
         whitelist: &[Vec<u8>],
         blacklist: &[Vec<u8>],
@@ -96,41 +97,37 @@ impl Filters {
         node_labels: &Labels,
         has_arrivals: bool,
     ) -> Result<Self, InvalidFilter> {
-        let values = whitelist
-            .iter()
-            .chain(blacklist)
-            .map(|encoded| fields::check(encoded));
-        if values.sum::<Result<usize, _>>()? > MAX_VALUES
-            || whitelist.len() + blacklist.len() > MAX_FILTERS
-        {
+        let mut value_count = 0;
+        for encoded_filter in whitelist.iter().chain(blacklist) {
+            value_count += fields::check(encoded_filter)?;
+        }
+        if value_count > MAX_VALUES || whitelist.len() + blacklist.len() > MAX_FILTERS {
             return Err(InvalidFilter::TooMany);
         }
 
-        let parse = |encoded: &Vec<u8>, is_whitelist: bool| {
-            let filter = FlowFilter::decode(&encoded[..]).map_err(|_| InvalidFilter::Malformed)?;
-            // An unsupported event type is only an error if a whitelist filter has no other type.
-            // Clients also list such types among others or exclude them, which works as expected.
-            let missing = filter
-                .event_type
-                .iter()
-                .map(|type_filter| missing_type(*type_filter, has_arrivals))
-                .collect::<Option<Vec<_>>>();
-            if is_whitelist && let Some([missing, ..]) = missing.as_deref() {
-                return Err(InvalidFilter::Unsupported(missing));
-            }
-            conditions(filter, node, node_labels)
+        let decode = |encoded_filter: &[u8]| {
+            FlowFilter::decode(encoded_filter).map_err(|_| InvalidFilter::Malformed)
         };
+        let mut filters = Self {
+            whitelist: Vec::new(),
+            blacklist: Vec::new(),
+        };
+        for encoded_filter in whitelist {
+            let filter = decode(encoded_filter)?;
+            check_event_types(&filter, has_arrivals)?;
+            filters
+                .whitelist
+                .push(conditions(filter, node, node_labels)?);
+        }
 
-        Ok(Self {
-            whitelist: whitelist
-                .iter()
-                .map(|filter| parse(filter, true))
-                .collect::<Result<_, _>>()?,
-            blacklist: blacklist
-                .iter()
-                .map(|filter| parse(filter, false))
-                .collect::<Result<_, _>>()?,
-        })
+        // Excluding an event type that never occurs is harmless, so these types are not checked.
+        for encoded_filter in blacklist {
+            let filter = decode(encoded_filter)?;
+            filters
+                .blacklist
+                .push(conditions(filter, node, node_labels)?);
+        }
+        Ok(filters)
     }
 
     pub(super) fn matches(&self, flow: &Flow) -> bool {
@@ -151,6 +148,21 @@ impl fmt::Debug for Filters {
     }
 }
 
+/// Rejects a whitelist filter that only asks for event types that never occur. A filter that also
+/// lists a supported type is accepted.
+fn check_event_types(filter: &FlowFilter, has_arrivals: bool) -> Result<(), InvalidFilter> {
+    let missing_types = filter
+        .event_type
+        .iter()
+        .map(|type_filter| missing_type(*type_filter, has_arrivals))
+        .collect::<Option<Vec<_>>>();
+    match missing_types.as_deref() {
+        Some([description, ..]) => Err(InvalidFilter::Unsupported(description)),
+        _ => Ok(()),
+    }
+}
+
+/// Compiles a Hubble filter into conditions, all of which a flow must satisfy to match the filter.
 fn conditions(
     filter: FlowFilter,
     node: &NodeRef,
@@ -158,132 +170,116 @@ fn conditions(
 ) -> Result<Vec<Condition>, InvalidFilter> {
     let mut conditions = endpoint::conditions(&filter)?;
     conditions.extend(http::conditions(&filter)?);
+    conditions.extend(node_conditions(&filter, node, node_labels)?);
+    conditions.extend(protocol_conditions(&filter)?);
+    conditions.extend(event_conditions(filter));
+    Ok(conditions)
+}
 
-    // Adds a condition unless the filter has no values for it.
-    let mut add = |is_used: bool, condition: Condition| {
-        if is_used {
-            conditions.push(condition);
+/// Compiles the filters on node names and node labels. All flows come from the local node, so these
+/// filters are evaluated once and become constant conditions.
+fn node_conditions(
+    filter: &FlowFilter,
+    node: &NodeRef,
+    node_labels: &Labels,
+) -> Result<Vec<Condition>, InvalidFilter> {
+    let mut conditions: Vec<Condition> = Vec::new();
+
+    if !filter.node_name.is_empty() {
+        let mut matches_name = false;
+        for pattern in &filter.node_name {
+            matches_name |= matches_node(pattern, node)?;
         }
-    };
-    let FlowFilter {
-        event_type: types,
-        tcp_flags: flags,
-        node_name,
-        protocol,
-        ..
-    } = filter;
+        conditions.push(Box::new(move |_| matches_name));
+    }
 
-    let matches_local_node = node_name
-        .iter()
-        .map(|pattern| matches_node(pattern, node))
-        .collect::<Result<Vec<_>, _>>()?;
-    let matches_local_node = matches_local_node.contains(&true);
-    add(!node_name.is_empty(), Box::new(move |_| matches_local_node));
+    if !filter.node_labels.is_empty() {
+        let mut matches_labels = false;
+        for selector in &filter.node_labels {
+            matches_labels |= LabelSelector::parse(selector)?.matches(|| node_labels.iter());
+        }
+        conditions.push(Box::new(move |_| matches_labels));
+    }
+    Ok(conditions)
+}
 
-    let selectors = filter
-        .node_labels
-        .iter()
-        .map(|text| LabelSelector::parse(text))
-        .collect::<Result<Vec<_>, _>>()?;
-    let is_selected = selectors
-        .iter()
-        .any(|selector| selector.matches(|| node_labels.iter()));
-    add(!selectors.is_empty(), Box::new(move |_| is_selected));
+/// Compiles the filters on the L4 or L7 protocol of a flow and on the queried DNS name.
+fn protocol_conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidFilter> {
+    let mut conditions: Vec<Condition> = Vec::new();
 
-    let protocols = protocol
-        .iter()
-        .map(|name| protocol_numbers(name))
-        .collect::<Result<Vec<_>, _>>()?
-        .concat();
-    let names = protocol.clone();
-    let has_name = move |flow: &Flow| {
-        layer7_name(flow).is_some_and(|layer7_protocol| {
-            names
-                .iter()
-                .any(|name| layer7_protocol.eq_ignore_ascii_case(name))
-        })
-    };
-    add(
-        !protocol.is_empty(),
-        Box::new(move |flow| protocols.contains(&flow.protocol) || has_name(flow)),
-    );
+    if !filter.protocol.is_empty() {
+        let names = filter.protocol.clone();
+        let mut ip_protocols = Vec::new();
+        for name in &names {
+            ip_protocols.extend(protocol_numbers(name)?);
+        }
+        conditions.push(Box::new(move |flow| {
+            ip_protocols.contains(&flow.protocol)
+                || layer7_name(flow).is_some_and(|protocol| {
+                    names.iter().any(|name| protocol.eq_ignore_ascii_case(name))
+                })
+        }));
+    }
 
     let queries = regexes(&filter.dns_query)?;
-    add(
-        !queries.is_empty(),
-        Box::new(move |flow| {
+    if !queries.is_empty() {
+        conditions.push(Box::new(move |flow| {
             let name = dns(flow).map(|event| format!("{}.", event.question.name));
             name.is_some_and(|name| queries.iter().any(|query| query.is_match(name.as_bytes())))
-        }),
-    );
+        }));
+    }
+    Ok(conditions)
+}
 
+/// Compiles the filter fields that need no parsing, such as verdict and direction. Each non-empty
+/// field becomes a condition that a flow satisfies by matching any of the field's values.
+fn event_conditions(filter: FlowFilter) -> Vec<Condition> {
     let interfaces: Vec<Option<u32>> = filter.interface.iter().map(interface_index).collect();
-    add(
-        !interfaces.is_empty(),
-        Box::new(move |flow| {
+
+    let conditions = [
+        field_condition(interfaces, |flow, interfaces| {
             packet(flow).is_some_and(|packet| interfaces.contains(&Some(packet.interface)))
         }),
-    );
-
-    add(
-        !types.is_empty(),
-        Box::new(move |flow| types.iter().any(|type_filter| has_type(flow, *type_filter))),
-    );
-    add(
-        !flags.is_empty(),
-        Box::new(move |flow| {
-            flags
-                .iter()
-                .any(|required_flags| has_flags(flow, *required_flags))
+        field_condition(filter.event_type, |flow, types| {
+            types.iter().any(|type_filter| has_type(flow, *type_filter))
         }),
-    );
-
-    let verdicts = filter.verdict;
-    add(
-        !verdicts.is_empty(),
-        Box::new(move |flow| verdicts.contains(&verdict(flow).into())),
-    );
-
-    let directions = filter.traffic_direction;
-    add(
-        !directions.is_empty(),
-        Box::new(move |flow| directions.contains(&direction(flow).into())),
-    );
-
-    let versions = filter.ip_version;
-    add(
-        !versions.is_empty(),
-        Box::new(move |flow| versions.contains(&ip_version(flow).into())),
-    );
-
-    let replies = filter.reply;
-    add(
-        !replies.is_empty(),
-        Box::new(move |flow| is_reply(flow).is_some_and(|reply| replies.contains(&reply))),
-    );
-
-    let reasons = filter.drop_reason_desc;
-    add(
-        !reasons.is_empty(),
-        Box::new(move |flow| {
+        field_condition(filter.tcp_flags, |flow, flag_sets| {
+            flag_sets.iter().any(|flags| has_flags(flow, *flags))
+        }),
+        field_condition(filter.verdict, |flow, verdicts| {
+            verdicts.contains(&verdict(flow).into())
+        }),
+        field_condition(filter.traffic_direction, |flow, directions| {
+            directions.contains(&direction(flow).into())
+        }),
+        field_condition(filter.ip_version, |flow, versions| {
+            versions.contains(&ip_version(flow).into())
+        }),
+        field_condition(filter.reply, |flow, replies| {
+            is_reply(flow).is_some_and(|reply| replies.contains(&reply))
+        }),
+        field_condition(filter.drop_reason_desc, |flow, reasons| {
             flow.denial()
                 .is_some_and(|reason| reasons.contains(&reason.0.into()))
         }),
-    );
+        field_condition(filter.uuid, |flow, uuids| uuids.contains(&uuid(flow))),
+        field_condition(filter.encrypted, |flow, encrypted| {
+            encrypted.contains(&flow.is_encrypted())
+        }),
+    ];
+    conditions.into_iter().flatten().collect()
+}
 
-    let uuids = filter.uuid;
-    add(
-        !uuids.is_empty(),
-        Box::new(move |flow| uuids.contains(&uuid(flow))),
-    );
-
-    let encrypted = filter.encrypted;
-    add(
-        !encrypted.is_empty(),
-        Box::new(move |flow| encrypted.contains(&flow.is_encrypted())),
-    );
-
-    Ok(conditions)
+/// Builds a condition that tests a flow against the values of one filter field. Returns `None` if
+/// the field has no values and therefore restricts nothing.
+fn field_condition<T: Send + Sync + 'static>(
+    values: Vec<T>,
+    matches: impl Fn(&Flow, &[T]) -> bool + Send + Sync + 'static,
+) -> Option<Condition> {
+    if values.is_empty() {
+        return None;
+    }
+    Some(Box::new(move |flow: &Flow| matches(flow, &values)))
 }
 
 fn regexes(texts: &[String]) -> Result<Vec<Regex>, InvalidFilter> {
@@ -303,7 +299,8 @@ fn is_reply(flow: &Flow) -> Option<bool> {
     message::is_reply(flow).or((flow.verdict == Verdict::Dropped).then_some(false))
 }
 
-/// Describes the requested event type if the ring never contains it, and otherwise returns `None`.
+/// Returns a description for an error message if a filter asks for an event type that is never
+/// recorded. Returns `None` for a supported event type.
 fn missing_type(type_filter: EventTypeFilter, has_arrivals: bool) -> Option<&'static str> {
     let is_arrival =
         |point: TracePoint| type_filter.match_sub_type && point as i32 == type_filter.sub_type;
@@ -327,7 +324,7 @@ fn has_type(flow: &Flow, type_filter: EventTypeFilter) -> bool {
         && (!type_filter.match_sub_type || type_filter.sub_type == flow_type.sub_type)
 }
 
-/// Whether a packet has all flags of the filter.
+/// Returns whether the flow is a TCP packet with all the TCP flags that a filter requires.
 fn has_flags(flow: &Flow, required_flags: TcpFlags) -> bool {
     let (TCP, Some(packet)) = (flow.protocol, packet(flow)) else {
         return false;

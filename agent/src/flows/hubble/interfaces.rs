@@ -1,4 +1,4 @@
-//! Names and indexes of this node's interfaces. Flows have only the index.
+//! Converts between the names and indexes of network interfaces, because flows only record the index.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -6,7 +6,8 @@ use std::os::fd::OwnedFd;
 use landbridge_api::hubble::flow::NetworkInterface;
 use rustix::net::{AddressFamily, SocketType, netdevice};
 
-/// The maximum number of cached names per client. Interfaces come and go with pods.
+/// The maximum number of interface names cached per Hubble client. Without a limit, pod churn would
+/// make the cache grow forever.
 const MAX_NAMES: usize = 1024;
 
 /// A cache of interface names by index.

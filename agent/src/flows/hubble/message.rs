@@ -1,4 +1,4 @@
-//! Converts flows to messages of Hubble.
+//! Converts flows to Hubble's protobuf messages.
 
 pub(crate) mod request;
 
@@ -39,7 +39,8 @@ pub(crate) enum Side {
 }
 
 impl Side {
-    /// Returns this end of a flow. If a called service has no backend, the destination is the service.
+    /// Returns the source or destination of a flow. For a service without backends, the destination is
+    /// the service itself.
     pub(crate) fn of(self, flow: &Flow) -> Option<&FlowEndpoint> {
         match (self, &flow.details) {
             (Self::Source, _) => flow.source.as_ref(),
@@ -54,7 +55,7 @@ impl Side {
     }
 }
 
-/// Returns the message for a flow of this node.
+/// Converts a flow that `node` observed to Hubble's protobuf message.
 pub(crate) fn message(flow: &Flow, node: &NodeRef) -> flow::Flow {
     let drop_reason = flow.drop_reason.map_or(0, |reason| reason.0);
     let is_reply = is_reply(flow);
@@ -103,6 +104,7 @@ pub(crate) fn message(flow: &Flow, node: &NodeRef) -> flow::Flow {
     }
 }
 
+/// Adds a DNS query or response to a Hubble message, including the one-line summary that clients print.
 fn with_dns(
     mut message: flow::Flow,
     DnsEvent {
@@ -177,7 +179,7 @@ pub(crate) fn dns(flow: &Flow) -> Option<&DnsEvent> {
     }
 }
 
-/// Returns the protocol of a flow of the proxy, as in Hubble's metrics.
+/// Returns the L7 protocol name used in Hubble's metrics, or `None` if the flow is not from the proxy.
 pub(crate) fn layer7_name(flow: &Flow) -> Option<&'static str> {
     dns(flow)
         .map(|_| "DNS")
@@ -315,7 +317,8 @@ pub(crate) fn is_reply(flow: &Flow) -> Option<bool> {
         return Some(is_response || dns(flow).is_some_and(|event| event.answer.is_some()));
     };
 
-    // Policies decide about packets that open a connection.
+    // Without connection tracking state, infer the direction. Policies are evaluated on the packet
+    // that opens a connection, so that packet is not a reply. Otherwise, use the TCP handshake flags.
     let is_policy_drop = flow.drop_reason.is_some_and(is_by_policy);
     let opens = packet.kind == EventKind::PolicyVerdict || is_policy_drop;
     let by_flags = match packet.tcp_flags & (SYN | ACK) {
@@ -326,7 +329,7 @@ pub(crate) fn is_reply(flow: &Flow) -> Option<bool> {
     packet.is_reply.or(opens.then_some(false)).or(by_flags)
 }
 
-/// Returns the pod with this address.
+/// Returns the pod name of a flow endpoint, or `None` if the endpoint is not a known pod.
 pub(crate) fn pod(endpoint: &FlowEndpoint) -> Option<&NamespacedName> {
     match endpoint.name.as_deref()? {
         AddressName::Pod { pod, .. } => pod.as_ref(),
@@ -334,7 +337,7 @@ pub(crate) fn pod(endpoint: &FlowEndpoint) -> Option<&NamespacedName> {
     }
 }
 
-/// Returns the cluster with this address.
+/// Returns the cluster name of a flow endpoint, or `None` if the endpoint is not a pod or a node.
 pub(crate) fn cluster(endpoint: &FlowEndpoint) -> Option<&str> {
     match endpoint.name.as_deref()? {
         AddressName::Pod { cluster, .. } => Some(cluster.as_str()),
@@ -343,7 +346,8 @@ pub(crate) fn cluster(endpoint: &FlowEndpoint) -> Option<&str> {
     }
 }
 
-/// Returns the service that has the address, or that the socket called.
+/// Returns the Kubernetes service on one side of a flow. For a socket event, the destination service
+/// is the service that the application addressed before translation to a backend.
 pub(crate) fn service(flow: &Flow, side: Side) -> Option<&NamespacedName> {
     let endpoint = match &flow.details {
         FlowDetails::Socket(socket) if side == Side::Destination => Some(&socket.service),
@@ -396,6 +400,8 @@ fn ip(flow: &Flow) -> Ip {
     }
 }
 
+/// Builds the L4 part of a Hubble message: ports and TCP flags, or the ICMP type. Returns `None` for
+/// other IP protocols.
 fn layer4(flow: &Flow) -> Option<Layer4> {
     let port =
         |endpoint: Option<&FlowEndpoint>| endpoint.map_or(0, |endpoint| endpoint.port.into());
@@ -476,7 +482,7 @@ pub(crate) const fn protocol_name(protocol: u8) -> &'static str {
     }
 }
 
-/// Returns the text that clients print in parentheses.
+/// Returns the protocol summary that Hubble clients print after a flow, such as `TCP Flags: SYN`.
 fn summary(flow: &Flow) -> String {
     let packet = packet(flow);
     let icmp_type = packet

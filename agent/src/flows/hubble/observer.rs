@@ -126,7 +126,8 @@ impl Observer for ObserverService {
     }
 }
 
-/// Streams the flows of `ring` that a request selects. `has_arrivals`: the ring has traces of arriving packets.
+/// Streams the buffered flows that match a Hubble `GetFlows` request. `has_arrivals` says whether
+/// `ring` also contains traces of arriving packets, so that filters may ask for them.
 ///
 /// # Errors
 /// If the request is invalid, or the agent is stopping.
@@ -142,6 +143,7 @@ pub(crate) async fn flows(
         blacklist,
         ..
     } = &request;
+
     // Fetching the node labels waits for the reconciler, so it is only done if a filter needs them.
     let node_labels = if whitelist
         .iter()
@@ -161,6 +163,7 @@ pub(crate) async fn flows(
     let mask = FieldMask::new(&request.field_mask.unwrap_or_default().paths);
     let node = Arc::clone(node);
     let mut interfaces = InterfaceNames::default();
+
     let items = stream::unfold(reader, |mut reader| async {
         Some((reader.next().await?, reader))
     });
@@ -169,6 +172,7 @@ pub(crate) async fn flows(
     })))
 }
 
+/// Validates a `GetFlows` request, and extracts its time range and the number of flows to return.
 fn selection(request: &GetFlowsRequest, filters: Filters) -> Result<Selection, Status> {
     let GetFlowsRequest {
         number,
@@ -198,6 +202,7 @@ fn selection(request: &GetFlowsRequest, filters: Filters) -> Result<Selection, S
         since: time(since)?,
         until: time(until)?,
         amount: match number {
+            // Zero means no limit, except that following without a start time skips all past flows.
             0 if *follow && since.is_none() => Amount::None,
             0 => Amount::All,
             number if *first => Amount::First(*number),
@@ -207,6 +212,8 @@ fn selection(request: &GetFlowsRequest, filters: Filters) -> Result<Selection, S
     })
 }
 
+/// Encodes a flow, or a notice about lost flows, as a `GetFlows` response. Flows are reduced to the
+/// fields that `mask` selects.
 fn response(
     item: Item,
     mask: &FieldMask,

@@ -24,7 +24,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct PeerService {
     pub(crate) view: NodeView,
-    /// Port of the observer, which is the same on all nodes.
+    /// The port of the Hubble Observer service, which is the same on all nodes.
     pub(crate) port: u16,
     pub(crate) has_tls: bool,
     pub(crate) clients: ClientLimit,
@@ -106,7 +106,8 @@ impl Subscription {
     }
 }
 
-/// Returns the notifications that turn `known` into `nodes`.
+/// Returns the add, update and delete notifications that bring a client's list of Hubble peers from
+/// `known` to `nodes`.
 fn changes(known: &Peers, nodes: &Peers) -> Vec<ChangeNotification> {
     let notification =
         |kind: ChangeNotificationType, peer: &ChangeNotification| ChangeNotification {

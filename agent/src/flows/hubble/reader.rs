@@ -1,4 +1,4 @@
-//! Reads the flows that a client wants from the ring, at the speed of the client.
+//! Reads the flows that a Hubble client requested from the flow buffer, at the client's own pace.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -11,7 +11,7 @@ use super::filter::Filters;
 use crate::flows::flow::Flow;
 use crate::flows::ring::{CHUNK_LEN, Entry, FlowRing, LostEvents};
 
-/// The flows that a client wants.
+/// Describes which flows a Hubble client requested: filters, time range and number of flows.
 #[derive(Debug)]
 pub(super) struct Selection {
     pub(super) filters: Filters,
@@ -54,13 +54,15 @@ pub(super) struct FlowReader {
     /// The ring buffer sequence number at which reading ends, or `u64::MAX` to keep streaming new
     /// flows.
     end: u64,
-    /// How many more flows the client gets.
+    /// The number of flows left to send before the client's requested limit is reached.
     remaining: u64,
     missed: u64,
     chunk: vec::IntoIter<Entry>,
 }
 
 impl FlowReader {
+    /// Creates a reader that starts at the oldest flow that `selection` asks for. If flows in the
+    /// requested time range were already overwritten, the reader reports their number first.
     pub(super) async fn new(ring: watch::Receiver<FlowRing>, selection: Selection) -> Self {
         let Selection {
             filters,
@@ -69,29 +71,32 @@ impl FlowReader {
             amount,
             follow,
         } = selection;
-        let (first, end, overwritten) = {
+        let buffered;
+        let overwritten;
+        {
             let ring = ring.borrow();
-            (
-                ring.first(),
-                ring.end(),
-                since.map_or(0, |since| ring.overwritten_since(since)),
-            )
-        };
+            buffered = ring.first()..ring.end();
+            overwritten = since.map_or(0, |since| ring.overwritten_since(since));
+        }
 
         let mut reader = Self {
             ring,
             filters,
             since,
             until,
-            position: if amount == Amount::None { end } else { first },
-            end: if follow { u64::MAX } else { end },
+            position: if amount == Amount::None {
+                buffered.end
+            } else {
+                buffered.start
+            },
+            end: if follow { u64::MAX } else { buffered.end },
             remaining: u64::MAX,
             missed: overwritten,
             chunk: vec::IntoIter::default(),
         };
         match amount {
             Amount::First(number) => reader.remaining = number,
-            Amount::Last(number) => reader.go_to_last(number, end).await,
+            Amount::Last(number) => reader.go_to_last(number, buffered.end).await,
             Amount::None | Amount::All => {}
         }
         reader
@@ -124,20 +129,28 @@ impl FlowReader {
             if self.position >= self.end {
                 return None;
             }
-            let chunk = self.ring.borrow_and_update().read(self.position..self.end);
-            self.missed = chunk.missed;
-            self.position = chunk.end;
-            if self.missed > 0 {
-                self.ring.borrow().missed.inc_by(self.missed);
-            } else if chunk.entries.is_empty() {
-                self.ring.changed().await.ok()?;
-            }
-            self.chunk = chunk.entries.into_iter();
-            yield_now().await;
+            self.read_chunk().await?;
         }
     }
 
-    /// Moves back to the last `number` selected flows, or to the start of the ring if it has fewer.
+    /// Copies the next chunk of entries from the flow buffer, or waits for new flows if there are
+    /// none. Returns `None` if the agent stops.
+    async fn read_chunk(&mut self) -> Option<()> {
+        let chunk = self.ring.borrow_and_update().read(self.position..self.end);
+        self.missed = chunk.missed;
+        self.position = chunk.end;
+        if self.missed > 0 {
+            self.ring.borrow().missed.inc_by(self.missed);
+        } else if chunk.entries.is_empty() {
+            self.ring.changed().await.ok()?;
+        }
+        self.chunk = chunk.entries.into_iter();
+        yield_now().await;
+        Some(())
+    }
+
+    /// Positions the reader before the last `number` matching flows, or at the start of the flow buffer
+    /// if fewer flows match.
     async fn go_to_last(&mut self, number: u64, end: u64) {
         let mut position = end;
         let mut selected_flows = 0;
@@ -160,7 +173,7 @@ impl FlowReader {
 
         self.position = position;
         if selected_flows == number {
-            // The client wants none of the older flows.
+            // All requested flows are still buffered, so older overwritten flows are not reported as missed.
             self.missed = 0;
         }
     }

@@ -1,4 +1,4 @@
-//! Conditions on the source or the destination of a flow.
+//! Compiles the Hubble filter fields that select flows by their source or destination.
 
 use std::net::IpAddr;
 
@@ -54,17 +54,23 @@ pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidF
 }
 
 impl EndpointFilter<'_> {
+    /// Compiles each non-empty filter field into a condition on the given side of a flow. A flow
+    /// satisfies a condition if it matches any of the field's values.
     fn conditions(&self, side: Side) -> Result<Vec<Condition>, InvalidFilter> {
         let mut conditions: Vec<Condition> = Vec::new();
 
         if let Some(ranges) = parse(self.ips, range)? {
-            let is_in =
-                move |end: &FlowEndpoint| ranges.iter().any(|range| range.contains(end.address));
-            conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&is_in)));
+            let is_in_range = move |endpoint: &FlowEndpoint| {
+                ranges.iter().any(|range| range.contains(endpoint.address))
+            };
+            conditions.push(Box::new(move |flow| {
+                side.of(flow).is_some_and(&is_in_range)
+            }));
         }
 
         if let Some(names) = parse(self.pods, PodPrefix::new)? {
-            let has_name = move |end: &FlowEndpoint| names.iter().any(|name| name.matches(end));
+            let has_name =
+                move |endpoint: &FlowEndpoint| names.iter().any(|name| name.matches(endpoint));
             conditions.push(Box::new(move |flow| side.of(flow).is_some_and(&has_name)));
         }
 
@@ -80,10 +86,10 @@ impl EndpointFilter<'_> {
         }
 
         if let Some(selectors) = parse(self.labels, LabelSelector::parse)? {
-            let is_selected = move |end: &FlowEndpoint| {
+            let is_selected = move |endpoint: &FlowEndpoint| {
                 selectors
                     .iter()
-                    .any(|selector| selector.matches(|| end.labels()))
+                    .any(|selector| selector.matches(|| endpoint.labels()))
             };
             conditions.push(Box::new(move |flow| {
                 side.of(flow).is_some_and(&is_selected)
@@ -91,7 +97,7 @@ impl EndpointFilter<'_> {
         }
 
         if let Some(ports) = parse(self.ports, port)? {
-            let has_port = move |end: &FlowEndpoint| ports.contains(&end.port);
+            let has_port = move |endpoint: &FlowEndpoint| ports.contains(&endpoint.port);
             conditions.push(Box::new(move |flow| {
                 !matches!(flow.protocol, ICMP | ICMP6) && side.of(flow).is_some_and(&has_port)
             }));
@@ -107,16 +113,17 @@ impl EndpointFilter<'_> {
 
         if !self.identities.is_empty() {
             let identities = self.identities.to_vec();
-            let has_identity = move |end: &FlowEndpoint| identities.contains(&end.identity);
+            let has_identity =
+                move |endpoint: &FlowEndpoint| identities.contains(&endpoint.identity);
             conditions.push(Box::new(move |flow| {
                 side.of(flow).is_some_and(&has_identity)
             }));
         }
 
         if let Some(clusters) = parse(self.clusters, cluster_name)? {
-            let is_in = move |name: &str| clusters.iter().any(|cluster| cluster == name);
+            let is_in_cluster = move |name: &str| clusters.iter().any(|cluster| cluster == name);
             conditions.push(Box::new(move |flow| {
-                side.of(flow).and_then(cluster).is_some_and(&is_in)
+                side.of(flow).and_then(cluster).is_some_and(&is_in_cluster)
             }));
         }
 
@@ -131,10 +138,11 @@ impl EndpointFilter<'_> {
                 "use NAME or KIND/NAME",
             ));
         }
+
         if !self.workloads.is_empty() {
             let workloads = self.workloads.to_vec();
-            let has_owner = move |end: &FlowEndpoint| {
-                let owner = pod(end).map(|pod| Owner::of(pod, end));
+            let has_owner = move |endpoint: &FlowEndpoint| {
+                let owner = pod(endpoint).map(|pod| Owner::of(pod, endpoint));
                 owner
                     .is_some_and(|owner| workloads.iter().any(|workload| is_owner(workload, owner)))
             };
@@ -167,7 +175,7 @@ fn parse<T>(
     Ok((!parsed.is_empty()).then_some(parsed))
 }
 
-/// Parses an address or a CIDR, whose address can be any in the range.
+/// Parses an IP address or a CIDR. Host bits in a CIDR, as in `10.1.2.3/8`, are ignored.
 fn range(text: &str) -> Result<IpPrefix, InvalidFilter> {
     fn around<A: Family>(address: A, len: Option<u8>) -> Option<Prefix<A>> {
         Prefix::containing(address, len.unwrap_or(A::MAX_LEN)).ok()
@@ -208,7 +216,7 @@ fn cluster_name(text: &str) -> Result<String, InvalidFilter> {
 
 /// A [`NamePrefix`] with an optional leading cluster name, the way `clusterctl observe` prints pods.
 struct PodPrefix {
-    /// An empty name matches every cluster.
+    /// The cluster that the pod must belong to. An empty string matches every cluster.
     cluster: String,
     name: NamePrefix,
 }
@@ -231,7 +239,8 @@ impl PodPrefix {
     }
 }
 
-/// `<namespace>/<prefix of the name>`. An empty part matches all, and a name without `/` is in the namespace `default`.
+/// A pod or service filter of the form `<namespace>/<name prefix>`. An empty part matches anything.
+/// Without a `/`, the namespace is `default`.
 struct NamePrefix {
     namespace: String,
     prefix: String,
@@ -240,7 +249,7 @@ struct NamePrefix {
 impl NamePrefix {
     fn new(what: &'static str, text: &str) -> Result<Self, InvalidFilter> {
         let (namespace, prefix) = text.split_once('/').unwrap_or(("default", text));
-        // No name has these characters. A port needs a filter of its own.
+        // Reject `/` and `:`, which never occur in pod or service names. Ports have a separate filter.
         if text.is_empty() || prefix.contains(['/', ':']) {
             return Err(InvalidFilter::value(
                 what,

@@ -6,22 +6,23 @@ use prost::decode_length_delimiter;
 
 use super::InvalidFilter;
 
-/// Filters for data that the flows do not have.
+/// The protobuf field numbers and descriptions of Hubble filters on data that the agent does not record.
 const UNSUPPORTED: [(u32, &str); 3] = [
     (28, "trace ID"),
     (34, "translated source address"),
     (39, "IP trace ID"),
 ];
-/// Highest number of a field that is supported, apart from [`EXPERIMENTAL`].
+/// The highest supported protobuf field number in Hubble's `FlowFilter`, apart from [`EXPERIMENTAL`].
 const LAST_FIELD: u32 = 40;
-/// The field whose message has the CEL expressions, and nothing else.
+/// The protobuf field number of Hubble's experimental filters, which only hold CEL expressions.
 const EXPERIMENTAL: u32 = 999;
-/// The fields that contain regular expressions: DNS query, HTTP path and URL.
+/// The protobuf field numbers of the filters that take regular expressions: DNS query, HTTP path and URL.
 const REGEXES: [u32; 3] = [18, 22, 31];
-/// One regular expression counts as this many additional values.
+/// The extra weight of a regular expression when a request's filter values are counted against the limit.
 const VALUES_PER_REGEX: usize = 15;
 
-/// The number of each field that contains a nested message, and the field count of that message.
+/// The `FlowFilter` fields that contain nested protobuf messages, as pairs of the field number and the
+/// nested message's highest known field number.
 const NESTED: [(u32, u32); 7] = [
     (6, 3),
     (23, 9),
@@ -38,7 +39,7 @@ const WIRE_FIXED_64: usize = 1;
 const WIRE_LENGTH_DELIMITED: usize = 2;
 const WIRE_FIXED_32: usize = 5;
 
-/// Returns the number of values in the filter. Each part of a label selector counts as a value.
+/// Validates an encoded flow filter and counts its values. Each term of a label selector is one value.
 ///
 /// # Errors
 /// [`InvalidFilter`] if a field is unknown or unsupported, or the message is malformed.
@@ -73,7 +74,8 @@ pub(super) fn check(filter: &[u8]) -> Result<usize, InvalidFilter> {
     Ok(values)
 }
 
-/// Splits a message into the numbers and contents of its fields. The content of a varint is empty.
+/// Splits a protobuf message into field numbers and raw field contents, which are empty for varints.
+/// Returns `None` if the message is malformed.
 fn fields(mut message: &[u8]) -> Option<Vec<(u32, &[u8])>> {
     let mut fields = Vec::new();
     while !message.is_empty() {

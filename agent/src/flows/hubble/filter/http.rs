@@ -1,10 +1,12 @@
-//! The conditions on flows of HTTP (Cilium `pkg/hubble/filters/http.go`).
+//! Compiles Hubble's filters for HTTP flows, following Cilium's `pkg/hubble/filters/http.go`.
 
-use landbridge_api::hubble::flow::{FlowFilter, Http};
+use landbridge_api::hubble::flow::{FlowFilter, Http, HttpHeader};
 
 use super::super::message::request;
 use super::{Condition, InvalidFilter, regexes};
 
+/// Compiles the HTTP fields of a filter into one condition, which only HTTP flows can satisfy. Each
+/// non-empty field must have a matching value. Returns no condition if all HTTP fields are empty.
 pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidFilter> {
     let statuses = filter
         .http_status_code
@@ -25,26 +27,15 @@ pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidF
     }
 
     let matches = move |http: Http| {
-        let path = http
-            .url
-            .splitn(4, '/')
-            .nth(3)
-            .and_then(|rest| rest.split('?').next())
-            .map(|rest| format!("/{rest}"));
-        any(&statuses, |start| {
-            http.code != 0 && http.code.to_string().starts_with(start)
-        }) && any(&methods, |method| method.eq_ignore_ascii_case(&http.method))
+        let path = url_path(&http.url);
+        any(&statuses, |prefix| has_status_prefix(&http, prefix))
+            && any(&methods, |method| method.eq_ignore_ascii_case(&http.method))
             && any(&paths, |regex| {
                 path.as_ref()
                     .is_some_and(|path| regex.is_match(path.as_bytes()))
             })
             && any(&urls, |regex| regex.is_match(http.url.as_bytes()))
-            && any(&headers, |required_header| {
-                http.headers.iter().any(|header| {
-                    header.key.eq_ignore_ascii_case(&required_header.key)
-                        && header.value == required_header.value
-                })
-            })
+            && any(&headers, |header| has_header(&http, header))
     };
 
     Ok(vec![Box::new(move |flow| {
@@ -54,7 +45,26 @@ pub(super) fn conditions(filter: &FlowFilter) -> Result<Vec<Condition>, InvalidF
     })])
 }
 
-/// Returns whether any value matches. An empty list matches everything.
+/// Extracts `/path` from a URL of the form `http://host/path?query`.
+fn url_path(url: &str) -> Option<String> {
+    let path_and_query = url.splitn(4, '/').nth(3)?;
+    let path = path_and_query.split('?').next()?;
+    Some(format!("/{path}"))
+}
+
+/// Returns whether an HTTP status code starts with `prefix`. Requests have code 0 and never match.
+fn has_status_prefix(http: &Http, prefix: &str) -> bool {
+    http.code != 0 && http.code.to_string().starts_with(prefix)
+}
+
+fn has_header(http: &Http, required_header: &HttpHeader) -> bool {
+    http.headers.iter().any(|header| {
+        header.key.eq_ignore_ascii_case(&required_header.key)
+            && header.value == required_header.value
+    })
+}
+
+/// Returns whether any value of a filter field matches. A field without values matches everything.
 fn any<T>(values: &[T], holds: impl FnMut(&T) -> bool) -> bool {
     values.is_empty() || values.iter().any(holds)
 }

@@ -103,7 +103,7 @@ impl Requirement {
     }
 }
 
-/// Splits at commas outside of parentheses.
+/// Splits a label selector into its requirements, at the commas outside of parentheses.
 fn split(text: &str) -> Vec<&str> {
     let mut depth = 0_i32;
     let is_separator = |c: char| {

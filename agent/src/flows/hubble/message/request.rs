@@ -32,52 +32,58 @@ pub(super) const fn protocol_name(event: &RequestEvent) -> &'static str {
     }
 }
 
-pub(super) fn with_request(mut message: flow::Flow, event: &RequestEvent) -> flow::Flow {
-    let http = http(event);
-    let kafka = kafka(event);
-    let latency = event.response.as_ref().map(|response| response.latency);
-    message.summary = match (&http, &kafka, &event.details) {
-        (Some(http), ..) => http_summary(http, latency),
-        (
-            _,
-            Some(Kafka {
-                api_key,
-                correlation_id,
-                topic,
-                error_code,
-                ..
-            }),
-            _,
-        ) => match latency {
-            Some(_) => format!(
-                "Kafka response {api_key} correlation id {correlation_id} topic '{topic}' return code {error_code}"
-            ),
-            None => {
-                format!("Kafka request {api_key} correlation id {correlation_id} topic '{topic}'")
-            }
-        },
-        (
-            ..,
-            Details::Tls {
-                server_name: Some(name),
-            },
-        ) => format!("TLS for {name}"),
-        (.., Details::Tls { server_name: None }) => "TLS without a server name".to_owned(),
-        (.., Details::Unknown { is_tls: true }) => {
+/// Returns the one-line summary for a proxy event that is neither HTTP nor Kafka, such as a TLS
+/// handshake or a rejected connection.
+fn connection_summary(details: &Details) -> String {
+    match details {
+        Details::Tls {
+            server_name: Some(name),
+        } => format!("TLS for {name}"),
+        Details::Tls { server_name: None } => "TLS without a server name".to_owned(),
+        Details::Unknown { is_tls: true } => {
             "TLS, which hides the requests from the rules of this port".to_owned()
         }
-        (.., Details::Authenticated { client, server }) => {
-            format!("mTLS from {client} to {server}")
-        }
-        (.., Details::Unauthenticated { reason }) => format!("no mTLS: {reason}"),
-        (.., Details::TlsFailed { reason }) => format!("the TLS handshake has failed: {reason}"),
-        (.., Details::Overloaded) => {
+        Details::Authenticated { client, server } => format!("mTLS from {client} to {server}"),
+        Details::Unauthenticated { reason } => format!("no mTLS: {reason}"),
+        Details::TlsFailed { reason } => format!("the TLS handshake has failed: {reason}"),
+        Details::Overloaded => {
             "the client or the server has too many connections through the proxy".to_owned()
         }
         _ => "not the protocol that the rules of this port are for".to_owned(),
+    }
+}
+
+fn kafka_summary(kafka: &Kafka, is_response: bool) -> String {
+    let Kafka {
+        api_key,
+        correlation_id,
+        topic,
+        error_code,
+        ..
+    } = kafka;
+    if is_response {
+        format!(
+            "Kafka response {api_key} correlation id {correlation_id} topic '{topic}' return code {error_code}"
+        )
+    } else {
+        format!("Kafka request {api_key} correlation id {correlation_id} topic '{topic}'")
+    }
+}
+
+/// Adds an L7 request or response from the proxy to a Hubble message. A request also lists the
+/// policies that allowed or denied it.
+pub(super) fn with_request(mut message: flow::Flow, event: &RequestEvent) -> flow::Flow {
+    let http = http(event);
+    let kafka = kafka(event);
+    let is_response = event.response.is_some();
+    let latency = event.response.as_ref().map(|response| response.latency);
+    message.summary = match (&http, &kafka) {
+        (Some(http), _) => http_summary(http, latency),
+        (None, Some(kafka)) => kafka_summary(kafka, is_response),
+        (None, None) => connection_summary(&event.details),
     };
 
-    let kind = if latency.is_some() {
+    let kind = if is_response {
         L7FlowType::Response
     } else {
         L7FlowType::Request
@@ -97,11 +103,15 @@ pub(super) fn with_request(mut message: flow::Flow, event: &RequestEvent) -> flo
         kafka,
     });
 
-    // Only requests name their policies. An event with a latency is a response.
-    if latency.is_some() {
-        return message;
+    if is_response {
+        message
+    } else {
+        with_policy_decision(message, event)
     }
+}
 
+/// Adds the policies, the rule and any header mismatches behind a request's verdict to a Hubble message.
+fn with_policy_decision(mut message: flow::Flow, event: &RequestEvent) -> flow::Flow {
     message.policy_log.extend(event.rule.clone());
     if let Details::Http(details) = &event.details {
         message
@@ -125,6 +135,10 @@ pub(super) fn with_request(mut message: flow::Flow, event: &RequestEvent) -> flo
     )
 }
 
+/// Builds the HTTP part of a Hubble message, or returns `None` if the event is not HTTP.
+///
+/// A response carries its status code, and its gRPC status as the only header. A request has status
+/// code 0 and carries its headers, with a placeholder for each redacted value.
 pub(crate) fn http(event: &RequestEvent) -> Option<Http> {
     let Details::Http(HttpDetails {
         method,
