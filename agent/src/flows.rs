@@ -1,4 +1,5 @@
-//! Flows: the events of the datapath with their names resolved, for Hubble's clients, metrics and `clusterctl`.
+//! Turns datapath events into flows, which add pod, service and policy names. Flows are served to
+//! Hubble clients and `clusterctl`, and are counted in metrics.
 //!
 //! ```text
 //! BPF programs ─► monitor ─► flow ─┬─► recorder ─┬─► metrics
@@ -8,8 +9,8 @@
 //!                                  └─► a ring of its own ────► hubble        `landbridge-agent monitor`
 //! ```
 //!
-//! One task writes the ring and never waits for a client. Each client has a position in the ring and no queue, so
-//! that a slow client misses flows and needs no memory.
+//! One task writes flows to a ring buffer and never waits for a client. Each client keeps a read
+//! position in the buffer instead of a queue, so a slow client misses flows but uses no extra memory.
 
 pub(crate) mod clients;
 pub(crate) mod flow;
@@ -95,7 +96,7 @@ pub(crate) struct HubbleArgs {
 
 /// The flows that the gRPC servers offer to their clients.
 pub(crate) struct Flows {
-    /// The recent flows. The ring stays empty if Hubble is disabled.
+    /// The ring buffer of recent flows. It stays empty if Hubble is disabled.
     pub(crate) recent: watch::Receiver<FlowRing>,
     /// The flows for `landbridge-agent monitor`, which also works without Hubble.
     pub(crate) live: LiveFlows,
@@ -104,7 +105,7 @@ pub(crate) struct Flows {
 /// Adds the task that turns the events of the BPF programs into flows.
 ///
 /// # Errors
-/// If another part has taken the event buffer.
+/// Fails if another agent component has already taken the BPF event buffer.
 pub(crate) fn start(
     node: &mut NodeContext<'_>,
     args: &HubbleArgs,
@@ -121,11 +122,12 @@ pub(crate) fn start(
     );
 
     let buffer_bytes = usize::from(args.hubble_buffer) << 20;
-    let (recorder, recent) = args
-        .is_enabled
-        .then(|| FlowRecorder::new(buffer_bytes, &mut node.metrics))
-        .unzip();
-    let recent = recent.unwrap_or_else(|| watch::Sender::new(FlowRing::new(0)).subscribe());
+    let (recorder, recent) = if args.is_enabled {
+        let (recorder, recent) = FlowRecorder::new(buffer_bytes, &mut node.metrics);
+        (Some(recorder), recent)
+    } else {
+        (None, watch::Sender::new(FlowRing::new(0)).subscribe())
+    };
 
     let has_audit_mode = node.settings.policies.audits_host_firewall();
     let (monitor, live, audited_packets) = Monitor::new(
@@ -138,6 +140,7 @@ pub(crate) fn start(
     node.tasks
         .add_on_own_thread("monitor", async move { monitor.run().await });
 
+    // Report which audit mode is on, and how many packets policies would have dropped.
     if has_audit_mode {
         let audits_pods = node.settings.policies.policy_audit_mode;
         node.report.add(move |report| {

@@ -1,4 +1,4 @@
-//! One event of the datapath with its names resolved.
+//! Defines a flow: a datapath event together with the names of the pods, services and policies involved.
 //!
 //! ```text
 //! events of the BPF programs ─► FlowResolver ─► Flow ─► hubble::message
@@ -46,7 +46,7 @@ const OPENS_TRACKED: u8 = Event::OPENS | Event::TRACKED;
 
 /// An observed packet, service translation, DNS message or L7 request.
 ///
-/// The agent keeps many flows in memory, so they share their names.
+/// The agent keeps many flows in memory, so pod and service names are reference counted.
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub(crate) struct Flow {
     pub(crate) time: SystemTime,
@@ -74,7 +74,8 @@ pub(crate) enum FlowDetails {
     Request(Box<RequestEvent>),
 }
 
-/// All requests that the proxy has seen in about a second. Under load, only some of them have flows.
+/// Counts all L7 requests that the proxy handled in about one second. Under load, only some of these
+/// requests are also reported as flows.
 #[derive(Debug)]
 pub(crate) struct RequestCounts {
     pub(crate) time: SystemTime,
@@ -106,7 +107,8 @@ pub(crate) struct PacketDetails {
     pub(crate) length: u16,
     /// Index of the interface with the program that reported the packet.
     pub(crate) interface: u32,
-    /// The policies that decided about the packet, if they still give the same verdict.
+    /// The policies that allowed or denied the packet. It is only set if the current policies still
+    /// produce the same verdict.
     pub(crate) policy: Option<Arc<PolicyExplanation>>,
 }
 
@@ -250,7 +252,8 @@ fn is_encrypted(event: &Event, names: &FlowNames) -> bool {
             .any(|end| names.encrypted.contains(&(*end).into()))
 }
 
-/// Returns the policy lookup for a packet, or `None` if the event is not a policy decision.
+/// Builds the query that finds the policies behind a packet's verdict. Returns `None` if the event
+/// is not a policy decision.
 fn policy_lookup(event: &Event) -> Option<PolicyLookup> {
     let is_policy_drop =
         event.kind == EventKind::Drop as u8 && is_by_policy(Reason(event.sub_type));
@@ -281,7 +284,7 @@ fn policy_lookup(event: &Event) -> Option<PolicyLookup> {
     })
 }
 
-/// Returns the policies that decided about a packet.
+/// Returns the policies that allowed or denied a packet.
 ///
 /// Returns `None` if the policies disagree with the datapath's verdict. They may have changed since
 /// the event, and a node is always allowed to reach its own pods.
@@ -298,6 +301,39 @@ fn policy_explanation<'a>(
         (_, verdict) => verdict.is_none(),
     };
     is_consistent.then_some(explanation)
+}
+
+impl PacketDetails {
+    /// Decodes the packet-specific fields of a datapath event.
+    fn of_event(event: &Event, kind: EventKind, names: &FlowNames) -> Self {
+        let trace_point = if kind == EventKind::Trace {
+            TracePoint::ALL
+                .into_iter()
+                .find(|point| *point as u8 == event.sub_type)
+        } else {
+            None
+        };
+        let is_icmp = matches!(event.protocol, ICMP | ICMP6);
+        let is_tracked = event.flags & Event::TRACKED != 0;
+
+        Self {
+            kind,
+            trace_point,
+            tcp_flags: if event.protocol == TCP {
+                event.tcp_flags
+            } else {
+                0
+            },
+            // The datapath reports the ICMP type in the destination port field.
+            icmp_type: is_icmp.then_some(u16::from_be_bytes(event.destination_port)),
+            opens: event.flags & OPENS_TRACKED == OPENS_TRACKED,
+            is_reply: is_tracked.then_some(event.flags & Event::REPLY != 0),
+            is_encrypted: is_encrypted(event, names),
+            length: event.len,
+            interface: event.interface,
+            policy: policy_explanation(event, names).cloned(),
+        }
+    }
 }
 
 impl Flow {
@@ -410,6 +446,8 @@ impl Flow {
         let kind = EventKind::ALL
             .into_iter()
             .find(|kind| *kind as u8 == event.kind)?;
+
+        // The subtype is the observation point in a trace event, and the drop reason in other events.
         let is_trace = kind == EventKind::Trace;
         let reason = Reason(event.sub_type);
         let drop_reason = (!is_trace && reason != Reason::FORWARDED).then_some(reason);
@@ -431,6 +469,7 @@ impl Flow {
             event.destination_identity,
         );
         if is_refused_call(event) {
+            // The packet was dropped before service translation, so it may still address a node port.
             destination = destination.with_node_port_name(event.protocol, names);
         }
 
@@ -450,29 +489,14 @@ impl Flow {
             source: Some(endpoint(event.source, source_port, event.source_identity)),
             destination: Some(destination),
             protocol: event.protocol,
-            details: FlowDetails::Packet(PacketDetails {
-                kind,
-                trace_point: TracePoint::ALL
-                    .into_iter()
-                    .find(|point| is_trace && *point as u8 == event.sub_type),
-                tcp_flags: if event.protocol == TCP {
-                    event.tcp_flags
-                } else {
-                    0
-                },
-                icmp_type: is_icmp.then_some(destination_port),
-                opens: event.flags & OPENS_TRACKED == OPENS_TRACKED,
-                is_reply: (event.flags & Event::TRACKED != 0)
-                    .then_some(event.flags & Event::REPLY != 0),
-                is_encrypted: is_encrypted(event, names),
-                length: event.len,
-                interface: event.interface,
-                policy: policy_explanation(event, names).cloned(),
-            }),
+            details: FlowDetails::Packet(PacketDetails::of_event(event, kind, names)),
         })
     }
 
-    /// Creates the flow of a socket event; `owner` is the application's pod or node.
+    /// Creates the flow for the translation of a service address to a backend.
+    ///
+    /// If a packet was translated, the event contains the client address. If a local socket was
+    /// translated, the source of the flow is `owner`, the pod or node that owns the socket.
     fn of_socket(
         event: &SocketEvent,
         owner: Option<SocketOwner>,
@@ -480,8 +504,8 @@ impl Flow {
         clock: EventClock,
     ) -> Self {
         let SocketTranslation {
-            service: address,
-            service_port: port,
+            service,
+            service_port,
             backend,
             backend_port,
         } = event.translation;
@@ -499,20 +523,19 @@ impl Flow {
         // `BeforeForward` is only reported if the service has no backend.
         let has_backend = point != SocketPoint::BeforeForward;
 
-        let packet_client = (!event.client.is_none()).then(|| {
-            let client = endpoint(event.client, event.client_port);
-            // The ipcache has no entries for hosts outside of the mesh.
-            FlowEndpoint {
-                identity: if client.identity == 0 {
-                    identity::WORLD
-                } else {
-                    client.identity
-                },
-                ..client
+        let packet_client = if event.client.is_none() {
+            None
+        } else {
+            let mut client = endpoint(event.client, event.client_port);
+            // Hosts outside the mesh are not in the ipcache, so an unknown client counts as `world`.
+            if client.identity == identity::UNKNOWN {
+                client.identity = identity::WORLD;
             }
-        });
-        let is_pod =
-            |client: &FlowEndpoint| matches!(client.name.as_deref(), Some(AddressName::Pod { .. }));
+            Some(client)
+        };
+        let is_from_socket_or_pod = packet_client
+            .as_ref()
+            .is_none_or(|client| matches!(client.name.as_deref(), Some(AddressName::Pod { .. })));
 
         Self {
             time: clock.time_of(event.time),
@@ -521,7 +544,7 @@ impl Flow {
             } else {
                 Verdict::Dropped
             },
-            direction: if packet_client.as_ref().is_none_or(is_pod) {
+            direction: if is_from_socket_or_pod {
                 Direction::Egress
             } else {
                 Direction::Ingress
@@ -534,7 +557,7 @@ impl Flow {
             protocol: event.protocol,
             details: FlowDetails::Socket(Box::new(SocketDetails {
                 point,
-                service: endpoint(address, port).with_node_port_name(event.protocol, names),
+                service: endpoint(service, service_port).with_node_port_name(event.protocol, names),
                 cookie: event.socket,
                 cgroup_id: event.cgroup,
             })),
@@ -544,7 +567,7 @@ impl Flow {
 
 impl FlowEndpoint {
     fn new(address: IpAddr, port: u16, identity: u32, names: &FlowNames) -> Self {
-        // The identity of a `toFQDNs` selector has no meaning outside this node.
+        // The identity of a `toFQDNs` selector has no meaning outside this node, so report `world`.
         let identity = if identity >= identity::FIRST_NAME {
             identity::WORLD
         } else {

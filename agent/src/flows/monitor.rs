@@ -28,9 +28,10 @@ use crate::flows::flow::{Flow, FlowResolver, Verdict, is_audited};
 use crate::flows::recorder::FlowRecorder;
 use crate::flows::ring::{FLOW_BYTES, FlowRing};
 
-/// How often the ring buffer is read. The programs do not wake the reader for a few events.
+/// How often the BPF ring buffer is polled. Polling is needed because the BPF programs do not wake
+/// the agent for a small number of events.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the programs write events after the agent has crashed.
+/// How long the BPF programs keep writing events without a renewal, for example after an agent crash.
 const LEASE: Duration = Duration::from_secs(5);
 /// How often the agent renews the lease that lets the BPF programs write events.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -59,10 +60,11 @@ pub(crate) struct Monitor {
     /// The maximum number of events per second that the BPF programs may write on each CPU.
     events_per_second: NonZeroU32,
     audited: watch::Sender<u64>,
-    /// The events that the programs write, and when that was last renewed.
+    /// The event types that the BPF programs currently write, and when the agent last renewed its
+    /// subscription. It is `None` while events are disabled.
     enabled: Option<(EnabledEvents, Instant)>,
     lost: LostEvents,
-    /// Whether the last read failed. Only the first failure is logged.
+    /// Whether the last attempt to read datapath events failed. Repeated failures are not logged.
     is_failing: bool,
 }
 
@@ -83,7 +85,8 @@ impl LiveFlows {
         }
     }
 
-    /// Returns a ring that gets all flows until the receiver is dropped. `arrivals` adds traces of arriving packets.
+    /// Subscribes to a buffer that receives all new flows until the receiver is dropped. With `arrivals`,
+    /// the buffer also receives traces of arriving packets.
     pub(crate) fn follow(&self, arrivals: bool) -> watch::Receiver<FlowRing> {
         if arrivals {
             self.with_arrivals.subscribe()
@@ -96,7 +99,8 @@ impl LiveFlows {
         !self.without_arrivals.is_closed() || !self.with_arrivals.is_closed()
     }
 
-    /// Adds flows and the number of lost events to the rings that have a client, and empties the others.
+    /// Appends flows and a count of lost events to each live flow buffer that has a client. Buffers
+    /// without a client are emptied.
     fn publish(&self, flows: &[Arc<Flow>], lost: u64) {
         for (sender, has_arrivals) in [(&self.without_arrivals, false), (&self.with_arrivals, true)]
         {
@@ -120,8 +124,8 @@ impl LiveFlows {
 }
 
 impl Monitor {
-    /// Creates the monitor, its live flows, and the number of packets that audit mode forwarded although policies
-    /// deny them.
+    /// Creates the monitor. Also returns a handle for following live flows, and a counter of the
+    /// packets that policies deny but audit mode forwarded.
     pub(crate) fn new(
         events: Events,
         resolver: FlowResolver,
@@ -146,7 +150,7 @@ impl Monitor {
         (monitor, live, count)
     }
 
-    /// Reads events until the future is dropped.
+    /// Polls the datapath for events and publishes them as flows, until the future is dropped.
     pub(crate) async fn run(mut self) -> ! {
         let mut ticks = interval(READ_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -157,19 +161,22 @@ impl Monitor {
                 Err(error) if !self.is_failing => {
                     warn!(
                         error = chain(error),
-                        "events of the datapath not read, retrying"
+                        "cannot read datapath events, retrying"
                     );
                 }
-                Ok(()) if self.is_failing => info!("events of the datapath read again"),
+                Ok(()) if self.is_failing => info!("datapath events can be read again"),
                 _ => {}
             }
             self.is_failing = read.is_err();
         }
     }
 
+    /// Drains the BPF event buffer in batches. Publishes the events and the proxy's traffic as flows
+    /// if anyone needs flows, and counts the traffic that only audit mode let through.
     async fn read_events(&mut self) -> Result<(), MapError> {
         self.enable_events()?;
         if self.enabled.is_none() {
+            // Publishing nothing frees the flow buffers of clients that have disconnected.
             self.live.publish(&[], 0);
             return Ok(());
         }
@@ -179,9 +186,8 @@ impl Monitor {
             let events: Vec<DatapathEvent> = std::iter::from_fn(|| self.events.read())
                 .take(BATCH_LEN)
                 .collect();
-            let is_last = events.len() < BATCH_LEN;
-            let is_audited = |event: &&DatapathEvent| matches!(event, DatapathEvent::Packet(event) if is_audited(event));
-            let mut audited = events.iter().filter(is_audited).count();
+            let is_drained = events.len() < BATCH_LEN;
+            let mut audited = count_audited_packets(&events);
 
             if self.needs_flows() {
                 // The proxy is asked after reading the BPF events, so that the DNS responses that
@@ -194,33 +200,40 @@ impl Monitor {
                     recorder.record_requests(counts);
                 }
 
-                let mut flows = proxy_flows.flows;
-                audited += flows
+                audited += proxy_flows
+                    .flows
                     .iter()
                     .filter(|flow| flow.verdict == Verdict::Audit)
                     .count();
-                let has_proxy_flows = !flows.is_empty();
-                if !events.is_empty() {
-                    flows.extend(self.resolver.resolve(&events).await);
-                }
-                if has_proxy_flows {
-                    flows.sort_by_key(|flow| flow.time);
-                }
-                if !flows.is_empty() {
-                    self.publish(flows.into_iter().map(Arc::new).collect());
-                }
+                self.publish_batch(&events, proxy_flows.flows).await;
             }
 
             if audited > 0 {
                 self.audited
                     .send_modify(|count| *count += u64::try_from(audited).unwrap_or_default());
             }
-            if is_last {
+            if is_drained {
                 break;
             }
         }
 
         self.report_lost_events(lost_in_proxy)
+    }
+
+    /// Converts BPF events to flows, merges them with the proxy's flows by time, and publishes all.
+    async fn publish_batch(&mut self, events: &[DatapathEvent], proxy_flows: Vec<Flow>) {
+        let has_proxy_flows = !proxy_flows.is_empty();
+        let mut flows = proxy_flows;
+        if !events.is_empty() {
+            flows.extend(self.resolver.resolve(events).await);
+        }
+
+        if has_proxy_flows {
+            flows.sort_by_key(|flow| flow.time);
+        }
+        if !flows.is_empty() {
+            self.publish(flows.into_iter().map(Arc::new).collect());
+        }
     }
 
     /// Reports the events that the BPF programs and the proxy have lost since the last call.
@@ -249,7 +262,8 @@ impl Monitor {
         self.recorder.is_some() || self.live.is_followed()
     }
 
-    /// Makes the programs write only the events that are needed, and renews the lease.
+    /// Tells the BPF programs which event types to write. The subscription expires after `LEASE`, so
+    /// it is renewed periodically even if it has not changed.
     fn enable_events(&mut self) -> Result<(), MapError> {
         let kinds: &[EventKind] = match (self.needs_flows(), self.policy_audit_mode) {
             (true, _) => &EventKind::ALL,
@@ -264,7 +278,7 @@ impl Monitor {
         match &self.enabled {
             None if needed.kinds.is_empty() => return Ok(()),
             None => {
-                // Skip what the last client left in the ring buffer.
+                // Events are being turned on, so discard stale events from an earlier subscription.
                 while self.events.read().is_some() {}
                 self.lost = self.events.lost()?;
             }
@@ -303,6 +317,14 @@ impl Monitor {
             );
         }
     }
+}
+
+/// Counts the packets that policies deny but audit mode forwarded.
+fn count_audited_packets(events: &[DatapathEvent]) -> usize {
+    events
+        .iter()
+        .filter(|event| matches!(event, DatapathEvent::Packet(packet) if is_audited(packet)))
+        .count()
 }
 
 #[cfg(test)]

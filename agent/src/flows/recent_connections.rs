@@ -23,7 +23,8 @@ pub(crate) struct SimilarConnections {
     pub(crate) client_ports: BTreeSet<u16>,
 }
 
-/// Returns the connections, the latest ones if there are too many, and the time of the oldest flow that was read.
+/// Collects the distinct connections in the flow buffer, scanning from the newest flow backwards
+/// until `MAX_CONNECTIONS` are found. Also returns the time of the oldest flow that was scanned.
 pub(crate) async fn recent_connections(
     ring: &watch::Receiver<FlowRing>,
 ) -> (
@@ -67,35 +68,47 @@ pub(crate) async fn recent_connections(
     }
 }
 
-/// Returns the connection with its client and server; `None` if the flow does not show it as policies see it.
-fn connection_of(flow: &Flow) -> Option<(SeenConnection, &FlowEndpoint, &FlowEndpoint)> {
+/// Returns the client and the server of a flow, or `None` if the flow does not represent a
+/// connection or request that policies would evaluate.
+fn client_and_server(flow: &Flow) -> Option<(&FlowEndpoint, &FlowEndpoint)> {
     let source = flow.source.as_ref()?;
     let destination = flow.destination.as_ref()?;
-    let (client, server, port, query) = match &flow.details {
-        FlowDetails::Dns(event) if event.answer.is_none() => {
-            (source, destination, None, Some(event.question.name.clone()))
-        }
-        FlowDetails::Request(event) if event.response.is_none() => {
-            (source, destination, None, None)
-        }
+    match &flow.details {
+        FlowDetails::Dns(event) if event.answer.is_none() => Some((source, destination)),
+        FlowDetails::Request(event) if event.response.is_none() => Some((source, destination)),
         FlowDetails::Packet(packet) => match (packet.kind, packet.is_reply) {
             (EventKind::PolicyVerdict, _) | (EventKind::Trace, Some(false)) => {
-                (source, destination, packet.icmp_type, None)
+                Some((source, destination))
             }
-            // If the server speaks first, only its packets are traced.
+            // Replies count too, because only the server's packets are traced if the server sends first.
             (EventKind::Trace, Some(true)) if packet.icmp_type.is_none() => {
-                (destination, source, None, None)
+                Some((destination, source))
             }
-            _ => return None,
+            _ => None,
         },
-        FlowDetails::Dns(_) | FlowDetails::Request(_) | FlowDetails::Socket(_) => return None,
-    };
+        FlowDetails::Dns(_) | FlowDetails::Request(_) | FlowDetails::Socket(_) => None,
+    }
+}
 
+/// Describes a flow's connection in the terms that policies match on, and returns it with its client
+/// and server. Returns `None` for flows that policies do not evaluate, such as traffic that is still
+/// addressed to a service.
+fn connection_of(flow: &Flow) -> Option<(SeenConnection, &FlowEndpoint, &FlowEndpoint)> {
+    let (client, server) = client_and_server(flow)?;
+    let icmp_type = match &flow.details {
+        FlowDetails::Packet(packet) => packet.icmp_type,
+        _ => None,
+    };
+    let query = match &flow.details {
+        FlowDetails::Dns(event) => Some(event.question.name.clone()),
+        _ => None,
+    };
     let server_name = match server.name.as_deref() {
         Some(AddressName::Service(_)) => return None,
         Some(AddressName::Host(name)) => Some(name.clone()),
         _ => None,
     };
+
     let seen = SeenConnection {
         client: SeenEndpoint {
             address: client.address,
@@ -106,7 +119,7 @@ fn connection_of(flow: &Flow) -> Option<(SeenConnection, &FlowEndpoint, &FlowEnd
             identity: server.identity,
         },
         protocol: flow.protocol,
-        port: port.unwrap_or(server.port),
+        port: icmp_type.unwrap_or(server.port),
         server_name,
         query,
         request: request_of(flow),

@@ -14,7 +14,8 @@ use crate::flows::flow::{Flow, FlowDetails, FlowEndpoint, Verdict};
 /// How far back in time the recent flows are searched for dropped packets.
 const PERIOD: Duration = Duration::from_mins(5);
 
-/// Returns the packets like `packet` that this node has dropped recently; `None` if there are none.
+/// Counts the packets dropped within `PERIOD` that have the addresses, protocol and destination port
+/// of `packet`, and reports the time and reason of the latest drop. Returns `None` if there were none.
 pub(crate) async fn recent_drops(
     ring: &watch::Receiver<FlowRing>,
     packet: &FirstPacket,
@@ -23,6 +24,8 @@ pub(crate) async fn recent_drops(
     let since = now.checked_sub(PERIOD)?;
     let mut packets = 0;
     let mut latest_drop = None;
+
+    // Scan the flow buffer backwards in chunks, so that its writer is never blocked for long.
     let mut end = ring.borrow().end();
     'search: loop {
         let chunk = ring
@@ -38,7 +41,8 @@ pub(crate) async fn recent_drops(
             if flow.time < since {
                 break 'search;
             }
-            // A request denied by the proxy has no drop reason and says nothing about its connection.
+            // Skip requests that the proxy denied. They have no drop reason, and do not mean that
+            // the connection was blocked.
             if let Some(reason) = flow.drop_reason
                 && is_drop_of(flow, packet)
             {

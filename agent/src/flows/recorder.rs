@@ -1,4 +1,4 @@
-//! Keeps the flows that the monitor reads, and counts them with the metrics of Hubble.
+//! Stores recent flows in the flow buffer, and counts them in Hubble's Prometheus metrics.
 //!
 //! Names and labels are those of Cilium (`pkg/hubble/metrics`), so that existing dashboards work.
 
@@ -37,7 +37,7 @@ const DNS_TYPES: [&str; 12] = [
 /// The largest value of the label `ips_returned`. Larger DNS responses are counted with this value.
 const MAX_ADDRESSES: usize = 16;
 
-/// Name and value of each label.
+/// The labels of a metric, as pairs of name and value.
 type Labels<const N: usize> = [(&'static str, String); N];
 
 pub(crate) struct FlowRecorder {
@@ -61,7 +61,8 @@ struct Counters {
 }
 
 impl FlowRecorder {
-    /// Creates a recorder with a buffer of this size, and a reader of the buffer.
+    /// Creates a flow recorder with a buffer of `buffer_bytes`, and registers the Hubble metrics. Also
+    /// returns a handle for reading the buffer.
     pub(crate) fn new(
         buffer_bytes: usize,
         registry: &mut Registry,
@@ -108,28 +109,16 @@ impl FlowRecorder {
             .send_modify(|ring| ring.push_lost(count, SystemTime::now()));
     }
 
+    /// Updates all Hubble metrics that apply to a flow.
     fn count(&mut self, flow: &Flow) {
-        let Counters {
-            flows,
-            drops,
-            tcp_flags: flags,
-            ports,
-            icmp,
-            ..
-        } = &self.counters;
-        let protocol = || {
-            layer7_name(flow)
-                .unwrap_or_else(|| protocol_name(flow.protocol))
-                .to_owned()
-        };
-
+        let Counters { flows, drops, .. } = &self.counters;
         if let Some(event) = dns(flow) {
             self.counters.count_dns(event);
         }
 
         let (kind, sub_type) = type_name(flow);
         let labels = [
-            ("protocol", protocol()),
+            ("protocol", protocol_label(flow)),
             ("type", kind.to_owned()),
             ("subtype", sub_type.to_owned()),
             ("verdict", verdict(flow).as_str_name().to_owned()),
@@ -141,12 +130,25 @@ impl FlowRecorder {
             drops
                 .get_or_create(&[
                     ("reason", reason.as_str_name().to_owned()),
-                    ("protocol", protocol()),
+                    ("protocol", protocol_label(flow)),
                 ])
                 .inc();
         }
 
+        self.count_packet(flow);
+    }
+
+    /// Updates the ICMP, TCP flag and port metrics if the flow is a packet. TCP flags and ports are
+    /// only counted for forwarded packets, and ports only in the client-to-server direction.
+    fn count_packet(&mut self, flow: &Flow) {
         let Some(packet) = packet(flow) else { return };
+        let Counters {
+            tcp_flags: flags,
+            ports,
+            icmp,
+            ..
+        } = &self.counters;
+
         let family = || ("family", ip_version(flow).as_str_name().to_owned());
         if let Some(icmp_type) = packet.icmp_type {
             let name = if flow.protocol == ICMP6 {
@@ -178,10 +180,17 @@ impl FlowRecorder {
         if is_reply(flow) == Some(false) {
             let port = port_label(&mut self.ports, flow, packet.tcp_flags);
             ports
-                .get_or_create(&[("protocol", protocol()), ("port", port)])
+                .get_or_create(&[("protocol", protocol_label(flow)), ("port", port)])
                 .inc();
         }
     }
+}
+
+/// Returns the `protocol` metric label of a flow: its L7 protocol if it has one, or else its L4 protocol.
+fn protocol_label(flow: &Flow) -> String {
+    layer7_name(flow)
+        .unwrap_or_else(|| protocol_name(flow.protocol))
+        .to_owned()
 }
 
 /// Returns the metric label for the destination port of a packet. A new server port is added to
@@ -195,7 +204,8 @@ fn port_label(known_ports: &mut BTreeSet<(u8, u16)>, flow: &Flow, tcp_flag_bits:
         return port.to_string();
     }
 
-    // A packet from the middle of an untracked connection may be addressed to the client's port.
+    // A port in the ephemeral range only counts as a server port on a SYN, because a packet from the
+    // middle of an untracked connection may be addressed to the client's port.
     let flags = tcp_flags(tcp_flag_bits);
     let is_server_port = port < FIRST_CLIENT_PORT || flags.syn && !flags.ack;
     if is_server_port && known_ports.len() < MAX_PORTS {
@@ -207,6 +217,7 @@ fn port_label(known_ports: &mut BTreeSet<(u8, u16)>, flow: &Flow, tcp_flag_bits:
 }
 
 impl Counters {
+    /// Counts a DNS query or response, and each record type in a response.
     fn count_dns(
         &self,
         DnsEvent {
@@ -216,14 +227,14 @@ impl Counters {
             ..
         }: &DnsEvent,
     ) {
-        // The labels are bounded. Otherwise a pod and its DNS server could create a time series for
-        // every record type and every number of addresses.
-        let name = |number: u16| match Question::type_name(number) {
+        // Limit the possible metric label values. Otherwise a pod and its DNS server could create a
+        // time series for every record type and every number of addresses.
+        let record_type_name = |number: u16| match Question::type_name(number) {
             name if DNS_TYPES.contains(&name.as_str()) => name,
             _ => "other".to_owned(),
         };
 
-        let query_type_label = ("qtypes", name(question.record_type));
+        let query_type_label = ("qtypes", record_type_name(question.record_type));
         let (family, code, addresses) = match answer {
             Some(answer) => (
                 &self.dns_responses,
@@ -245,11 +256,15 @@ impl Counters {
 
         for record_type in answer.iter().flat_map(|answer| &answer.record_types) {
             self.dns_types
-                .get_or_create(&[("type", name(*record_type)), query_type_label.clone()])
+                .get_or_create(&[
+                    ("type", record_type_name(*record_type)),
+                    query_type_label.clone(),
+                ])
                 .inc();
         }
     }
 
+    /// Registers the flow counters under the metric names that Cilium's Hubble uses.
     fn register(&self, registry: &mut Registry) {
         registry.register(
             "hubble_flows_processed",
@@ -285,7 +300,9 @@ impl Counters {
             "Number of lost events",
             self.lost.clone(),
         );
-        // A counter that appears with its first loss shows no increase to `rate()`.
+
+        // Export the lost events counter at zero from the start. If the series only appeared with the
+        // first loss, Prometheus's `rate()` would show no increase.
         drop(self.lost.get_or_create(&lost_source()));
     }
 }
@@ -295,7 +312,7 @@ fn lost_source() -> Labels<1> {
     [("source", "perf_event_ring_buffer".to_owned())]
 }
 
-/// Returns the type and the subtype in Hubble's metrics.
+/// Returns the `type` and `subtype` labels of a flow in Hubble's metrics.
 fn type_name(flow: &Flow) -> (&'static str, &'static str) {
     let Some(kind) = flow.kind() else {
         return ("L7", layer7_name(flow).unwrap_or_default());

@@ -15,13 +15,15 @@ use std::time::{Duration, SystemTime};
 use landbridge_agent_mesh::AddressName;
 use landbridge_daemon::metrics::metrics::counter::Counter;
 use landbridge_kvstore_schema::{ClusterName, ObjectName};
-use landbridge_proxy_contract::events::Details;
+use landbridge_proxy_contract::dns::DnsEvent;
+use landbridge_proxy_contract::events::{Details, RequestEvent};
 
 use crate::flows::flow::{Flow, FlowDetails, RequestCounts, SocketDetails};
 
 /// The bytes that a flow needs besides [`Flow`]: reference counts, ring entry and allocator header.
 const OVERHEAD: usize = 40;
-/// Memory of the flow of a packet, in bytes. Names are not counted: flows share them.
+/// The memory that one packet flow uses, in bytes. Pod and service names are shared between flows
+/// and are not included.
 pub(crate) const FLOW_BYTES: usize = size_of::<Flow>() + OVERHEAD;
 
 const MINUTE: Duration = Duration::from_mins(1);
@@ -30,10 +32,11 @@ const MAX_MINUTES: usize = 24 * 60;
 /// How long a namespace is listed after its last flow, as in Hubble.
 const NAMESPACE_LIFETIME: Duration = Duration::from_hours(1);
 
-/// The maximum number of entries per read. The monitor cannot write to the ring during a read.
+/// The maximum number of entries that one read of the flow buffer returns. Reads are kept short,
+/// because they block new flows from being written.
 pub(crate) const CHUNK_LEN: usize = 256;
 
-/// An entry of the ring.
+/// An entry in the flow buffer: a flow, a notice about lost events, or L7 request counts.
 #[derive(Clone, Debug)]
 pub(crate) enum Entry {
     Flow(Arc<Flow>),
@@ -62,7 +65,7 @@ pub(crate) struct FlowRing {
     overwritten: BTreeMap<u64, u64>,
     /// Time of the last flow by cluster and namespace.
     namespaces: BTreeMap<ClusterName, BTreeMap<ObjectName, SystemTime>>,
-    /// Flows that were overwritten before a client got them, for all clients together.
+    /// Counts the flows that were overwritten before a client could read them, summed over all clients.
     pub(crate) missed: Counter,
 }
 
@@ -134,7 +137,7 @@ impl FlowRing {
         self.namespaces.clear();
     }
 
-    /// Returns up to [`CHUNK_LEN`] entries from the start of `positions`.
+    /// Returns up to [`CHUNK_LEN`] flow buffer entries from the start of a range of sequence numbers.
     pub(crate) fn read(&self, positions: Range<u64>) -> Chunk {
         let end = positions.end.min(self.end());
         let begin = positions.start.max(self.first).min(end);
@@ -181,12 +184,12 @@ impl FlowRing {
             .sum()
     }
 
-    /// Number of flows in the ring.
+    /// Returns the number of entries in the flow buffer.
     pub(crate) fn len(&self) -> u64 {
         self.entries.len() as u64
     }
 
-    /// Number of flows that fit into the ring.
+    /// Returns how many packet flows fit into the flow buffer.
     pub(crate) const fn capacity(&self) -> u64 {
         (self.max_bytes / FLOW_BYTES) as u64
     }
@@ -196,10 +199,12 @@ impl FlowRing {
         self.seen
     }
 
-    /// Returns the average number of flows per second during the last minute, or the part of it that the ring has.
+    /// Returns the average number of flows per second over the last minute, or over a shorter period if
+    /// the buffer no longer holds a full minute of flows.
     pub(crate) fn rate(&self, now: SystemTime) -> f64 {
         let begin = now.checked_sub(MINUTE).unwrap_or(SystemTime::UNIX_EPOCH);
-        // The entries are nearly sorted by time, and a linear scan would block the monitor.
+        // Use a binary search although flows are only nearly sorted by time, because a linear scan
+        // would block the buffer's writer.
         let older = self.entries.partition_point(|entry| entry.time() < begin);
         let begin = match self.entries.front() {
             Some(oldest) if older == 0 && self.first > 0 => oldest.time(),
@@ -287,49 +292,14 @@ fn minute(time: SystemTime) -> u64 {
         / MINUTE.as_secs()
 }
 
-/// Estimates the memory that an entry uses, in bytes.
+/// Estimates the memory that a flow buffer entry uses, in bytes.
 fn size(entry: &Entry) -> usize {
     match entry {
         Entry::Flow(flow) => match &flow.details {
             FlowDetails::Packet(_) => FLOW_BYTES,
             FlowDetails::Socket(_) => FLOW_BYTES + size_of::<SocketDetails>(),
-            FlowDetails::Dns(event) => {
-                let records = event.answer.iter().flat_map(|answer| {
-                    answer
-                        .aliases
-                        .iter()
-                        .map(|alias| OVERHEAD + alias.len())
-                        .chain([size_of_val(&answer.addresses[..])])
-                });
-                FLOW_BYTES
-                    + size_of_val(&**event)
-                    + OVERHEAD
-                    + event.question.name.len()
-                    + records.sum::<usize>()
-            }
-            FlowDetails::Request(event) => {
-                let texts = match &event.details {
-                    Details::Http(http) => {
-                        let headers = http.headers.iter().map(|(name, value)| {
-                            2 * OVERHEAD + name.len() + value.as_ref().map_or(0, String::len)
-                        });
-                        http.method.len()
-                            + http.host.len()
-                            + http.target.len()
-                            + headers.sum::<usize>()
-                    }
-                    Details::Authenticated { client, server } => client.len() + server.len(),
-                    Details::Unauthenticated { reason } | Details::TlsFailed { reason } => {
-                        reason.len()
-                    }
-                    _ => 0,
-                };
-                FLOW_BYTES
-                    + size_of_val(&**event)
-                    + 6 * OVERHEAD
-                    + texts
-                    + event.rule.as_ref().map_or(0, String::len)
-            }
+            FlowDetails::Dns(event) => FLOW_BYTES + dns_event_size(event),
+            FlowDetails::Request(event) => FLOW_BYTES + request_event_size(event),
         },
         Entry::Requests(requests) => {
             FLOW_BYTES
@@ -343,6 +313,34 @@ fn size(entry: &Entry) -> usize {
         }
         Entry::Lost(_) => FLOW_BYTES,
     }
+}
+
+/// Estimates the memory that a DNS event uses, in bytes, including its names and addresses.
+fn dns_event_size(event: &DnsEvent) -> usize {
+    let mut bytes = size_of_val(event) + OVERHEAD + event.question.name.len();
+    if let Some(answer) = &event.answer {
+        bytes += size_of_val(&answer.addresses[..]);
+        for alias in &answer.aliases {
+            bytes += OVERHEAD + alias.len();
+        }
+    }
+    bytes
+}
+
+/// Estimates the memory that an L7 request event uses, in bytes, including its strings.
+fn request_event_size(event: &RequestEvent) -> usize {
+    let text_bytes = match &event.details {
+        Details::Http(http) => {
+            let headers = http.headers.iter().map(|(name, value)| {
+                2 * OVERHEAD + name.len() + value.as_ref().map_or(0, String::len)
+            });
+            http.method.len() + http.host.len() + http.target.len() + headers.sum::<usize>()
+        }
+        Details::Authenticated { client, server } => client.len() + server.len(),
+        Details::Unauthenticated { reason } | Details::TlsFailed { reason } => reason.len(),
+        _ => 0,
+    };
+    size_of_val(event) + 6 * OVERHEAD + text_bytes + event.rule.as_ref().map_or(0, String::len)
 }
 
 #[cfg(test)]

@@ -4,7 +4,8 @@
 //! ring ─► TrafficReader ─► TrafficCounter ─► one response for each interval ─► all clients
 //! ```
 //!
-//! - Without clients, nothing is counted. When the first client comes, the ring has the flows of the last intervals.
+//! - Nothing is counted without clients. When the first client connects, recent intervals are
+//!   computed from the flows that are still buffered.
 //! - Intervals begin at multiples of [`INTERVAL`] on all nodes, so that an apiserver can add them up.
 
 mod counter;
@@ -32,24 +33,24 @@ use super::clients::ClientLimit;
 use super::ring::{CHUNK_LEN, Entry, FlowRing};
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// How often the ring is read. Flows have to be counted before they are overwritten.
+/// How often the flow buffer is read. Flows have to be counted before they are overwritten.
 const READ_INTERVAL: Duration = Duration::from_millis(200);
-/// The longest expected delay between the timestamp of a flow and its arrival in the ring.
+/// The longest expected delay between the timestamp of a flow and its arrival in the flow buffer.
 const DELAY: Duration = Duration::from_millis(250);
 /// The longest period of past traffic statistics that a client can request.
 const MAX_HISTORY: Duration = Duration::from_mins(1);
-/// [`MAX_HISTORY`] as a number of intervals.
+/// The number of past reporting intervals whose traffic statistics are kept, to cover [`MAX_HISTORY`].
 const MAX_INTERVALS: usize = 30;
-/// How long counting continues after the last client has left, because some clients poll.
+/// How long traffic is still counted after the last client disconnects, because some clients poll.
 const IDLE_TIME: Duration = Duration::from_secs(10);
 /// The number of responses that are buffered for a slow client.
 const QUEUE_LEN: usize = 8;
-/// The number of clients that can queue for their first response.
+/// The number of new clients that can wait in line to subscribe to the traffic statistics.
 const WAITING_LEN: usize = 8;
 
 /// A client that subscribes to the traffic statistics between workloads.
 struct Subscriber {
-    /// The time span that the first response covers.
+    /// How much past traffic the client's first response should cover.
     history: Duration,
     reply: oneshot::Sender<Subscription>,
 }
@@ -62,14 +63,14 @@ struct Subscription {
 /// Returns the current IP ranges of the node's pods.
 type LocalPods = Box<dyn Fn() -> Vec<IpPrefix> + Send + Sync>;
 
-/// Counts the flows in the ring while there are clients.
+/// Computes traffic statistics from the flow buffer while any client is subscribed.
 pub(crate) struct TrafficReader {
     ring: watch::Receiver<FlowRing>,
     cluster: ClusterName,
     pods: LocalPods,
     subscribers: mpsc::Receiver<Subscriber>,
     responses: broadcast::Sender<Arc<WatchResponse>>,
-    /// The interval that is being counted, or `None` while there are no clients.
+    /// The traffic counters of the current reporting interval, or `None` while there are no clients.
     current: Option<CurrentInterval>,
 }
 
@@ -78,11 +79,12 @@ struct CurrentInterval {
     position: u64,
     end: SystemTime,
     counter: TrafficCounter,
-    /// The end time and response of recent intervals. Intervals before the first flow are omitted.
+    /// The end time and traffic statistics of each recent reporting interval. Intervals before the first
+    /// flow are omitted.
     past: VecDeque<(SystemTime, Arc<WatchResponse>)>,
     /// The time since which every flow was counted before it was overwritten.
     complete_since: SystemTime,
-    /// When there was last a client.
+    /// The last time at which any client was subscribed to the traffic statistics.
     used_at: Instant,
 }
 
@@ -161,9 +163,10 @@ impl TrafficReader {
         }
     }
 
-    /// Counts the flows that are in the ring already.
+    /// Starts counting traffic, beginning with up to `MAX_HISTORY` of flows that are already buffered.
     async fn start(&mut self, now: SystemTime) {
-        // An interval that has just ended is not complete yet, so the history ends before it.
+        // Flows reach the buffer with a delay, so an interval that has just ended is still incomplete.
+        // Go back by that delay as well, to cover the full history with complete intervals.
         let begin = start_of_interval(
             now.checked_sub(MAX_HISTORY + DELAY)
                 .unwrap_or(SystemTime::UNIX_EPOCH),
@@ -193,7 +196,7 @@ impl TrafficReader {
         self.read(now).await;
     }
 
-    /// Counts new flows, and sends a response at the end of each interval.
+    /// Counts new flows, and sends traffic statistics to clients at the end of each reporting interval.
     async fn read(&mut self, now: SystemTime) {
         let Some(current) = &mut self.current else {
             return;
@@ -216,14 +219,15 @@ impl TrafficReader {
 
         current.finish_before(now.checked_sub(DELAY).unwrap_or(now), &self.responses);
         if current.end > now + 2 * INTERVAL {
-            // The clock was set back.
+            // The system clock was set back, so realign the reporting interval with the new time.
             current.end = start_of_interval(now) + INTERVAL;
         }
     }
 }
 
 impl CurrentInterval {
-    /// If the interval has ended at `time`, sends its response and begins the next one.
+    /// If the current reporting interval has ended by `time`, broadcasts its traffic statistics and starts
+    /// a new interval.
     fn finish_before(
         &mut self,
         time: SystemTime,
@@ -242,7 +246,8 @@ impl CurrentInterval {
         drop(responses.send(response));
     }
 
-    /// Sums up the traffic of the `duration` before the current interval, at least one interval.
+    /// Sums the traffic statistics of the completed reporting intervals within the last `duration`. At
+    /// least one interval is covered.
     fn history(&self, duration: Duration) -> Arc<WatchResponse> {
         let now = self.end.checked_sub(INTERVAL).unwrap_or(self.end);
         let duration = duration.clamp(INTERVAL, MAX_HISTORY);
@@ -268,7 +273,8 @@ impl CurrentInterval {
 }
 
 impl TrafficSubscribers {
-    /// Returns the traffic of each interval from the last full one. `None` if the agent is stopping.
+    /// Subscribes to traffic statistics: a summary of the last `history`, followed by one response per
+    /// reporting interval. Returns `None` if the agent is stopping.
     async fn subscribe(&self, history: Duration) -> Option<Subscription> {
         let (reply, subscription) = oneshot::channel();
         self.0.send(Subscriber { history, reply }).await.ok()?;
@@ -280,6 +286,8 @@ impl TrafficSubscribers {
 impl Traffic for TrafficService {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;
 
+    /// Streams traffic statistics to a client, optionally for a single service. The first response
+    /// covers the requested history, and each later response covers one reporting interval.
     async fn watch(
         &self,
         request: Request<WatchRequest>,
@@ -301,9 +309,10 @@ impl Traffic for TrafficService {
         let Subscription { first, next } =
             subscription.ok_or_else(|| Status::unavailable("the agent is stopping"))?;
 
-        // A client that is too slow misses whole intervals.
+        // Lag errors are ignored, so a slow client skips reporting intervals but stays connected.
         let next = BroadcastStream::new(next).filter_map(|response| ready(response.ok()));
         let responses = stream::iter([first]).chain(next).map(move |response| {
+            // The stream owns the permit, so the client counts toward the limit until the stream ends.
             let _client_permit = &client;
             Ok(filter_by_service(&service, &response))
         });
@@ -313,7 +322,7 @@ impl Traffic for TrafficService {
     }
 }
 
-/// Returns a copy of the response with only the edges of `service`, or all edges if it is empty.
+/// Copies traffic statistics, keeping only the traffic to `service`. An empty name keeps all traffic.
 fn filter_by_service(service: &str, response: &WatchResponse) -> WatchResponse {
     if service.is_empty() {
         return response.clone();

@@ -13,7 +13,7 @@ const NAME_LABELS: [&str; 3] = ["app.kubernetes.io/name", "k8s-app", "app"];
 const GENERATED: &str = "bcdfghjklmnpqrstvwxz2456789";
 /// Length of the random part in the name of a pod.
 const RANDOM_LEN: usize = 5;
-/// Lengths of the hash in the name of a `ReplicaSet`.
+/// The possible lengths of the pod template hash in the name of a `ReplicaSet`.
 const HASH_LENS: std::ops::RangeInclusive<usize> = 6..=10;
 
 /// The workload of a pod. Agents do not know pod owners, so they infer it from names and labels.
@@ -29,8 +29,8 @@ pub(crate) fn is_pod(endpoint: &FlowEndpoint) -> bool {
     !is_outside(endpoint) && matches!(endpoint.name.as_deref(), Some(AddressName::Pod { .. }))
 }
 
-/// Returns whether the endpoint is outside the mesh. An external packet may carry the address of
-/// the node that forwarded it.
+/// Returns whether a flow endpoint is outside the mesh. The identity takes precedence over the
+/// address, because an external packet may carry the address of the node that forwarded it.
 pub(crate) fn is_outside(endpoint: &FlowEndpoint) -> bool {
     endpoint.identity == identity::WORLD
         || endpoint
@@ -108,7 +108,8 @@ impl<'a> Owner<'a> {
     }
 }
 
-/// Returns the Deployment, `DaemonSet` or Job of a pod.
+/// Infers a pod's Deployment, `DaemonSet` or Job by removing the generated suffixes from the pod name.
+/// Returns `None` if the name has no such suffix.
 fn without_random_part(name: &str) -> Option<Owner<'_>> {
     let is_generated = |part: &str| part.chars().all(|char| GENERATED.contains(char));
     let (owner, random) = name.rsplit_once('-')?;

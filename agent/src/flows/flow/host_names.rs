@@ -9,8 +9,8 @@ use landbridge_proxy_contract::dns::DnsEvent;
 
 use super::{Flow, FlowDetails, FlowEndpoint};
 
-/// The number of addresses per cache generation. An address is forgotten if no flow uses it for two
-/// generations.
+/// The capacity of each of the two maps in the DNS name cache. When the recent map is full, it
+/// replaces the older map, which evicts the addresses that no flow has used in the meantime.
 const GENERATION_LEN: usize = 8192;
 
 /// DNS names by pod IP and external IP. A pod's lookups therefore only affect its own flows.

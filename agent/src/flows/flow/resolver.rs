@@ -22,7 +22,7 @@ use crate::datapath::view::{EndpointStatus, NameQuery, Names, NodeView};
 /// The timeout for fetching the proxy's events. BPF events are not processed during that time.
 const PROXY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What the proxy has reported since it was last asked.
+/// The DNS and L7 traffic that the proxy has observed since the agent last polled it.
 pub(crate) struct ProxyFlows {
     pub(crate) flows: Vec<Flow>,
     /// The number of events that the proxy had to discard.
@@ -54,21 +54,24 @@ impl FlowResolver {
         }
     }
 
-    /// Resolves the names of a batch of events, with one query for all of them.
-    pub(crate) async fn resolve(&mut self, events: &[DatapathEvent]) -> Vec<Flow> {
-        let owners = self.socket_owners(events).await;
+    /// Builds the query for all addresses, identities, node ports and policies that a batch of events
+    /// refers to. `owners` contains the pods and nodes whose sockets caused events.
+    fn name_query(
+        &self,
+        events: &[DatapathEvent],
+        owners: &BTreeMap<u64, SocketOwner>,
+    ) -> NameQuery {
         let node_port = |port: [u8; 2], protocol: u8| {
             Some((u16::from_be_bytes(port), protocol))
                 .filter(|(port, _)| self.node_ports.contains(*port))
         };
 
         let mut query = NameQuery::default();
-        query
-            .addresses
-            .extend(owners.values().map(|owner| owner.address));
-        query
-            .identities
-            .extend(owners.values().map(|owner| owner.identity));
+        for owner in owners.values() {
+            query.addresses.insert(owner.address);
+            query.identities.insert(owner.identity);
+        }
+
         for event in events {
             let addresses = match event {
                 DatapathEvent::Packet(event) => {
@@ -84,6 +87,7 @@ impl FlowResolver {
                     [event.source, event.destination]
                 }
                 DatapathEvent::Socket(event) => {
+                    // Socket events carry no identities, so these are looked up by address.
                     if !event.client.is_none() {
                         query.unidentified.insert(IpAddr::from(event.client));
                         query.addresses.insert(IpAddr::from(event.client));
@@ -99,8 +103,15 @@ impl FlowResolver {
             };
             query.addresses.extend(addresses.map(IpAddr::from));
         }
+        query
+    }
 
-        // The query fails only if the agent is stopping.
+    /// Converts a batch of datapath events to flows, with a single name query for the whole batch.
+    pub(crate) async fn resolve(&mut self, events: &[DatapathEvent]) -> Vec<Flow> {
+        let owners = self.socket_owners(events).await;
+        let query = self.name_query(events, &owners);
+
+        // The query only fails while the agent is stopping, so flows without names are acceptable.
         let names = self.view.names(query).await.unwrap_or_default();
         let names = self.share(names);
 
@@ -119,12 +130,15 @@ impl FlowResolver {
         flows
     }
 
-    /// Returns what the proxy has seen since the last call, and remembers the DNS responses so that
-    /// later flows show host names.
+    /// Fetches the proxy's new DNS events, L7 events and request counts, and adds pod and service names.
+    /// Also remembers the DNS responses, so that later flows show host names.
     pub(crate) async fn flows_of_proxy(&mut self) -> ProxyFlows {
         // Errors are ignored here, because the node status reports a proxy that is not running.
         let Events {
-            dns: DnsEvents { events, lost },
+            dns: DnsEvents {
+                events: dns_events,
+                lost,
+            },
             streams,
         } = self
             .view
@@ -138,15 +152,13 @@ impl FlowResolver {
             .iter()
             .map(|event| &event.connection)
             .chain(streams.counts.iter().map(|count| &count.connection));
-        let ends = events
-            .iter()
-            .map(|event| [event.client, event.server])
-            .chain(
-                connections
-                    .clone()
-                    .map(|connection| [connection.client, connection.server]),
-            );
-        let addresses: BTreeSet<IpAddr> = ends.flatten().map(|end| end.ip()).collect();
+        let mut addresses = BTreeSet::new();
+        for event in &dns_events {
+            addresses.extend([event.client.ip(), event.server.ip()]);
+        }
+        for connection in connections.clone() {
+            addresses.extend([connection.client.ip(), connection.server.ip()]);
+        }
         if addresses.is_empty() {
             return ProxyFlows {
                 flows: Vec::new(),
@@ -155,6 +167,7 @@ impl FlowResolver {
             };
         }
 
+        // Resolve the names and identities of all clients and servers with a single query.
         let identities = connections.map(|connection| connection.peer).collect();
         let query = NameQuery {
             unidentified: addresses.clone(),
@@ -164,8 +177,10 @@ impl FlowResolver {
         };
         let names = self.view.names(query).await.unwrap_or_default();
         let names = self.share(names);
+
+        // Learn the host names first, so that requests in the same batch already show them.
         let endpoints = self.view.endpoints().await.unwrap_or_default();
-        self.learn_host_names(&events, &endpoints);
+        self.learn_host_names(&dns_events, &endpoints);
 
         let mut requests: Vec<_> = streams
             .events
@@ -187,7 +202,9 @@ impl FlowResolver {
         };
         let has_counts = !request_counts.counts.is_empty();
 
-        let dns_flows = events.into_iter().map(|event| Flow::of_dns(event, &names));
+        let dns_flows = dns_events
+            .into_iter()
+            .map(|event| Flow::of_dns(event, &names));
         ProxyFlows {
             flows: dns_flows.chain(requests).collect(),
             lost_events,

@@ -4,7 +4,8 @@ use std::collections::HashSet;
 use std::hash::Hash;
 use std::sync::Arc;
 
-/// Unused values are removed when there are more values than this, and twice as many as after the last removal.
+/// The minimum size at which the set of interned values is pruned of unused values. The set must
+/// also have doubled since it was last pruned.
 const MIN_PRUNED: usize = 1024;
 
 #[derive(Debug)]

@@ -61,7 +61,7 @@ impl SocketOwners {
             .collect()
     }
 
-    /// Enters the namespaces of new endpoints and forgets deleted endpoints.
+    /// Caches the network namespace cookies of new pods, and drops the cookies of deleted pods.
     fn update(&mut self, endpoints: &[EndpointStatus]) {
         let activated = endpoints.iter().filter_map(|endpoint| {
             let activation = endpoint.record.activation.as_ref()?;

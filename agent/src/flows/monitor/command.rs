@@ -88,7 +88,8 @@ impl MonitorArgs {
             .map_err(refused)?
             .into_inner();
 
-        // A status with a source error means a broken connection. Any other status is the agent's.
+        // A gRPC status with a source error means that the connection broke. Any other status is a
+        // rejection sent by the agent.
         let failed = |status: tonic::Status| {
             if status.source().is_some() {
                 stopped()
@@ -99,7 +100,8 @@ impl MonitorArgs {
 
         let json = FlowJson::default();
         while let Some(response) = flows.message().await.map_err(failed)? {
-            // The agent has validated all names, so they contain no control characters.
+            // Names are printed unescaped, because the agent has validated that they contain no
+            // control characters.
             let line = match (&response.response_types, self.output) {
                 (Some(ResponseTypes::Flow(flow)), Format::Text) => {
                     FlowText::new(&Flow::decode(&flow[..])?).line(&response, false)

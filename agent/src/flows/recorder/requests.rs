@@ -1,4 +1,5 @@
-//! The metrics `hubble_http_*` and `hubble_kafka_*`, as Cilium's `httpV2` and `kafka` with the workloads as context.
+//! Exports the `hubble_http_*` and `hubble_kafka_*` metrics. They match Cilium's `httpV2` and `kafka`
+//! metrics, with labels for the source and destination workloads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use landbridge_proxy_contract::events::Outcome;
 use crate::flows::flow::RequestCounts;
 use crate::flows::workload::workload_in;
 
-/// The default buckets of Prometheus, in seconds, and two smaller ones.
+/// The request duration histogram buckets, in seconds: the Prometheus defaults plus two smaller buckets.
 const BUCKETS: [f64; 13] = [
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
@@ -24,7 +25,8 @@ type Labels = Vec<(&'static str, String)>;
 pub(super) struct RequestMetrics {
     http: Metrics,
     kafka: Metrics,
-    /// The labels of the counters, by the namespace of the pod on this node.
+    /// The label sets of the existing request counters, grouped by the local pod's namespace. They are
+    /// used to limit the number of time series per namespace.
     series: BTreeMap<String, BTreeSet<Labels>>,
 }
 
@@ -64,56 +66,28 @@ impl RequestMetrics {
         }
     }
 
+    /// Adds the proxy's request counts to the HTTP and Kafka request counters and duration histograms.
+    /// The number of time series is limited per namespace of the local pod.
     pub(super) fn count(&mut self, RequestCounts { counts, .. }: &RequestCounts) {
         for (ends, count) in counts {
             let client = workload_in(&ends.client, "");
             let server = workload_in(&ends.server, "");
             let is_ingress = count.connection.is_ingress;
 
-            let (metrics, mut labels, mut outcome_labels) = match &count.outcome {
-                Outcome::Http {
-                    method,
-                    protocol,
-                    status,
-                    grpc_status,
-                } => {
-                    let grpc_status = (
-                        "grpc_status",
-                        grpc_status.map(|code| code.to_string()).unwrap_or_default(),
-                    );
-                    (
-                        &self.http,
-                        vec![("method", method.to_string())],
-                        vec![
-                            ("protocol", protocol.to_string()),
-                            ("status", status.to_string()),
-                            grpc_status,
-                        ],
-                    )
-                }
-                Outcome::Kafka {
-                    api,
-                    topic,
-                    error_code,
-                } => {
-                    let labels = vec![
-                        ("topic", topic.clone().unwrap_or_default()),
-                        ("api_key", api.to_string()),
-                    ];
-                    (
-                        &self.kafka,
-                        labels,
-                        vec![("error_code", error_code.to_string())],
-                    )
-                }
+            let metrics = match count.outcome {
+                Outcome::Http { .. } => &self.http,
+                Outcome::Kafka { .. } => &self.kafka,
             };
 
+            let mut outcome_labels = outcome_labels(&count.outcome);
+            let mut labels = request_labels(&count.outcome);
             labels.push((
                 "reporter",
                 if is_ingress { "server" } else { "client" }.to_owned(),
             ));
             labels.extend(workload_labels(&client, &server));
-            // Kafka topic names come from clients, and the metrics encoder does not escape them.
+            // Strip special characters from label values, because Kafka topic names come from
+            // clients and the metrics encoder does not escape them.
             for (_, value) in &mut labels {
                 value.retain(|char| !char.is_control() && !['"', '\\'].contains(&char));
             }
@@ -127,15 +101,8 @@ impl RequestMetrics {
             if series.len() < MAX_SERIES {
                 series.insert(counter_labels);
             } else if !series.contains(&counter_labels) {
-                let is_kept =
-                    |name: &str| ["method", "api_key", "reporter", "protocol"].contains(&name);
-                for (_, value) in labels
-                    .iter_mut()
-                    .chain(&mut outcome_labels)
-                    .filter(|(name, _)| !is_kept(name))
-                {
-                    "other".clone_into(value);
-                }
+                reduce_cardinality(&mut labels);
+                reduce_cardinality(&mut outcome_labels);
             }
 
             let requests = count.durations.iter().map(|(_, requests)| requests).sum();
@@ -147,6 +114,46 @@ impl RequestMetrics {
             for (micros, requests) in &count.durations {
                 (0..*requests).for_each(|_| histogram.observe(f64::from(*micros) / 1e6));
             }
+        }
+    }
+}
+
+/// Returns the protocol-specific labels that the request counter and the duration histogram share.
+fn request_labels(outcome: &Outcome) -> Labels {
+    match outcome {
+        Outcome::Http { method, .. } => vec![("method", method.to_string())],
+        Outcome::Kafka { api, topic, .. } => vec![
+            ("topic", topic.clone().unwrap_or_default()),
+            ("api_key", api.to_string()),
+        ],
+    }
+}
+
+/// Returns the labels that only the request counter has, such as the response status.
+fn outcome_labels(outcome: &Outcome) -> Labels {
+    match outcome {
+        Outcome::Http {
+            protocol,
+            status,
+            grpc_status,
+            ..
+        } => vec![
+            ("protocol", protocol.to_string()),
+            ("status", status.to_string()),
+            (
+                "grpc_status",
+                grpc_status.map(|code| code.to_string()).unwrap_or_default(),
+            ),
+        ],
+        Outcome::Kafka { error_code, .. } => vec![("error_code", error_code.to_string())],
+    }
+}
+
+/// Replaces the value of each high-cardinality metric label with `other`.
+fn reduce_cardinality(labels: &mut [(&'static str, String)]) {
+    for (name, value) in labels {
+        if !matches!(*name, "method" | "api_key" | "reporter" | "protocol") {
+            "other".clone_into(value);
         }
     }
 }

@@ -4,10 +4,10 @@
 //! |---|---|
 //! | trace of a packet that opens a connection | a connection |
 //! | trace of the first reply | its latency |
-//! | call of a service by a socket | the service of the next connections to that backend |
+//! | service translation for a socket | the service of the next connections to that backend |
 //! | translation of a connection that waits for its reply | a connection retry: the connection moves to that backend |
 //! | drop | a drop |
-//! | counts of the proxy | requests, on edges of their own |
+//! | request counts from the proxy | L7 requests, reported separately from connections |
 //!
 //! Each connection is counted once in the whole mesh. The source node counts connections from its
 //! pods, and the destination node counts connections from all other sources. The destination node
@@ -38,22 +38,25 @@ use crate::flows::flow::{
 
 /// The maximum number of edges (pairs of communicating workloads) in a response.
 pub(super) const MAX_EDGES: usize = 1000;
-/// The maximum number of address pairs per interval. The pairs with the least traffic are evicted.
+/// The maximum number of source and destination address pairs that are counted per reporting
+/// interval. Beyond it, the address pairs with the least traffic are evicted.
 const MAX_PAIRS: usize = 16_384;
-/// The maximum number of connections awaiting a first reply. Further connections have no latency.
+/// The maximum number of connections tracked while awaiting a first reply. Latency is not measured
+/// for further connections.
 const MAX_OPENING: usize = 16_384;
-/// How long the counter waits for the first reply of a connection.
+/// How long a new connection is tracked while waiting for the first reply that gives its latency.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of service translations that are remembered.
 const MAX_CALLS: usize = 16_384;
-/// Longest time between the call of a service and the first TCP packet to its backend.
+/// How long after a service translation a TCP connection to the chosen backend is still attributed
+/// to that service.
 const TCP_CALL_LIFETIME: Duration = Duration::from_secs(10);
 /// The start of the ephemeral port range of Linux.
 const FIRST_CLIENT_PORT: u16 = 32_768;
 
-/// The traffic of the current interval, and the connection state that outlives an interval.
+/// Accumulates the traffic of the current reporting interval, and tracks connections across intervals.
 pub(super) struct TrafficCounter {
-    /// Cluster of this node.
+    /// The name of the cluster that this node belongs to.
     cluster: ClusterName,
     /// The IP ranges of this node's pods.
     pub(super) pods: Vec<IpPrefix>,
@@ -64,18 +67,19 @@ pub(super) struct TrafficCounter {
     calls: HashMap<Call, Arc<Flow>>,
     /// The L7 request counts between workloads.
     requests: TrafficTotals,
-    /// Time of the newest flow.
+    /// The timestamp of the newest flow, which serves as the clock for expiring tracked connections.
     now: SystemTime,
 }
 
-/// Two addresses that exchange packets. External addresses are merged unless their names differ.
+/// The source and destination by which traffic is grouped. External addresses form one group, unless
+/// they have different DNS names or known CIDRs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct PairKey {
     source: IpAddr,
     destination: IpAddr,
     port: u16,
     protocol: u8,
-    /// Address of the called service.
+    /// The service address that the client connected to, if the traffic went through a service.
     service: Option<IpAddr>,
     by_destination: bool,
 }
@@ -83,9 +87,9 @@ struct PairKey {
 struct Pair {
     /// A sample flow, which provides the names of both endpoints.
     flow: Arc<Flow>,
-    /// Whether the flow is a reply.
+    /// Whether the sample flow is a reply, so that its source and destination must be swapped.
     is_backwards: bool,
-    /// The socket that called the service.
+    /// The flow that shows which service the client addressed, usually a socket's service translation.
     call: Option<Arc<Flow>>,
     connections: u64,
     /// A latency histogram: the number of samples for each [`latency_bound`].
@@ -99,7 +103,7 @@ struct Drops {
     policy: Option<Arc<PolicyExplanation>>,
 }
 
-/// The side that opened a connection.
+/// Identifies a connection by its client's address, port and protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Client {
     address: IpAddr,
@@ -119,7 +123,7 @@ struct Opening {
     is_retried: bool,
 }
 
-/// A pod or node that calls a backend.
+/// Identifies a service translation by the client's address and the backend that was chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Call {
     source: IpAddr,
@@ -160,7 +164,7 @@ impl TrafficCounter {
         self.lost = self.lost.saturating_add(count);
     }
 
-    /// Returns the traffic since the last call, which was `duration` ago.
+    /// Returns the traffic statistics of a reporting interval of length `duration`, and resets the counters.
     pub(super) fn finish(&mut self, duration: Duration) -> WatchResponse {
         let mut totals = std::mem::take(&mut self.requests);
         totals.add(WatchResponse {
@@ -195,6 +199,8 @@ impl TrafficCounter {
         }
     }
 
+    /// Counts the packet that opens a connection, and tracks the connection until its first reply to
+    /// measure latency.
     fn record_connection(&mut self, flow: &Arc<Flow>, packet: &PacketDetails) {
         let (Some(source), Some(destination)) = (&flow.source, &flow.destination) else {
             return;
@@ -203,11 +209,14 @@ impl TrafficCounter {
         let is_from_pod = is_pod(source);
         let is_from_local_pod =
             is_from_pod && self.pods.iter().any(|range| range.contains(source.address));
-        // Packets of other sources pass several trace points. Only the last one counts.
+        // Packets that do not come from a local pod pass several trace points. Count them only on
+        // delivery to the destination pod, to avoid duplicates.
         if !is_from_local_pod && packet.trace_point != Some(TracePoint::ToEndpoint) {
             return;
         }
 
+        // A connection retry is not a new connection. It keeps the original first packet and service,
+        // and its count moves from the failed backend to the new backend.
         let client = Client::new(source, flow.protocol);
         let (first, call, connections) = match self.opening.remove(&client) {
             Some(opening) if opening.is_retried => {
@@ -254,7 +263,7 @@ impl TrafficCounter {
         taken
     }
 
-    /// Returns the call of a service that has led to a connection.
+    /// Returns the recorded service translation that sent `source` to the backend `destination`, if any.
     fn call(
         &self,
         flow: &Flow,
@@ -269,6 +278,8 @@ impl TrafficCounter {
         is_recent.then(|| Arc::clone(call))
     }
 
+    /// Matches a reply to a connection that awaits its first reply, and records the time since the
+    /// connection's first packet as a latency sample.
     fn record_reply(&mut self, flow: &Arc<Flow>) {
         let (Some(server), Some(client)) = (&flow.source, &flow.destination) else {
             return;
@@ -278,7 +289,8 @@ impl TrafficCounter {
             return;
         };
 
-        // The reply can have the address of the service that the client called.
+        // The reply must come from a backend that the client tried, or from a service address.
+        // Otherwise it belongs to another connection, so keep waiting.
         let is_service = matches!(server.name.as_deref(), Some(AddressName::Service(_)));
         if !opening.has_tried(server) && !is_service {
             self.opening.insert(client, opening);
@@ -295,20 +307,13 @@ impl TrafficCounter {
             .time
             .duration_since(opening.first.time)
             .unwrap_or_default();
-        let bound = latency_bound(latency.as_micros().try_into().unwrap_or(u32::MAX));
-        let pair = self.pair(key, &opening.flow, false);
-        match pair
-            .latencies
-            .binary_search_by_key(&bound, |(bound, _)| *bound)
-        {
-            Ok(index) => pair.latencies[index].1 += 1,
-            Err(index) => pair.latencies.insert(index, (bound, 1)),
-        }
+        self.pair(key, &opening.flow, false).add_latency(latency);
     }
 
-    /// Moves a connection to the service that its first reply names.
+    /// Attributes an already counted connection to the service whose address is the source of its reply.
     ///
-    /// The datapath translates the packets of applications whose sockets it cannot reach, such as virtual machines.
+    /// This is needed for clients whose sockets the datapath cannot hook, such as virtual machines.
+    /// The datapath translates their packets instead.
     fn assign_to_service(&mut self, opening: &Opening, key: PairKey, reply: &Arc<Flow>) {
         if let (Some(source), Some(backend)) = (&opening.flow.source, &opening.flow.destination) {
             self.remember_call(Call::new(source, backend, reply.protocol), reply);
@@ -451,7 +456,7 @@ impl Client {
 }
 
 impl Opening {
-    /// Whether the connection has gone to this service or backend.
+    /// Returns whether the first or the current connection attempt went to this service or backend.
     fn has_tried(&self, server: &FlowEndpoint) -> bool {
         let mut backends = [&self.first, &self.flow]
             .into_iter()
@@ -477,6 +482,18 @@ impl Pair {
         self.connections + self.drops.iter().map(|drops| drops.packets).sum::<u64>()
     }
 
+    /// Adds a sample to the latency histogram, whose buckets are sorted by upper bound.
+    fn add_latency(&mut self, latency: Duration) {
+        let bound = latency_bound(latency.as_micros().try_into().unwrap_or(u32::MAX));
+        match self
+            .latencies
+            .binary_search_by_key(&bound, |(bound, _)| *bound)
+        {
+            Ok(index) => self.latencies[index].1 += 1,
+            Err(index) => self.latencies.insert(index, (bound, 1)),
+        }
+    }
+
     fn add_drop(&mut self, flow: &Flow, policy: Option<&Arc<PolicyExplanation>>) {
         let reason = flow.drop_reason.unwrap_or(Reason::FORWARDED);
         let is_same =
@@ -492,8 +509,11 @@ impl Pair {
         }
     }
 
+    /// Converts the counters of an address pair to an edge of the traffic graph, which points from
+    /// the client workload to the server workload.
     fn into_edge(self, key: &PairKey, cluster: &ClusterName) -> Edge {
         let service = self.call.as_deref().and_then(called_service);
+        // If the service had no backend, the service itself is shown as the destination.
         let destination = self.flow.destination.as_ref().or(service);
         let (source, destination) = if self.is_backwards {
             (destination, self.flow.source.as_ref())
@@ -538,6 +558,8 @@ impl Pair {
     }
 }
 
+/// Converts the proxy's request count for a connection to an edge of the traffic graph. Requests that
+/// policies denied are neither counted as failures nor included in the duration histogram.
 fn request_edge(
     ConnectionEnds { client, server }: &ConnectionEnds,
     request_count: &RequestCount,
@@ -591,7 +613,8 @@ fn request_edge(
     }
 }
 
-/// Returns the service that a socket called, or that has sent a reply.
+/// Returns the service address in a flow: the address that a socket connected to, or the source of a
+/// reply if that source is a service.
 fn called_service(flow: &Flow) -> Option<&FlowEndpoint> {
     match &flow.details {
         FlowDetails::Socket(socket) => Some(&socket.service),
