@@ -6,8 +6,10 @@
 //!               └────────────────────────── replies ◄─────────────────────────────────────────────┘
 //! ```
 //!
-//! The BPF programs of the other node reply, not its agent. So a restarting agent does not look like a dead node. Agents
-//! send notices about changes to the router addresses of other nodes. The same sockets carry the inquiries of outlier detection.
+//! The other node's BPF programs reply to probes, so a restarting agent does not look like a dead node.
+//!
+//! The same sockets carry two kinds of messages between agents: notices, which announce health
+//! changes, and inquiries, with which outlier detection asks a backend's node about that backend.
 
 pub(crate) mod icmp;
 
@@ -45,7 +47,8 @@ pub(crate) struct HealthArgs {
     max_round_trip: humantime::Duration,
 }
 
-/// What the health probes offer to other parts of the agent.
+/// The handles through which other agent components read health probe results and exchange outlier
+/// detection messages with other nodes.
 pub(crate) struct Probes {
     pub(crate) results: watch::Receiver<Health>,
     pub(crate) inquiries: InquiryChannel,
@@ -98,14 +101,14 @@ fn report_paths(report: &mut NodeReport, health: Health) {
     }
 }
 
-/// Results of the probes.
+/// The results of probing other nodes: reachability, round-trip times, path MTUs and path quality.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Health {
     pub(crate) reachability: Arc<Reachability>,
     pub(crate) paths: BTreeMap<NodeRef, NodePath>,
     pub(crate) mtus: PathMtus,
     pub(crate) quality: PathQuality,
-    /// Whether every target has replied or timed out. False until targets are set for the first time.
+    /// Whether every probed node has replied or timed out. It is false until the first node list arrives.
     pub(crate) settled: bool,
 }
 
@@ -118,18 +121,19 @@ const PATHS_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of replies to read at a time, so that a packet flood cannot delay the probes.
 const REPLY_BATCH_LEN: usize = 256;
 
-/// Capacity of each direction of an [`InquiryChannel`]. A message that finds it full is dropped, like a lost packet.
+/// The number of outlier detection messages that an [`InquiryChannel`] queues in each direction.
+/// Further messages are dropped, like lost packets.
 const INQUIRY_QUEUE_LEN: usize = 256;
 
-/// One end of the inquiry channel between outlier detection and the prober's sockets. Each message
-/// is paired with the remote node that sent it or should receive it.
+/// One end of the channel over which outlier detection exchanges messages with other nodes through
+/// the health probe sockets. Each message is paired with the node that sent it or should receive it.
 pub(crate) struct InquiryChannel {
     pub(crate) sender: mpsc::Sender<(NodeRef, InquiryMessage)>,
     pub(crate) receiver: mpsc::Receiver<(NodeRef, InquiryMessage)>,
 }
 
 impl InquiryChannel {
-    /// Returns both ends of a new channel.
+    /// Creates a bidirectional channel, with one end for outlier detection and one for the health prober.
     pub(crate) fn pair() -> (Self, Self) {
         let (to_second, from_first) = mpsc::channel(INQUIRY_QUEUE_LEN);
         let (to_first, from_second) = mpsc::channel(INQUIRY_QUEUE_LEN);
@@ -164,8 +168,9 @@ pub(crate) struct HealthProber {
 }
 
 impl HealthProber {
-    /// Opens sockets at the router addresses. `packet_len` is the size of the largest packets of pods. Probes start with
-    /// the first change of `targets`.
+    /// Creates the health prober with an ICMP socket on each router address of the node, and returns
+    /// it with a receiver for its results. `packet_len` is the pod MTU. Probing starts when `targets`
+    /// first changes.
     ///
     /// # Errors
     /// Without `CAP_NET_RAW`, or if no interface has the addresses.
@@ -184,7 +189,7 @@ impl HealthProber {
 
         let [.., high, low] = std::process::id().to_be_bytes();
         let echo = Echo {
-            // Identifier 0 is reserved for notices and inquiries.
+            // ICMP identifier 0 is reserved for messages between agents, so probes must not use it.
             identifier: u16::from_be_bytes([high, low]).max(1),
             secret: RandomState::new().hash_one(std::process::id()),
         };
@@ -214,21 +219,24 @@ impl HealthProber {
         Ok((task, results))
     }
 
-    /// Sends health probes to other nodes until `stop` is cancelled.
+    /// Sends health probes to other nodes and processes their replies until `stop` is cancelled.
+    ///
+    /// Replies are read immediately, but probes are sent and results are published at most once per
+    /// `TICK`.
     ///
     /// # Errors
     /// If the socket fails.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> io::Result<()> {
         let mut next_tick = Instant::now();
         // True if an event has arrived since the last tick, so that the next tick has work to do.
-        let mut is_waiting = false;
+        let mut has_deferred_work = false;
 
         loop {
             let wake_at = self
                 .prober
                 .next_deadline()
                 .unwrap_or_else(|| Instant::now() + IDLE_INTERVAL);
-            let wake_at = if is_waiting {
+            let wake_at = if has_deferred_work {
                 next_tick
             } else {
                 wake_at.max(next_tick)
@@ -251,8 +259,8 @@ impl HealthProber {
             }
 
             let now = Instant::now();
-            is_waiting = now < next_tick;
-            if is_waiting {
+            has_deferred_work = now < next_tick;
+            if has_deferred_work {
                 continue;
             }
 
@@ -262,6 +270,8 @@ impl HealthProber {
         }
     }
 
+    /// Applies changes in the list of nodes to probe, both to the prober and to the index that maps
+    /// reply addresses to nodes.
     fn set_targets(&mut self) {
         let probed = self.probed.get_or_insert_default();
         let changes = changes(probed, &self.targets.borrow_and_update());
@@ -336,7 +346,7 @@ impl HealthProber {
             return;
         };
         if let Err(error) = send(socket) {
-            // The prober treats a failed send like a lost packet.
+            // A failed send is only logged, because the prober handles it like a lost packet.
             debug!(%address, %error, "probe, notice or inquiry not sent");
         }
     }
@@ -357,7 +367,7 @@ impl HealthProber {
                         }
                         (None, _) => {}
                     },
-                    // An ICMP error about an earlier probe. The socket still works.
+                    // Ignore ICMP errors caused by earlier probes, because the socket still works.
                     Err(error) if is_path_error(&error) => {}
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     Err(error) => return Err(error),
@@ -368,7 +378,8 @@ impl HealthProber {
         Ok(())
     }
 
-    /// Publishes a changed reachability at once, and round-trip times at intervals.
+    /// Publishes the probe results if a node's reachability has changed, or if the results have become
+    /// complete or incomplete. Otherwise, publishes once per `PATHS_INTERVAL` to refresh round-trip times.
     fn publish(&mut self) {
         let settled = self.probed.is_some() && self.prober.is_settled();
         let is_due = self
@@ -403,7 +414,7 @@ impl HealthProber {
     }
 }
 
-/// Returns the targets that are new or have changed addresses. Removed targets map to `None`.
+/// Returns the nodes to probe that are new or have changed addresses. Removed nodes map to `None`.
 fn changes(
     old_targets: &Targets,
     new_targets: &Targets,

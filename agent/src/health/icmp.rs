@@ -1,7 +1,7 @@
 //! ICMP echo requests and replies (RFC 792, RFC 4443) for health probes.
 //!
-//! The payload is a secret of this process, so that other machines cannot forge a reply. Notices and inquiries
-//! are echo requests, too, because firewalls that let probes pass then also let them pass.
+//! The payload of a probe is a per-process secret, so that other machines cannot forge a reply.
+//! Messages between agents are also sent as echo requests, so they pass any firewall that allows probes.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -15,10 +15,10 @@ use rustix::net::sockopt::{
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, ipproto, socket_with};
 use tokio::net::UdpSocket;
 
-/// Types of echo requests and replies: ICMP, ICMPv6.
+/// The message type of an echo request in ICMP and in ICMPv6.
 const REQUEST: [u8; 2] = [8, 128];
 const REPLY: [u8; 2] = [0, 129];
-/// Length of an IP header without options, in bytes: IPv4, IPv6.
+/// The lengths of an IPv4 header without options and of an IPv6 header, in bytes.
 const IP_HEADER: [usize; 2] = [20, 40];
 const CHECKSUM: Range<usize> = 2..4;
 const IDENTIFIER: Range<usize> = 4..6;
@@ -27,7 +27,8 @@ const SECRET: Range<usize> = 8..16;
 
 /// Length of an echo request without its IP header, in bytes.
 const ECHO_LEN: usize = SECRET.end;
-/// The receive buffer size in bytes. It fits the longest notice, and longer packets are truncated.
+/// The ICMP receive buffer size in bytes. It fits the longest health notice from another agent.
+/// Longer packets are truncated.
 const PACKET_LEN: usize = 512;
 /// The ICMP header of a notice, by which an agent tells other agents about a change. The notice's
 /// text follows, zero-padded to an even length.
@@ -58,7 +59,7 @@ pub(crate) struct Echo {
 }
 
 impl Echo {
-    /// Encodes an echo request of an IP family.
+    /// Encodes an ICMP or ICMPv6 echo request whose payload is the secret, followed by `data`.
     fn request(self, sequence: u16, data: &[u8], is_ipv6: bool) -> Vec<u8> {
         let mut packet = [&[0; ECHO_LEN], data].concat();
         packet.resize(packet.len().next_multiple_of(2), 0);
@@ -73,9 +74,10 @@ impl Echo {
         packet
     }
 
-    /// Returns `None` if the packet is not a reply to this process, a notice or an inquiry.
+    /// Parses an ICMP packet as a reply to one of this process's probes, or as a message from another
+    /// agent. Returns `None` for any other packet.
     ///
-    /// An IPv4 packet begins with its IP header, an IPv6 packet does not.
+    /// Raw sockets deliver IPv4 packets with their IP header, and IPv6 packets without it.
     fn parse(self, packet: &[u8], is_ipv6: bool) -> Option<Message> {
         let header_len = if is_ipv6 {
             0
@@ -85,7 +87,7 @@ impl Echo {
         let (header, data) = packet.get(header_len..)?.split_first_chunk::<ECHO_LEN>()?;
         let sequence = u16::from_be_bytes([header[6], header[7]]);
 
-        // The kernel has verified the checksum.
+        // The ICMP checksum is not compared here, because the kernel has verified it.
         let header_matches = |types: [u8; 2], echo: Self| {
             header[..CHECKSUM.start] == [types[usize::from(is_ipv6)], 0]
                 && header[IDENTIFIER] == echo.identifier.to_be_bytes()
@@ -135,7 +137,8 @@ impl EchoSocket {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let socket = socket_with(family, SocketType::RAW, flags, Some(protocol))?;
 
-        // A probe keeps its size even if a route or an ICMP error reports a smaller path MTU.
+        // Ignore the known path MTU, so that a probe is sent at full size even if a route or an ICMP
+        // error reports a smaller MTU.
         match address {
             IpAddr::V4(_) => set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?,
             IpAddr::V6(_) => set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE)?,
@@ -154,7 +157,7 @@ impl EchoSocket {
         self.is_ipv6 == address.is_ipv6()
     }
 
-    /// Waits until a new socket can send.
+    /// Waits until the ICMP socket is writable, which is necessary before sending on a new socket.
     pub(crate) async fn writable(&self) -> io::Result<()> {
         self.socket.writable().await
     }
@@ -167,7 +170,7 @@ impl EchoSocket {
         packet_len: Option<u16>,
     ) -> io::Result<()> {
         let mut request = self.echo.request(sequence, &[], self.is_ipv6);
-        // Zeros do not change the checksum.
+        // The request can be padded after encoding, because zero bytes do not change the ICMP checksum.
         let header = IP_HEADER[usize::from(self.is_ipv6)];
         let len = packet_len.map_or(0, |len| usize::from(len).saturating_sub(header));
         request.resize(len.max(request.len()), 0);
@@ -176,7 +179,7 @@ impl EchoSocket {
             .map(drop)
     }
 
-    /// Sends a notice to the router address of a node.
+    /// Notifies the agent on another node about a health change. `address` is that node's router address.
     pub(crate) fn send_notice(&self, address: IpAddr, notice: &Notice) -> io::Result<()> {
         let request = NOTICE.request(0, notice.to_string().as_bytes(), self.is_ipv6);
         self.socket
@@ -184,7 +187,7 @@ impl EchoSocket {
             .map(drop)
     }
 
-    /// Sends an inquiry or its answer to the router address of a node.
+    /// Sends an outlier detection question or answer to the router address of another node.
     pub(crate) fn send_inquiry(&self, address: IpAddr, message: &InquiryMessage) -> io::Result<()> {
         let request = INQUIRY.request(0, &serde_json::to_vec(message)?, self.is_ipv6);
         self.socket
@@ -195,7 +198,7 @@ impl EchoSocket {
     /// Returns the next packet with its source, or `None` if it is not for this process.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] without a packet; errors of the socket.
+    /// Returns [`io::ErrorKind::WouldBlock`] if no packet is waiting, or any other socket error.
     pub(crate) fn receive(&self) -> io::Result<Option<(IpAddr, Message)>> {
         let mut packet = [0; PACKET_LEN];
         let (len, from) = self.socket.try_recv_from(&mut packet)?;

@@ -34,23 +34,26 @@ const NFTA_RULE_TABLE: u16 = 1;
 const NFTA_RULE_CHAIN: u16 = 2;
 const NFTA_RULE_EXPRESSIONS: u16 = 4;
 const NFTA_EXPR_NAME: u16 = 1;
-/// `NFTA_EXPR_DATA`, and in it `NFTA_MATCH_NAME` or `NFTA_TARGET_NAME`.
+/// The netlink attribute path to the name of an iptables extension in a rule expression:
+/// `NFTA_EXPR_DATA`, then `NFTA_MATCH_NAME` or `NFTA_TARGET_NAME`.
 const EXTENSION_NAME: [u16; 2] = [2, 1];
+/// The netlink attribute path to the verdict of a rule expression:
 /// `NFTA_EXPR_DATA`, `NFTA_IMMEDIATE_DATA`, `NFTA_DATA_VERDICT` and `NFTA_VERDICT_CODE`.
 const VERDICT_CODE: [u16; 4] = [2, 2, 2, 1];
 const NF_DROP: u32 = 0;
-/// Packets to the node (`NF_INET_LOCAL_IN`).
+/// The netfilter hook for packets addressed to the node itself (`NF_INET_LOCAL_IN`).
 const INPUT: u32 = 1;
 const FORWARD: u32 = 2;
 
 const NLM_F_REQUEST_AND_DUMP: u16 = 0x301;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
-/// Length of a netlink header, and of `struct nfgenmsg` behind it.
+/// The length of a netlink message header, in bytes.
 const HEADER: usize = 16;
+/// The length of `struct nfgenmsg`, which follows the netlink header, in bytes.
 const FAMILY_HEADER: usize = 4;
 
-/// A chain that gets packets from the network stack, and not from other chains.
+/// An nftables chain that is attached to a netfilter hook, rather than called from other chains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct BaseChain {
     family: u8,
@@ -73,7 +76,7 @@ pub(crate) fn log_dropping_chains(is_masquerading: bool, tunnel_port: u16) {
 
     let chains = match dropping_chains() {
         Ok(chains) => chains,
-        // The kernel may have no nftables.
+        // The kernel may lack nftables, so a failed firewall check is only logged at debug level.
         Err(error) => return debug!(%error, "firewall not checked"),
     };
 
@@ -133,7 +136,8 @@ fn dropping_chains() -> io::Result<Vec<BaseChain>> {
     Ok(dropping_chains)
 }
 
-/// Lists the objects that match the attributes in `filter`. `visit` gets the address family and the attributes of each.
+/// Sends an nftables dump request of type `kind` for the chains or rules that match `filter`. Calls
+/// `visit` with the address family and the netlink attributes of each result.
 fn dump(
     kind: u16,
     family: u8,
@@ -164,6 +168,7 @@ fn dump(
                 (_, None) => {}
             }
 
+            // A datagram holds several netlink messages, each aligned to four bytes.
             let next = usize::try_from(message.length())
                 .unwrap_or(usize::MAX)
                 .next_multiple_of(4);
@@ -189,7 +194,7 @@ fn request(kind: u16, family: u8, filter: &[(u16, &[u8])]) -> Vec<u8> {
     request
 }
 
-/// Parses the attributes of a chain. `None` if it is called by other chains only.
+/// Parses the netlink attributes of an nftables chain. Returns `None` if the chain has no hook.
 fn base_chain(family: u8, chain: &[u8]) -> Option<BaseChain> {
     Some(BaseChain {
         family,

@@ -1,4 +1,5 @@
-//! Netlink requests in one network namespace: the namespace of the thread that connected.
+//! Configures interfaces, addresses and routes over netlink. A connection operates in the network
+//! namespace of the thread that opened it.
 
 pub(crate) mod blocking;
 mod fair_queue;
@@ -35,7 +36,8 @@ pub(crate) use self::notifications::{NetworkChange, Notifications};
 pub(crate) use self::qdiscs::Qdisc;
 pub(crate) use self::wireguard::KernelWireGuard;
 
-/// Marks the routes and proxy neighbours of this agent. Neither `/etc/iproute2/rt_protos` nor routing daemons use this number.
+/// The routing protocol number that identifies the agent's routes and proxy neighbour entries.
+/// Neither `/etc/iproute2/rt_protos` nor routing daemons use this number.
 pub(crate) const PROTOCOL: RouteProtocol = RouteProtocol::Other(0x4c);
 
 /// A MAC address.
@@ -58,7 +60,7 @@ impl NetlinkError {
         }
     }
 
-    /// Whether another interface or socket has the address or port.
+    /// Returns whether the request failed because the address or port is already in use.
     pub(crate) fn is_taken(&self) -> bool {
         matches!(
             self.source.kind(),
@@ -98,7 +100,7 @@ pub(crate) enum InterfaceKind {
 /// An address of an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HostAddress {
-    /// Index of the interface.
+    /// The index of the interface to which the IP address is assigned.
     pub(crate) interface: u32,
     pub(crate) address: IpAddr,
     pub(crate) prefix_len: u8,
@@ -114,14 +116,14 @@ pub(crate) struct MarkMatch {
     pub(crate) mask: u32,
 }
 
-/// A netlink connection. Dropping it ends its task.
+/// A netlink connection. Dropping it stops the background task that serves the socket.
 pub(crate) struct Netlink {
     handle: Handle,
     _connection: AbortOnDropHandle<()>,
 }
 
 impl Netlink {
-    /// Connects in the network namespace of the calling thread.
+    /// Opens a netlink connection in the network namespace of the calling thread.
     pub(crate) fn connect() -> Result<Self, NetlinkError> {
         let (connection, handle, _) = new_connection()
             .map_err(|source| NetlinkError::new("open a netlink socket", source))?;
@@ -152,7 +154,7 @@ impl Netlink {
         self.interface(name).await?.ok_or_else(missing)
     }
 
-    /// Returns the interface with an index, and its name.
+    /// Looks up an interface by its index, and returns its name and properties.
     pub(crate) async fn interface_at(
         &self,
         index: u32,
@@ -235,7 +237,8 @@ impl Netlink {
         .await
     }
 
-    /// Creates a veth pair: `name` with `mac` here, and `peer` in another namespace. Both are down.
+    /// Creates a veth pair with `name` and `mac` in this network namespace, and `peer` in
+    /// `peer_namespace`. Both ends are initially down.
     pub(crate) async fn add_veth(
         &self,
         name: &str,
@@ -267,7 +270,7 @@ impl Netlink {
             .map_err(failed(action))
     }
 
-    /// Sets an interface up, and its MTU if given.
+    /// Brings an interface up, and also sets its MTU if `mtu` is given.
     pub(crate) async fn set_up(&self, index: u32, mtu: Option<u32>) -> Result<(), NetlinkError> {
         let mut message = LinkUnspec::new_with_index(index).up();
         if let Some(mtu) = mtu {
@@ -465,7 +468,7 @@ impl Netlink {
         })
     }
 
-    /// Adds a route and replaces one with the same destination.
+    /// Adds a route, replacing any existing route to the same destination.
     pub(crate) async fn replace_route(
         &self,
         route: RouteMessage,
@@ -593,14 +596,15 @@ impl Netlink {
             .await
             .map_err(failed("list the rules".to_owned()))?;
 
-        let marks = [
+        let selectors = [
             RuleAttribute::Table(table),
             RuleAttribute::Iifname(interface.to_owned()),
         ];
-        for rule in rules
-            .into_iter()
-            .filter(|rule| marks.iter().any(|mark| rule.attributes.contains(mark)))
-        {
+        for rule in rules.into_iter().filter(|rule| {
+            selectors
+                .iter()
+                .any(|selector| rule.attributes.contains(selector))
+        }) {
             self.handle
                 .rule()
                 .del(rule)
@@ -709,6 +713,8 @@ fn kind(infos: &[LinkInfo]) -> InterfaceKind {
     }
 }
 
+/// Extracts the protocol and UDP port of a VXLAN or Geneve interface in external mode. Returns `None`
+/// for any other link information.
 fn overlay(info: &LinkInfo) -> Option<InterfaceKind> {
     let (protocol, port) = match info {
         LinkInfo::Data(InfoData::Vxlan(settings))

@@ -11,10 +11,10 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// Moves the calling thread into the network namespace that is mounted at `path`.
 ///
-/// The thread does not come back: call this on a thread that ends afterwards.
+/// The original namespace is not restored, so call this on a thread that exits afterwards.
 ///
 /// # Errors
-/// If the file is gone or the thread may not enter.
+/// Fails if `path` no longer exists or the thread lacks permission to enter the namespace.
 pub(crate) fn enter(path: &Path) -> io::Result<()> {
     let namespace = File::open(path)?;
     move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;

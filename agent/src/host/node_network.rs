@@ -63,7 +63,7 @@ pub(crate) enum Routing {
     Direct,
 }
 
-/// Settings of the configured network.
+/// The overlay interface, routing mode and MTUs that result from setting up the node's network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NodeNetwork {
     /// Index of the overlay interface.
@@ -104,6 +104,7 @@ impl NodeNetwork {
             .min()
             .unwrap_or_default();
 
+        // Without IPv4 on both the pods and an uplink, tunnels use IPv6 with its longer header.
         let has_ipv4_tunnels =
             pods.has_ipv4() && uplinks.iter().any(|uplink| uplink.ipv4.is_some());
         let overhead = if has_ipv4_tunnels {
@@ -112,6 +113,7 @@ impl NodeNetwork {
             OVERLAY_OVERHEAD + LONGER_HEADER
         };
 
+        // The MTU left inside a tunnel must meet the minimum of the IP family that it carries.
         let tunnels_set_pod_mtu = pods.cidr().is_some() && routing != Routing::Direct;
         let needs_ipv6 = !has_ipv4_tunnels || (pods.has_ipv6() && tunnels_set_pod_mtu);
         let min_payload_mtu = if needs_ipv6 {
@@ -204,7 +206,7 @@ fn set_kernel_parameters(uplinks: &Uplinks, has_ipv6: bool) -> Result<(), Sysctl
         .try_for_each(|name| sysctl::allow_forwarding_at(name, has_ipv6))
 }
 
-/// Logs a warning for each further interface through which packets leave the node.
+/// Logs a warning for each interface other than the uplinks through which packets leave the node.
 ///
 /// BPF programs masquerade at the uplinks only. Through another interface, packets leave with the pod's own
 /// address, and a destination without a route to that address cannot reply.
@@ -257,7 +259,7 @@ fn abbreviated(destinations: &BTreeSet<IpPrefix>) -> String {
     words.join(" ")
 }
 
-/// Every IPv4 host accepts packets of this size (RFC 791).
+/// The minimum MTU for IPv4, in bytes. Every IPv4 host accepts packets of this size (RFC 791).
 const SMALLEST_MTU: u32 = 576;
 /// IPv6 needs this MTU on every link (RFC 8200, section 5).
 const SMALLEST_MTU6: u32 = 1280;
@@ -267,7 +269,8 @@ async fn set_addresses(
     overlay: u32,
     pods: PodNetwork,
 ) -> Result<(), NetlinkError> {
-    // With CNI chaining, the router and health addresses belong to the uplink instead.
+    // With CNI chaining, the overlay interface gets no addresses, because the router and health
+    // addresses belong to the uplink.
     let mut desired_addresses = Vec::new();
     if pods.cidr().is_some() {
         for address in pods.routers().into_iter().chain(pods.health()) {
@@ -292,11 +295,13 @@ async fn set_addresses(
     Ok(())
 }
 
-/// Returns the prefix length of a single address.
+/// Returns the prefix length that covers exactly one IP address: 32 for IPv4, or 128 for IPv6.
 pub(crate) const fn host_prefix_len(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
 
+/// Ensures that the overlay interface exists and is up, and returns its index. An existing interface
+/// is kept if its tunnel protocol and UDP port match, and is replaced otherwise.
 async fn set_up_overlay(
     netlink: &Netlink,
     PortSettings {
@@ -307,7 +312,7 @@ async fn set_up_overlay(
     mtu: u32,
     has_ipv6: bool,
 ) -> Result<u32, NodeNetworkError> {
-    let explain = |error: NetlinkError| {
+    let explain_port_conflict = |error: NetlinkError| {
         if error.is_taken() {
             NodeNetworkError::PortTaken(port, error)
         } else {
@@ -323,13 +328,13 @@ async fn set_up_overlay(
             netlink
                 .add_overlay(OVERLAY_INTERFACE, protocol, port, mtu)
                 .await
-                .map_err(explain)?;
+                .map_err(explain_port_conflict)?;
         }
         None => {
             netlink
                 .add_overlay(OVERLAY_INTERFACE, protocol, port, mtu)
                 .await
-                .map_err(explain)?;
+                .map_err(explain_port_conflict)?;
             info!(
                 interface = OVERLAY_INTERFACE,
                 mtu, "overlay interface created"
@@ -346,7 +351,7 @@ async fn set_up_overlay(
         netlink
             .set_up(overlay.index, Some(mtu))
             .await
-            .map_err(explain)?;
+            .map_err(explain_port_conflict)?;
     }
     Ok(overlay.index)
 }

@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The receive buffer size in bytes. It exceeds the largest packet of a netlink dump.
 const BUFFER_LEN: usize = 1 << 16;
 
-/// A socket in the network namespace of the thread that has opened it.
+/// A blocking netlink socket that operates in the network namespace of the thread that opened it.
 pub(crate) struct BlockingSocket(OwnedFd);
 
 impl BlockingSocket {
@@ -64,6 +64,7 @@ impl BlockingSocket {
             let (_, len) = recv(&self.0, &mut buffer[..], RecvFlags::empty())?;
             let mut rest = buffer.get(..len).unwrap_or_default();
 
+            // A datagram holds several netlink messages, each aligned to four bytes.
             while !rest.is_empty() {
                 let reply = NetlinkMessage::<Reply>::deserialize(rest).map_err(io::Error::other)?;
                 let reply_len = (reply.header.length as usize).next_multiple_of(4);
@@ -74,7 +75,7 @@ impl BlockingSocket {
                     NetlinkPayload::Error(error) if error.code.is_some() => {
                         return Err(error.to_io());
                     }
-                    // Without a code, an error is the acknowledgement.
+                    // A netlink error message without a code is an acknowledgement and ends the reply.
                     NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => false,
                     _ => true,
                 };

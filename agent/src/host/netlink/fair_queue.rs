@@ -1,6 +1,6 @@
 //! Gives an interface the queueing discipline `fq`, which holds each packet until its departure time.
 //!
-//! It replaces only what the kernel has chosen by default. An interface with several queues gets one `fq` for each.
+//! Only the kernel's default qdiscs are replaced. A multiqueue interface gets one `fq` per transmit queue.
 
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use rtnetlink::packet_route::RouteNetlinkMessage::NewQueueDiscipline;
@@ -15,7 +15,7 @@ const HANDLE: TcHandle = TcHandle {
     minor: 0,
 };
 
-/// Why an interface has no `fq`.
+/// The reason why the `fq` queueing discipline could not be installed on an interface.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FairQueueError {
     #[error("the kernel has no queueing discipline fq")]
@@ -56,6 +56,7 @@ impl Netlink {
                 let flags = NLM_F_CREATE | NLM_F_REPLACE;
                 match self.change_qdisc(request, flags, action).await {
                     Err(error) if error.source.kind() == std::io::ErrorKind::NotFound => {
+                        // The kernel lacks `fq`, so remove any root qdisc that was installed for it.
                         self.remove_fair_queues().await?;
                         return Err(FairQueueError::Unsupported);
                     }
@@ -77,7 +78,10 @@ impl Netlink {
     }
 }
 
-/// Returns the qdiscs to install next on an interface that has the qdiscs `present`.
+/// Returns the qdiscs to install next so that every transmit queue of an interface uses `fq`.
+/// `present` lists the interface's current qdiscs. The result is empty if nothing is left to do.
+///
+/// Fails if a qdisc that another program configured would have to be replaced.
 fn missing(present: &[Qdisc]) -> Result<Vec<Qdisc>, FairQueueError> {
     let new = |parent, handle, kind: &str| Qdisc {
         parent,
@@ -88,6 +92,7 @@ fn missing(present: &[Qdisc]) -> Result<Vec<Qdisc>, FairQueueError> {
         return Ok(vec![new(TcHandle::ROOT, HANDLE, "fq")]);
     };
 
+    // Packets are queued in the children of a multiqueue root, or else in the root itself.
     let is_multiqueue = root.kind == "mq";
     let is_leaf = |qdisc: &&Qdisc| {
         if is_multiqueue {
@@ -101,6 +106,8 @@ fn missing(present: &[Qdisc]) -> Result<Vec<Qdisc>, FairQueueError> {
         .filter(is_leaf)
         .filter(|qdisc| qdisc.kind != "fq")
         .collect();
+
+    // The kernel's default qdiscs have no handle, so a handle means that a program installed the qdisc.
     if let Some(foreign) = leaves_without_fq
         .iter()
         .find(|qdisc| qdisc.handle != TcHandle::UNSPEC)
@@ -110,11 +117,13 @@ fn missing(present: &[Qdisc]) -> Result<Vec<Qdisc>, FairQueueError> {
 
     Ok(match root.handle {
         _ if leaves_without_fq.is_empty() => Vec::new(),
+        // Replace a default root first, because child qdiscs need a parent with a handle.
         TcHandle::UNSPEC => vec![new(
             TcHandle::ROOT,
             HANDLE,
             if is_multiqueue { "mq" } else { "fq" },
         )],
+        // The root qdisc is already Landbridge's, so only its children need replacing.
         HANDLE => leaves_without_fq
             .iter()
             .map(|leaf| new(leaf.parent, TcHandle::UNSPEC, "fq"))

@@ -1,4 +1,4 @@
-//! Notices changes of the node's network.
+//! Watches netlink notifications for changes to the node's network configuration.
 //!
 //! A notification is only a hint to look again, so nothing but its headers is read. That keeps the cost low on a node where a
 //! routing daemon changes thousands of routes. The message types are defined in `linux/rtnetlink.h`.
@@ -51,7 +51,8 @@ pub(crate) struct Notifications(TokioSocket);
 /// The part of the node's network configuration that may have changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NetworkChange {
-    /// An address of an interface. The kernel silently removes the IPv4 routes that have a removed address as their source.
+    /// An IP address was added or removed. When an address is removed, the kernel silently deletes the
+    /// IPv4 routes that use it as their source.
     Address,
     /// A route of this agent or a default route has changed.
     Route,
@@ -68,7 +69,7 @@ pub(crate) enum NetworkChange {
 }
 
 impl Notifications {
-    /// Subscribes in the network namespace of the calling thread.
+    /// Subscribes to network change notifications in the network namespace of the calling thread.
     pub(crate) fn subscribe() -> Result<Self, NetlinkError> {
         let open = || -> io::Result<Self> {
             let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
@@ -81,7 +82,7 @@ impl Notifications {
         open().map_err(|source| NetlinkError::new("watch the network", source))
     }
 
-    /// Waits for the next change. It is cancel safe.
+    /// Waits for the next relevant change to the node's network configuration. Cancel safe.
     pub(crate) async fn changed(&mut self) -> NetworkChange {
         loop {
             match self.0.recv_from_full().await {
@@ -103,13 +104,13 @@ impl Notifications {
 }
 
 impl NetworkChange {
-    /// Returns `None` if the message cannot concern the agent.
+    /// Classifies a raw netlink notification. Returns `None` if the change cannot affect the agent.
     fn of_message(message: &[u8]) -> Option<Self> {
         let (header, payload) = message.split_first_chunk::<HEADER_BYTES>()?;
         let message_type = u16::from_ne_bytes([header[4], header[5]]);
         let flags = u16::from_ne_bytes([header[6], header[7]]);
 
-        // The interface follows the family and its padding, both in `struct ndmsg` and in `struct tcmsg`.
+        // The interface index is at byte offset 4 in both `struct ndmsg` and `struct tcmsg`.
         let interface = || Some(u32::from_ne_bytes(*payload.get(4..)?.first_chunk()?));
 
         match message_type {
@@ -120,7 +121,7 @@ impl NetworkChange {
                 Some(Self::Setting)
             }
             RTM_NEWROUTE | RTM_DELROUTE => {
-                // The first fields of `struct rtmsg`.
+                // Read the route's prefix length and protocol from the start of `struct rtmsg`.
                 let [_family, prefix_len, _source_len, _tos, _table, protocol] =
                     *payload.first_chunk()?;
 

@@ -28,7 +28,7 @@ const MIN_BURST: u64 = 64 << 10;
 const LATENCY: Duration = Duration::from_millis(50);
 
 impl Netlink {
-    /// Limits what leaves through an interface to `rate` bits per second; 0 for no limit.
+    /// Limits an interface's egress traffic to `rate` bits per second. Does nothing if `rate` is 0.
     pub(crate) async fn limit_rate(&self, index: u32, rate: u64) -> Result<(), NetlinkError> {
         if rate == 0 {
             return Ok(());
@@ -50,7 +50,8 @@ impl Netlink {
         .await
     }
 
-    /// Sends a request about a queueing discipline. rtnetlink has builders for few kinds.
+    /// Sends a raw netlink request that adds, replaces or deletes a qdisc. The `rtnetlink` crate only
+    /// has request builders for a few kinds of qdisc.
     pub(super) async fn change_qdisc(
         &self,
         message: RouteNetlinkMessage,
@@ -79,7 +80,8 @@ fn token_bucket(rate: u64) -> Vec<TcOption> {
     let burst = bytes_within(BURST).max(u32::try_from(MIN_BURST).unwrap_or(u32::MAX));
     let limit = burst.saturating_add(bytes_within(LATENCY));
 
-    // `struct tc_tbf_qopt`: rate and peak rate of 12 bytes each, limit, buffer (see `TCA_TBF_BURST`) and MTU.
+    // Encode `struct tc_tbf_qopt`: rate and peak rate (12 bytes each), then limit, buffer and MTU.
+    // The buffer field stays zero, because the burst size is passed in `TCA_TBF_BURST`.
     let mut parameters = [0; 36];
     parameters[1] = ETHERNET;
     parameters[8..12].copy_from_slice(&u32::try_from(rate).unwrap_or(u32::MAX).to_ne_bytes());

@@ -1,4 +1,5 @@
-//! The kernel's WireGuard (`include/uapi/linux/wireguard.h`), and the rule that leads tunnels into it.
+//! Configures kernel WireGuard over netlink (`include/uapi/linux/wireguard.h`), and the routing rules
+//! that send tunnel packets through WireGuard.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -49,7 +50,7 @@ impl Netlink {
         }
     }
 
-    /// Adds an address that nothing uses, unless the interface has it.
+    /// Assigns a link-scoped placeholder IPv4 address to an interface, unless it is already assigned.
     pub(crate) async fn add_unused_address(
         &self,
         index: u32,
@@ -86,7 +87,7 @@ impl Netlink {
             RuleAttribute::Priority(priority),
             RuleAttribute::Table(table),
             RuleAttribute::IpProtocol(IpProtocol::Udp),
-            // systemd-networkd deletes the rules of other protocols when it restarts.
+            // Label the rule as a kernel rule, because systemd-networkd deletes other rules on restart.
             RuleAttribute::Protocol(RouteProtocol::Kernel),
         ];
 
@@ -96,33 +97,36 @@ impl Netlink {
                     start: port,
                     end: port,
                 }));
-            let mut request = self.handle.rule().add();
-            *request.message_mut() = rule;
-            request.execute().await
+            self.add_rule_if_missing(rule).await
         } else {
-            // There is a rule for every tunnel port that was ever configured, so delete them all.
-            loop {
-                if let Err(error) = self.handle.rule().del(rule.clone()).execute().await {
-                    break Err(error);
-                }
-            }
+            // There is a rule for every tunnel port that was ever configured, so match on no port.
+            self.remove_matching_rules(&rule).await
         };
+        outcome.map_err(failed(format!(
+            "change the routing rule for UDP port {port}"
+        )))
+    }
 
-        match outcome {
-            Err(error) if is_wanted && errno(&error) == Some(Errno::EXIST) => Ok(()),
-            // A kernel without IPv6 or without policy routing has no rules to remove.
-            Err(error)
-                if !is_wanted
-                    && matches!(
-                        errno(&error),
-                        Some(Errno::NOENT | Errno::AFNOSUPPORT | Errno::OPNOTSUPP)
-                    ) =>
-            {
-                Ok(())
+    async fn add_rule_if_missing(&self, rule: RuleMessage) -> Result<(), rtnetlink::Error> {
+        let mut request = self.handle.rule().add();
+        *request.message_mut() = rule;
+        match request.execute().await {
+            Err(error) if errno(&error) == Some(Errno::EXIST) => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    /// Deletes all routing rules that match `rule`. The kernel deletes only one rule per request.
+    async fn remove_matching_rules(&self, rule: &RuleMessage) -> Result<(), rtnetlink::Error> {
+        loop {
+            if let Err(error) = self.handle.rule().del(rule.clone()).execute().await {
+                return match errno(&error) {
+                    // These errors mean that no rule is left, or that the kernel lacks IPv6 or
+                    // policy routing and so has no rules to remove.
+                    Some(Errno::NOENT | Errno::AFNOSUPPORT | Errno::OPNOTSUPP) => Ok(()),
+                    _ => Err(error),
+                };
             }
-            outcome => outcome.map_err(failed(format!(
-                "change the routing rule for UDP port {port}"
-            ))),
         }
     }
 }
@@ -170,6 +174,8 @@ impl KernelWireGuard {
         Ok(())
     }
 
+    /// Reads the peers of the WireGuard device. In the kernel's reply, a public key starts a peer, and
+    /// the attributes after that key describe the peer.
     pub(crate) async fn peers(&mut self) -> io::Result<Vec<DevicePeer>> {
         let mut device_peers: Vec<DevicePeer> = Vec::new();
         for attribute in self.request(WireguardCmd::GetDevice, Vec::new()).await? {
@@ -178,7 +184,8 @@ impl KernelWireGuard {
             };
             for attribute in peers.into_iter().flat_map(|peer| peer.0) {
                 match (attribute, device_peers.last_mut()) {
-                    // A peer may continue in the next message.
+                    // The kernel repeats the public key if a peer spans two netlink messages, so only
+                    // a different key starts a new peer.
                     (PeerAttribute::PublicKey(key), last)
                         if last.as_ref().is_none_or(|last| last.key.0 != key) =>
                     {
@@ -213,7 +220,7 @@ impl KernelWireGuard {
         Ok(device_peers)
     }
 
-    /// Returns the attributes of all replies.
+    /// Sends a WireGuard netlink command for this device, and returns the attributes of all reply messages.
     async fn request(
         &mut self,
         cmd: WireguardCmd,
@@ -240,7 +247,7 @@ impl KernelWireGuard {
         while let Some(reply) = replies.next().await {
             // The parse error is discarded, because it could quote the private key in the reply.
             match reply
-                .map_err(|_| io::Error::other("the reply of the kernel is unreadable"))?
+                .map_err(|_| io::Error::other("cannot parse the kernel's reply"))?
                 .payload
             {
                 NetlinkPayload::InnerMessage(reply) => {
@@ -254,6 +261,8 @@ impl KernelWireGuard {
     }
 }
 
+/// Encodes a peer change for kernel WireGuard. Each inner list holds the netlink attributes of one
+/// peer update. Triggering a handshake takes two updates.
 fn attributes_of(change: PeerChange) -> Vec<Vec<PeerAttribute>> {
     let peer = |key: PublicKey, flags, rest: Vec<_>| {
         [
@@ -269,22 +278,8 @@ fn attributes_of(change: PeerChange) -> Vec<Vec<PeerAttribute>> {
             address,
             endpoint,
         } => {
-            let allowed = address.map(|address| {
-                let (family, len) = if address.is_ipv4() {
-                    (Family::Ipv4, 32)
-                } else {
-                    (Family::Ipv6, 128)
-                };
-                let allowed = vec![
-                    AllowedIp::Family(family),
-                    AllowedIp::IpAddr(address),
-                    AllowedIp::Cidr(len),
-                ];
-                PeerAttribute::AllowedIps(vec![WireguardAllowedIp(allowed)])
-            });
-
             let settings = [
-                allowed,
+                address.map(single_allowed_ip),
                 endpoint.map(PeerAttribute::Endpoint),
                 Some(PeerAttribute::PersistentKeepalive(KEEPALIVE_SECONDS)),
             ];
@@ -306,6 +301,22 @@ fn attributes_of(change: PeerChange) -> Vec<Vec<PeerAttribute>> {
             .into(),
         PeerChange::Remove(key) => vec![peer(key, Flags::RemoveMe, Vec::new())],
     }
+}
+
+/// Builds a WireGuard allowed IPs attribute that contains only `address`.
+fn single_allowed_ip(address: IpAddr) -> PeerAttribute {
+    let family = if address.is_ipv4() {
+        Family::Ipv4
+    } else {
+        Family::Ipv6
+    };
+    let prefix_len = if address.is_ipv4() { 32 } else { 128 };
+    let attributes = vec![
+        AllowedIp::Family(family),
+        AllowedIp::IpAddr(address),
+        AllowedIp::Cidr(prefix_len),
+    ];
+    PeerAttribute::AllowedIps(vec![WireguardAllowedIp(attributes)])
 }
 
 fn first_address(allowed: Vec<WireguardAllowedIp>) -> Option<IpAddr> {

@@ -53,7 +53,7 @@ pub(super) fn is_link_local(address: IpAddr) -> bool {
     }
 }
 
-/// Where a route sends packets.
+/// The output interfaces of a route, and whether the route uses a gateway.
 pub(super) struct NextHops {
     /// The indices of the output interfaces. A multipath route may have several.
     pub(super) interfaces: Vec<u32>,

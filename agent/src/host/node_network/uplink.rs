@@ -161,9 +161,10 @@ impl Uplinks {
 }
 
 impl UnservedInterface {
-    /// Describes the problem for `status`. `has_filters` says whether a host policy or a prefilter applies to the node.
+    /// Explains for the node status why this interface is not an uplink, and what to do about it.
+    /// `has_filters` says whether a host firewall policy or a prefilter applies to the node.
     ///
-    /// Returns `None` if the user has left the interface out, and nothing is meant to protect it.
+    /// Returns `None` if the user listed the uplinks explicitly and no such filter applies.
     pub(crate) fn problem(&self, is_list_explicit: bool, has_filters: bool) -> Option<String> {
         if is_list_explicit && !has_filters {
             return None;
@@ -225,7 +226,8 @@ impl Uplink {
         let has_ipv4_changed = self.ipv4 != old_uplink.ipv4;
         let has_ipv6_changed = has_ipv6 && self.ipv6 != old_uplink.ipv6;
 
-        // An address may be missing for a moment while the interface is being reconfigured.
+        // Losing an address does not trigger a new setup, because the address may only be missing
+        // briefly while the interface is reconfigured.
         let has_lost_address =
             (has_ipv4_changed && self.ipv4.is_none()) || (has_ipv6_changed && self.ipv6.is_none());
         let has_changed = self.index != old_uplink.index
@@ -250,7 +252,26 @@ struct Selection<'a> {
     node_addresses: Vec<IpAddr>,
 }
 
-/// Resolves the values of `--uplink`, falling back to the interface with the default route.
+/// Returns the entry for `link` in the list of chosen uplinks, and adds the entry if it is missing.
+fn find_or_add<'list, 'link>(
+    chosen: &'list mut Vec<ChosenLink<'link>>,
+    link: &'link LinkMessage,
+) -> &'list mut ChosenLink<'link> {
+    let position = chosen
+        .iter()
+        .position(|entry| entry.link.header.index == link.header.index);
+    let position = position.unwrap_or_else(|| {
+        chosen.push(ChosenLink {
+            link,
+            preferred_addresses: Vec::new(),
+        });
+        chosen.len() - 1
+    });
+    &mut chosen[position]
+}
+
+/// Resolves the names, patterns and addresses in `--uplink` to interfaces. A selected address becomes
+/// its uplink's preferred source address. If nothing is selected, the default route's interface is used.
 fn resolve_selectors<'a>(
     selectors: &[String],
     links: &'a [LinkMessage],
@@ -266,26 +287,17 @@ fn resolve_selectors<'a>(
         match find_wanted(candidate, links, addresses, routes) {
             Ok((link, _)) if is_excluded(name(link), selectors) => {}
             Ok((link, address)) => {
-                let index = link.header.index;
-                let position = chosen
-                    .iter()
-                    .position(|entry| entry.link.header.index == index);
-                let position = position.unwrap_or_else(|| {
-                    chosen.push(ChosenLink {
-                        link,
-                        preferred_addresses: Vec::new(),
-                    });
-                    chosen.len() - 1
-                });
-
+                let chosen_link = find_or_add(&mut chosen, link);
                 if let Some(entry) = address {
-                    chosen[position].preferred_addresses.push(entry.address);
-                    if entry.interface != index {
+                    chosen_link.preferred_addresses.push(entry.address);
+                    // An address on a loopback or dummy interface can be used by every uplink.
+                    if entry.interface != link.header.index {
                         node_addresses.push(entry.address);
                     }
                 }
             }
-            // Not every node has every listed interface, so this matters only if none is found.
+            // Not every node has every listed interface, so the error is only returned if no
+            // interface is found at all.
             Err(error) => last_error = Some(error),
         }
     }
@@ -309,6 +321,7 @@ fn resolve_selectors<'a>(
 }
 
 /// Chooses the uplinks: first the selected interfaces, then other interfaces with external traffic.
+/// An interface with external traffic that cannot be added is recorded as unserved, with the reason.
 fn choose(
     selectors: &[String],
     links: &[LinkMessage],
@@ -334,7 +347,7 @@ fn choose(
         if is_chosen || !has_address || is_excluded(name(link), selectors) {
             continue;
         }
-        let is_optional = !default_routes(link, routes).any(is_default);
+        let lacks_default_route = !default_routes(link, routes).any(is_default);
 
         let obstacle = if !has_supported_type(link) {
             Obstacle::LinkType
@@ -344,9 +357,9 @@ fn choose(
             Obstacle::NotListed
         } else if link.header.link_layer_type == LinkLayerType::None {
             Obstacle::Vpn
-        } else if is_optional && is_virtual(link) {
+        } else if lacks_default_route && is_virtual(link) {
             Obstacle::Virtual
-        } else if is_optional && mtu(link) < smallest_mtu {
+        } else if lacks_default_route && mtu(link) < smallest_mtu {
             Obstacle::SmallerMtu
         } else {
             chosen.push(ChosenLink {
@@ -385,7 +398,8 @@ fn has_names(selectors: &[String]) -> bool {
     included(selectors).any(|value| value.parse::<IpAddr>().is_err())
 }
 
-/// Returns the interfaces at which other machines can reach the node. Those with a default route come first.
+/// Returns the interfaces through which other machines can reach the node. Interfaces with a default
+/// route come first.
 fn with_external_traffic<'a>(
     links: &'a [LinkMessage],
     addresses: &[HostAddress],
@@ -398,14 +412,16 @@ fn with_external_traffic<'a>(
             return false;
         }
 
-        // A second public interface often has its default route in a table of its own. So does `cilium_host`.
+        // A default route outside the main table also counts, because a second public interface often
+        // has its own table. Node-local veth pairs with such a route, like `cilium_host`, are excluded.
         if default_routes(link, routes).any(|route| is_default(route) || !is_local_pair(link)) {
             return true;
         }
 
         let has_route = egress.contains_key(name(link));
         if may_belong_to_cni(link) {
-            // Other CNIs give their own interfaces a single address.
+            // Require an address with a subnet, because other CNIs give their own interfaces only a
+            // /32 or /128 address.
             return has_route && addresses_of(link, addresses).any(is_in_network);
         }
 
@@ -490,7 +506,8 @@ fn has_name(name: &str, selector: &str) -> bool {
         .map_or(name == selector, |start| name.starts_with(start))
 }
 
-/// Returns the interfaces with an address that a pattern stands for, or else `selector` itself.
+/// Expands an `--uplink` pattern such as `eth+` to the names of the matching interfaces that have an
+/// IP address. Returns `selector` unchanged if no interface matches.
 fn expanded<'a>(
     selector: &'a str,
     links: &'a [LinkMessage],
@@ -552,40 +569,47 @@ fn uplink(
         ));
     }
 
-    let masquerade_address = |is_v4: bool| {
-        let is_candidate = |entry: &&HostAddress| {
-            entry.interface == link.header.index && entry.address.is_ipv4() == is_v4
-        };
-        let mut candidates: Vec<_> = addresses.iter().filter(is_candidate).collect();
-        if !is_v4 {
-            // The kernel lists the newest IPv6 address first.
-            candidates.reverse();
-        }
-
-        // Avoid virtual IPs, which may move to another node. They are added later, and usually
-        // have a host prefix.
-        let best = candidates.into_iter().min_by_key(|entry| {
-            (
-                entry.is_secondary,
-                !is_in_network(entry),
-                is_unique_local(entry.address),
-            )
-        });
-        let preferred_address = preferred_addresses
-            .iter()
-            .copied()
-            .find(|address| address.is_ipv4() == is_v4);
-        preferred_address.or(best.map(|entry| entry.address))
-    };
-
     Ok(Uplink {
         name: name(link).to_owned(),
         index: link.header.index,
         mtu: mtu(link),
         is_ethernet: link.header.link_layer_type == LinkLayerType::Ether,
-        ipv4: masquerade_address(true),
-        ipv6: masquerade_address(false),
+        ipv4: masquerade_address(link, preferred_addresses, addresses, IpAddr::is_ipv4),
+        ipv6: masquerade_address(link, preferred_addresses, addresses, IpAddr::is_ipv6),
     })
+}
+
+/// Chooses an uplink's source address for masquerading in one IP family: a preferred address if there
+/// is any, or else the most stable address of the interface.
+fn masquerade_address(
+    link: &LinkMessage,
+    preferred_addresses: &[IpAddr],
+    addresses: &[HostAddress],
+    is_in_family: fn(&IpAddr) -> bool,
+) -> Option<IpAddr> {
+    if let Some(address) = preferred_addresses.iter().copied().find(is_in_family) {
+        return Some(address);
+    }
+
+    let mut candidates: Vec<_> = addresses
+        .iter()
+        .filter(|entry| entry.interface == link.header.index && is_in_family(&entry.address))
+        .collect();
+    if candidates.first()?.address.is_ipv6() {
+        // The kernel lists the newest IPv6 address first, so reverse the list to prefer the oldest.
+        candidates.reverse();
+    }
+
+    // Avoid virtual IPs, which may move to another node. They are added later, and usually have a
+    // host prefix.
+    let best_entry = candidates.into_iter().min_by_key(|entry| {
+        (
+            entry.is_secondary,
+            !is_in_network(entry),
+            is_unique_local(entry.address),
+        )
+    })?;
+    Some(best_entry.address)
 }
 
 fn with_index(links: &[LinkMessage], index: u32) -> Option<&LinkMessage> {
@@ -621,7 +645,8 @@ fn metric(route: &RouteMessage) -> u32 {
     metric.unwrap_or_default()
 }
 
-/// Whether the interface mostly leads to containers, virtual machines or a VPN. Those come and go.
+/// Returns whether this kind of interface usually leads to containers, virtual machines or a VPN.
+/// Such interfaces are often short-lived.
 fn is_virtual(link: &LinkMessage) -> bool {
     const KINDS: [InfoKind; 4] = [
         InfoKind::Tun,
