@@ -25,11 +25,11 @@ use tracing::warn;
 use self::refusals::Refusals;
 use crate::sockets::client_network;
 
-/// The size of a server's quota, in client quotas.
+/// A server's resource quota is this many times as large as a client's quota.
 const CLIENTS_PER_SERVER: usize = 4;
 /// The size of a namespace's quota, in server quotas. One overloaded pod must leave room for the other pods of its namespace.
 const SERVERS_PER_NAMESPACE: usize = 2;
-/// A connection counts against a client, a server and a namespace.
+/// The maximum number of quotas that a connection counts against: client, server and namespace.
 const MAX_OWNERS: usize = 3;
 /// The shortest time between two warnings about refused connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -63,12 +63,13 @@ enum Owner {
     ServerNamespace(ObjectName),
 }
 
-/// Who has opened a connection.
+/// Whether an ordinary client or a Gateway opened a connection, which determines the quota size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum ClientKind {
     Single,
-    /// A Gateway of this node, whose connection needs mTLS or L7 rules. It may open as many connections as it accepts, so
-    /// that one of its clients cannot use up the quota of all.
+    /// A Gateway on this node whose backend connection needs mTLS or L7 rules. Its quota is as
+    /// large as a server's, so that one client of the Gateway cannot exhaust the quota for all the
+    /// others.
     Gateway,
 }
 
@@ -85,7 +86,7 @@ pub(crate) struct Quotas {
     last_warning: Option<Instant>,
 }
 
-/// The quotas that a connection uses.
+/// The client, server and namespace quotas from which one connection reserves its resources.
 pub(crate) struct Share {
     quotas: Vec<Arc<Quota>>,
     namespace: Option<ObjectName>,
@@ -98,7 +99,7 @@ pub(crate) struct Share {
 pub(crate) struct Permit([Option<OwnedSemaphorePermit>; MAX_OWNERS]);
 
 impl Resource {
-    /// All resources, in the order of their declaration.
+    /// All resources that quotas limit, in declaration order, so that a variant is also an index.
     const ALL: [Self; 5] = [
         Self::Connections,
         Self::Requests,
@@ -109,7 +110,7 @@ impl Resource {
 
     const fn client_limit(self) -> usize {
         match self {
-            // The proxy has 4,536 source ports for its connections to one server.
+            // Stay below the 4,536 source ports that the proxy has for connections to one server.
             Self::Connections | Self::Requests => 4096,
             Self::RequestBytes | Self::ResponseBytes => 128 << 20,
             Self::LargeWindows => 64,
@@ -208,7 +209,9 @@ impl Quotas {
             let limit = owner.limit(Resource::Connections);
             let open_connections = limit - quota.free_connections();
 
-            if open_connections >= limit.min(owner.fair_connections(free_descriptors)) {
+            // The effective limit shrinks as the process runs out of file descriptors.
+            let effective_limit = limit.min(owner.fair_connections(free_descriptors));
+            if open_connections >= effective_limit {
                 self.warn_about(&owner, ends);
                 self.refusals
                     .record(&owner, namespace, Resource::Connections);

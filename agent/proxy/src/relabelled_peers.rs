@@ -1,4 +1,4 @@
-//! Decides when to probe the connections of relabelled pods. Pure.
+//! Decides when to probe the connections of pods whose labels, and thus identity, have changed.
 //!
 //! The proxy learns a new identity from the client's packets, and an idle client sends none. So the proxy sends a TCP keep-alive
 //! probe, whose reply carries the identity.
@@ -26,7 +26,7 @@ impl RelabelledPeers {
             .extend(peers.into_iter().map(|peer| (peer, PROBES)));
     }
 
-    /// Returns the peers to probe now, if any.
+    /// Returns the IPs of the relabelled pods that are due for a TCP keep-alive probe, if any.
     pub(crate) fn take_due(&mut self, now: Instant) -> Option<HashSet<IpAddr>> {
         let is_too_early = self
             .last_probe

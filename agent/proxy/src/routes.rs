@@ -1,4 +1,4 @@
-//! One version of the routes, with the Gateways of this node.
+//! A snapshot of the proxy's routing configuration and of the Gateways that run on this node.
 
 mod certificates;
 
@@ -30,7 +30,7 @@ pub(crate) struct LocalGateway {
     pub(crate) endpoint: GatewayEndpoint,
 }
 
-/// Where a client has reached a Gateway.
+/// The Gateway and the port on which a client connection was accepted.
 #[derive(Clone)]
 pub(crate) struct GatewayPort {
     pub(crate) gateway: Arc<LocalGateway>,
@@ -51,9 +51,9 @@ struct Compiled {
 struct Keys {
     /// The routing configuration that the TLS configurations are built from, with routes removed.
     source: Routing,
-    /// Server configurations, keyed by Gateway and listener name.
+    /// TLS server configurations, keyed by Gateway and listener name.
     servers: Built<(NamespacedName, String), ServerConfig>,
-    /// Client configurations, keyed by Gateway, backend TLS policy, and whether HTTP/2 is used.
+    /// TLS client configurations, keyed by Gateway, backend TLS policy, and whether HTTP/2 is used.
     clients: Built<(NamespacedName, schema::BackendTls, bool), BackendTls>,
 }
 
@@ -61,7 +61,8 @@ struct Keys {
 type Built<K, V> = Mutex<HashMap<K, Option<Arc<V>>>>;
 
 impl GatewayPort {
-    /// Returns the TCP listener with the most specific host name that fits.
+    /// Returns the Gateway listener on this TCP port whose hostname is the most specific match for
+    /// `host`.
     pub(crate) fn listener<'a>(
         &self,
         routes: &'a Routes,
@@ -89,8 +90,25 @@ pub(crate) fn draw_backend(rule: &schema::RouteRule) -> Option<&schema::RouteBac
     })
 }
 
+/// Indexes the Gateways of this node by each of their IP addresses.
+fn gateways_by_address(services: &BalancedServices) -> BTreeMap<IpAddr, Arc<LocalGateway>> {
+    let mut gateways = BTreeMap::new();
+    for (name, endpoint) in &services.gateways {
+        let gateway = Arc::new(LocalGateway {
+            name: name.clone(),
+            endpoint: endpoint.clone(),
+        });
+        for address in &endpoint.addresses {
+            gateways.insert(*address, Arc::clone(&gateway));
+        }
+    }
+    gateways
+}
+
 impl Routes {
-    /// Returns the next version of the routes. An argument of `None` leaves that part unchanged.
+    /// Returns a copy of this routing snapshot with new route tables from `routing`, and new local
+    /// Gateways and pod namespaces from `services`. An argument of `None` leaves its part
+    /// unchanged.
     pub(crate) fn followed_by(
         &self,
         routing: Option<Routing>,
@@ -100,6 +118,8 @@ impl Routes {
 
         if let Some(mut source) = routing {
             let tables = RouteTables::new(&source);
+
+            // Keep the cached TLS configurations if only routes changed, to preserve TLS sessions.
             let mut keys = Arc::clone(&self.compiled.keys);
             source.routes.clear();
             if keys.source != source {
@@ -111,26 +131,9 @@ impl Routes {
             next.compiled = Arc::new(Compiled { tables, keys });
         }
 
-        if let Some(BalancedServices {
-            gateways,
-            pod_namespaces,
-            ..
-        }) = services
-        {
-            next.pod_namespaces.clone_from(pod_namespaces);
-            next.gateways.clear();
-            for (name, endpoint) in gateways {
-                let gateway = Arc::new(LocalGateway {
-                    name: name.clone(),
-                    endpoint: endpoint.clone(),
-                });
-                next.gateways.extend(
-                    endpoint
-                        .addresses
-                        .iter()
-                        .map(|address| (*address, Arc::clone(&gateway))),
-                );
-            }
+        if let Some(services) = services {
+            next.pod_namespaces.clone_from(&services.pod_namespaces);
+            next.gateways = gateways_by_address(services);
         }
 
         next
@@ -144,7 +147,7 @@ impl Routes {
         self.gateways.get(&address).cloned()
     }
 
-    /// Returns each address of a Gateway, with its record.
+    /// Returns each Gateway IP on this node, with the Gateway's local endpoint and configuration.
     pub(crate) fn gateways(&self) -> impl Iterator<Item = (IpAddr, &Arc<LocalGateway>, &Gateway)> {
         let records = &self.compiled.keys.source.gateways;
         self.gateways.iter().filter_map(|(address, gateway)| {
@@ -166,13 +169,13 @@ impl Routes {
         let Keys {
             source, servers, ..
         } = &*self.compiled.keys;
-        let new = || {
+        let build_config = || {
             let built = server_config(listener, &source.certificates);
             built.inspect_err(|error| warn!(%gateway, listener = listener.name, %error, "a listener refuses all clients")).ok()
         };
         lock(servers)
             .entry((gateway.clone(), listener.name.clone()))
-            .or_insert_with(new)
+            .or_insert_with(build_config)
             .clone()
     }
 
@@ -188,7 +191,7 @@ impl Routes {
             source, clients, ..
         } = &*self.compiled.keys;
         // Errors are not logged, because the policy's status already reports them.
-        let new = || {
+        let build_config = || {
             let client_certificate = source.gateways.get(gateway)?.client_certificate.as_ref();
             BackendTls::new(policy, client_certificate, is_http2, &source.certificates)
                 .ok()
@@ -196,7 +199,7 @@ impl Routes {
         };
         lock(clients)
             .entry((gateway.clone(), policy.clone(), is_http2))
-            .or_insert_with(new)
+            .or_insert_with(build_config)
             .clone()
     }
 }

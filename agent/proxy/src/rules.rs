@@ -1,4 +1,4 @@
-//! The rules of all pods, and what they allow on a connection. Pure.
+//! Holds the L7 policy rules of this node's pods, and looks up what they allow on a connection.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use landbridge_proxy_contract::Intercepted;
 use landbridge_proxy_contract::Verdict;
 use landbridge_proxy_contract::control::Settings;
 
-/// One version of the rules.
+/// A snapshot of the L7 policy rules that the agent has published to the proxy.
 #[derive(Debug, Default)]
 pub(crate) struct Rules {
     pub(crate) settings: Settings,
@@ -26,7 +26,7 @@ pub(crate) struct Rules {
     is_known: bool,
 }
 
-/// A list of rules, compiled at its first use.
+/// A list of L7 policy rules, whose matchers are compiled on first use.
 #[derive(Debug)]
 pub(crate) struct List {
     pub(crate) source: RuleList,
@@ -40,7 +40,7 @@ pub(crate) struct Access {
     /// Whether the peer may send anything to the port, so that the proxy only reports its requests.
     pub(crate) allows_all: bool,
     pub(crate) is_audited: bool,
-    /// The connection between the two proxies has mTLS.
+    /// Whether the connection between the client's proxy and the server's proxy must use mTLS.
     pub(crate) is_authenticated: bool,
     pub(crate) lists: Vec<Arc<List>>,
 }
@@ -50,29 +50,13 @@ pub(crate) struct Access {
 pub(crate) struct Patterns<T>(HashMap<String, Vec<(DnsPattern, T)>>);
 
 impl Rules {
-    /// Returns the next version of the rules. Unchanged rule lists are not compiled again.
+    /// Returns the snapshot of L7 rules for new `settings`. The result also keeps the preceding
+    /// rules, which the BPF maps may still be using.
     pub(crate) fn followed_by(&self, settings: Settings) -> Self {
-        let mut compiled_lists: BTreeMap<_, _> = self
-            .lists
-            .values()
-            .flatten()
-            .map(|list| (&list.source, Arc::clone(list)))
-            .collect();
-        let lists = settings.rules.rule_sets.iter().map(|(id, set)| {
-            let lists = set.lists.iter().map(|source| {
-                let new = || {
-                    Arc::new(List {
-                        source: source.clone(),
-                        http: OnceLock::new(),
-                        names: OnceLock::new(),
-                    })
-                };
-                Arc::clone(compiled_lists.entry(source).or_insert_with(new))
-            });
-            (*id, lists.collect())
-        });
-        let lists = lists.collect();
+        let lists = self.lists_for(&settings);
 
+        // If the L7 rules are unchanged, the version that preceded them remains the previous
+        // version.
         let previous = if settings.rules == self.settings.rules {
             self.previous.as_deref()
         } else {
@@ -91,6 +75,33 @@ impl Rules {
             previous: previous.map(Box::new),
             is_known: true,
         }
+    }
+
+    /// Returns the L7 rule lists of each rule set in `settings`. Lists that this snapshot already
+    /// contains are shared, so that they are not compiled again.
+    fn lists_for(&self, settings: &Settings) -> BTreeMap<u32, Vec<Arc<List>>> {
+        let mut compiled_lists: BTreeMap<_, _> = self
+            .lists
+            .values()
+            .flatten()
+            .map(|list| (&list.source, Arc::clone(list)))
+            .collect();
+
+        let mut lists_by_set = BTreeMap::new();
+        for (id, set) in &settings.rules.rule_sets {
+            let lists = set.lists.iter().map(|source| {
+                let new_list = || {
+                    Arc::new(List {
+                        source: source.clone(),
+                        http: OnceLock::new(),
+                        names: OnceLock::new(),
+                    })
+                };
+                Arc::clone(compiled_lists.entry(source).or_insert_with(new_list))
+            });
+            lists_by_set.insert(*id, lists.collect());
+        }
+        lists_by_set
     }
 
     /// Returns a pod and its egress rule set, if the pod has L7 egress rules.
@@ -156,8 +167,10 @@ impl Rules {
         }
     }
 
-    /// Looks up what the rules allow. Returns `None` if the pod has no L7 or mTLS rules for the
-    /// port.
+    /// Looks up which L7 rules apply to an intercepted connection, and whether it must use mTLS.
+    /// Returns `None` if the local pod has no L7 or mTLS rules for the port.
+    ///
+    /// `selectors` are the `toFQDNs` selectors that match a DNS name of the server.
     fn find(&self, packet: &Intercepted, selectors: &[u32]) -> Option<Access> {
         let rules = &self.settings.rules;
         let pod = rules.pods.get(&packet.pod())?;
@@ -184,8 +197,10 @@ impl Rules {
             .filter_map(|index| lists.get(index).cloned())
             .collect();
 
-        let is_excused = pod.is_audited && is_plain(direction, packet.peer, packet.client.port());
-        let is_authenticated = allowed.is_authenticated && !is_excused;
+        // In audit mode, mTLS is not required of a peer that cannot use it, such as a non-pod peer.
+        let is_exempt_from_mtls =
+            pod.is_audited && is_plain(direction, packet.peer, packet.client.port());
+        let is_authenticated = allowed.is_authenticated && !is_exempt_from_mtls;
         Some(Access {
             allows_all: allowed.everything,
             is_audited: pod.is_audited,
@@ -217,7 +232,7 @@ impl Access {
         !self.allows_all && !self.is_audited
     }
 
-    /// Whether everything that `other` allows is also allowed here.
+    /// Returns whether these access rights allow all traffic that `other` allows.
     pub(crate) fn includes(&self, other: &Self) -> bool {
         let has_list = |other_list: &Arc<List>| {
             self.lists

@@ -21,10 +21,11 @@ use tokio::io::Interest;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-/// Clients on the internet often vanish without a reset, so a Gateway waits only for as long as
-/// Linux retransmits data (`tcp_retries2`): about 15 minutes.
+/// The number of unanswered TCP keep-alive probes after which a Gateway closes a connection.
+/// Internet clients often vanish without a reset, so a Gateway waits only for as long as Linux
+/// retransmits data (`tcp_retries2`): about 15 minutes.
 const GATEWAY_KEEPALIVE_PROBES: u32 = 15;
-/// The prefix length that one subscriber typically controls (RFC 6177).
+/// The length of the IPv6 prefix that one internet subscriber typically controls (RFC 6177).
 const CLIENT_PREFIX_BITS: u32 = 64;
 /// Timeout for connecting to a server. It is long enough to cover three SYNs.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -107,10 +108,11 @@ pub(crate) struct ConnectionId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Arrival {
     WithRules,
-    /// The destination is a service with L7 load balancing. The number is the client's endpoint tag.
+    /// The destination is a service with L7 load balancing. The number is the endpoint tag, which
+    /// identifies the client pod on this node.
     Balanced(u32),
-    /// The connection has no mark, so it arrived on a Gateway's interface. The client's identity is
-    /// unknown.
+    /// The connection arrived on a Gateway's interface, where the BPF programs set no packet mark.
+    /// The client's security identity is therefore unknown.
     Gateway,
 }
 
@@ -133,8 +135,8 @@ impl ConnectionId {
     }
 }
 
-/// Returns the ends of an accepted connection and the reason why it reached the proxy, or `None` if
-/// the connection is already closed.
+/// Returns the client and server of an accepted connection and the reason why it reached the proxy,
+/// or `None` if the connection is already closed.
 pub(crate) fn identify(stream: &TcpStream) -> Option<(Intercepted, Arrival)> {
     let mark = SockRef::from(stream).mark().ok()?;
     let client = stream.peer_addr().ok()?;
@@ -151,20 +153,20 @@ pub(crate) fn identify(stream: &TcpStream) -> Option<(Intercepted, Arrival)> {
         return Some((ends, Arrival::WithRules));
     }
 
-    // No backend is selected yet, so the packet mark carries the client's endpoint tag instead of a
-    // peer identity.
+    // No backend is selected yet, so the packet mark identifies the client pod (by its endpoint
+    // tag) instead of the peer. Move that value out of the peer field.
     let tag = std::mem::replace(&mut ends.peer, identity::WORLD);
     Some((ends, Arrival::Balanced(tag)))
 }
 
-/// Connects to the server from the address of the client.
+/// Opens the upstream connection to the server, with the client's IP as the source address.
 pub(crate) async fn connect(ends: Intercepted, origin: Origin) -> io::Result<TcpStream> {
     let client = ends.client.ip();
     if origin == Origin::Gateway {
         return connect_from((client, 0).into(), ends.server, 0).await;
     }
 
-    // A pod drops packets that have its own address as their source.
+    // A pod drops packets from its own IP, so a pod that calls itself gets a substitute source IP.
     let source = if ends.is_hairpin() {
         hairpin_address(&client.into()).into()
     } else {
@@ -181,8 +183,8 @@ pub(crate) async fn connect(ends: Intercepted, origin: Origin) -> io::Result<Tcp
         return connect_from((source, 0).into(), ends.server, mark).await;
     }
 
-    // The client's proxy selects from the same ports as this one, and two connections with the
-    // same port would share an entry in the connection table.
+    // Pick a source port outside the range that the client's proxy uses. Otherwise both connections
+    // could get the same port, and would share a connection tracking entry.
     for _ in 0..PORT_ATTEMPTS {
         let port = fastrand::u16(SECOND_HOP_PORTS);
         match connect_from((source, port).into(), ends.server, mark).await {
@@ -220,7 +222,8 @@ async fn connect_from(source: SocketAddr, server: SocketAddr, mark: u32) -> io::
 pub(crate) fn listen_as_gateway(address: SocketAddr, interface: &str) -> io::Result<UdpSocket> {
     let socket = transparent(address, Type::DGRAM)?;
     socket.set_reuse_address(true)?;
-    // Queries intercepted for DNS policies have the same destination, but use another interface.
+    // Bind to the Gateway's interface to exclude queries that are intercepted for DNS policies,
+    // which have the same destination but arrive on another interface.
     socket.bind_device(Some(interface.as_bytes()))?;
     if address.is_ipv4() {
         setsockopt(&socket, Ipv4RecvTtl, &true)?;
@@ -241,7 +244,32 @@ pub(crate) struct Received {
     mark: u32,
 }
 
-/// Waits for a datagram. It is safe to cancel.
+impl Received {
+    /// Stores the TTL, destination IP or packet mark that a `recvmsg` control message carries.
+    fn apply_control_message(&mut self, message: &ControlMessageOwned) {
+        match message {
+            ControlMessageOwned::Ipv4Ttl(ttl) | ControlMessageOwned::Ipv6HopLimit(ttl) => {
+                self.ttl = ttl.unsigned_abs();
+            }
+            ControlMessageOwned::Ipv4PacketInfo(info) => {
+                self.server = Some(IpAddr::from(info.ipi_addr.s_addr.to_ne_bytes()));
+            }
+            ControlMessageOwned::Ipv6PacketInfo(info) => {
+                self.server = Some(info.ipi6_addr.s6_addr.into());
+            }
+            ControlMessageOwned::Unknown(other) if other.cmsg_header.cmsg_type == libc::SO_MARK => {
+                self.mark = other
+                    .data_bytes
+                    .first_chunk()
+                    .map_or(0, |mark| u32::from_ne_bytes(*mark));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Receives a datagram into `buffer`. Returns its length and sender, and the TTL, destination IP
+/// and packet mark from its control messages. This function is cancel safe.
 pub(crate) async fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Received> {
     let mut control = [0; 128];
     let receive = || {
@@ -267,26 +295,7 @@ pub(crate) async fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result
         };
 
         for part in message.cmsgs()? {
-            match part {
-                ControlMessageOwned::Ipv4Ttl(ttl) | ControlMessageOwned::Ipv6HopLimit(ttl) => {
-                    received.ttl = ttl.unsigned_abs();
-                }
-                ControlMessageOwned::Ipv4PacketInfo(info) => {
-                    received.server = Some(IpAddr::from(info.ipi_addr.s_addr.to_ne_bytes()));
-                }
-                ControlMessageOwned::Ipv6PacketInfo(info) => {
-                    received.server = Some(info.ipi6_addr.s6_addr.into());
-                }
-                ControlMessageOwned::Unknown(other)
-                    if other.cmsg_header.cmsg_type == libc::SO_MARK =>
-                {
-                    received.mark = other
-                        .data_bytes
-                        .first_chunk()
-                        .map_or(0, |mark| u32::from_ne_bytes(*mark));
-                }
-                _ => {}
-            }
+            received.apply_control_message(&part);
         }
         Ok(received)
     };
@@ -313,7 +322,8 @@ pub(crate) struct DatagramListener {
 
 impl DatagramListener {
     pub(crate) fn new(socket: Socket, port: u16) -> io::Result<Self> {
-        // Gateways may listen at the same port. A socket from an older version lacks this option.
+        // Set `SO_REUSEADDR`, because Gateways may listen on the same port and a socket inherited
+        // from an older proxy version lacks the option.
         socket.set_reuse_address(true)?;
         Ok(Self {
             socket: UdpSocket::from_std(socket.into())?,

@@ -12,7 +12,8 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Polls a future only when that future itself was woken, and not whenever its task runs.
 ///
-/// It is for the rare events of a connection. Waiting for them takes several locks, which every request would pay for.
+/// Use this for futures that wait for rare connection events. Polling them takes several locks,
+/// which would otherwise slow down every request.
 pub(crate) fn when_woken<F: Future>(future: F) -> impl Future<Output = F::Output> {
     let mut with_own_waker = FuturesUnordered::from_iter([future]);
     async move { with_own_waker.next().await.expect("the set has one future") }

@@ -42,7 +42,7 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
     }
 }
 
-/// What the other side has done to a connection.
+/// Whether the peer has closed or reset a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerState {
     Open,
@@ -70,15 +70,15 @@ pub(crate) fn encrypted(stream: impl Into<TlsStream<Transport>>) -> Transport {
 
 impl Stream for Tcp {
     fn send_probe(&self) {
-        // Setting the idle time restarts the timer. Later probes keep their interval. After an error, the next regular
-        // probe has the same effect.
+        // Setting the keep-alive idle time restarts the kernel's timer, but keeps the probe
+        // interval. An error is ignored, because the next regular probe has the same effect.
         let keepalive = TcpKeepalive::new().with_time(Duration::from_secs(1));
         let _ = SockRef::from(&self.0).set_tcp_keepalive(&keepalive);
     }
 
     fn peer_state(&self) -> PeerState {
         let mut watched = [PollFd::new(&self.0, PollFlags::RDHUP)];
-        // After an error no event is set, and the caller asks again later.
+        // If `poll` fails, the connection is reported as open, and the caller checks again later.
         let _ = poll(&mut watched, Some(&Timespec::default()));
 
         let events = watched[0].revents();
@@ -138,7 +138,7 @@ impl AsyncWrite for Tcp {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // The data is complete, so the kernel should still deliver it after the socket is closed.
+        // All data has been written, so turn off reset-on-close to let the kernel deliver the rest.
         SockRef::from(&self.0).set_linger(None)?;
         Pin::new(&mut self.0).poll_shutdown(context)
     }

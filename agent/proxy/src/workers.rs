@@ -124,7 +124,7 @@ impl Workers {
             tune_for_gateway(&client)?;
         }
 
-        // A socket has to leave this thread's runtime before another one can use it.
+        // Deregister the sockets from this thread's Tokio runtime, so that the worker can use them.
         let client = client.into_std()?;
         let server = server.map(TcpStream::into_std).transpose()?;
 
@@ -234,7 +234,7 @@ impl Drop for Workers {
     fn drop(&mut self) {
         self.stop.cancel();
         for worker in self.threads.drain(..) {
-            // A panic has already been logged.
+            // Joining fails only if the worker thread panicked, which has already been logged.
             let _ = worker.thread.join();
         }
     }

@@ -14,7 +14,7 @@ use crate::mtls::HANDSHAKE_TIMEOUT;
 
 /// The first byte of a `ClientHello`, which is the type of its record.
 pub(crate) const HANDSHAKE: u8 = 22;
-/// A record with the fatal alert `access_denied`.
+/// A TLS record with the fatal alert `access_denied`, which is sent to denied clients.
 const ACCESS_DENIED: [u8; 7] = [21, 3, 3, 0, 2, 2, 49];
 const MAX_HELLO_BYTES: usize = 64 << 10;
 

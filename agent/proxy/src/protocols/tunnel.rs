@@ -12,12 +12,12 @@ use crate::authorization::{Traffic, authorize};
 use crate::connection::{Connection, Grant};
 use crate::transport::{PeerState, SharedTransport, Stream as _};
 
-/// Size of the buffer for each direction.
+/// The size of the copy buffer for each direction of a tunnelled connection.
 const BUFFER_BYTES: usize = 16 << 10;
 /// How often a half-closed tunnel checks whether the side that has closed is gone.
 const HALF_CLOSED_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Passes on a connection whose protocol the rules cannot look into, if they allow that.
+/// Forwards a connection whose protocol the L7 rules cannot inspect, if the policy allows that.
 pub(crate) async fn serve_opaque(
     connection: &Connection,
     client: Side,
@@ -49,7 +49,8 @@ pub(crate) async fn run_while_granted(grant: &Grant, client: Side, server: Side)
     }
 }
 
-/// Runs a tunnel until both sides have closed it. After an error, both sides are reset.
+/// Copies bytes between client and server until both have closed their connections. After an error,
+/// both connections are reset.
 pub(crate) async fn run(client: Side, server: Side) -> io::Result<()> {
     let shared_client = SharedTransport::new(client.transport);
     let shared_server = SharedTransport::new(server.transport);
@@ -58,7 +59,8 @@ pub(crate) async fn run(client: Side, server: Side) -> io::Result<()> {
         let mut client_io = shared_client.clone();
         let mut server_io = shared_server.clone();
 
-        // This block frees the buffered first bytes before the long-running copy begins.
+        // First forward the bytes that the proxy has already read. The block frees their buffers
+        // before the long-running copy begins.
         {
             let from_client = client.unread;
             let from_server = server.unread;
@@ -85,7 +87,8 @@ pub(crate) async fn run(client: Side, server: Side) -> io::Result<()> {
 
 /// Completes when `sender` has closed its direction and was reset later.
 ///
-/// Nothing reads from it after its FIN. So if `receiver` hangs, only this check ends the tunnel.
+/// The proxy no longer reads from `sender` after its FIN, and so would miss the reset. If
+/// `receiver` hangs, only this check ends the tunnel.
 async fn gone_after_close(sender: &SharedTransport, receiver: &SharedTransport) -> io::Error {
     receiver.shut_down().await;
 

@@ -33,7 +33,8 @@ impl Refusals {
         let pod = match owner {
             Owner::Sender(pod, _) | Owner::Server(pod) => Some(*pod),
             Owner::SenderNamespace(_) | Owner::ServerNamespace(_) => None,
-            // The client may be anyone on the internet, and the server still serves other clients.
+            // A client's exhausted quota is not reported: the client may be anyone on the internet,
+            // and the server still serves other clients.
             Owner::Client(..) => return,
         };
 

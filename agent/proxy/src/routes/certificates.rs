@@ -28,7 +28,7 @@ use crate::transport::{Tap, Transport, encrypted, tapped};
 
 type Store = BTreeMap<String, Arc<Certificates>>;
 
-/// How a Gateway encrypts towards the backends of a service.
+/// The TLS client configuration with which a Gateway connects to the backends of a service.
 pub(crate) struct BackendTls {
     connector: TlsConnector,
     name: ServerName<'static>,
@@ -37,17 +37,17 @@ pub(crate) struct BackendTls {
     pub(crate) id: u64,
 }
 
-/// The certificates of a listener.
+/// The certificates of a Gateway listener, from which the best match for each client is selected.
 #[derive(Debug)]
 struct BestCertificate(Vec<Arc<CertifiedKey>>);
 
 /// Verifies the certificate of a backend according to a `BackendTLSPolicy`.
 #[derive(Debug)]
 struct BackendVerifier {
-    /// The certificate needs one of these DNS names or URIs.
+    /// The backend's certificate must contain one of these DNS names or URIs.
     names: Vec<String>,
     roots: Arc<RootCertStore>,
-    /// The certificates behind `roots`. A backend may present one of them as its own.
+    /// The trusted CA certificates. A backend may present one of them as its server certificate.
     trusted: Vec<CertificateDer<'static>>,
     signatures: Arc<WebPkiServerVerifier>,
 }
@@ -62,12 +62,14 @@ struct ClientVerifier {
     accepts_any_client: bool,
 }
 
+/// Builds the TLS server configuration of a Gateway listener. Clients are asked for a certificate
+/// only if the listener has client CAs.
 pub(super) fn server_config(
     listener: &Listener,
     store: &Store,
 ) -> anyhow::Result<Arc<ServerConfig>> {
     let provider = Arc::new(default_provider());
-    let clients = if listener.client_cas.is_empty() {
+    let client_verifier = if listener.client_cas.is_empty() {
         WebPkiClientVerifier::no_client_auth()
     } else {
         let roots = roots(&listener.client_cas, store)?;
@@ -89,7 +91,7 @@ pub(super) fn server_config(
     let builder =
         ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let mut config = builder
-        .with_client_cert_verifier(clients)
+        .with_client_cert_verifier(client_verifier)
         .with_cert_resolver(Arc::new(BestCertificate(keys)));
     if listener.protocol == ListenerProtocol::Https {
         config.alpn_protocols = ["h2", "http/1.1", "http/1.0"].map(Vec::from).into();
@@ -98,8 +100,8 @@ pub(super) fn server_config(
 }
 
 impl BackendTls {
-    /// Builds the configuration for a policy. `client_certificate` names the certificate that the
-    /// Gateway presents to backends.
+    /// Builds the TLS client configuration for a `BackendTLSPolicy`. `client_certificate` names the
+    /// certificate that the Gateway presents to backends.
     pub(super) fn new(
         policy: &schema::BackendTls,
         client_certificate: Option<&String>,
@@ -107,6 +109,9 @@ impl BackendTls {
         store: &Store,
     ) -> anyhow::Result<Self> {
         let provider = Arc::new(default_provider());
+
+        // A custom verifier is needed because the policy may accept names other than the SNI
+        // hostname.
         let roots = roots(&policy.cas, store)?;
         let signatures =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
@@ -138,6 +143,8 @@ impl BackendTls {
             config.alpn_protocols.push(b"h2".to_vec());
         }
 
+        // The ID changes with the policy or its certificates, so that old connections are not
+        // reused.
         let certificate_names = policy.cas.iter().chain(client_certificate);
         let certificates: Vec<_> = certificate_names.map(|name| store.get(name)).collect();
         let mut hasher = DefaultHasher::new();
@@ -248,7 +255,7 @@ fn check_trusted_certificate(
 impl ResolvesServerCert for BestCertificate {
     /// Selects a certificate: first by the server name, then by the signature schemes of the client.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let faults = |key: &&Arc<CertifiedKey>| {
+        let mismatches = |key: &&Arc<CertifiedKey>| {
             let has_name = hello
                 .server_name()
                 .zip(key.cert.first())
@@ -258,11 +265,13 @@ impl ResolvesServerCert for BestCertificate {
                 key.key.choose_scheme(hello.signature_schemes()).is_none(),
             )
         };
-        self.0.iter().min_by_key(faults).cloned()
+        self.0.iter().min_by_key(mismatches).cloned()
     }
 }
 
 impl ServerCertVerifier for BackendVerifier {
+    /// Accepts a backend certificate if it is a trusted CA certificate or chains to one, and also
+    /// contains one of the DNS names or URIs that the policy requires.
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,

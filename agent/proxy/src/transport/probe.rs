@@ -9,11 +9,11 @@ use futures_util::task::AtomicWaker;
 
 use super::{Tap, Transport};
 
-/// As a [`Tap`], it sends a probe on its transport after each call of [`ProbeTrigger::fire`].
+/// A hook on a connection that sends a TCP keep-alive probe after each [`ProbeTrigger::fire`].
 #[derive(Default)]
 pub(crate) struct ProbeTrigger {
     has_fired: AtomicBool,
-    /// The task that waits for the idle transport.
+    /// Wakes the task that owns the idle connection, so that the task sends the keep-alive probe.
     waker: AtomicWaker,
 }
 

@@ -112,7 +112,8 @@ impl AsyncWrite for SharedTransport {
         let mut state = lock(&self.0.state);
         let flushed = Pin::new(&mut state.transport).poll_flush(context);
 
-        // TLS accepts a write into its buffer, and blocks only in the flush.
+        // Track blocked flushes too, because TLS buffers a write and blocks only when it is
+        // flushed.
         state.is_flush_blocked = flushed.is_pending();
         flushed
     }

@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::{PeerState, Stream, Transport};
 use crate::sync::when_woken;
 
-/// Callbacks for the events of a transport. The tap is dropped together with the transport.
+/// Callbacks for the I/O events of a connection. They are dropped together with the connection.
 pub(crate) trait Tap: Send + Unpin + 'static {
     /// Runs before each read and write, which fails if this returns an error.
     fn check(&mut self, _context: &mut Context<'_>, _transport: &Transport) -> io::Result<()> {
@@ -39,13 +39,14 @@ struct Tapped<T> {
     tap: T,
 }
 
-/// Fails a transport once a future has completed.
+/// A hook that makes all reads and writes on a connection fail once a future has completed.
 enum Cut {
     Waiting(Pin<Box<dyn Future<Output = &'static str> + Send>>),
     Done { reason: &'static str },
 }
 
-/// A [`Cut`] that spares a transport whose peer has sent all its data.
+/// A hook that aborts a connection once a future has completed, unless the peer has already sent
+/// all its data.
 struct CutUnlessFinished(Cut);
 
 pub(crate) fn tapped(inner: Transport, tap: impl Tap) -> Transport {
@@ -60,7 +61,8 @@ pub(crate) fn cut_when(
     tapped(inner, Cut::Waiting(Box::pin(when_woken(reason))))
 }
 
-/// Like [`cut_when`], unless the peer has closed its side by then. A slow client can still read what the peer has sent.
+/// Returns a transport whose reads and writes fail as soon as `reason` completes, unless the peer
+/// has closed its side by then. A slow client can thus still read what the peer has sent.
 pub(crate) fn cut_unless_finished(
     inner: Transport,
     reason: impl Future<Output = &'static str> + Send + 'static,

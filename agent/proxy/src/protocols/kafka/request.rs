@@ -1,4 +1,4 @@
-//! Authorizes a Kafka request, and rewrites its response to match. Pure.
+//! Authorizes a Kafka request, and rewrites its response to match. This module does no I/O.
 //!
 //! The broker receives the request without the denied topics, and the client receives the response
 //! with an error for each denied topic. A broker's own ACLs have the same effect.
@@ -10,7 +10,7 @@ use landbridge_agent_mesh::RuleList;
 use landbridge_kvstore_schema::{KafkaApi, KafkaRule};
 
 use super::layouts::Layout;
-use super::message::{Format, Reader, Topic};
+use super::message::{Fields, Format, Reader, Topic};
 use crate::rules::Access;
 
 /// Error codes of the Kafka protocol.
@@ -26,13 +26,14 @@ const METADATA: KafkaApi = KafkaApi(3);
 const INIT_PRODUCER_ID: KafkaApi = KafkaApi(22);
 const ADD_OFFSETS_TO_TXN: KafkaApi = KafkaApi(25);
 const END_TXN: KafkaApi = KafkaApi(26);
-/// Longest delay of a response without data.
+/// The longest time by which the proxy delays its response to a request whose topics are all
+/// denied.
 const MAX_DELAY: Duration = Duration::from_secs(5);
 
 /// A Kafka rule, together with the rule list that contains it.
 type Rule<'a> = (&'a RuleList, &'a KafkaRule);
 
-/// The header of a request.
+/// The header of a Kafka request.
 #[derive(Clone, Debug)]
 pub(super) struct Header {
     pub(super) api: KafkaApi,
@@ -41,10 +42,11 @@ pub(super) struct Header {
     client_id: Vec<u8>,
 }
 
-/// The verdict on a request.
+/// The result of authorizing a Kafka request: what to forward to the broker, and how to respond.
 pub(super) struct Checked<'a> {
     pub(super) header: Header,
-    /// Each topic with the rule that allows it. A request without topics has one entry.
+    /// Each requested topic with the rule that allows it, if any. A request without topics has a
+    /// single element without a topic name.
     pub(super) verdicts: Vec<(Option<Bytes>, Option<Rule<'a>>)>,
     /// The pieces of the request to send to the broker. Empty if nothing is forwarded.
     pub(super) forwarded: Vec<Bytes>,
@@ -59,7 +61,7 @@ pub(super) enum Reply {
     /// The broker's response, rewritten by [`Header::correct`]. The fields are the denied topics of
     /// each topic list, and the time by which to delay the response.
     Corrected(Vec<Vec<Topic>>, Duration),
-    /// A response of the proxy, with its error code.
+    /// A response that the proxy generates without asking the broker, and its Kafka error code.
     Own(Bytes, i16),
     /// No response, because the client asked for no acknowledgement (`acks=0`).
     None,
@@ -67,7 +69,9 @@ pub(super) enum Reply {
     Close,
 }
 
-/// Checks a request, given without its length prefix. Returns `None` if the request is invalid.
+/// Authorizes a Kafka request topic by topic, and removes the denied topics from the request.
+///
+/// `message` is the request without its length prefix. Returns `None` if the request is malformed.
 pub(super) fn check<'a>(access: &'a Access, message: &Bytes) -> Option<Checked<'a>> {
     let mut reader = Reader::new(
         message,
@@ -76,13 +80,10 @@ pub(super) fn check<'a>(access: &'a Access, message: &Bytes) -> Option<Checked<'
             is_flexible: false,
         },
     );
-    let api = KafkaApi(reader.i16()?);
-    let version = reader.i16()?;
-    let correlation_id = reader.i32()?;
     let header = Header {
-        api,
-        version,
-        correlation_id,
+        api: KafkaApi(reader.i16()?),
+        version: reader.i16()?,
+        correlation_id: reader.i32()?,
         client_id: reader.text()?.to_vec(),
     };
 
@@ -91,11 +92,38 @@ pub(super) fn check<'a>(access: &'a Access, message: &Bytes) -> Option<Checked<'
         return Some(check_without_topics(access, message, header, layout));
     };
 
+    // The encoding of everything after the common header depends on the API and its version.
     reader.format = header.format(layout);
     reader.skip_tags()?;
     let fields = reader.body(layout.request)?;
 
+    let verdicts = topic_verdicts(access, &header, &fields);
     let is_kept = |topic: &Topic| header.is_allowed(access, topic);
+    let denied = denied_topics(&fields, is_kept);
+
+    let mut forwarded = reader
+        .format
+        .rewrite(message, &fields.lists, is_kept, &[], 0);
+    // Fetch sessions are turned off, because they let later requests omit their topics.
+    if let Some(offset) = fields.session {
+        end_session(&mut forwarded, offset)?;
+    }
+
+    let reply = choose_reply(header.api, &fields, denied, verdicts.len());
+    Some(Checked {
+        header,
+        verdicts,
+        forwarded,
+        reply,
+    })
+}
+
+/// Returns the name of each topic in a Kafka request, with the rule that allows the topic, if any.
+fn topic_verdicts<'a>(
+    access: &'a Access,
+    header: &Header,
+    fields: &Fields,
+) -> Vec<(Option<Bytes>, Option<Rule<'a>>)> {
     let names = fields
         .lists
         .iter()
@@ -104,51 +132,54 @@ pub(super) fn check<'a>(access: &'a Access, message: &Bytes) -> Option<Checked<'
     let mut verdicts: Vec<_> = names
         .map(|name| (Some(name.clone()), header.allowing(access, Some(name))))
         .collect();
+
     // If the request names no topics, the topics in its response are checked instead.
     if verdicts.is_empty() {
-        verdicts.push((
-            None,
-            rules(access).find(|(_, rule)| rule.covers(api, version, &header.client_id)),
-        ));
+        let rule = rules(access)
+            .find(|(_, rule)| rule.covers(header.api, header.version, &header.client_id));
+        verdicts.push((None, rule));
     }
+    verdicts
+}
 
-    let denied: Vec<Vec<Topic>> = fields
+/// Returns the denied topics of each topic list in a Kafka request.
+fn denied_topics(fields: &Fields, is_allowed: impl Fn(&Topic) -> bool) -> Vec<Vec<Topic>> {
+    fields
         .lists
         .iter()
         .map(|list| {
             list.topics
                 .iter()
-                .filter(|topic| !is_kept(topic))
+                .filter(|topic| !is_allowed(topic))
                 .map(detached)
                 .collect()
         })
-        .collect();
-    let mut forwarded = reader
-        .format
-        .rewrite(message, &fields.lists, is_kept, &[], 0);
-    if let Some(offset) = fields.session {
-        end_session(&mut forwarded, offset)?;
-    }
+        .collect()
+}
 
+/// Decides how to respond to a Kafka request, given which of its `topic_count` topics are denied.
+fn choose_reply(
+    api: KafkaApi,
+    fields: &Fields,
+    denied: Vec<Vec<Topic>>,
+    topic_count: usize,
+) -> Reply {
     let denied_count = denied.iter().map(Vec::len).sum::<usize>();
-    let reply = match (fields.acks, denied_count) {
+
+    match (fields.acks, denied_count) {
         (Some(0), 0) => Reply::None,
+        // With `acks=0` there is no response to carry an error, so the connection is closed.
         (Some(0), _) => Reply::Close,
         (_, 0) if api == KafkaApi::FETCH => Reply::Unchanged,
-        // All topics are denied. Without a delay, the client would retry in a tight loop.
-        _ if denied_count == verdicts.len() => Reply::Corrected(
-            denied,
-            Duration::from_millis(fields.max_wait_millis.try_into().unwrap_or_default())
-                .min(MAX_DELAY),
-        ),
+        // If all topics are denied, delay the response so that the client cannot retry in a tight
+        // loop.
+        _ if denied_count == topic_count => {
+            let max_wait =
+                Duration::from_millis(fields.max_wait_millis.try_into().unwrap_or_default());
+            Reply::Corrected(denied, max_wait.min(MAX_DELAY))
+        }
         _ => Reply::Corrected(denied, Duration::ZERO),
-    };
-    Some(Checked {
-        header,
-        verdicts,
-        forwarded,
-        reply,
-    })
+    }
 }
 
 /// Checks a request that has no topics, or whose API version the proxy cannot parse.
@@ -167,10 +198,13 @@ fn check_without_topics<'a>(
         KafkaApi::API_VERSIONS if version > API_VERSIONS_MAX => {
             (Vec::new(), header.older_version())
         }
+        // The broker's list of API versions is capped at the versions that the proxy can parse.
         KafkaApi::API_VERSIONS => (whole_request, Reply::Corrected(Vec::new(), Duration::ZERO)),
-        // After a version 0 handshake, SASL tokens would be sent without a Kafka header.
+        // Refuse a version 0 SASL handshake, after which tokens would be sent without a Kafka
+        // header.
         KafkaApi::SASL_HANDSHAKE if version < 1 => (Vec::new(), Reply::Close),
-        // An unknown version of an API with topics could hide topics, or have no response.
+        // Refuse an unknown version of an API with topics: it could hide topics, or have no
+        // response.
         _ if Layout::of(api).is_some_and(Layout::has_topics) => (Vec::new(), Reply::Close),
         _ if is_allowed => (whole_request, Reply::Unchanged),
         _ => (
@@ -245,7 +279,7 @@ impl Header {
         !access.is_enforced() || topic.name.as_ref().map_or(self.api == METADATA, has_rule)
     }
 
-    /// Refuses a request without topics.
+    /// Builds the authorization error response for a denied Kafka request that has no topics.
     fn denial(&self, layout: &Layout) -> Reply {
         let error_code = match self.api {
             INIT_PRODUCER_ID => CLUSTER_AUTHORIZATION_FAILED,
@@ -266,7 +300,8 @@ impl Header {
         Reply::Own(response.into(), error_code)
     }
 
-    /// Makes the client ask for the versions again, as an older broker does (KIP-511).
+    /// Builds an `UNSUPPORTED_VERSION` response, which makes the client repeat its `ApiVersions`
+    /// request with a lower version, as it would for an older broker (KIP-511).
     fn older_version(&self) -> Reply {
         let numbers =
             [UNSUPPORTED_VERSION, 0, 1, self.api.0, 0, API_VERSIONS_MAX].map(i16::to_be_bytes);
@@ -291,7 +326,7 @@ impl Header {
         };
 
         let mut reader = Reader::new(response, self.format(layout));
-        reader.i32()?;
+        let _correlation_id = reader.i32()?;
         reader.skip_tags()?;
         let lists = reader.body(layout.response)?.lists;
 
@@ -319,8 +354,9 @@ impl Header {
                 is_flexible: self.version >= API_VERSIONS_FLEXIBLE,
             },
         );
-        reader.i32()?;
-        if reader.i16()? != 0 {
+        let _correlation_id = reader.i32()?;
+        let error_code = reader.i16()?;
+        if error_code != 0 {
             return Some(response.clone());
         }
 
