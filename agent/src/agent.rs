@@ -112,7 +112,8 @@ async fn set_up(config: &Config) -> anyhow::Result<PreparedTasks> {
     Ok(node.tasks)
 }
 
-/// Lets each part add its tasks, its metrics and its section of the node report.
+/// Starts the agent's components, each of which adds its tasks, metrics and section of the node
+/// report.
 async fn start_parts(
     node: &mut NodeContext<'_>,
     config: &Config,

@@ -76,6 +76,8 @@ impl CleanupArgs {
             .await
     }
 
+    /// Removes the CNI plugin, interfaces, routes, BPF programs and directories that the agent
+    /// created.
     async fn clean_up(&self) -> anyhow::Result<()> {
         let Places {
             bpf_dir, state_dir, ..
@@ -87,7 +89,8 @@ impl CleanupArgs {
         }
 
         let netlink = Netlink::connect()?;
-        // Interfaces first: without its programs, an interface would let every packet through.
+        // Remove pod interfaces before their BPF programs, or they would let every packet through.
+        // Interfaces that another CNI created (chaining mode) are left alone.
         for endpoint in state
             .endpoints()?
             .into_iter()

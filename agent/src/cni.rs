@@ -59,11 +59,12 @@ pub fn main() -> ExitCode {
         Err(error) => (error.print(&version), ExitCode::FAILURE),
     };
 
-    // If the runtime has closed stdout, it still gets the exit code.
+    // A failed write to stdout is ignored, because the container runtime still gets the exit code.
     let _ = io::stdout().lock().write_all(text.as_bytes());
     code
 }
 
+/// Executes the command in `CNI_COMMAND`. `input` is the network configuration from stdin.
 fn run(input: &[u8]) -> Result<Answer, CniError> {
     let command = Command::parse(env::var("CNI_COMMAND").ok().as_deref())?;
     if command == Command::Version {

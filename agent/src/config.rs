@@ -146,6 +146,8 @@ pub struct Config {
 impl TryFrom<Args> for Config {
     type Error = anyhow::Error;
 
+    /// Validates the command-line flags, and derives the settings of each agent component from
+    /// them.
     fn try_from(args: Args) -> Result<Self, Self::Error> {
         let cni_dirs = args.places.cni_dirs();
         let node = NodeSettings::new(
@@ -258,12 +260,13 @@ fn host_firewall(
     for (host, port) in servers.filter_map(|url| host_and_port(url)) {
         match host.parse::<IpAddr>() {
             Ok(address) => exemptions.push(Exemption::to(address.into(), port)),
-            // A host name needs a DNS lookup, and may resolve to any address.
+            // A hostname needs a DNS lookup and may resolve to any IP, so allow DNS and the server
+            // port to all destinations.
             Err(_) => exemptions.extend([port, DNS_PORT].map(Exemption::to_any)),
         }
     }
 
-    // On Kubernetes, the apiservers can move to any node.
+    // On Kubernetes, the apiservers can move to any node, so allow their ports to all destinations.
     if store.apiservers_file.is_some() {
         exemptions.extend([STORE_PORT, CERTIFICATE_PORT].map(Exemption::to_any));
     }

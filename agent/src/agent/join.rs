@@ -48,7 +48,8 @@ pub(super) async fn join_cluster(
         }
     };
 
-    // The apiservers may start or move while the node is waiting for them.
+    // Keep the apiserver addresses up to date, because apiservers may start or move during the
+    // wait.
     tokio::select! {
         pods = joining => pods,
         never = apiservers::follow(config.store.apiservers_file.as_deref(), store) => never,
@@ -64,7 +65,7 @@ fn chained_network(uplinks: &Uplinks, state: &StateDir) -> anyhow::Result<PodNet
     }
     if let Some(vpn) = uplinks.vpn() {
         bail!(
-            "--chained: the programs for the VPN interface {} would bypass those of the other CNI; set --uplink to an Ethernet interface",
+            "--chained: the programs for the VPN interface {} would bypass the other CNI's programs; set --uplink to an Ethernet interface",
             vpn.name
         );
     }
@@ -79,7 +80,8 @@ fn chained_network(uplinks: &Uplinks, state: &StateDir) -> anyhow::Result<PodNet
     })
 }
 
-/// Returns the node's `PodCIDR`: the saved one, otherwise the one in the node's record.
+/// Returns the node's pod CIDR from the state directory. If none is saved, polls the store until
+/// the node's record has a pod CIDR, and saves it. Gives up after [`NODE_RECORD_TIMEOUT`].
 async fn pod_cidr(
     local: &LocalNode,
     client: &KvClient,
@@ -91,23 +93,25 @@ async fn pod_cidr(
 
     let keyspace = Keyspace::state(local.cluster.clone());
     let key = keyspace.key(&RecordName::Node(local.node.clone()));
+    // This key exists only if an agent has run under this node name before.
     let epochs_key = NodeEpochs::key(&local.node).to_string();
     let origin = Origin {
         keyspace,
         cluster_id: local.id,
     };
 
-    let begin = Instant::now();
-    let mut next_log = begin;
+    let started_at = Instant::now();
+    let mut next_log = started_at;
     loop {
         let reason = match tokio::try_join!(client.get(&key), client.get(&epochs_key)) {
-            Ok((Some(entry), earlier_epochs)) => {
+            Ok((Some(entry), earlier_agent_record)) => {
                 let node = Node::decode(&origin, &local.node, &entry.value)?;
                 let v4 = node.ipv4_pod_cidrs.first().copied();
                 match PodCidr::new(v4, node.ipv6_pod_cidrs.first().copied())? {
                     Some(cidr) => {
-                        // An agent has run as this node before, so the machine was installed again or has a new PodCIDR.
-                        if earlier_epochs.is_some() {
+                        // If the node had an agent before, it was reinstalled or has a new pod
+                        // CIDR. Record that any pod IP may have been in use.
+                        if earlier_agent_record.is_some() {
                             state.save_address_history(&AddressHistory::lost())?;
                         }
                         state.save_pod_cidr(cidr)?;
@@ -127,7 +131,7 @@ async fn pod_cidr(
             Err(error) => chain(&error),
         };
 
-        if begin.elapsed() >= NODE_RECORD_TIMEOUT {
+        if started_at.elapsed() >= NODE_RECORD_TIMEOUT {
             bail!("no PodCIDR for this node after {NODE_RECORD_TIMEOUT:?}: {reason}");
         }
         if Instant::now() >= next_log {

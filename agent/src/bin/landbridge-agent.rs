@@ -1,4 +1,4 @@
-//! The agent of a node, `landbridge-agent monitor` and `landbridge-agent cleanup`.
+//! The entry point of the node agent and of its `monitor` and `cleanup` commands.
 
 use std::env;
 use std::process::ExitCode;
@@ -13,9 +13,11 @@ use landbridge_agent::preflight;
 use landbridge_daemon::shutdown_signal;
 use tracing::{error, info};
 
+/// Runs the `monitor` or `cleanup` command, the `--check` preflight, or otherwise the agent itself.
 #[tokio::main]
 async fn main() -> ExitCode {
-    // These are not clap subcommands, because the agent's required flags do not apply to them.
+    // `monitor` and `cleanup` are not clap subcommands, because the agent's required flags do not
+    // apply to them.
     let command = env::args_os().nth(1).unwrap_or_default();
     if command == "monitor" {
         return exit_code(MonitorArgs::parse_from(env::args_os().skip(1)).run().await);
@@ -62,7 +64,7 @@ async fn check(args: Args) -> anyhow::Result<()> {
 }
 
 async fn run(args: Args) -> anyhow::Result<()> {
-    let config = Config::try_from(args)?; // every setting is checked here, once
+    let config = Config::try_from(args)?;
     let signal = shutdown_signal().context("cannot listen for signals")?;
     let shutdown = async move {
         info!(

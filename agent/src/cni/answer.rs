@@ -21,13 +21,13 @@ pub(super) enum Code {
     Decode = 6,
     InvalidConfig = 7,
     TryAgainLater = 11,
-    /// Only for STATUS: ADD would fail now.
+    /// The reply to the CNI STATUS command if the plugin cannot currently add pods.
     NotAvailable = 50,
     /// A network request to the kernel failed.
     Network = 100,
     /// The agent refused a request.
     Refused = 101,
-    /// The interface exists already, or another one has its name.
+    /// The pod interface already exists, or another interface has the same name.
     Exists = 102,
     /// The interface differs from what ADD created.
     Broken = 103,
@@ -71,7 +71,7 @@ impl CniError {
     }
 
     pub(super) fn print(&self, version: &str) -> String {
-        // containerd treats an error that contains "not found" as a success.
+        // Avoid the words "not found", because containerd treats such an error as a success.
         let text = |text: &str| text.replace("not found", "missing");
         let mut error =
             json!({ "cniVersion": version, "code": self.code as u32, "msg": text(&self.message) });
@@ -93,15 +93,15 @@ impl std::fmt::Display for CniError {
 pub(super) enum Answer {
     /// The command succeeded and has no output.
     Done,
-    /// Supported versions, for VERSION.
+    /// The supported CNI specification versions, in response to the VERSION command.
     Versions(&'static [&'static str]),
-    /// The new interface, for ADD.
+    /// The newly created pod interface, in response to the CNI ADD command.
     Attached(Attached),
     /// The result of the previous plugin in the chain, for a chained ADD.
     Previous(Value),
 }
 
-/// An interface that ADD created.
+/// The veth pair and pod IPs that a CNI ADD command has set up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Attached {
     pub(super) host_interface: String,

@@ -22,7 +22,7 @@ use crate::host::sysctl;
 /// A secondary pod interface uses the routing table with this number plus its interface index.
 const FIRST_TABLE: u32 = 1_000;
 
-/// Network settings from the agent.
+/// The IP addresses and interface settings that the agent has allocated for a pod.
 struct Allocation {
     /// Each address with its gateway, at most one per address family.
     addresses: Vec<(IpAddr, IpAddr)>,
@@ -55,7 +55,7 @@ pub(super) async fn add(
     let mut agent = connect(config).await?;
     let outcome = attach(&mut agent, config, target, pod, &namespace).await;
     if let Err(error) = &outcome
-        // An existing interface belongs to an earlier call.
+// Do not roll back if the interface already existed, because an earlier ADD owns it.
         && !error.is(Code::Exists)
         && let Err(error) = detach::undo(&mut agent, &target.attachment).await
     {
@@ -64,6 +64,8 @@ pub(super) async fn add(
     outcome.map(Answer::Attached)
 }
 
+/// Allocates pod IPs from the agent, creates the veth pair, and has the agent activate the
+/// endpoint.
 async fn attach(
     agent: &mut NodeClient<Channel>,
     config: &NetworkConfig,
@@ -75,15 +77,8 @@ async fn attach(
     let allocation = allocate(agent, target, pod).await?;
     let (host_mac, pod_mac) =
         create_interface(namespace, &attachment.interface, &allocation).await?;
-    activate(
-        agent,
-        config,
-        target,
-        host_mac,
-        pod_mac,
-        allocation.rate_limits.ingress > 0,
-    )
-    .await?;
+    let is_rate_limited = allocation.rate_limits.ingress > 0;
+    activate(agent, config, target, host_mac, pod_mac, is_rate_limited).await?;
 
     Ok(Attached {
         host_interface: allocation.host_interface,
@@ -133,6 +128,7 @@ pub(super) async fn activate(
         .map_err(|status| refused("activate the interface", &status))
 }
 
+/// Asks the agent for the pod's IP addresses and interface settings, and validates the response.
 async fn allocate(
     agent: &mut NodeClient<Channel>,
     target: &Target,
@@ -149,15 +145,15 @@ async fn allocate(
     let addresses: Result<Vec<(IpAddr, IpAddr)>, _> = pairs
         .map(|(address, gateway)| Ok((address.parse()?, gateway.parse()?)))
         .collect();
-    let refused = |why: String| {
+    let invalid_response = |why: String| {
         CniError::new(Code::Refused, why)
-            .with_details("install the plugin and the agent in the same version")
+            .with_details("install the same version of the plugin and the agent")
     };
     let addresses = addresses.map_err(|error: std::net::AddrParseError| {
-        refused(format!("the agent returned an invalid address: {error}"))
+        invalid_response(format!("the agent returned an invalid address: {error}"))
     })?;
     if addresses.is_empty() {
-        return Err(refused("the agent returned no address".to_owned()));
+        return Err(invalid_response("the agent returned no address".to_owned()));
     }
 
     let rate_limits = RateLimits {
@@ -225,7 +221,7 @@ async fn create_veth(
     allocation: &Allocation,
 ) -> Result<Interface, NodeNetworkError> {
     let host_interface = &allocation.host_interface;
-    // A killed ADD may have left this interface. The container does not have the other side.
+    // Remove any host interface that a killed ADD left behind. Its peer is not in this container.
     netlink.remove_link(host_interface).await?;
     netlink
         .add_veth(
@@ -239,6 +235,8 @@ async fn create_veth(
     Ok(netlink.existing(host_interface).await?)
 }
 
+/// Configures the pod's side of the veth pair with its addresses and default routes, and returns
+/// its MAC address. `netlink` must be connected to the pod's network namespace.
 async fn set_up_container(
     netlink: &Netlink,
     interface: &str,
@@ -259,10 +257,12 @@ async fn set_up_container(
 
     let routes = netlink.routes().await?;
     for (address, gateway) in &allocation.addresses {
-        // Nothing replies to ARP for the gateway on this link.
+        // Add a static neighbour entry, because nothing replies to ARP for the gateway on this
+        // link.
         netlink.set_neighbour(pod.index, *gateway, host_mac).await?;
 
-        // A secondary interface only sends packets from its own address, such as replies.
+        // If the pod already has a default route, this is a secondary interface. It gets its own
+        // routing table, which applies only to packets from its own address, such as replies.
         let is_secondary = routes.iter().any(|route| is_default(route, *gateway));
         let table = if is_secondary {
             FIRST_TABLE + pod.index
@@ -291,15 +291,16 @@ fn is_default(route: &RouteMessage, gateway: IpAddr) -> bool {
         && route.header.kind == RouteType::Unicast
 }
 
-/// Compares the interface of a container with the result of ADD.
+/// Executes CNI CHECK: verifies that the pod's interface is up and still has the addresses that ADD
+/// returned, and then asks the agent to check the endpoint.
 ///
 /// # Errors
-/// [`Code::Broken`] with the difference.
+/// Returns [`Code::Broken`] with a description of the first defect.
 pub(super) async fn check(config: &NetworkConfig, target: &Target) -> Result<Answer, CniError> {
-    let previous = config.previous_addresses()?;
+    let expected_addresses = config.previous_addresses()?;
     let namespace = ContainerNamespace::open(&target.namespace)?;
     let interface = &target.attachment.interface;
-    let present = namespace.within(async |netlink| {
+    let interface_state = namespace.within(async |netlink| {
         let Some(pod) = netlink.interface(interface).await? else {
             return Ok(None);
         };
@@ -310,15 +311,15 @@ pub(super) async fn check(config: &NetworkConfig, target: &Target) -> Result<Ans
         CniError::new(Code::Broken, defect)
             .with_details("delete the pod, then its controller creates a new one")
     };
-    let (up, addresses) =
-        present.ok_or_else(|| broken(format!("the container has no interface {interface}")))?;
+    let (up, addresses) = interface_state
+        .ok_or_else(|| broken(format!("the container has no interface {interface}")))?;
     if !up {
         return Err(broken(format!(
             "interface {interface} of the container is down"
         )));
     }
 
-    for expected_address in previous {
+    for expected_address in expected_addresses {
         if !addresses
             .iter()
             .any(|(address, len)| format!("{address}/{len}") == expected_address)

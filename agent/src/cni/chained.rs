@@ -2,6 +2,8 @@
 //!
 //! No container runs before all plugins have succeeded, so the interface is never in use without its policies.
 
+use std::net::IpAddr;
+
 use landbridge_api::node;
 use landbridge_kvstore_schema::NamespacedName;
 
@@ -11,41 +13,30 @@ use super::client::{STORE_TIMEOUT, connect, refused, request};
 use super::detach;
 use super::invocation::{NetworkConfig, Target};
 use super::namespace::{ContainerNamespace, network_error};
-use crate::host::netlink::{InterfaceKind, Netlink};
+use crate::host::netlink::{Interface, InterfaceKind, Netlink};
 
-/// Makes the interface an endpoint, and passes the previous result on.
+/// Registers the pod interface that the previous CNI plugin created as an endpoint with the agent,
+/// and returns that plugin's result unchanged. Only routed veth pairs are supported.
 pub(super) async fn add(
     config: &NetworkConfig,
     target: &Target,
     pod: &NamespacedName,
 ) -> Result<Answer, CniError> {
-    let previous = config.previous_addresses()?;
     let name = &target.attachment.interface;
-    let (interface, mut addresses) =
-        ContainerNamespace::open(&target.namespace)?.within(async |netlink| {
-            let interface = netlink.existing(name).await?;
-            let addresses = netlink.addresses(interface.index).await?;
-            Ok((interface, addresses))
-        })?;
-    addresses.retain(|(address, _)| {
-        previous
-            .iter()
-            .any(|text| text.split('/').next().unwrap_or_default().parse() == Ok(*address))
-    });
-    addresses.sort_unstable();
+    let (interface, addresses) = read_pod_interface(config, target)?;
 
     let unsupported_interface = |defect: &str| {
         CniError::new(Code::InvalidConfig, format!("interface {name} {defect}")).with_details(
-            "Landbridge can follow plugins that route to each pod, such as ptp; from others, migrate",
+"Landbridge can be chained only to plugins that route to each pod, such as ptp; use migration for other plugins",
         )
     };
     if addresses.is_empty() {
         return Err(unsupported_interface(
-            "has no address of the previous plugin",
+            "has no address from the previous plugin",
         ));
     }
     let (InterfaceKind::Veth, Some(peer)) = (interface.kind, interface.link) else {
-        return Err(unsupported_interface("is no veth pair"));
+        return Err(unsupported_interface("is not a veth pair"));
     };
 
     let host = async { Netlink::connect()?.interface_at(peer).await }.await;
@@ -57,33 +48,31 @@ pub(super) async fn add(
 
     let allocation = node::AllocateEndpointRequest {
         chained_host_interface: host_name,
-        chained_addresses: addresses
-            .iter()
-            .map(|(address, _)| address.to_string())
-            .collect(),
+        chained_addresses: addresses.iter().map(IpAddr::to_string).collect(),
         ..allocation_request(target, pod)
     };
     let mut agent = connect(config).await?;
     let allocated = agent
         .allocate_endpoint(request(allocation, STORE_TIMEOUT))
         .await;
-    let limit = allocated
+    let ingress_rate = allocated
         .map_err(|status| refused("add the endpoint", &status))?
         .into_inner()
         .ingress_rate;
 
-    // The plugin `bandwidth` may limit the rate.
-    if let Err(error) = activate(
+    // In chaining mode, the `bandwidth` plugin may enforce the pod's ingress rate limit.
+    let is_rate_limited = ingress_rate > 0;
+    let activation = activate(
         &mut agent,
         config,
         target,
         host.mac,
         interface.mac,
-        limit > 0,
+        is_rate_limited,
     )
-    .await
-    {
-        // The container runtime calls DEL, too.
+    .await;
+    if let Err(error) = activation {
+        // A failed rollback is ignored, because the container runtime also calls DEL.
         let _ = detach::undo(&mut agent, &target.attachment).await;
         return Err(error);
     }
@@ -91,4 +80,32 @@ pub(super) async fn add(
     Ok(Answer::Previous(
         config.prev_result.clone().unwrap_or_default(),
     ))
+}
+
+/// Returns the pod's interface, and the sorted IPs that the previous CNI plugin assigned to it.
+fn read_pod_interface(
+    config: &NetworkConfig,
+    target: &Target,
+) -> Result<(Interface, Vec<IpAddr>), CniError> {
+    let assigned_cidrs = config.previous_addresses()?;
+    let name = &target.attachment.interface;
+    let (interface, addresses) =
+        ContainerNamespace::open(&target.namespace)?.within(async |netlink| {
+            let interface = netlink.existing(name).await?;
+            let addresses = netlink.addresses(interface.index).await?;
+            Ok((interface, addresses))
+        })?;
+
+    let is_assigned = |address: &IpAddr| {
+        assigned_cidrs
+            .iter()
+            .any(|cidr| cidr.split('/').next().unwrap_or_default().parse() == Ok(*address))
+    };
+    let mut pod_ips: Vec<IpAddr> = addresses
+        .into_iter()
+        .map(|(address, _)| address)
+        .filter(is_assigned)
+        .collect();
+    pod_ips.sort_unstable();
+    Ok((interface, pod_ips))
 }

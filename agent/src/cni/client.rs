@@ -13,9 +13,10 @@ use super::invocation::NetworkConfig;
 use crate::datapath::endpoints::record::Attachment;
 use crate::datapath::state_dir::socket_lock;
 
-/// Deadline of calls that wait for the store. The runtime itself waits for minutes.
+/// The timeout for calls in which the agent waits for data from the store. The container runtime's
+/// own timeout is several minutes.
 pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Deadline of calls that do not wait for the store.
+/// The timeout for calls that the agent can answer without waiting for the store.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the CNI STATUS command waits for an agent that is restarting. The kubelet tolerates 30

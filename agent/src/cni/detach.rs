@@ -21,8 +21,8 @@ pub(super) async fn del(
     match connect(config).await {
         Ok(mut agent) => undo(&mut agent, attachment).await?,
         Err(error) => {
-            // A pod must be able to end without the agent, which later finds the endpoint without an
-            // interface.
+            // Pod deletion must work while the agent is down, so remove only the interface. The
+            // agent later notices that the interface is gone, and deletes the endpoint.
             eprintln!("{error}; the agent releases the address when it runs again");
             remove_interface(attachment).await?;
         }
@@ -30,10 +30,11 @@ pub(super) async fn del(
     Ok(Answer::Done)
 }
 
-/// Removes the attachments to this network that the runtime no longer uses.
+/// Executes CNI GC: removes the pod interfaces on this network that the container runtime no longer
+/// uses.
 ///
 /// # Errors
-/// The first attachment that cannot be removed. All others are removed.
+/// Returns the first error, after trying to remove all remaining unused interfaces.
 pub(super) async fn gc(config: &NetworkConfig) -> Result<Answer, CniError> {
     let Some(valid) = &config.valid_attachments else {
         return Err(CniError::new(
@@ -53,7 +54,8 @@ pub(super) async fn gc(config: &NetworkConfig) -> Result<Answer, CniError> {
         .endpoints;
 
     let mut outcome = Ok(Answer::Done);
-    // The runtime lists the attachments to this network only, and a node may have several.
+    // Skip the endpoints of other CNI networks, because the runtime's list covers only this
+    // network.
     let network_endpoints = endpoints
         .into_iter()
         .filter(|endpoint| endpoint.network == config.name);

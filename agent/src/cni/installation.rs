@@ -5,7 +5,8 @@
 //! ```
 //!
 //! The configuration comes last, so that no pod starts before its policies can be enforced. Each file is replaced
-//! atomically. Both stay when the agent stops. In a migration, only a moved node has the configuration.
+//! atomically. Both files stay when the agent stops. During a migration from another CNI, only
+//! nodes that have switched to Landbridge have the configuration.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -25,7 +26,8 @@ use crate::node::NodeContext;
 use crate::store::feeds::PREFIXES;
 
 const PLUGIN: &str = "landbridge-cni";
-/// containerd runs this plugin for each pod. Some nodes do not have it, such as those of k3s without Flannel.
+/// The name of the loopback CNI plugin, which containerd runs for each pod. Some nodes lack the
+/// plugin, such as k3s nodes without Flannel.
 const LOOPBACK: &str = "loopback";
 const LOOPBACK_SUBSTITUTE: &str = r#"#!/bin/sh
 # Installed by Landbridge, because containerd needs a plugin with this name. landbridge-cni sets the interface up.
@@ -34,17 +36,18 @@ ADD) echo '{"cniVersion": "0.3.1"}' ;;
 VERSION) echo '{"cniVersion": "0.3.1", "supportedVersions": ["0.3.1"]}' ;;
 esac
 "#;
-/// Container runtimes use the first configuration in alphabetical order.
+/// The name of Landbridge's CNI configuration file. It has a low number because container runtimes
+/// use the first file in alphabetical order.
 const CONFIGURATION: &str = "05-landbridge.conflist";
 /// Extensions of the files that container runtimes read (libcni, `ConfFiles`).
 const EXTENSIONS: [&str; 3] = ["conf", "conflist", "json"];
-/// How often the files are checked. Another installation may have removed them.
+/// How often the agent checks that its CNI files exist. Another installer may have removed them.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The check interval in chaining mode. It is short because pods have no policies if they start
 /// before the agent has seen the configuration of the other CNI.
 const CHAINED_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Directories of the node that its container runtime reads.
+/// The directories in which the container runtime looks for CNI plugins and their configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CniDirs {
     pub(crate) plugins: PathBuf,
@@ -74,13 +77,7 @@ impl CniDirs {
         is_chained: bool,
         mut view: NodeView,
     ) -> anyhow::Result<()> {
-        loop {
-            let status = view.status();
-            if status.synced_feeds == PREFIXES.len() && status.is_written {
-                break;
-            }
-            view.status_changed().await;
-        }
+        wait_for_datapath(&mut view).await;
 
         // The plugin has to match the agent's version, so an existing plugin is replaced.
         block_in_place(|| self.install_plugin())?;
@@ -92,6 +89,8 @@ impl CniDirs {
             }
             block_in_place(|| self.install_loopback())?;
 
+            // During a migration, another CNI may still be responsible for new pods on this node.
+            // While that is unknown (`None`), the CNI configuration is left as it is.
             let takes_pods = view.status().takes_pods;
             if takes_pods == Some(false) {
                 remove(&self.configuration.join(CONFIGURATION))?;
@@ -102,12 +101,10 @@ impl CniDirs {
             }
 
             let active_file = self.first_configuration()?;
-            if takes_pods == Some(true)
-                && active_file != reported_file
-                && active_file
-                    .as_deref()
-                    .is_some_and(|active_file| active_file < CONFIGURATION)
-            {
+            let is_overridden = active_file
+                .as_deref()
+                .is_some_and(|name| name < CONFIGURATION);
+            if takes_pods == Some(true) && is_overridden && active_file != reported_file {
                 warn!(
                     file = active_file, directory = %self.configuration.display(),
                     "the container runtime uses another CNI configuration, because its name sorts first: remove it"
@@ -115,6 +112,8 @@ impl CniDirs {
             }
             reported_file = active_file;
 
+            // Sleep until the next periodic check, or until the node switches to or from
+            // Landbridge.
             let migration_change = async {
                 while view.status().takes_pods == takes_pods {
                     view.status_changed().await;
@@ -137,7 +136,7 @@ impl CniDirs {
         let loopback = Some(self.plugins.join(LOOPBACK)).filter(|path| {
             fs::read(path).is_ok_and(|found| found == LOOPBACK_SUBSTITUTE.as_bytes())
         });
-        // Without the configuration, the runtime does not look for the plugin.
+        // Remove the configuration first, so that the container runtime stops calling the plugin.
         let paths = [
             self.configuration.join(CONFIGURATION),
             self.plugins.join(PLUGIN),
@@ -148,7 +147,7 @@ impl CniDirs {
             .try_for_each(|path| remove(path))
     }
 
-    /// Copies the plugin, which is beside the program of the agent.
+    /// Installs the CNI plugin by copying it from the directory of the agent's executable.
     fn install_plugin(&self) -> anyhow::Result<()> {
         let source = std::env::current_exe()
             .context("cannot find the agent's program")?
@@ -160,7 +159,8 @@ impl CniDirs {
 
     /// Installs a substitute if the node has no loopback plugin.
     fn install_loopback(&self) -> anyhow::Result<()> {
-        // The target of a link may be missing in this container only.
+        // Do not follow symlinks: the target may exist on the node, but not in the agent's
+        // container.
         if self.plugins.join(LOOPBACK).symlink_metadata().is_ok() {
             return Ok(());
         }
@@ -172,7 +172,7 @@ impl CniDirs {
         )
     }
 
-    /// Writes the configuration if it is missing or different. Returns whether it was written.
+    /// Writes the CNI configuration if it is missing or outdated. Returns whether it was written.
     fn install_configuration(&self, agent_socket: &Path, is_chained: bool) -> anyhow::Result<bool> {
         let plugin = json!({ "type": PLUGIN, "agentSocket": agent_socket });
         let configuration = if is_chained {
@@ -182,7 +182,8 @@ impl CniDirs {
             chain
         } else {
             json!({
-                // For runtimes that do not know the list below (CNI 1.1.0, "Version considerations").
+                // `cniVersion` is the fallback for runtimes that do not support `cniVersions`
+                // (CNI 1.1.0, "Version considerations").
                 "cniVersion": "1.0.0",
                 "cniVersions": ["1.0.0", "1.1.0"],
                 "name": "landbridge",
@@ -214,7 +215,8 @@ impl CniDirs {
             .then_some(first)
     }
 
-    /// Returns the file that the container runtime uses.
+    /// Returns the name of the CNI configuration file that sorts first, which the container runtime
+    /// uses.
     fn first_configuration(&self) -> anyhow::Result<Option<String>> {
         Ok(self.configurations()?.pop_first())
     }
@@ -259,6 +261,17 @@ impl CniDirs {
             }
         }
         Ok(names)
+    }
+}
+
+/// Waits until the agent has read the whole store and has written the BPF maps.
+async fn wait_for_datapath(view: &mut NodeView) {
+    loop {
+        let status = view.status();
+        if status.synced_feeds == PREFIXES.len() && status.is_written {
+            break;
+        }
+        view.status_changed().await;
     }
 }
 

@@ -10,7 +10,7 @@ use crate::datapath::endpoints::record::Attachment;
 
 /// Supported versions of the CNI specification, oldest first.
 pub(super) const SUPPORTED_VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
-/// Version of the response to an invalid request.
+/// The CNI version that the response declares if no version can be read from the request.
 const FALLBACK_VERSION: &str = "1.0.0";
 /// Longest interface name in bytes (Linux, IFNAMSIZ - 1).
 const MAX_INTERFACE_LEN: usize = 15;
@@ -28,7 +28,7 @@ pub(super) enum Command {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Target {
     pub(super) attachment: Attachment,
-    /// File of the container's network namespace.
+    /// The path of the container's network namespace, from `CNI_NETNS`.
     pub(super) namespace: PathBuf,
     /// The pod UID, or an empty string if the container runtime does not pass a UID.
     pub(super) pod_uid: String,
@@ -43,13 +43,13 @@ pub(super) struct NetworkConfig {
     pub(super) name: String,
     #[serde(default = "default_socket")]
     pub(super) agent_socket: PathBuf,
-    /// Whether the plugin before this one creates the interface.
+    /// Whether an earlier plugin in the CNI chain creates the pod's interface.
     #[serde(default)]
     pub(super) chained: bool,
     /// The result of the previous plugin in the chain. For CHECK, this is the result of ADD.
     #[serde(default)]
     pub(super) prev_result: Option<serde_json::Value>,
-    /// Attachments in use, for GC. Runtimes send `null` if there are none.
+    /// The container interfaces that the CNI GC command must keep. Runtimes send `null` for none.
     #[serde(
         default,
         rename = "cni.dev/valid-attachments",
@@ -84,7 +84,8 @@ fn default_socket() -> PathBuf {
     PathBuf::from("/run/landbridge/agent.sock")
 }
 
-/// Returns the version for the response: the requested one, unless the input is invalid.
+/// Returns the CNI version for the response: the requested version, or a fallback for invalid
+/// input.
 pub(super) fn version_of(input: &[u8]) -> String {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]

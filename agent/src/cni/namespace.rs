@@ -1,4 +1,4 @@
-//! The container's network namespace.
+//! Opens a container's network namespace, and runs netlink requests inside it.
 
 use std::error::Error;
 use std::fs::File;
@@ -14,7 +14,7 @@ use super::answer::{CniError, Code};
 use crate::host::netlink::Netlink;
 use crate::host::node_network::NodeNetworkError;
 
-/// The network namespace of the plugin, which is the node's.
+/// The path of the CNI plugin's own network namespace, which is the host namespace.
 const NODE: &str = "/proc/thread-self/ns/net";
 
 /// An open network namespace of a container.
