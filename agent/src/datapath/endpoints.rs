@@ -1,10 +1,11 @@
-//! The life of the node's endpoints: CNI requests, and cleanup after crashes and deleted interfaces.
+//! Manages the lifecycle of the node's endpoints (pod interfaces): handles CNI requests, and cleans
+//! up after crashes and deleted interfaces.
 //!
 //! ```text
 //! ADD   ─► allocate ─ waits for the pod's identity ─► address and interface name
 //!       ─► activate ─ waits until the maps have the endpoint and its policy ─► packets flow
 //! CHECK ─► check
-//! DEL   ─► delete ─ waits for the next pass ─► the endpoint is in no map
+//! DEL   ─► delete ─ waits for the next reconciliation ─► the endpoint is in no map
 //! ```
 //!
 //! - The reconciler's task owns [`Endpoints`] and lends it the datapath, so that maps and programs keep one
@@ -50,17 +51,17 @@ pub(crate) struct Endpoints {
     pending: Vec<PendingRequest>,
     netlink: Arc<Netlink>,
     policy_audit_mode: bool,
-    /// The new `PodCIDR` of the node, as long as pods have addresses of the old one.
+    /// The node's new pod CIDR, while pods still have addresses from the old pod CIDR.
     next_cidr: Option<IpPrefix>,
     /// Whether the activated endpoints changed since [`Endpoints::take_changes`].
     is_changed: bool,
 }
 
-/// A request that waits for a change of the mesh or of the maps.
+/// A CNI request whose reply has to wait for data from the store or for a BPF map update.
 enum PendingRequest {
-    /// Waits until the pod has an identity.
+    /// An IP allocation request that waits until the pod has a security identity.
     Allocate(NewEndpoint, Reply<Allocation>),
-    /// Waits until the maps contain the endpoint.
+    /// An activation request that waits until the BPF maps contain the endpoint.
     Activate {
         attachment: Attachment,
         reply: Reply<()>,
@@ -103,7 +104,7 @@ impl Endpoints {
         self.table.network()
     }
 
-    /// Forgets the `PodCIDR` of the node, for the next agent.
+    /// Deletes the saved pod CIDR, so that the next node setup reads it from the store again.
     pub(crate) fn forget_cidr(&self) -> Result<(), EndpointError> {
         Ok(self.table.forget_cidr()?)
     }
@@ -127,7 +128,8 @@ impl Endpoints {
         &self.interfaces
     }
 
-    /// Notes which addresses of former pods the cluster has withdrawn. The records of `mesh` must be complete.
+    /// Records which IPs of deleted pods the cluster no longer publishes. Call this only when
+    /// `mesh` contains all store records.
     pub(crate) fn follow_store(&mut self, mesh: &Mesh) {
         block_in_place(|| self.table.follow_store(mesh));
     }
@@ -185,9 +187,10 @@ impl Endpoints {
         activated.flatten().collect()
     }
 
-    /// Executes a request, or lets it wait for [`Endpoints::answer_pending`].
+    /// Handles a request from the CNI plugin. Errors and CHECK results are sent immediately. Other
+    /// replies are queued until [`Endpoints::answer_pending`] finds that they are ready.
     pub(crate) async fn handle(&mut self, request: EndpointRequest, datapath: &mut DatapathWriter) {
-        // A reply is dropped if the caller has gone.
+        // Errors from sending a reply are ignored, because they only mean that the caller has gone.
         match request {
             EndpointRequest::Allocate(new_endpoint, reply) => {
                 match self.release_predecessors(&new_endpoint, datapath) {
@@ -219,9 +222,10 @@ impl Endpoints {
         }
     }
 
-    /// Answers the pending requests that are ready, and drops requests whose caller has gone.
+    /// Replies to the queued CNI requests that are ready, and drops requests whose caller has gone.
+    /// All other requests stay in the queue.
     ///
-    /// Call this after a reconciler pass, or when no pass is necessary.
+    /// Call this after a reconciliation, or when the BPF maps are already up to date.
     pub(crate) fn answer_pending(
         &mut self,
         mesh: &Mesh,
@@ -232,11 +236,16 @@ impl Endpoints {
             match request {
                 PendingRequest::Allocate(_, reply) if reply.is_closed() => {}
                 PendingRequest::Activate { reply, .. } if reply.is_closed() => {}
-                // Wait for all records of the store, because the `PodCIDR` and the policies may have changed.
                 PendingRequest::Allocate(new_endpoint, reply) => {
-                    match mesh.pod(&new_endpoint.pod).filter(|pod| {
-                        has_read_store && mesh.is_complete() && has_uid(pod, &new_endpoint.uid)
-                    }) {
+                    // Allocate only after the whole store has been read, because the pod CIDR and
+                    // the policies may have changed.
+                    let published_pod = if has_read_store && mesh.is_complete() {
+                        mesh.pod(&new_endpoint.pod)
+                            .filter(|pod| has_uid(pod, &new_endpoint.uid))
+                    } else {
+                        None
+                    };
+                    match published_pod {
                         Some(published) => {
                             drop(reply.send(self.allocate(new_endpoint, published, datapath)));
                         }
@@ -259,7 +268,8 @@ impl Endpoints {
         }
     }
 
-    /// Releases the endpoints whose address or interface name another CNI has given to a new pod. The agent has missed their DEL.
+    /// Releases stale endpoints whose IP or interface name another CNI has given to a new pod. Such
+    /// endpoints remain if the agent missed their CNI DEL.
     fn release_predecessors(
         &mut self,
         new_endpoint: &NewEndpoint,
@@ -289,17 +299,21 @@ impl Endpoints {
         Ok(())
     }
 
+    /// Allocates an endpoint and IP addresses for a pod, and returns the settings for its
+    /// interface. `published` is the pod's record in the store. Fails while the node's pod CIDR is
+    /// changing.
     fn allocate(
         &mut self,
-        NewEndpoint {
+        new_endpoint: NewEndpoint,
+        published: &LocalPod,
+        datapath: &DatapathWriter,
+    ) -> Result<Allocation, EndpointError> {
+        let NewEndpoint {
             attachment,
             pod,
             chained,
             ..
-        }: NewEndpoint,
-        published: &LocalPod,
-        datapath: &DatapathWriter,
-    ) -> Result<Allocation, EndpointError> {
+        } = new_endpoint;
         if let Some(cidr) = self.next_cidr {
             return Err(EndpointError::OldPodCidr(cidr));
         }
@@ -370,7 +384,7 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Removes the programs of an interface that is gone, and then the endpoint.
+    /// Detaches the BPF programs of a deleted interface, and then frees the endpoint's ID and IP.
     fn release(
         &mut self,
         attachment: &Attachment,
@@ -386,6 +400,8 @@ impl Endpoints {
         Ok(record)
     }
 
+    /// Verifies for CNI CHECK that an endpoint still has its interface, BPF programs and map
+    /// entries.
     async fn check(
         &self,
         attachment: &Attachment,
@@ -433,7 +449,8 @@ impl Endpoints {
         Some(record.addresses(self.network()).into_iter().all(has_entry))
     }
 
-    /// Deletes endpoints whose interface went with the pod, without a DEL, and finds recreated interfaces.
+    /// Deletes endpoints whose interface disappeared without a CNI DEL, and reattaches the BPF
+    /// programs to interfaces that were recreated.
     ///
     /// # Errors
     /// If interfaces cannot be read or an endpoint cannot be deleted.
@@ -453,7 +470,8 @@ impl Endpoints {
                 let previous_index = self
                     .interfaces
                     .insert(record.attachment.clone(), interface.index);
-                if previous_index.is_some_and(|previous_index| previous_index != interface.index) {
+                let is_recreated = previous_index.is_some_and(|index| index != interface.index);
+                if is_recreated {
                     datapath.attach_endpoint(&record)?;
                 }
                 self.is_changed |= previous_index != Some(interface.index);
@@ -472,9 +490,10 @@ impl Endpoints {
     /// Sets the host interfaces of pods up again, if another program has set them down or has removed their neighbour entries.
     ///
     /// # Errors
-    /// The first request that the kernel has refused.
+    /// Returns the first netlink error.
     pub(crate) async fn repair_interfaces(&self) -> Result<(), NodeNetworkError> {
-        // Behind another CNI, the interfaces belong to that CNI.
+        // In CNI chaining mode there is nothing to repair, because the other CNI owns the
+        // interfaces.
         let Some(cidr) = self.network().cidr() else {
             return Ok(());
         };
@@ -489,7 +508,8 @@ impl Endpoints {
             };
             let addresses: Vec<_> = cidr.of_each_family(record.address).collect();
 
-            // An interface that is set down or gets another MAC address also loses its neighbour entries.
+            // Counting neighbour entries is enough to detect damage, because an interface loses
+            // them when it is set down or its MAC address changes.
             let is_intact = neighbour_counts
                 .get(index)
                 .is_some_and(|count| *count >= addresses.len());
@@ -549,7 +569,8 @@ impl Endpoints {
                     .iter()
                     .any(|record| record.host_interface == interface)
             {
-                // The programs stay and drop every packet. Without them, every packet would pass.
+                // Leave the BPF programs attached to the orphaned interface, where they drop every
+                // packet. Without the programs, every packet would pass.
                 warn!(
                     interface,
                     "interface has no endpoint, its pod has no network: delete the pod"
@@ -562,7 +583,7 @@ impl Endpoints {
 
 /// Returns whether a record describes the pod with this UID, not an earlier pod of the same name.
 ///
-/// Manifests and some container runtimes have no UIDs.
+/// An empty UID matches any pod, because manifests and some container runtimes provide no UIDs.
 fn has_uid(record: &LocalPod, uid: &str) -> bool {
     record.uid == uid || record.uid.is_empty() || uid.is_empty()
 }

@@ -1,4 +1,7 @@
-//! Remembers the pods that have had the addresses of this node. Pure.
+//! Tracks which pods have used this node's pod IPs, so that the IPs can be reused safely.
+//!
+//! An epoch is a value of a cluster-wide counter. By confirming an epoch, a node states that it has
+//! seen all earlier withdrawals of pod IPs from the store.
 //!
 //! ```text
 //! in use ── the pod ends ──► published ── its record leaves the store ──► withdrawn, with the next epoch
@@ -23,12 +26,13 @@ const MAX_RELEASES: usize = 1024;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct AddressHistory {
-    /// The epoch for all addresses without an entry. They may have belonged to an earlier node with the same pod CIDR.
+    /// The epoch (value of the cluster's IP withdrawal counter) required for pod IPs that have no
+    /// history entry. These IPs may have belonged to an earlier node with the same pod CIDR.
     base_epoch: u64,
-    /// Whether the node had pods that are missing from this history. If so, the base epoch must be
-    /// raised past the withdrawal of their addresses.
+    /// Whether the node had pods that are missing from this history. If so, every pod IP has to be
+    /// treated as recently released.
     has_gap: bool,
-    /// One entry per address, oldest first. Addresses that are in use have an entry, too.
+    /// The release history of each pod IP, oldest first. IPs that are in use are included.
     releases: VecDeque<Release>,
 }
 
@@ -38,8 +42,8 @@ struct Release {
     address: IpAddr,
     /// The former pod for which the cluster may still publish the address.
     published_for: Option<NamespacedName>,
-    /// The value of the cluster's epoch counter from which on a node knows that all other former
-    /// pods have lost this address.
+    /// The epoch (value of the cluster's IP withdrawal counter) at which a node is certain to know
+    /// that all other former pods have given up this IP.
     epoch: u64,
 }
 
@@ -52,7 +56,9 @@ impl AddressHistory {
         }
     }
 
-    /// Selects an address of `cidr` that is not `taken`. Returns `None` if the range is exhausted.
+    /// Selects a pod IP in `cidr` that is not `taken`: the pod's own previous IP, otherwise an
+    /// unused IP, otherwise the IP that has been free for longest. Returns `None` if the range is
+    /// exhausted.
     pub(super) fn free_address(
         &self,
         cidr: PodCidr,
@@ -83,9 +89,10 @@ impl AddressHistory {
         unused.or(oldest.map(|release| release.address))
     }
 
-    /// Notes that a pod has got an address.
+    /// Records that an IP address has been assigned to a pod.
     pub(super) fn allocate(&mut self, address: IpAddr, pod: &NamespacedName) {
-        // The pod keeps this epoch when the base epoch rises.
+        // Give the IP its own history entry, so that raising `base_epoch` later does not affect
+        // this pod.
         if self.entry(address).is_none() {
             self.releases.push_back(Release {
                 address,
@@ -128,7 +135,9 @@ impl AddressHistory {
         true
     }
 
-    /// Follows the removals of other nodes until the first pod gets an address. Returns whether the history has changed.
+    /// Adopts the epoch (value of the cluster's IP withdrawal counter) of the latest node removal,
+    /// because a removed node may have had the same pod CIDR. Does nothing once a pod has been
+    /// given an IP. Returns whether the history changed.
     pub(super) fn follow_node_removals(&mut self, epoch: Epoch) -> bool {
         let is_new = self.releases.is_empty() && self.base_epoch < epoch.after_node_removal;
         if is_new {
@@ -137,10 +146,12 @@ impl AddressHistory {
         is_new
     }
 
-    /// Assigns the next epoch to all addresses if the history was [lost](Self::lost). Returns
-    /// whether the history changed.
+    /// Treats all pod IPs as just withdrawn if the history was [lost](Self::lost), by assigning
+    /// them the next value of the cluster's withdrawal counter (epoch). Returns whether the history
+    /// changed.
     ///
-    /// Each unknown pod is either withdrawn before `epoch` ends, or is still published and then gets an entry.
+    /// This covers the unknown pods that are withdrawn before `epoch` ends. The IPs of pods that
+    /// are still published get their own history entries.
     pub(super) fn close_gap(&mut self, epoch: Epoch) -> bool {
         if !std::mem::take(&mut self.has_gap) {
             return false;
@@ -153,7 +164,9 @@ impl AddressHistory {
         true
     }
 
-    /// Gives the next epoch to the addresses that the cluster has withdrawn. Returns whether there are any.
+    /// Marks the IPs that the cluster no longer publishes for their former pods as withdrawn, at
+    /// the next value of the cluster's withdrawal counter (epoch). Returns whether any IP was
+    /// marked.
     pub(super) fn follow_withdrawals(
         &mut self,
         epoch: Epoch,
@@ -184,7 +197,8 @@ impl AddressHistory {
         }
     }
 
-    /// Returns the epoch that a node must have confirmed to exchange packets with the current pod at `address`.
+    /// Returns the epoch (value of the cluster's IP withdrawal counter) that another node must
+    /// confirm before it may exchange packets with the current pod at `address`.
     pub(super) fn required_epoch(&self, address: IpAddr) -> u64 {
         match self.entry(address) {
             Some(release) if release.published_for.is_some() => NOT_WITHDRAWN,
@@ -193,7 +207,8 @@ impl AddressHistory {
         }
     }
 
-    /// Returns the epoch that the cluster has to reach, so that all withdrawals can be confirmed.
+    /// Returns the value that the cluster's IP withdrawal counter (epoch) must reach, so that other
+    /// nodes can confirm all of this node's withdrawals.
     pub(super) fn wanted_epoch(&self) -> u64 {
         let epochs = self.releases.iter().map(|release| release.epoch);
         epochs.fold(self.base_epoch, u64::max)

@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 
 use anyhow::Context as _;
 use landbridge_agent_mesh::Mesh;
-use landbridge_kvstore_schema::NamespacedName;
+use landbridge_kvstore_schema::{LocalPod, NamespacedName};
 use tokio::task::block_in_place;
 
 use super::record::{Activation, Attachment, EndpointRecord};
@@ -42,7 +42,7 @@ impl EndpointRecord {
 }
 
 impl Endpoints {
-    /// Returns the addresses of the Gateways that are in the maps.
+    /// Returns the IP addresses of each Gateway whose endpoint is in this node's BPF maps.
     pub(crate) fn gateways(
         &self,
         datapath: &DatapathWriter,
@@ -60,7 +60,7 @@ impl Endpoints {
     /// Deletes the endpoints of all Gateways for which `is_kept` returns false.
     ///
     /// # Errors
-    /// If the kernel refuses a step.
+    /// Fails if a Gateway's interface or endpoint cannot be removed.
     pub(crate) async fn retain_gateways(
         &mut self,
         is_kept: impl Fn(&NamespacedName) -> bool,
@@ -83,13 +83,15 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Gives each Gateway of the mesh an endpoint as soon as it has an identity. It deletes the other
-    /// endpoints, except those of the Gateways in `closing`.
+    /// Creates an endpoint on this node for each Gateway that has a security identity. Deletes the
+    /// endpoints of removed Gateways, except for the Gateways in `closing`, whose connections the
+    /// proxy may still be resetting. `namespace` is the proxy's network namespace.
     ///
-    /// Returns a sentence for each Gateway whose namespace has used up its share of the node's addresses.
+    /// Returns a problem message for each Gateway whose Kubernetes namespace has exhausted its
+    /// quota of pod IPs.
     ///
     /// # Errors
-    /// If the kernel refuses a step, or no address is free.
+    /// Fails if an interface cannot be created or removed, or if no pod IP is free.
     pub(crate) async fn follow_gateways(
         &mut self,
         mesh: &Mesh,
@@ -97,16 +99,14 @@ impl Endpoints {
         namespace: &OwnedFd,
         datapath: &mut DatapathWriter,
     ) -> anyhow::Result<Vec<String>> {
-        // Gateway endpoints must not keep the node from switching to its new pod CIDR.
+        // Gateways need IPs from the node's pod CIDR. While that CIDR is changing, all Gateway
+        // endpoints are deleted, so that they do not block the switch.
         let can_serve = self.network().cidr().is_some() && self.next_cidr.is_none();
-        self.retain_gateways(
-            |name| {
-                can_serve && (mesh.routing().gateways.contains_key(name) || closing.contains(name))
-            },
-            Some(namespace),
-            datapath,
-        )
-        .await?;
+        let is_kept = |name: &NamespacedName| {
+            can_serve && (mesh.routing().gateways.contains_key(name) || closing.contains(name))
+        };
+        self.retain_gateways(is_kept, Some(namespace), datapath)
+            .await?;
 
         if !can_serve {
             return Ok(Vec::new());
@@ -129,40 +129,56 @@ impl Endpoints {
                 continue;
             }
 
-            let error_context = || format!("Gateway {name} has no endpoint on this node");
-            let new = NewEndpoint {
-                attachment: attachment.clone(),
+            let endpoint = NewEndpoint {
+                attachment,
                 pod,
                 uid: String::new(),
                 chained: None,
             };
-            let allocation = self
-                .allocate(new, published, datapath)
-                .with_context(error_context)?;
-
-            let interface = self
-                .table
-                .get(&attachment)
-                .with_context(error_context)?
-                .gateway_interface(&allocation.addresses);
-            let activation = Activation {
-                pod_mac: interface
-                    .create(&self.netlink, namespace, allocation.mtu)
-                    .await
-                    .with_context(error_context)?,
-                host_mac: interface.host_mac,
-                network_namespace: String::new(),
-                is_rate_limited: false,
-                network: MARK.to_owned(),
-            };
-            self.activate(&attachment, activation, datapath)
-                .await
-                .with_context(error_context)?;
+            self.create_gateway(name, endpoint, published, namespace, datapath)
+                .await?;
         }
         Ok(refusals)
     }
 
-    /// Says why a Gateway gets no address, if the other Gateways of its namespace have too many.
+    /// Allocates IPs for a Gateway, creates its interface in the proxy's network namespace, and
+    /// activates its endpoint.
+    async fn create_gateway(
+        &mut self,
+        name: &NamespacedName,
+        endpoint: NewEndpoint,
+        published: &LocalPod,
+        namespace: &OwnedFd,
+        datapath: &mut DatapathWriter,
+    ) -> anyhow::Result<()> {
+        let error_context = || format!("Gateway {name} has no endpoint on this node");
+        let attachment = endpoint.attachment.clone();
+        let allocation = self
+            .allocate(endpoint, published, datapath)
+            .with_context(error_context)?;
+
+        let interface = self
+            .table
+            .get(&attachment)
+            .with_context(error_context)?
+            .gateway_interface(&allocation.addresses);
+        let activation = Activation {
+            pod_mac: interface
+                .create(&self.netlink, namespace, allocation.mtu)
+                .await
+                .with_context(error_context)?,
+            host_mac: interface.host_mac,
+            network_namespace: String::new(),
+            is_rate_limited: false,
+            network: MARK.to_owned(),
+        };
+        self.activate(&attachment, activation, datapath)
+            .await
+            .with_context(error_context)
+    }
+
+    /// Returns a problem message if the other Gateways in the same namespace have exhausted the
+    /// namespace's quota of pod IPs on this node.
     fn exceeded_share(&self, gateway: &NamespacedName) -> Option<String> {
         let cidr = self.network().cidr()?;
         let others = self

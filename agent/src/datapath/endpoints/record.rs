@@ -23,7 +23,7 @@ pub(crate) struct Attachment {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct EndpointRecord {
-    /// Number of the endpoint on this node, 1 or more.
+    /// The endpoint's ID, which is unique on this node and starts at 1.
     pub(crate) id: u16,
     pub(crate) attachment: Attachment,
     /// Namespace of the pod.
@@ -42,7 +42,7 @@ pub(crate) struct EndpointRecord {
     /// The pod's egress rate limit in bits per second, or 0 if its egress is not paced.
     #[serde(default)]
     pub(crate) paced_rate: u64,
-    /// Set once the CNI plugin has created the interface.
+    /// The details of the pod's veth pair, or `None` until the CNI plugin has created it.
     pub(crate) activation: Option<Activation>,
 }
 
@@ -58,13 +58,13 @@ pub(crate) struct ChainedInterface {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Activation {
-    /// MAC address of the pod side.
+    /// The MAC address of the pod's end of the veth pair.
     pub(crate) pod_mac: Mac,
-    /// MAC address of the host side.
+    /// The MAC address of the host's end of the veth pair.
     pub(crate) host_mac: Mac,
     /// File on which the pod's network namespace is mounted.
     pub(crate) network_namespace: String,
-    /// Whether the host side limits the rate of packets to the pod.
+    /// Whether the host's end of the veth pair limits the rate of traffic to the pod.
     #[serde(default)]
     pub(crate) is_rate_limited: bool,
     /// Name of the CNI network.
@@ -90,8 +90,8 @@ impl Attachment {
 
     /// Returns the MAC address of the host side of the veth pair.
     ///
-    /// udev replaces a random address that the kernel has chosen (`MACAddressPolicy=persistent`). The pod would then send
-    /// to the old one.
+    /// The MAC is set explicitly, because udev replaces a random MAC that the kernel has chosen
+    /// (`MACAddressPolicy=persistent`). The pod would then keep sending to the old MAC.
     pub(crate) fn host_mac(&self) -> Mac {
         const LOCAL_UNICAST: u8 = 2;
         let mut mac = self.hash();
@@ -101,7 +101,8 @@ impl Attachment {
 
     fn hash(&self) -> [u8; 6] {
         let mut hash = Sha256::new();
-        // Neither part contains a NUL, so two attachments never hash the same bytes.
+        // Separate the container ID and the interface name with a NUL, which neither can contain,
+        // so that different pairs never hash the same bytes.
         hash.update(self.container_id.as_bytes());
         hash.update([0]);
         hash.update(self.interface.as_bytes());

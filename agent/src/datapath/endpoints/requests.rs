@@ -30,7 +30,7 @@ pub(crate) enum EndpointError {
     #[error(transparent)]
     State(#[from] StateError),
     #[error(
-        "the PodCIDR of the node is {0} now, and no pod can start before those with an address of the old one are gone"
+        "the PodCIDR of the node is {0} now, and no pod can start until all pods in the old PodCIDR are gone"
     )]
     OldPodCidr(IpPrefix),
     #[error(
@@ -48,7 +48,7 @@ pub(crate) enum EndpointError {
 pub(crate) struct Allocation {
     /// Addresses of the pod, one per address family of the node.
     pub(crate) addresses: Vec<IpAddr>,
-    /// Default gateways, in the same order.
+    /// The pod's default gateways, one for each pod IP and in the same order.
     pub(crate) gateways: Vec<IpAddr>,
     /// Name that the host side of the veth pair must have.
     pub(crate) host_interface: String,
@@ -71,7 +71,7 @@ pub(crate) struct NewEndpoint {
 
 pub(super) type Reply<T> = oneshot::Sender<Result<T, EndpointError>>;
 
-/// One request with the channel for its reply. If the caller has gone, the reply is dropped.
+/// A request from the CNI plugin to the reconciler, with the channel for its reply.
 pub(crate) enum EndpointRequest {
     Allocate(NewEndpoint, Reply<Allocation>),
     Activate {
@@ -89,14 +89,15 @@ pub(crate) enum EndpointRequest {
     },
 }
 
-/// Sends requests about endpoints. Cheap to clone.
+/// A cheaply cloneable handle that asks the reconciler to create, check and delete pod endpoints.
 #[derive(Clone, Debug)]
 pub(crate) struct EndpointClient {
     requests: mpsc::Sender<EndpointRequest>,
 }
 
 impl EndpointClient {
-    /// Creates a client and the queue that the reconciler reads.
+    /// Creates a client for endpoint requests, and the queue from which the reconciler receives
+    /// them.
     pub(crate) fn new() -> (Self, mpsc::Receiver<EndpointRequest>) {
         let (requests, queue) = mpsc::channel(QUEUE_LEN);
         (Self { requests }, queue)

@@ -1,4 +1,4 @@
-//! All endpoints of the node in memory, and the activated ones on disk.
+//! Keeps the node's endpoints (pod interfaces) in memory, and persists activated endpoints on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -32,13 +32,13 @@ pub(crate) enum AllocateError {
         attachment: Attachment,
         pod: NamespacedName,
     },
-    /// Two attachments have the same hash.
+    /// The host interface name, a hash of container ID and interface name, is already in use.
     #[error(
         "another container has the host interface {0}: call ADD again with another container id"
     )]
     NameTaken(String),
     #[error(
-        "the CNI configuration and the agent differ in chaining: use the configuration that the agent writes"
+        "the CNI configuration and the agent disagree about chaining: use the configuration that the agent writes"
     )]
     Chaining,
 }
@@ -47,7 +47,7 @@ pub(crate) enum AllocateError {
 #[error("interface {} of container {} has no endpoint on this node: call ADD", .0.interface, .0.container_id)]
 pub(crate) struct UnknownEndpoint(pub Attachment);
 
-/// All endpoints of the node, by attachment.
+/// All endpoints of the node, keyed by container ID and interface name.
 #[derive(Debug)]
 pub(crate) struct EndpointTable {
     network: PodNetwork,
@@ -65,7 +65,8 @@ impl EndpointTable {
         let mut records = state.endpoints()?;
         records.sort_by_key(|record| record.id);
 
-        // An allocation is saved only in the endpoint's file, so it is replayed into the history.
+        // An IP allocation is saved only in the endpoint's file, so add it to the pod IP history
+        // again.
         let mut history = state.address_history()?;
         for record in &records {
             history.allocate(record.address, &record.pod());
@@ -87,7 +88,7 @@ impl EndpointTable {
         self.network
     }
 
-    /// See [`StateDir::forget_pod_cidr`].
+    /// Deletes the saved pod CIDR, so that the next node setup reads it from the store again.
     pub(crate) fn forget_cidr(&self) -> Result<(), StateError> {
         self.state.forget_pod_cidr()
     }
@@ -100,12 +101,15 @@ impl EndpointTable {
         self.records.values()
     }
 
-    /// Allocates an id and an address. A second call for the same attachment returns the same endpoint.
+    /// Allocates an endpoint ID and a pod IP for a container interface. A repeated call returns the
+    /// same endpoint. In CNI chaining mode, `chained` has the interface and IPs that the other CNI
+    /// chose.
     ///
-    /// The endpoint is saved when it is activated. If the agent ends before, the CNI plugin removes its interface.
+    /// The endpoint is saved to disk only when it is activated. If the agent stops before that, the
+    /// CNI plugin removes the interface.
     ///
     /// # Errors
-    /// [`AllocateError`]; nothing is allocated then.
+    /// Returns an [`AllocateError`], in which case nothing is allocated.
     pub(crate) fn allocate(
         &mut self,
         attachment: &Attachment,
@@ -122,13 +126,10 @@ impl EndpointTable {
             return Ok(&self.records[attachment]);
         }
 
-        let ChainedInterface {
-            host_interface,
-            addresses: chained,
-        } = chained.unwrap_or_else(|| ChainedInterface {
-            host_interface: attachment.host_interface(),
-            addresses: Vec::new(),
-        });
+        let (host_interface, chained_ips) = match chained {
+            Some(interface) => (interface.host_interface, interface.addresses),
+            None => (attachment.host_interface(), Vec::new()),
+        };
         if self
             .iter()
             .any(|record| record.host_interface == host_interface)
@@ -136,19 +137,8 @@ impl EndpointTable {
             return Err(AllocateError::NameTaken(host_interface));
         }
 
-        let addresses: BTreeSet<_> = self.iter().map(|record| record.address).collect();
-        let ids: BTreeSet<_> = self.iter().map(|record| record.id).collect();
-        let address = match (self.network.cidr(), chained.first()) {
-            (Some(cidr), None) => self
-                .history
-                .free_address(cidr, pod, &addresses)
-                .ok_or(AllocateError::Exhausted(cidr))?,
-            (None, Some(address)) => *address,
-            _ => return Err(AllocateError::Chaining),
-        };
-        let id = (1..=u16::MAX)
-            .find(|id| !ids.contains(id))
-            .ok_or(AllocateError::NoFreeId)?;
+        let address = self.select_address(pod, &chained_ips)?;
+        let id = self.lowest_free_id().ok_or(AllocateError::NoFreeId)?;
 
         let record = EndpointRecord {
             id,
@@ -157,7 +147,7 @@ impl EndpointTable {
             pod: pod.name.clone(),
             address,
             host_interface,
-            chained,
+            chained: chained_ips,
             paced_rate: 0,
             activation: None,
         };
@@ -165,7 +155,30 @@ impl EndpointTable {
         Ok(self.records.entry(attachment.clone()).or_insert(record))
     }
 
-    /// Sets [`EndpointRecord::paced_rate`], before the endpoint is activated.
+    /// Selects a free IP from the node's pod CIDR. In CNI chaining mode, returns the first IP that
+    /// the other CNI assigned instead.
+    fn select_address(
+        &self,
+        pod: &NamespacedName,
+        chained_ips: &[IpAddr],
+    ) -> Result<IpAddr, AllocateError> {
+        let used_ips: BTreeSet<_> = self.iter().map(|record| record.address).collect();
+        match (self.network.cidr(), chained_ips.first()) {
+            (Some(cidr), None) => self
+                .history
+                .free_address(cidr, pod, &used_ips)
+                .ok_or(AllocateError::Exhausted(cidr)),
+            (None, Some(address)) => Ok(*address),
+            _ => Err(AllocateError::Chaining),
+        }
+    }
+
+    fn lowest_free_id(&self) -> Option<u16> {
+        let used_ids: BTreeSet<_> = self.iter().map(|record| record.id).collect();
+        (1..=u16::MAX).find(|id| !used_ids.contains(id))
+    }
+
+    /// Sets the egress rate limit of an endpoint. Has no effect once the endpoint is activated.
     pub(crate) fn pace(&mut self, attachment: &Attachment, bits_per_second: u64) {
         if let Some(record) = self
             .records
@@ -176,7 +189,7 @@ impl EndpointTable {
         }
     }
 
-    /// Stores the interface of an endpoint. Does nothing for an unknown endpoint.
+    /// Marks an endpoint as activated, and saves it to disk. Does nothing for an unknown endpoint.
     ///
     /// # Errors
     /// [`StateError`]; the endpoint is unchanged then.
@@ -214,7 +227,8 @@ impl EndpointTable {
         };
         let id = record.id;
 
-        // The history comes first, so that the address cannot look unused after a crash.
+        // Save the pod IP history before deleting the endpoint, so that the IP cannot look as if it
+        // had never been used after a crash.
         self.history.release(record.address, record.pod());
         self.save_history();
         self.state.delete_endpoint(id)?;
@@ -225,12 +239,14 @@ impl EndpointTable {
         &self.history
     }
 
-    /// Compares the history with the addresses that the cluster publishes. The records of `mesh` must be complete.
+    /// Updates the pod IP history from the IPs that the cluster currently publishes. Call this only
+    /// when `mesh` contains all store records.
     pub(super) fn follow_store(&mut self, mesh: &Mesh) {
         let mut has_changed = self.history.follow_node_removals(mesh.epoch());
         has_changed |= self.history.close_gap(mesh.epoch());
 
-        // A Pod object may get its address after the pod has ended, and a node may have lost its state directory.
+        // Record free IPs that are still published for a pod. The history may lack them if the Pod
+        // object got its IP after the pod ended, or if the node lost its state directory.
         let taken: BTreeSet<IpAddr> = self.iter().map(|record| record.address).collect();
         let cidr = self.network.cidr();
         for address in cidr
@@ -253,7 +269,8 @@ impl EndpointTable {
         }
     }
 
-    /// A full disk must not keep pods from being deleted, so an error is only logged. The next change saves everything.
+    /// Saves the pod IP history to disk. An error is only logged, because a full disk must not
+    /// prevent pod deletion. The next change saves the whole history again.
     fn save_history(&self) {
         if let Err(error) = self.state.save_address_history(&self.history) {
             warn!(error = chain(&error), "history of pod addresses not saved");
