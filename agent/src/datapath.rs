@@ -1,11 +1,12 @@
-//! Keeps the BPF maps, the programs at pod interfaces and the routes as the mesh requires.
+//! Keeps the node's BPF maps, BPF programs and routes in sync with the state of the cluster mesh.
 //!
 //! ```text
 //! store, probes, endpoints, faults ─► reconciler ─► writer ─► kernel
 //!                                         └─► view ─► all other folders
 //! ```
 //!
-//! The reconciler is the only task that writes. `agent/mesh` decides what it writes.
+//! Only the reconciler task writes to the kernel. The `agent/mesh` crate computes the desired
+//! state.
 
 pub(crate) mod endpoints;
 pub(crate) mod faults;

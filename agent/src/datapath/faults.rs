@@ -1,4 +1,4 @@
-//! Faults that drills inject into the packets between this node and others.
+//! Fault injection for failure drills: drops or delays packets between this node and other nodes.
 //!
 //! ```text
 //! clusterctl drill ─► apiserver ─► port 4244 ─► FaultClient ─► reconciler's task: Faults ─► BPF maps
@@ -50,14 +50,14 @@ pub(crate) enum FaultError {
     Sysctl(#[from] SysctlError),
 }
 
-/// A fault as the datapath injects it.
+/// A requested fault, such as packet loss or delay, in the form that the datapath needs.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct WantedFault {
     pub(crate) part: ClusterPart,
-    /// Share of packets to lose, in thousandths.
+    /// The fraction of packets to drop, in thousandths.
     pub(crate) loss: u32,
     pub(crate) delay_millis: u32,
-    /// [`Fault::TO`] and the other flags.
+    /// The flags of the fault's BPF map entry, such as [`Fault::TO`].
     pub(crate) flags: u32,
     /// The fault in the form in which the API request described it.
     pub(crate) request: faults::Fault,
@@ -85,14 +85,15 @@ pub(crate) enum FaultRequest {
     },
 }
 
-/// Sends requests about faults. Cheap to clone.
+/// A cheaply cloneable handle that asks the reconciler to inject, remove and list faults.
 #[derive(Clone, Debug)]
 pub(crate) struct FaultClient {
     requests: mpsc::Sender<FaultRequest>,
 }
 
 impl FaultClient {
-    /// Creates a client and the queue that the reconciler reads.
+    /// Creates a client for fault injection requests, and the queue from which the reconciler
+    /// receives them.
     pub(crate) fn new() -> (Self, mpsc::Receiver<FaultRequest>) {
         let (requests, queue) = mpsc::channel(QUEUE_LEN);
         (Self { requests }, queue)
@@ -215,7 +216,7 @@ impl Faults {
         present.collect()
     }
 
-    /// The backends that faults take out of their services.
+    /// Returns the parts of the mesh whose backends an injected fault removes from load balancing.
     pub(crate) fn withdrawn(&self) -> impl Iterator<Item = &ClusterPart> {
         self.0
             .values()
@@ -224,7 +225,8 @@ impl Faults {
             .map(|wanted| &wanted.part)
     }
 
-    /// Computes the contents of the maps. Parts of the mesh that have gone have no targets.
+    /// Computes the contents of the fault injection BPF maps. A fault whose target no longer exists
+    /// in the mesh matches no packets.
     pub(crate) fn maps(&self, mesh: &Mesh) -> FaultMaps {
         let mut maps = FaultMaps::default();
         for PresentFault {

@@ -42,7 +42,8 @@ const REPLACED_PROXY_GRACE: Duration = Duration::from_secs(4);
 /// reads the file ten times a second.
 const RELABELLING_MEMORY: Duration = Duration::from_secs(2);
 
-/// The reconciler's side of the proxy.
+/// Supervises the node's L7 proxy process, and writes the files from which it reads its
+/// configuration.
 pub(crate) struct ProxyKeeper {
     folder: Folder,
     maps: ProxyMaps,
@@ -55,13 +56,13 @@ pub(crate) struct ProxyKeeper {
     /// Whether the BPF maps contain the rules that were published to the proxy. See
     /// [`Settings::are_in_maps`].
     are_in_maps: bool,
-    /// The [`Settings::pod_interfaces`] in the file.
+    /// The host interface index for each pod IP, as last written to the proxy's rules file.
     pod_interfaces: BTreeMap<IpAddr, u32>,
-    /// The content of [`Folder::relabelled_pods`], with the time of each change.
+    /// The IPs of pods whose security identity changed recently, with the time of each change.
     relabelled_pods: BTreeMap<IpAddr, Instant>,
-    /// The content of the services file, or `None` until the file is written.
+    /// The L7 load-balanced services last published to the proxy, or `None` before the first write.
     services: Option<BalancedServices>,
-    /// The content of the routing file, or `None` until the file is written.
+    /// The routes and Gateways last published to the proxy, or `None` before the first write.
     routing: Option<Arc<Routing>>,
     /// The proxy processes that this agent has started.
     helper: Helper,
@@ -84,10 +85,12 @@ pub(crate) struct HandoverServer {
 }
 
 impl ProxyKeeper {
-    /// Takes over the network namespace of the running proxy, or creates a new namespace.
+    /// Takes over the network namespace of the running proxy, or creates a new namespace, and
+    /// connects it to the datapath. Returns the proxy's supervisor, and the server from which a new
+    /// proxy process obtains the namespace and its sockets.
     ///
     /// # Errors
-    /// If the kernel refuses a step, or the folder is not writable.
+    /// Fails if a netlink or BPF operation fails, or if `folder` is not writable.
     pub(crate) async fn set_up(
         folder: Folder,
         options: Options,
@@ -98,52 +101,28 @@ impl ProxyKeeper {
     ) -> anyhow::Result<(Self, HandoverServer)> {
         let mut maps = datapath
             .take_proxy_maps()
-            .context("the maps of the proxy are in use")?;
+            .context("bug: the proxy maps were already taken")?;
+
         let running = find_reusable_proxy(&folder, netlink, maps.proxy()?.interface, mtu).await?;
         let this_version = Sender::this_version(false);
         let is_incompatible = running
             .as_ref()
             .is_some_and(|running| !running.sender.releases_held_packets);
+        // If Kubernetes or systemd supervises the proxy, upgrading it is not the agent's job.
         let is_outdated = running
             .as_ref()
             .is_some_and(|running| !running.sender.is_supervised && running.sender != this_version);
 
         let is_namespace_new = running.is_none();
-        let (namespace, listeners) = if let Some(Handover {
-            namespace,
-            mut listeners,
-            ..
-        }) = running
-        {
-            // The proxy closes the remaining sockets once no rule uses their port.
-            listeners.retain(|socket| {
-                has_port(socket, dns::PORT)
-                    || has_port(socket, LISTENER_PORT)
-                    || listeners::is_for_held_packets(socket)
-            });
-            (namespace, listeners)
+        let (namespace, listeners) = if let Some(mut running) = running {
+            // The proxy closes its other sockets once no rule uses their port.
+            running.listeners.retain(is_permanent_socket);
+            (running.namespace, running.listeners)
         } else {
-            maps.set_proxy(Proxy::default())?;
-            // A proxy that is still running exits now, and must not hand over its old namespace.
-            let _ = std::fs::remove_file(folder.proxy_socket());
-            netlink.remove_link(PROXY_INTERFACE).await?;
-            block_in_place(|| datapath.detach_endpoint(PROXY_INTERFACE))?;
+            disconnect_old_namespace(&folder, netlink, datapath, &mut maps).await?;
             block_in_place(|| proxy_namespace::create(mtu, has_ipv6))?
         };
-
-        let listener = listeners
-            .iter()
-            .find(|socket| has_port(socket, LISTENER_PORT))
-            .context("the proxy has no listener")?;
-        block_in_place(|| datapath.attach_listener(namespace.as_fd(), listener.as_fd()))?;
-        sysctl::set_ipv6(PROXY_INTERFACE, false)?;
-        block_in_place(|| datapath.attach_endpoint(PROXY_INTERFACE))?;
-        let interface = netlink.existing(PROXY_INTERFACE).await?.index;
-        netlink.set_up(interface, None).await?;
-        maps.set_proxy(Proxy {
-            interface,
-            ..maps.proxy()?
-        })?;
+        connect_namespace(&namespace, &listeners, netlink, datapath, &mut maps).await?;
 
         let handover = Handover {
             sender: this_version,
@@ -172,7 +151,8 @@ impl ProxyKeeper {
             routing: None,
             helper,
             starting_child: None,
-            // The previous agent may have stopped during a grace period.
+            // Schedule a check for hanging proxies, because the previous agent may have stopped
+            // before it could kill them.
             late_since: Some(Instant::now()),
             last_start: None,
             next_check: Instant::now(),
@@ -219,7 +199,8 @@ impl ProxyKeeper {
         true
     }
 
-    /// Tells the proxy which pods have got another identity. If that fails, the proxy learns it from its next keep-alive probe.
+    /// Tells the proxy which pods have a new security identity. If the write fails, the proxy
+    /// learns the identity from its next TCP keep-alive probe.
     pub(crate) fn publish_relabelled_pods(&mut self, addresses: &[IpAddr]) {
         if addresses.is_empty() || !self.has_pod_rules() {
             return;
@@ -274,13 +255,15 @@ impl ProxyKeeper {
         true
     }
 
-    /// Reads the file that the running proxy uses. Without a readable file, no backends are known.
+    /// Reads the services that the previous agent published to the proxy. Returns no services if
+    /// the file is unreadable.
     fn services_of_previous_agent(&self) -> BalancedServices {
         let text = std::fs::read(self.folder.services()).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
-    /// Tells the proxy that the maps have the published rules. Returns false if that has to be repeated.
+    /// Tells the proxy that the BPF maps now enforce the published rules. Returns false if the
+    /// write failed and must be retried.
     pub(crate) fn confirm(&mut self) -> bool {
         self.are_in_maps
             || self
@@ -309,7 +292,8 @@ impl ProxyKeeper {
         is_written
     }
 
-    /// When to call [`ProxyKeeper::check`]. `None` while no pod needs the proxy.
+    /// Returns when the proxy's heartbeat should next be checked, or `None` while no pod needs the
+    /// proxy.
     pub(crate) fn next_check(&self) -> Option<Instant> {
         let is_needed = self.has_pod_rules() || self.has_services();
         is_needed.then_some(self.next_check)
@@ -327,8 +311,10 @@ impl ProxyKeeper {
             .is_some_and(|services| !services.frontends.is_empty() || !services.gateways.is_empty())
     }
 
-    /// Starts a proxy if pods need it and there has been no heartbeat for a second. DNS queries
-    /// wait for another second.
+    /// Checks the proxy's heartbeat if a check is due. Starts a new proxy if the running proxy is
+    /// outdated or has been silent for a second, at most once per [`START_INTERVAL`].
+    ///
+    /// DNS queries wait one more second for the new proxy.
     pub(crate) fn check(&mut self) {
         let now = Instant::now();
         if self.next_check().is_none_or(|next| now < next) {
@@ -337,6 +323,8 @@ impl ProxyKeeper {
 
         self.next_check = now + CHECK_INTERVAL;
         self.helper.reap();
+
+        // Each heartbeat extends `alive_until`, so a value that is about to expire means silence.
         let is_late = self
             .maps
             .proxy()
@@ -360,14 +348,15 @@ impl ProxyKeeper {
         if let Err(error) = self.start() {
             warn!(
                 error = format!("{error:#}"),
-                "cannot start the proxy, which rules for layer 7 need"
+                "cannot start the proxy; L7 policies need it"
             );
         }
         self.last_start = Some(now);
         self.is_outdated = false;
     }
 
-    /// Records that the active proxy has failed. A child that has never become active has no connections, and is killed at once.
+    /// Records that the active proxy is unresponsive. A proxy process that never finished starting
+    /// has no connections, so it is killed immediately.
     fn give_up_unresponsive_proxy(&mut self, now: Instant) {
         CrashLog::new(&self.folder.0).record_hang();
         self.late_since = Some(now);
@@ -379,7 +368,8 @@ impl ProxyKeeper {
         }
     }
 
-    /// Kills a late proxy that has not begun to drain within its grace period, so that its clients do not wait forever.
+    /// Kills a proxy that missed its heartbeat and has not begun to drain within the grace period,
+    /// so that its clients do not wait forever.
     fn kill_hanging_proxy(&mut self, is_late: bool, now: Instant) {
         let grace = if is_late {
             SILENT_PROXY_GRACE
@@ -397,7 +387,8 @@ impl ProxyKeeper {
 
         let crash_log = CrashLog::new(&self.folder.0);
         if !is_late {
-            // If no successor has taken over, the heartbeats come from the late proxy itself.
+            // Heartbeats have resumed. Unless a successor has taken over, the unresponsive proxy
+            // has recovered, so clear the record of its hang.
             crash_log.clear_hang();
         }
         crash_log.kill_hanging_processes();
@@ -408,7 +399,8 @@ impl ProxyKeeper {
         info!(pid, "started the proxy");
         self.starting_child = Some(pid);
 
-        // DNS queries wait for the first proxy to start, but not for a proxy that keeps failing.
+        // Mark the first proxy as alive in advance, so that DNS queries wait for it to start. They
+        // should not wait for a proxy that keeps failing.
         if self.last_start.is_none() {
             self.maps.keep_alive()?;
         }
@@ -440,13 +432,63 @@ async fn find_reusable_proxy(
         return Ok(None);
     };
 
-    // A proxy from an older version uses a different network namespace, without this listener.
+    // Do not reuse a namespace without a socket on `LISTENER_PORT`: it is from an older version.
     let is_reusable = is_interface_unchanged
         && handover
             .listeners
             .iter()
             .any(|socket| has_port(socket, LISTENER_PORT));
     Ok(is_reusable.then_some(handover))
+}
+
+/// Disconnects the previous proxy's network namespace from the datapath.
+async fn disconnect_old_namespace(
+    folder: &Folder,
+    netlink: &Netlink,
+    datapath: &mut Datapath,
+    maps: &mut ProxyMaps,
+) -> anyhow::Result<()> {
+    maps.set_proxy(Proxy::default())?;
+
+    // Remove the old proxy's socket, so that it cannot hand over its namespace before it exits.
+    let _ = std::fs::remove_file(folder.proxy_socket());
+    netlink.remove_link(PROXY_INTERFACE).await?;
+    block_in_place(|| datapath.detach_endpoint(PROXY_INTERFACE))?;
+    Ok(())
+}
+
+/// Attaches the BPF programs to the proxy's network namespace and interface, and tells the datapath
+/// to redirect proxied traffic to that interface.
+async fn connect_namespace(
+    namespace: &OwnedFd,
+    listeners: &[OwnedFd],
+    netlink: &Netlink,
+    datapath: &mut Datapath,
+    maps: &mut ProxyMaps,
+) -> anyhow::Result<()> {
+    let listener = listeners
+        .iter()
+        .find(|socket| has_port(socket, LISTENER_PORT))
+        .context("the proxy has no listener")?;
+    block_in_place(|| datapath.attach_listener(namespace.as_fd(), listener.as_fd()))?;
+
+    sysctl::set_ipv6(PROXY_INTERFACE, false)?;
+    block_in_place(|| datapath.attach_endpoint(PROXY_INTERFACE))?;
+    let interface = netlink.existing(PROXY_INTERFACE).await?.index;
+    netlink.set_up(interface, None).await?;
+
+    maps.set_proxy(Proxy {
+        interface,
+        ..maps.proxy()?
+    })?;
+    Ok(())
+}
+
+/// Returns whether the proxy needs a socket regardless of which ports the L7 rules use.
+fn is_permanent_socket(socket: &OwnedFd) -> bool {
+    has_port(socket, dns::PORT)
+        || has_port(socket, LISTENER_PORT)
+        || listeners::is_for_held_packets(socket)
 }
 
 fn has_port(socket: &OwnedFd, port: u16) -> bool {
@@ -464,7 +506,7 @@ fn write_json(path: &Path, content: &impl Serialize) -> bool {
         .is_ok()
 }
 
-/// Returns the state for the report of the node.
+/// Returns whether the proxy is unused, running or stopped, for the node's status report.
 pub(crate) fn proxy_state(keeper: Option<&ProxyKeeper>, rules: &ProxyRules) -> ProxyState {
     if rules.pods.is_empty() && !keeper.is_some_and(ProxyKeeper::has_services) {
         ProxyState::Unused
@@ -476,7 +518,8 @@ pub(crate) fn proxy_state(keeper: Option<&ProxyKeeper>, rules: &ProxyRules) -> P
 }
 
 impl HandoverServer {
-    /// Runs until the future is dropped.
+    /// Sends the network namespace and sockets to each proxy that asks, until the future is
+    /// dropped.
     pub(crate) async fn run(self) -> io::Result<()> {
         loop {
             let (mut stream, _) = self.listener.accept().await?;

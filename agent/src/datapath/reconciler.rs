@@ -1,4 +1,6 @@
-//! The task that keeps the node's maps and routes as the store, the local pods and the probes require.
+//! Reconciles the node's BPF maps and routes with the store, the local pods and the health probes.
+//!
+//! A *pass* is one reconciliation. A *feed* is a list-then-watch stream of one store prefix.
 //!
 //! ```text
 //! feeds ── store events ──► Mesh (pure) ─── pass() ────► DatapathWriter ──► maps, routes
@@ -70,7 +72,8 @@ use crate::store::feeds::{PREFIXES, StoreEvent};
 const BATCH_LEN: usize = 4096;
 /// The longest pause between two reconciliations while store events keep arriving.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
-/// A pass that computes more than single entries is followed by a pause of this many times its duration, up to [`BATCH_PAUSE`].
+/// After a large reconciliation, the reconciler pauses for this many times its duration (at most
+/// [`BATCH_PAUSE`]), so that further changes are batched.
 const BATCH_FACTOR: u32 = 9;
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of problems in a node report.
@@ -79,9 +82,9 @@ const MAX_REPORTED: usize = 10;
 const MAX_FAILOVERS: usize = 50;
 /// How often interfaces and routes are compared with the desired state.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the thread that prepares larger maps is checked.
+/// How often the reconciler checks whether a background resize of the BPF maps has finished.
 const GROWTH_INTERVAL: Duration = Duration::from_millis(50);
-/// Longest sleep while traffic is being shifted. The clock of the node may be set meanwhile.
+/// The longest sleep while a traffic shift is scheduled, because the node's clock may be adjusted.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Reconciler {
@@ -90,20 +93,20 @@ pub(crate) struct Reconciler {
     datapath: DatapathWriter,
     progress: StoreProgress,
     repairs: RepairSchedule,
-    /// The last results of the probes.
+    /// Which other nodes are reachable, according to the latest health probes.
     reachability: Arc<Reachability>,
-    /// Faults that drills inject at this node.
+    /// The faults, such as packet loss or delay, that failure drills currently inject on this node.
     faults: Faults,
     /// The node's L7 proxy, or `None` if it could not be set up.
     proxy: Option<ProxyKeeper>,
     gateway_timers: GatewayTimers,
     /// Why Gateways have no endpoint on this node.
     gateway_problems: Vec<Problem>,
-    /// Problems that are logged and not solved yet.
+    /// The unresolved problems that have already been logged, so that each is logged only once.
     problems: BTreeSet<MeshProblem>,
-    /// The problems for the node report.
+    /// The mesh problems to include in the node's status report, truncated to [`MAX_REPORTED`].
     reported: Arc<[Problem]>,
-    /// The failovers for the node report.
+    /// The services that have failed over, for the node's status report.
     failovers: Arc<BTreeMap<NamespacedName, FailoverReport>>,
     /// The services without backends, for the metrics.
     without_backends: Arc<BTreeSet<NamespacedName>>,
@@ -111,7 +114,8 @@ pub(crate) struct Reconciler {
     is_dirty: bool,
     /// The time at which the pause after the last reconciliation ends.
     next_pass: Instant,
-    /// A backend, an address or a node went away since the last check of the sockets.
+    /// Whether pod sockets must be checked for stale backends, because a backend, an address or a
+    /// node has gone away since the last check.
     are_sockets_stale: bool,
     inputs: Inputs,
     outputs: Outputs,
@@ -121,9 +125,10 @@ pub(crate) struct Reconciler {
 /// The load balancer addresses of this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AddressStatus {
-    /// The addresses that the node holds, or `None` until they are read from the kernel.
+    /// The load balancer IPs that this node announces, or `None` until they are read from the
+    /// kernel.
     pub(crate) held: Option<BTreeSet<IpAddr>>,
-    /// The held addresses that the node has as a standby for another node.
+    /// The load balancer IPs that this node announces as the standby for another node.
     pub(crate) taken_over: BTreeSet<IpAddr>,
     /// Addresses that this node should announce, but that another machine already uses.
     pub(crate) conflicts: BTreeMap<IpAddr, MacAddress>,
@@ -135,13 +140,13 @@ pub(crate) struct NewWireGuard {
     pub(crate) reply: oneshot::Sender<Result<(), DatapathError>>,
 }
 
-/// Queues and values that the reconciler reads.
+/// The channels on which the reconciler receives events, requests and state updates.
 pub(crate) struct Inputs {
     pub(crate) store_events: mpsc::Receiver<StoreEvent>,
     pub(crate) endpoint_requests: mpsc::Receiver<EndpointRequest>,
     pub(crate) fault_requests: mpsc::Receiver<FaultRequest>,
     pub(crate) queries: mpsc::Receiver<Query>,
-    /// Results of the probes.
+    /// The results of the health probes to other nodes.
     pub(crate) health: watch::Receiver<Health>,
     pub(crate) network_changes: Notifications,
     /// The network namespaces of the pods, or `None` until they have been inspected once.
@@ -150,10 +155,11 @@ pub(crate) struct Inputs {
     pub(crate) wireguard: mpsc::Receiver<NewWireGuard>,
 }
 
-/// What the reconciler publishes in addition to the [`NodePlan`].
+/// The sync status, notifications and metrics that the reconciler publishes to the rest of the
+/// agent.
 pub(crate) struct Outputs {
     pub(crate) status: watch::Sender<SyncStatus>,
-    /// Each new value starts a check for sockets with a stale backend.
+    /// Triggers a search for pod sockets that are connected to a stale service backend.
     pub(crate) socket_checks: watch::Sender<()>,
     pub(crate) pass_duration: Histogram,
 }
@@ -169,7 +175,7 @@ pub(super) struct RestoredNode {
 }
 
 impl Reconciler {
-    /// Creates the reconciler, and makes its first pass.
+    /// Creates the reconciler from the restored node state, and runs the first reconciliation.
     ///
     /// # Errors
     /// If old Gateway endpoints cannot be removed, or if an uplink has changed during the setup.
@@ -209,7 +215,9 @@ impl Reconciler {
         Ok(reconciler)
     }
 
-    /// Handles events until `stop`. Maps, programs and routes stay in the kernel.
+    /// Runs the reconciler's event loop until `stop` is cancelled. Each iteration handles one
+    /// event, and then reconciles if necessary. BPF maps, programs and routes stay in the kernel
+    /// afterwards.
     ///
     /// # Errors
     /// [`NetworkChanged`] if an interface or address that the programs depend on has changed.
@@ -222,6 +230,9 @@ impl Reconciler {
             let wake_at = self.wake_at();
             let inputs = &mut self.inputs;
             let feeds_ended = inputs.store_events.is_closed() && inputs.store_events.is_empty();
+
+            // Each branch returns whether its event is urgent, that is, whether it must be applied
+            // without waiting for the pause between two reconciliations.
             let is_urgent = tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
@@ -238,10 +249,8 @@ impl Reconciler {
                     query.answer(self.state());
                     false
                 }
-                Some(NewWireGuard { kind, reply }) = inputs.wireguard.recv() => {
-                    self.mesh.set_wireguard(kind);
-                    self.datapath.check_queues(self.endpoints.is_any_paced()).await;
-                    drop(reply.send(self.datapath.attach_wireguard()));
+                Some(request) = inputs.wireguard.recv() => {
+                    self.attach_wireguard(request).await;
                     false
                 }
                 Ok(()) = inputs.health.changed() => self.update_health(),
@@ -250,11 +259,7 @@ impl Reconciler {
                     true
                 }
                 Ok(()) = inputs.announced.changed() => {
-                    let conflicts = inputs.announced.borrow_and_update().conflicts.clone();
-                    self.mesh.set_address_conflicts(conflicts);
-                    // Recompute, so that the announced addresses get their routes.
-                    self.mesh.recompute();
-                    self.is_dirty = true;
+                    self.update_announced_addresses();
                     true
                 }
                 _ = inputs.store_events.recv_many(&mut batch, BATCH_LEN), if !feeds_ended => {
@@ -278,20 +283,49 @@ impl Reconciler {
             self.remove_expired_faults().await;
             self.proxy.iter_mut().for_each(ProxyKeeper::check);
 
-            let is_urgent = self.datapath.use_larger_maps() || is_urgent;
-            self.is_dirty |= self
-                .until_traffic_change()
-                .is_some_and(|left| left.is_zero());
-            if self.is_dirty && (is_urgent || Instant::now() >= self.next_pass) {
-                self.pass().await;
-            } else if is_urgent {
-                // The BPF maps may already contain the change that an endpoint request is waiting
-                // for.
-                self.answer_endpoint_requests();
-            }
+            self.reconcile_if_due(is_urgent).await;
 
             self.report_gateways();
             self.publish_status();
+        }
+    }
+
+    /// Attaches the BPF programs to a new WireGuard interface, and replies with the result.
+    async fn attach_wireguard(&mut self, request: NewWireGuard) {
+        self.mesh.set_wireguard(request.kind);
+        self.datapath
+            .check_queues(self.endpoints.is_any_paced())
+            .await;
+        drop(request.reply.send(self.datapath.attach_wireguard()));
+    }
+
+    /// Schedules a reconciliation after the load balancer IPs that this node announces have
+    /// changed.
+    fn update_announced_addresses(&mut self) {
+        let conflicts = self.inputs.announced.borrow_and_update().conflicts.clone();
+        self.mesh.set_address_conflicts(conflicts);
+
+        // Force a full recomputation, so that the announced load balancer IPs get their routes.
+        self.mesh.recompute();
+        self.is_dirty = true;
+    }
+
+    /// Reconciles if an input has changed and the pause after the last reconciliation is over. An
+    /// urgent event or a finished BPF map resize skips the pause.
+    async fn reconcile_if_due(&mut self, is_event_urgent: bool) {
+        let have_maps_grown = self.datapath.use_larger_maps();
+        let is_urgent = have_maps_grown || is_event_urgent;
+        let is_traffic_shift_due = self
+            .until_traffic_change()
+            .is_some_and(|left| left.is_zero());
+        self.is_dirty |= is_traffic_shift_due;
+
+        if self.is_dirty && (is_urgent || Instant::now() >= self.next_pass) {
+            self.pass().await;
+        } else if is_urgent {
+            // Answer queued CNI requests anyway, because the BPF maps may already contain the
+            // change that they are waiting for.
+            self.answer_endpoint_requests();
         }
     }
 
@@ -313,7 +347,8 @@ impl Reconciler {
 
     fn wake_at(&self) -> Instant {
         let next_pass = self.is_dirty.then_some(self.next_pass);
-        // If a pass is already scheduled, that pass also applies the traffic shift.
+        // A traffic shift needs no timer if a reconciliation is already scheduled, which applies
+        // it.
         let until_shift = if self.is_dirty {
             None
         } else {
@@ -340,7 +375,8 @@ impl Reconciler {
         next.unwrap_or_else(|| Instant::now() + AUDIT_INTERVAL)
     }
 
-    /// Time until a share of traffic changes, by the clock of this node. `None` while passes write no maps.
+    /// Returns the time until the next scheduled traffic shift, by this node's clock. Returns
+    /// `None` if no shift is scheduled, or if the agent is still starting.
     fn until_traffic_change(&self) -> Option<Duration> {
         if !self.progress.is_running() {
             return None;
@@ -373,6 +409,8 @@ impl Reconciler {
         }
     }
 
+    /// Updates the connection state and the revision of the store watch with index `feed`. An
+    /// outage and the recovery from it are each logged once for all watches.
     fn note_progress(&mut self, feed: usize, event: &FeedEvent) {
         if let FeedEvent::Interrupted { error } = event {
             if self.progress.disconnected(feed) {
@@ -388,7 +426,8 @@ impl Reconciler {
 
         if self.progress.connected(feed) {
             info!("store connected again");
-            // The pass confirms the epochs that other feeds have delivered meanwhile.
+            // Reconcile, to acknowledge the pod IP withdrawals that other watches delivered
+            // meanwhile.
             self.is_dirty = true;
         }
 
@@ -411,7 +450,8 @@ impl Reconciler {
 
     fn apply_record(&mut self, key: &str, value: Option<&[u8]>) {
         if let Err(refused) = self.mesh.apply(key, value) {
-            // If the problem lasts, the next pass logs it as a warning.
+            // Log an invalid record only at debug level. The next reconciliation warns if it
+            // persists.
             debug!(reason = refused.reason(), error = %refused, "record refused");
         }
         self.is_dirty = true;
@@ -419,13 +459,16 @@ impl Reconciler {
 
     fn first_read_completed(&mut self) {
         self.mesh.set_complete(true);
-        // Only now does the mesh know which peers had traffic before this agent.
+        // Apply the measured path quality again, because only with all store records does the mesh
+        // know which peers carried traffic before this agent started.
         self.mesh
             .set_path_quality(&self.inputs.health.borrow().quality);
         if self.progress.needs_probes() {
-            // Probes need the WireGuard device, which may have to be created again.
+            // Publish the WireGuard configuration early: health probes need the device, which may
+            // have to be recreated.
             self.publish_encryption_plan();
-            // Even an empty list has to reach the prober: only then can it report that it has settled.
+            // Send the probe targets even if there are none, or the prober would never report that
+            // its first results are complete.
             self.plan.probe_targets.send_replace(self.probe_targets());
         }
     }
@@ -473,7 +516,8 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Passes changed endpoints on to the mesh.
+    /// Updates the desired state with this node's pod endpoints if they changed, and schedules a
+    /// reconciliation.
     fn update_endpoints(&mut self) {
         if let Some(endpoints) = self.endpoints.take_changes() {
             if self.endpoints.network().cidr().is_none() {
@@ -507,7 +551,8 @@ impl Reconciler {
         has_changed || has_settled
     }
 
-    /// Runs the periodic checks. They include a repair, because the kernel does not report every change.
+    /// Runs the periodic checks of the pod CIDR, the endpoints and the node's network. The network
+    /// is repaired here too, because the kernel does not send a notification for every change.
     ///
     /// # Errors
     /// [`NetworkChanged`] if an interface or address that the programs depend on has changed.
@@ -552,7 +597,8 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Brings maps and routes up to date.
+    /// Runs one reconciliation: brings the BPF maps and routes up to date, replies to waiting CNI
+    /// requests, and sets the earliest time for the next reconciliation.
     async fn pass(&mut self) {
         let begin = Instant::now();
         self.progress.check_deadline(begin);
@@ -563,20 +609,10 @@ impl Reconciler {
 
         self.is_dirty = false;
         let scope = if self.progress.is_running() {
-            let Pass { scope, nodes, .. } = block_in_place(|| self.write_maps());
-            if scope != PassScope::Entries {
-                self.publish_plan(scope, &nodes);
-            }
-            if !self.faults.is_empty() {
-                self.refresh_faults().await;
-            }
-            match scope {
-                PassScope::Entries => {}
-                PassScope::Parts => self.write_changed_routes(&nodes).await,
-                PassScope::Everything => self.write_all_routes().await,
-            }
-            scope
+            self.apply_desired_state().await
         } else {
+            // During startup the desired state is incomplete, so keep the previous agent's BPF maps
+            // and only remove the endpoints that are gone.
             self.datapath
                 .delete_unknown_endpoints(self.endpoints.interfaces());
             self.write_all_routes().await;
@@ -585,18 +621,39 @@ impl Reconciler {
 
         self.answer_endpoint_requests();
         if scope == PassScope::Everything {
+            // Return the temporary memory of a full recomputation to the operating system.
             heap::trim();
         }
 
         let duration = begin.elapsed();
         self.outputs.pass_duration.observe(duration.as_secs_f64());
-        // After a failed write, an immediate retry would fail again.
+        // Pause for the maximum time after a failed BPF map write, because an immediate retry would
+        // fail.
         let pause = if self.datapath.has_failed_writes() {
             MAX_PAUSE
         } else {
             pause_after(duration, scope)
         };
         self.next_pass = Instant::now() + pause;
+    }
+
+    /// Recomputes the desired state, and writes it to the BPF maps and the routing table. Returns
+    /// how much of the state was recomputed.
+    async fn apply_desired_state(&mut self) -> PassScope {
+        let Pass { scope, nodes, .. } = block_in_place(|| self.write_maps());
+        if scope != PassScope::Entries {
+            self.publish_plan(scope, &nodes);
+        }
+        if !self.faults.is_empty() {
+            self.refresh_faults().await;
+        }
+
+        match scope {
+            PassScope::Entries => {}
+            PassScope::Parts => self.write_changed_routes(&nodes).await,
+            PassScope::Everything => self.write_all_routes().await,
+        }
+        scope
     }
 
     /// Publishes the reconciliation results that the other parts of the agent act on.
@@ -623,26 +680,15 @@ impl Reconciler {
         );
     }
 
+    /// Computes the changes that the BPF maps need, writes the maps and the proxy's files, and
+    /// notifies the agent's other tasks. Returns the computed changes.
     fn write_maps(&mut self) -> Pass {
         self.mesh.set_time(unix_millis(SystemTime::now()));
         self.mesh
             .set_required_epochs(self.endpoints.required_epochs());
         let pass = self.mesh.pass(self.datapath.maps());
 
-        let relabelled_pods: Vec<IpAddr> = pass
-            .writes
-            .iter()
-            .filter_map(|write| self.datapath.maps().relabelled_by(write))
-            .map(IpAddr::from)
-            .collect();
-        self.datapath.remember_relabelled(&relabelled_pods);
-
-        // A socket check lists the sockets of all pods, so request it only if a write requires it.
-        self.are_sockets_stale |= !relabelled_pods.is_empty();
-        self.are_sockets_stale |= pass
-            .writes
-            .iter()
-            .any(|write| self.datapath.maps().can_make_stale(write));
+        let relabelled_pods = self.note_stale_backends(&pass);
         send_if_changed(
             &self.plan.certificates,
             self.mesh
@@ -653,6 +699,7 @@ impl Reconciler {
         if self.write_proxy_files_and_maps(&pass, &relabelled_pods) {
             self.report_epochs();
         } else {
+            // A write failed, so schedule another reconciliation that recomputes everything.
             self.is_dirty = true;
             self.mesh.recompute();
         }
@@ -664,6 +711,27 @@ impl Reconciler {
         self.log_problems();
         self.update_service_reports();
         pass
+    }
+
+    /// Notes whether pending BPF map writes can leave pod sockets connected to a stale backend.
+    /// Returns the IPs of the pods whose security identity the writes change.
+    fn note_stale_backends(&mut self, pass: &Pass) -> Vec<IpAddr> {
+        let relabelled_pods: Vec<IpAddr> = pass
+            .writes
+            .iter()
+            .filter_map(|write| self.datapath.maps().relabelled_by(write))
+            .map(IpAddr::from)
+            .collect();
+        self.datapath.remember_relabelled(&relabelled_pods);
+
+        // Finding stale sockets means listing the sockets of all pods, so request it only if
+        // needed.
+        self.are_sockets_stale |= !relabelled_pods.is_empty();
+        self.are_sockets_stale |= pass
+            .writes
+            .iter()
+            .any(|write| self.datapath.maps().can_make_stale(write));
+        relabelled_pods
     }
 
     /// Copies the failovers and the services without backends for the status, if they changed.
@@ -688,7 +756,8 @@ impl Reconciler {
     /// Writes the files of the proxy and the maps, in the order that the proxy relies on. Returns
     /// false if a step has to be repeated.
     fn write_proxy_files_and_maps(&mut self, pass: &Pass, relabelled_pods: &[IpAddr]) -> bool {
-        // 1. The proxy needs a rule before the maps send it a connection for that rule.
+        // 1. Publish the L7 rules, which the proxy needs before the datapath redirects traffic to
+        // it.
         let has_rules = match &mut self.proxy {
             Some(proxy) => proxy.publish(&self.mesh),
             None => true,
@@ -704,17 +773,20 @@ impl Reconciler {
 
         proxy.publish_relabelled_pods(relabelled_pods);
 
-        // 3. The proxy may select only backends that the maps already have.
+        // 3. Publish the services only now, because the proxy may select only backends in the BPF
+        // maps.
         let has_services = proxy.publish_services(&self.mesh, self.datapath.maps());
 
-        // 4. The proxy may forget the previous rules only when the maps no longer refer to them.
+        // 4. If all writes succeeded, tell the proxy that the BPF maps no longer use the previous
+        // rules.
         has_rules && has_maps && has_services && proxy.confirm()
     }
 
-    /// Reports the epochs that the maps reflect after a successful pass.
+    /// Reports which pod IP withdrawals this node has applied to its BPF maps, as the values of the
+    /// clusters' withdrawal counters (epochs).
     fn report_epochs(&self) {
-        // An epoch (the counter by which nodes confirm address withdrawals) arrives on one store
-        // watch, but covers the records of all watches.
+        // Acknowledge pod IP withdrawals only while all store watches are connected. The withdrawal
+        // counter (epoch) arrives on one watch, but covers the records of all watches.
         if !self.progress.follows_store() {
             return;
         }
@@ -839,7 +911,8 @@ impl Reconciler {
     fn reported_problems(&self) -> Arc<[Problem]> {
         let mut problems: Vec<Problem> = self.datapath.filter_problems().cloned().collect();
 
-        // Behind another CNI, no interface has programs for external traffic.
+        // Skip uplink problems in CNI chaining mode, where no interface has programs for external
+        // traffic.
         if self.endpoints.network().cidr().is_some() {
             let prefilter = self.plan.prefilter.borrow();
             let has_prefilter = prefilter
@@ -857,9 +930,9 @@ impl Reconciler {
         problems.into()
     }
 
-    fn publish_status(&self) {
-        let is_current = self.state().is_current;
-        // A dual-stack endpoint has two entries.
+    /// Returns the number of endpoints in the BPF maps, not counting the host's own entry.
+    fn endpoint_count(&self) -> u32 {
+        // Count distinct endpoint IDs, because a dual-stack endpoint has two map entries.
         let endpoints: BTreeSet<u16> = self
             .datapath
             .maps()
@@ -868,6 +941,15 @@ impl Reconciler {
             .filter(|entry| entry.identity != landbridge_bpf_maps::identity::HOST)
             .map(|entry| entry.id)
             .collect();
+        u32::try_from(endpoints.len()).unwrap_or(u32::MAX)
+    }
+
+    /// Publishes the reconciler's sync status, and wakes its subscribers if the status changed.
+    /// Fields that describe the BPF maps keep their previous values while a reconciliation is
+    /// pending.
+    fn publish_status(&self) {
+        let is_current = self.state().is_current;
+        let endpoints = self.endpoint_count();
 
         self.outputs.status.send_if_modified(|status| {
             let new_status = SyncStatus {
@@ -890,7 +972,7 @@ impl Reconciler {
                 } else {
                     Arc::clone(&status.synced_clusters)
                 },
-                endpoints: u32::try_from(endpoints.len()).unwrap_or(u32::MAX),
+                endpoints,
                 is_written: self.progress.is_running() && !self.datapath.has_failed_writes(),
                 problems: self.reported_problems(),
                 failovers: Arc::clone(&self.failovers),

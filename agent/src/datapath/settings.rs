@@ -11,7 +11,7 @@ use landbridge_proxy_contract::control::Options as ProxyOptions;
 use crate::host::node_network::{OVERLAY_INTERFACE, Uplinks};
 use crate::node::NodeContext;
 
-/// The settings of the BPF programs, of the reconciler and of the proxy. Some follow from the flags of other parts.
+/// The settings of the BPF programs, the reconciler and the proxy, derived from the agent's flags.
 #[derive(Clone, Debug)]
 pub(crate) struct DatapathSettings {
     pub(crate) bpf: BpfArgs,
@@ -81,6 +81,7 @@ impl BpfArgs {
 }
 
 impl DatapathSettings {
+    /// Returns the options for loading the BPF programs, including this node's addresses and ports.
     pub(super) fn loader_options(&self, node: &NodeContext<'_>) -> DatapathOptions {
         let settings = node.settings;
         let router_ips = node.pods.routers();
@@ -99,7 +100,7 @@ impl DatapathSettings {
             cluster_shift: settings.local.id.max_clusters().local_bits(),
             masquerade_ports: settings.masquerade_ports.clone().into_inner().into(),
             flags: self.flags,
-            // The loader fills in the remaining fields.
+            // The BPF loader fills in the remaining fields of the node configuration.
             ..NodeConfig::default()
         };
 

@@ -36,7 +36,8 @@ const VPN_PORTS: [u16; 2] = [51_820, 41_641];
 
 /// The loaded BPF programs, and the channels to a reconciler that has not started yet.
 pub(crate) struct OpenDatapath {
-    /// Other parts take the maps that they own. The reconciler gets all remaining maps.
+    /// The loaded BPF programs and maps. Each agent component takes the maps that it owns, and the
+    /// reconciler receives the rest.
     pub(crate) maps: Datapath,
     pub(crate) sockets: Arc<ConnectedSockets>,
     pub(crate) view: NodeView,
@@ -45,7 +46,7 @@ pub(crate) struct OpenDatapath {
     pub(crate) new_wireguard: mpsc::Sender<NewWireGuard>,
     pub(crate) address_status: watch::Sender<AddressStatus>,
     pub(crate) service_health: watch::Sender<Arc<ServiceHealth>>,
-    /// Each new value starts a check for sockets with a stale backend.
+    /// Triggers a search for pod sockets that are connected to a stale service backend.
     pub(crate) socket_checks: watch::Sender<()>,
     netlink: Netlink,
     proxy: Option<ProxyKeeper>,
@@ -54,7 +55,9 @@ pub(crate) struct OpenDatapath {
 }
 
 impl OpenDatapath {
-    /// Loads the BPF programs, and sets up the proxy's network namespace.
+    /// Loads the BPF programs, sets up the proxy's network namespace, and creates the channels
+    /// between the reconciler and the agent's other components. The reconciler itself is started
+    /// later.
     ///
     /// # Errors
     /// If the kernel rejects the programs, or if a netlink request fails.
@@ -99,6 +102,8 @@ impl OpenDatapath {
             wireguard,
         };
 
+        // A separate task inspects the pods' network namespaces, and reports them to the
+        // reconciler.
         let paths = node.plan.namespace_paths.subscribe();
         node.tasks
             .add("pod namespaces", pod_namespaces::follow(paths, namespaces));
@@ -172,7 +177,8 @@ impl OpenDatapath {
     }
 }
 
-/// Returns `None` if this kernel cannot run the proxy. Traffic without L7 features still works then.
+/// Prepares the L7 proxy's network namespace. Returns `None` if that fails, for example on a kernel
+/// that cannot run the proxy. Traffic without L7 features still works in that case.
 async fn set_up_proxy(
     node: &mut NodeContext<'_>,
     settings: &DatapathSettings,
@@ -232,7 +238,7 @@ fn new_mesh(node: &NodeContext<'_>, mut settings: MeshSettings, writer: &Datapat
     mesh
 }
 
-/// Registers the duration of the reconciler's passes.
+/// Registers the histogram that measures how long each reconciliation takes.
 pub(crate) fn register_pass_duration(registry: &mut Registry) -> Histogram {
     // The buckets range from 1 ms to 16 s.
     let duration = Histogram::new(exponential_buckets(0.001, 4.0, 8));
@@ -245,7 +251,8 @@ pub(crate) fn register_pass_duration(registry: &mut Registry) -> Histogram {
     duration
 }
 
-/// Logs what the agent found on the node.
+/// Logs port and firewall conflicts, missing kernel features, the memory use of the BPF maps, and
+/// whether policy audit mode is on.
 fn log_environment(datapath: &Datapath, settings: &NodeSettings) {
     warn_about_conflicts(
         &settings.masquerade_ports,

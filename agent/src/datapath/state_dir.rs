@@ -70,9 +70,9 @@ pub(crate) struct StateDir {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct NodeState {
-    /// The IPv4 range, or the IPv6 range of a node without IPv4.
+    /// The node's IPv4 pod CIDR, or its IPv6 pod CIDR on a node without IPv4.
     pod_cidr: String,
-    /// The IPv6 range of a dual-stack node.
+    /// The IPv6 pod CIDR of a dual-stack node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pod_cidr6: Option<String>,
 }
@@ -168,7 +168,8 @@ impl StateDir {
         let mut records = Vec::new();
         for entry in fs::read_dir(&folder).map_err(failed("list", &folder))? {
             let path = entry.map_err(failed("list", &folder))?.path();
-            // Files without the suffix are temporary files that a crash has left behind.
+            // Skip files without the `.json` suffix, which are temporary files left behind by a
+            // crash.
             if path.to_string_lossy().ends_with(SUFFIX) {
                 records.extend(read(&path)?);
             }

@@ -5,8 +5,8 @@
 //!     ▲─────────────── SyncStatus ──────────────┘
 //! ```
 //!
-//! The reconciler's task owns the state and answers queries between two passes. A query borrows the state, so
-//! that it cannot change it.
+//! The reconciler's task owns the state, and answers queries between reconciliations. A query only
+//! borrows the state, and so cannot change it.
 
 mod kernel_maps;
 mod map_entries;
@@ -48,33 +48,36 @@ pub(crate) use self::trace::Reception;
 /// Capacity of the reconciler's query queue. When the queue is full, callers wait.
 const QUEUE_LEN: usize = 64;
 
-/// How far the maps reflect the store.
+/// How up to date the node's BPF maps are with the store, and the problems that the reconciler
+/// found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SyncStatus {
-    /// Store prefixes that were read completely, of all in [`PREFIXES`](crate::store::feeds::PREFIXES).
+    /// The number of watched [store prefixes](crate::store::feeds::PREFIXES) that have been fully
+    /// read.
     pub(crate) synced_feeds: usize,
-    /// When every feed was last known to be up to date. `None` before all were synced.
+    /// When all store watches were last known to be up to date, or `None` until all are synced.
     pub(crate) current_at: Option<Instant>,
-    /// Store revision that the maps reflect; 0 before the first pass.
+    /// The store revision that the BPF maps reflect, or 0 before the first reconciliation.
     pub(crate) applied_revision: i64,
-    /// Remote clusters whose records are all in the maps.
+    /// The remote clusters whose state has been completely written to the BPF maps.
     pub(crate) synced_clusters: Arc<[ClusterName]>,
-    /// Number of endpoints in the maps.
+    /// The number of local endpoints (pod and Gateway interfaces) in the BPF maps.
     pub(crate) endpoints: u32,
     /// Whether all writes of the last reconciliation succeeded.
     pub(crate) is_written: bool,
-    /// [`Mesh::takes_pods`](landbridge_agent_mesh::Mesh::takes_pods), as the maps reflect it. `None` before the first pass.
+    /// Whether Landbridge, rather than another CNI, sets up new pods on this node. `None` before
+    /// the first reconciliation.
     pub(crate) takes_pods: Option<bool>,
     /// The addresses that another CNI has given to endpoints.
     pub(crate) chained_pods: Arc<[landbridge_kvstore_schema::IpPrefix]>,
-    /// Whether a drill injects a fault.
+    /// Whether a failure drill is currently injecting a fault, such as packet loss, on this node.
     pub(crate) has_faults: bool,
     pub(crate) proxy: ProxyState,
-    /// The first problems of the last pass.
+    /// The problems that the last reconciliation found, truncated for the node's status report.
     pub(crate) problems: Arc<[Problem]>,
-    /// The first entries of [`Mesh::failovers`](landbridge_agent_mesh::Mesh::failovers).
+    /// The services that have failed over, truncated for the node's status report.
     pub(crate) failovers: Arc<BTreeMap<NamespacedName, FailoverReport>>,
-    /// The first entries of [`Mesh::services_without_backends`].
+    /// The services that have no backends, truncated to limit the size of the metrics.
     pub(crate) without_backends: Arc<BTreeSet<NamespacedName>>,
 }
 
@@ -92,11 +95,12 @@ pub(crate) struct ServiceHealth {
 pub(crate) struct CalledServices {
     /// The services that clients call, by service ID.
     pub(crate) services: BTreeMap<u32, CalledService>,
-    /// The [tags](landbridge_bpf_maps::Endpoint::tag) of this node's pods.
+    /// The [tag](landbridge_bpf_maps::Endpoint::tag) of each local pod, which distinguishes the pod
+    /// from earlier pods with the same IP.
     pub(crate) pod_tags: BTreeMap<Address, u16>,
 }
 
-/// Why a query has no answer.
+/// The reason why a query about the node's datapath state failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum QueryError {
     #[error("the agent is stopping: try again when it has started")]
@@ -119,7 +123,7 @@ pub(crate) struct EndpointStatus {
 pub(crate) struct NameQuery {
     pub(crate) addresses: BTreeSet<IpAddr>,
     pub(crate) identities: BTreeSet<u32>,
-    /// Addresses whose identity is not known.
+    /// The IP addresses whose security identity should be looked up in the ipcache.
     pub(crate) unidentified: BTreeSet<IpAddr>,
     /// Port and IP protocol number of calls that may go to a `NodePort`.
     pub(crate) node_ports: BTreeSet<(u16, u8)>,
@@ -149,7 +153,7 @@ pub(crate) struct ServiceConnection {
 /// The address at which clients reach a service, or the reason why it has no such address.
 type ServiceAddress = Result<SocketAddr, ServiceAddressError>;
 
-/// Changed records of policies, as for [`Mesh::preview`].
+/// Proposed policy changes to preview: each policy's name and new record, or `None` to delete it.
 pub(crate) type PolicyRecords = Vec<(NamespacedName, Option<Vec<u8>>)>;
 
 type Reply<T> = oneshot::Sender<Result<T, QueryError>>;
@@ -216,7 +220,7 @@ pub(crate) enum Query {
     },
 }
 
-/// The state that queries read.
+/// A read-only borrow of the reconciler's state, from which queries are answered.
 #[derive(Clone, Copy)]
 pub(crate) struct NodeState<'a> {
     pub(crate) mesh: &'a Mesh,
@@ -227,7 +231,7 @@ pub(crate) struct NodeState<'a> {
     pub(crate) is_current: bool,
 }
 
-/// Sends queries and reads the [`SyncStatus`]. Cheap to clone.
+/// A cheaply cloneable handle for querying the reconciler's state and reading its [`SyncStatus`].
 #[derive(Clone, Debug)]
 pub(crate) struct NodeView {
     queries: mpsc::Sender<Query>,
@@ -318,7 +322,8 @@ impl NodeView {
         self.send(|reply| Query::Endpoints { reply }).await
     }
 
-    /// Returns the names of addresses, and the policies that decide about packets.
+    /// Resolves IP addresses and identities to names, and finds the policies behind packet
+    /// verdicts.
     pub(crate) async fn names(&self, query: NameQuery) -> Result<Names, QueryError> {
         self.send(|reply| Query::Names { query, reply }).await
     }
@@ -382,7 +387,8 @@ impl NodeView {
         .await
     }
 
-    /// See [`Mesh::check_inquiries`]. Returns one finding for each inquiry.
+    /// Checks for each inquiry, which names a client and an unresponsive backend, whether a policy
+    /// on this node drops the client's packets.
     pub(crate) async fn check_inquiries(
         &self,
         inquiries: Vec<(Inquiry, Option<NodeRef>)>,
@@ -397,7 +403,7 @@ impl NodeView {
         self.send(|reply| Query::MapEntries { query, reply }).await
     }
 
-    /// See [`Mesh::preview`].
+    /// Returns the connections whose policy verdict would change if `records` were applied.
     pub(crate) async fn preview(
         &self,
         records: PolicyRecords,
@@ -411,7 +417,8 @@ impl NodeView {
         .await
     }
 
-    /// See [`Mesh::called_services`].
+    /// Returns the services with the given IDs for outlier detection, or all services if `ids` is
+    /// `None`. Services with a connection limit are always included.
     pub(crate) async fn called_services(
         &self,
         ids: Option<BTreeSet<u32>>,
@@ -420,15 +427,16 @@ impl NodeView {
             .await
     }
 
-    /// Returns the drains that are applied in the BPF maps, or `None` while a reconciliation is
-    /// pending.
+    /// Returns the backend drains of each cluster that the BPF maps already reflect, or `None`
+    /// while a reconciliation is pending.
     pub(crate) async fn applied_drains(
         &self,
     ) -> Result<Option<BTreeMap<ClusterName, AppliedDrains>>, QueryError> {
         self.send(|reply| Query::AppliedDrains { reply }).await
     }
 
-    /// See [`Mesh::drained_backends`].
+    /// Returns the backends on this node that operators have drained, or `None` if the cluster has
+    /// no drains.
     pub(crate) async fn drained_backends(&self) -> Result<Option<DrainedBackends>, QueryError> {
         self.send(|reply| Query::DrainedBackends { reply }).await
     }
@@ -444,8 +452,9 @@ impl NodeView {
 }
 
 impl Query {
+    /// Computes the answer to this query from the reconciler's state, and sends it to the caller.
     pub(crate) fn answer(self, state: NodeState<'_>) {
-        // An answer is dropped if the caller has gone.
+        // Errors from sending a reply are ignored, because they only mean that the caller has gone.
         match self {
             Self::Endpoints { reply } => drop(reply.send(Ok(state.endpoints()))),
             Self::Names { query, reply } => drop(reply.send(Ok(state.names(query)))),
@@ -485,30 +494,31 @@ impl Query {
                 drop(reply.send(Ok(state.mesh.preview(&records, &connections))));
             }
             Self::CalledServices { ids, reply } => {
-                let tags = state
-                    .datapath
-                    .maps()
-                    .endpoints
-                    .iter()
-                    .map(|(address, pod)| (*address, pod.tag()));
-                drop(reply.send(Ok(CalledServices {
-                    services: state.mesh.called_services(ids.as_ref()),
-                    pod_tags: tags.collect(),
-                })));
+                drop(reply.send(Ok(state.called_services(ids.as_ref()))));
             }
-            Self::AppliedDrains { reply } => {
-                drop(
-                    reply.send(Ok(state
-                        .is_current
-                        .then(|| state.mesh.applied_drains(state.datapath.maps())))),
-                );
-            }
+            Self::AppliedDrains { reply } => drop(reply.send(Ok(state.applied_drains()))),
             Self::DrainedBackends { reply } => drop(reply.send(Ok(state.mesh.drained_backends()))),
         }
     }
 }
 
 impl NodeState<'_> {
+    fn called_services(self, ids: Option<&BTreeSet<u32>>) -> CalledServices {
+        let pods = &self.datapath.maps().endpoints;
+        CalledServices {
+            services: self.mesh.called_services(ids),
+            pod_tags: pods
+                .iter()
+                .map(|(address, pod)| (*address, pod.tag()))
+                .collect(),
+        }
+    }
+
+    fn applied_drains(self) -> Option<BTreeMap<ClusterName, AppliedDrains>> {
+        self.is_current
+            .then(|| self.mesh.applied_drains(self.datapath.maps()))
+    }
+
     fn endpoints(self) -> Vec<EndpointStatus> {
         let identity = |record: &EndpointRecord| {
             let entry = self
@@ -530,6 +540,8 @@ impl NodeState<'_> {
             .collect()
     }
 
+    /// Resolves the addresses, identities, node ports and policy lookups in `query` to names,
+    /// labels and policy explanations. Anything unknown is omitted from the result.
     fn names(self, query: NameQuery) -> Names {
         let explain = |question| Some((question, self.mesh.explain_policy(&question)?));
         let labels = |identity: u32| Some((identity, self.mesh.identity_labels(identity)?.clone()));
@@ -543,7 +555,7 @@ impl NodeState<'_> {
             .into_iter()
             .filter_map(identity)
             .collect();
-        let labelled: BTreeSet<u32> = identities
+        let all_identities: BTreeSet<u32> = identities
             .values()
             .copied()
             .chain(query.identities)
@@ -558,11 +570,13 @@ impl NodeState<'_> {
                 .collect(),
             node_ports: self.mesh.node_port_names(&query.node_ports),
             identities,
-            labels: labelled.into_iter().filter_map(labels).collect(),
+            labels: all_identities.into_iter().filter_map(labels).collect(),
             policies: query.policies.into_iter().filter_map(explain).collect(),
         }
     }
 
+    /// Returns for each socket whether the service backend to which it is connected is stale, for
+    /// example because the backend was removed or its node was lost.
     fn stale_connections(self, connections: &[ServiceConnection]) -> Vec<bool> {
         let events = BackendEvents {
             lost_nodes: self.mesh.lost_nodes(),

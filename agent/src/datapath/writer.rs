@@ -1,7 +1,7 @@
 //! The only writer of the node's BPF maps, of the programs at pod interfaces, and of this agent's routes.
 //!
-//! It compares with what the kernel has and writes only differences. A write that fails is logged once and
-//! repeated by the next pass.
+//! The writer compares the desired state with the kernel's state, and writes only the differences.
+//! A failed write is logged once, and is retried by the next reconciliation.
 
 mod edge;
 mod faults;
@@ -39,14 +39,15 @@ use crate::host::sysctl::set_ipv6;
 /// The first reason code for dropped packets. Lower codes describe forwarded packets (Cilium,
 /// `bpf/lib/drop_reasons.h`).
 const FIRST_DROP_REASON: u8 = 130;
-/// How long an address counts as relabelled. Another task closes the UDP sockets that send to it, and needs this information until then.
+/// How long the agent remembers that an IP's security identity has changed. The task that closes
+/// the UDP sockets connected to that IP needs this information until it has run.
 const RELABEL_MEMORY: Duration = Duration::from_secs(30);
 
 pub(crate) struct DatapathWriter {
     maps: Maps,
-    /// The faults of drills in the maps.
+    /// The current contents of the fault injection BPF maps.
     faults: FaultMaps,
-    /// Holds delayed packets, while a fault needs it.
+    /// The task that delays packets, which runs only while an injected fault adds latency.
     delay: Option<DelayLine>,
     netlink: Arc<Netlink>,
     network: NodeNetwork,
@@ -55,13 +56,14 @@ pub(crate) struct DatapathWriter {
     filter_damage: FilterDamage,
     /// This agent's routes in the kernel.
     routes: RouteTable,
-    /// The kernel refused the last change of these routes.
+    /// The routes whose last update the kernel rejected, so that each failure is logged only once.
     refused_routes: RouteTable,
     /// When the identity of each recently relabelled address changed.
     relabelled: BTreeMap<Address, Instant>,
     /// The number of BPF map writes that failed in the last reconciliation.
     failed_writes: usize,
-    /// Whether the last pass blocked plaintext packets to all nodes that require encryption.
+    /// Whether the last reconciliation blocked plaintext packets to all nodes that require
+    /// encryption.
     is_guarded: bool,
     queues: Queues,
 }
@@ -90,10 +92,10 @@ pub(crate) enum NetworkChanged {
 }
 
 impl DatapathWriter {
-    /// Reads the maps and routes that the previous agent left.
+    /// Creates the writer from the BPF maps and routes that the previous agent left in the kernel.
     ///
     /// # Errors
-    /// If the kernel does not return them.
+    /// Fails if the maps or routes cannot be read, or if old injected faults cannot be cleared.
     pub(crate) async fn new(
         datapath: Datapath,
         netlink: Arc<Netlink>,
@@ -136,7 +138,7 @@ impl DatapathWriter {
         &mut self.maps.datapath
     }
 
-    /// Returns the content of the maps.
+    /// Returns the agent's in-memory copy of the BPF map contents.
     pub(crate) fn maps(&self) -> &MapContents {
         self.maps.actual()
     }
@@ -146,7 +148,7 @@ impl DatapathWriter {
         &self.maps.datapath
     }
 
-    /// Returns the sizes of the maps that users can fill.
+    /// Returns the capacities of the BPF maps that grow with the users' policies and services.
     pub(crate) fn limits(&self) -> MapLimits {
         let sizes = self.maps.datapath.sizes();
         let to_usize = |size: u32| usize::try_from(size).unwrap_or(usize::MAX);
@@ -165,7 +167,7 @@ impl DatapathWriter {
         &self.routes
     }
 
-    /// Returns whether map writes failed in the last pass.
+    /// Returns whether any BPF map write failed in the last reconciliation.
     pub(crate) const fn has_failed_writes(&self) -> bool {
         self.failed_writes > 0
     }
@@ -174,7 +176,7 @@ impl DatapathWriter {
         self.is_guarded
     }
 
-    /// Returns the addresses that have recently got another identity.
+    /// Returns the IP addresses whose security identity has changed recently.
     pub(crate) fn relabelled_addresses(&self) -> BTreeSet<Address> {
         self.relabelled.keys().copied().collect()
     }
@@ -189,10 +191,13 @@ impl DatapathWriter {
             .extend(addresses.iter().map(|ip| (Address::from(*ip), now)));
     }
 
-    /// Executes map writes. Returns false if the next pass has to repeat something.
+    /// Applies writes to the BPF maps. Returns false if a step failed, so that the next
+    /// reconciliation must retry it.
     ///
-    /// After the first complete write, the programs of an older version are replaced.
+    /// Once all writes have succeeded, the BPF programs of an older agent version are replaced.
     pub(crate) fn write_maps(&mut self, writes: &[MapWrite]) -> bool {
+        // First block plaintext to nodes that require encryption. If that fails, write nothing
+        // else.
         let guarded = block_in_place(|| self.maps.guard(writes));
         self.is_guarded = guarded.is_ok();
         let maps::Outcome { failed, error, .. } = match guarded {
@@ -200,6 +205,7 @@ impl DatapathWriter {
             Err(error) => maps::Outcome::of_error(writes.len().max(1), &error),
         };
 
+        // Log only when the number of failed writes changes, so that retries do not flood the log.
         if failed != self.failed_writes {
             if failed > 0 {
                 let error = error.unwrap_or_default();
@@ -247,12 +253,14 @@ impl DatapathWriter {
         attached.is_ok()
     }
 
-    /// Whether larger maps are being prepared. Call [`DatapathWriter::use_larger_maps`] from time to time then.
+    /// Returns whether BPF maps are being resized in the background. While they are, the caller
+    /// must poll [`DatapathWriter::use_larger_maps`].
     pub(crate) const fn is_growing(&self) -> bool {
         self.maps.is_growing()
     }
 
-    /// Switches to the larger maps if they are ready. Returns whether they were ready.
+    /// Switches to the resized BPF maps if the background resize has finished, and returns whether
+    /// it has.
     pub(crate) fn use_larger_maps(&mut self) -> bool {
         let is_ready = self.maps.has_larger_maps();
         if is_ready {
@@ -269,7 +277,7 @@ impl DatapathWriter {
     /// Changes the faults that the BPF programs inject.
     ///
     /// # Errors
-    /// [`FaultError`]. The maps may have a part of the changes.
+    /// Returns a [`FaultError`], in which case the BPF maps may be partially updated.
     pub(crate) async fn write_faults(&mut self, mut desired: FaultMaps) -> Result<(), FaultError> {
         let has_delay = desired.faults.values().any(|fault| fault.delay_millis > 0);
         if has_delay {
@@ -283,21 +291,24 @@ impl DatapathWriter {
         let written =
             block_in_place(|| faults::write(&mut self.maps.datapath, &mut self.faults, &desired));
 
-        // Stop the delay line after writing the maps, so that no packet goes to a deleted interface.
+        // Stop delaying packets only after the BPF maps are written, so that no packet is
+        // redirected to the deleted TAP interface.
         if !has_delay && let Some(delay) = self.delay.take() {
             delay.stop().await;
         }
-        // Detach the programs last, because held packets need a program that releases them.
+        // Detach the fault injection programs last, because they are needed to release delayed
+        // packets.
         if desired.targets.is_empty() {
             block_in_place(|| self.maps.datapath.detach_faults())?;
         }
         Ok(written?)
     }
 
-    /// Starts to hold delayed packets, unless that is done already. Returns the index of the interface.
+    /// Starts the task that delays packets, unless it is running. Returns the index of its TAP
+    /// interface.
     async fn start_delay(&mut self) -> Result<u32, FaultError> {
         if self.delay.as_ref().is_none_or(|delay| !delay.is_running()) {
-            // A delay line that has ended has lost its interface, so the interface is set up again.
+            // The TAP interface disappears when its task ends, so configure it for every new task.
             self.delay = Some(DelayLine::start().map_err(FaultError::Delay)?);
             set_ipv6(DELAY_INTERFACE, false)?;
             let interface = self.netlink.existing(DELAY_INTERFACE).await?;
@@ -325,7 +336,8 @@ impl DatapathWriter {
         }
     }
 
-    /// Changes this agent's routes to `desired`. Other routes stay, unless they `may_be_gone`.
+    /// Installs the `desired` routes. Any other route of this agent is removed only if
+    /// `may_be_gone` returns true for it.
     pub(crate) async fn write_routes(
         &mut self,
         desired: &RouteTable,
@@ -343,7 +355,7 @@ impl DatapathWriter {
                     change.record(&mut self.routes);
                     self.refused_routes.remove(&prefix);
                 }
-                // The next check of the routes starts another attempt.
+                // Only log a failed route change, because the next route check retries it.
                 Err(error) => {
                     if self.refused_routes.insert(prefix, route).is_none() {
                         warn!(error = chain(&error), "route not changed, retrying");
@@ -421,13 +433,13 @@ impl DatapathWriter {
 
         match self.netlink.host_addresses().await {
             Ok(addresses) => {
-                let is_outside = |entry: &&HostAddress| {
+                let is_node_ip = |entry: &&HostAddress| {
                     entry.interface != self.network.overlay && !entry.address.is_loopback()
                 };
                 Ok(Some(
                     addresses
                         .iter()
-                        .filter(is_outside)
+                        .filter(is_node_ip)
                         .map(|entry| entry.address)
                         .collect(),
                 ))
@@ -450,7 +462,8 @@ impl DatapathWriter {
             .map(|text| Problem::new(&checks::NODE_OBJECTS, text))
     }
 
-    /// Attaches the programs that guard a pod's host interface.
+    /// Attaches the BPF programs to a pod's host interface, and applies the pod's egress rate
+    /// limit.
     pub(crate) fn attach_endpoint(&mut self, record: &EndpointRecord) -> Result<(), DatapathError> {
         let datapath = &mut self.maps.datapath;
         let EndpointRecord {
@@ -478,7 +491,7 @@ impl DatapathWriter {
         block_in_place(|| self.maps.datapath.detach_endpoint(host_interface))
     }
 
-    /// Returns the host interfaces that have programs.
+    /// Returns the names of the host interfaces to which the endpoint BPF programs are attached.
     pub(crate) fn attached_endpoints(&self) -> Result<Vec<String>, DatapathError> {
         self.maps.datapath.attached_endpoints()
     }

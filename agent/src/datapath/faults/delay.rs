@@ -1,4 +1,4 @@
-//! Holds packets for the delay of a fault.
+//! Injects latency for failure drills by holding packets in a userspace queue.
 //!
 //! ```text
 //! fault_out ─► lb_delay ─► Tap ─► DelayQueue ── later ──► Tap ─► lb_delay ─► fault_release
@@ -59,7 +59,8 @@ impl DelayLine {
         })
     }
 
-    /// Sends the held packets at once, and removes the interface. No fault may use it any more.
+    /// Releases all delayed packets immediately, and removes the TAP interface. Call this only when
+    /// no injected fault sends packets to that interface.
     pub(crate) async fn stop(mut self) {
         drop(self.stop.take());
         // The result is ignored, because the task has already logged any error.
@@ -78,15 +79,17 @@ impl Drop for DelayLine {
     }
 }
 
+/// Reads frames from the TAP interface, and writes each frame back when its delay has passed. When
+/// `stopped` completes, all remaining frames are released immediately.
 async fn run(tap: &AsyncFd<File>, mut stopped: oneshot::Receiver<()>) -> io::Result<()> {
     let mut queue = DelayQueue::new(MAX_BYTES);
     let mut buffer = vec![0; MAX_FRAME];
 
     loop {
-        let next = queue.next();
+        let next_release = queue.next();
         let due = async {
-            match next {
-                Some(next) => sleep_until(next).await,
+            match next_release {
+                Some(next_release) => sleep_until(next_release).await,
                 None => std::future::pending().await,
             }
         };
@@ -109,22 +112,27 @@ async fn run(tap: &AsyncFd<File>, mut stopped: oneshot::Receiver<()>) -> io::Res
         }
 
         while let Some(frame) = queue.pop(Instant::now()) {
-            // A frame that the kernel refuses is lost.
+            // Write errors are ignored, so a frame that the kernel rejects is dropped.
             let _ = rustix::io::write(tap.get_ref(), &frame);
         }
     }
 
-    // The delay line is stopping: drain the interface, and release all frames without delay.
+    release_all(tap.get_ref(), queue, &mut buffer);
+    Ok(())
+}
+
+/// Drains the TAP interface, and writes all frames back without waiting for their release times.
+fn release_all(tap: &File, mut queue: DelayQueue, buffer: &mut [u8]) {
     for _ in 0..INTERFACE_QUEUE_LEN {
-        let Ok(len) = rustix::io::read(tap.get_ref(), &mut buffer[..]) else {
+        let Ok(len) = rustix::io::read(tap, &mut *buffer) else {
             break;
         };
         queue.push(&buffer[..len], Instant::now());
     }
+
     for frame in queue.frames.values() {
-        let _ = rustix::io::write(tap.get_ref(), frame);
+        let _ = rustix::io::write(tap, frame);
     }
-    Ok(())
 }
 
 /// Delayed frames, ordered by their release time.
@@ -146,7 +154,8 @@ impl DelayQueue {
         }
     }
 
-    /// Adds a frame, unless it is not from the BPF program, or there is no room.
+    /// Queues a frame for delayed release. The frame is dropped if it does not come from the fault
+    /// injection BPF program, or if the queue is full.
     fn push(&mut self, frame: &[u8], now: Instant) {
         let Some(held) = HeldPacket::of(frame) else {
             return;

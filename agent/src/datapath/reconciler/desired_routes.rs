@@ -22,9 +22,9 @@ pub(super) struct RemoteNodes<'a> {
     pub(super) encryption: &'a Encryption,
 }
 
-/// Returns a route to each pod of this node, and to each `PodCIDR` of the nodes behind tunnels. All other
-/// addresses of this node's `PodCIDR` are unreachable: otherwise a packet to a deleted pod would return to the network
-/// that sent it.
+/// Computes the kernel routes that the agent needs: a route to each local pod, and to the pod CIDRs
+/// of remote nodes that are reached through a tunnel. The rest of the local pod CIDR is
+/// unreachable, so that a packet to a deleted pod does not loop back to the network that sent it.
 ///
 /// A load balancer address that this node has is routed to the overlay: the kernel answers ARP requests only for addresses
 /// behind another interface. The datapath handles packets to its services before they are routed, and the overlay drops
@@ -40,16 +40,18 @@ pub(super) fn desired_routes(
     announced: Option<&BTreeSet<IpAddr>>,
     current: &RouteTable,
 ) -> RouteTable {
-    let current_overlay_routes = |is_to_node: bool| {
-        let entries = current.iter().filter(move |(_, route)| {
-            route.interface == Some(network.overlay) && route.is_to_node() == is_to_node
-        });
-        entries.map(|(prefix, route)| (*prefix, *route))
+    let current_overlay_routes = || {
+        current
+            .iter()
+            .filter(|(_, route)| route.interface == Some(network.overlay))
+            .map(|(prefix, route)| (*prefix, *route))
     };
-    let mut routes = remote_nodes.map_or_else(
-        || current_overlay_routes(true).collect(),
-        |nodes| through_overlay(network, cidr, nodes),
-    );
+    let mut routes: RouteTable = match remote_nodes {
+        Some(nodes) => through_overlay(network, cidr, nodes),
+        None => current_overlay_routes()
+            .filter(|(_, route)| route.is_to_node())
+            .collect(),
+    };
 
     if let Some(announced) = announced {
         let route = Route {
@@ -62,7 +64,7 @@ pub(super) fn desired_routes(
             .filter(|address| cidr.has_family_of(**address));
         routes.extend(announced.map(|address| (IpPrefix::host(*address), route)));
     } else {
-        routes.extend(current_overlay_routes(false));
+        routes.extend(current_overlay_routes().filter(|(_, route)| !route.is_to_node()));
     }
 
     let unreachable_route = Route {
@@ -86,6 +88,8 @@ pub(super) fn desired_routes(
     routes
 }
 
+/// Returns the routes that send traffic for the pod CIDRs of remote nodes to the overlay interface.
+/// Each route has the local router IP as its source, and the lowest MTU that applies to its path.
 fn through_overlay(
     network: NodeNetwork,
     cidr: PodCidr,
@@ -102,7 +106,7 @@ fn through_overlay(
 
     let mut routes = RouteTable::new();
     for node in nodes {
-        // With direct routing, the underlay network routes all unencrypted traffic.
+        // With direct routing, only encrypted traffic needs a route. The underlay routes the rest.
         if network.routing != Routing::Overlay && !encryption.is_required(&node.name.cluster) {
             continue;
         }
@@ -112,7 +116,8 @@ fn through_overlay(
             .flatten()
             .min();
         for prefix in &node.pod_cidrs {
-            // Without an address of this IP family, no local pod can send to the prefix.
+            // Skip a pod CIDR of an IP family that this node lacks, because no local pod can send
+            // to it.
             let Some(source) = router(prefix) else {
                 continue;
             };

@@ -1,4 +1,4 @@
-//! Injects and ends the faults of drills.
+//! Handles requests to inject and remove faults, such as packet loss, during failure drills.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::datapath::faults::{FaultError, FaultRequest, WantedFault, boot_time};
 
 impl Reconciler {
     pub(super) async fn handle_fault_request(&mut self, request: FaultRequest) {
-        // A reply is dropped if the caller has gone.
+        // Errors from sending a reply are ignored, because they only mean that the caller has gone.
         match request {
             FaultRequest::Inject {
                 fault,
@@ -71,14 +71,15 @@ impl Reconciler {
         }
     }
 
-    /// Brings the maps up to date with the faults and the mesh. In any case, the faults end at their deadlines.
+    /// Rewrites the fault injection BPF maps. An error is only logged, because each fault expires
+    /// at its deadline anyway.
     pub(super) async fn refresh_faults(&mut self) {
         if let Err(error) = self.write_faults().await {
             warn!(error = chain(&error), "faults of a drill not up to date");
         }
     }
 
-    /// When the next fault ends.
+    /// Returns the time at which the next injected fault expires.
     pub(super) fn next_fault_deadline(&self) -> Option<Instant> {
         let deadline = self.faults.next_deadline()?;
         Some(Instant::now() + deadline.saturating_sub(boot_time()))

@@ -18,7 +18,7 @@ const RESET_PERIOD: Duration = Duration::from_secs(2);
 
 /// The times until which changes to Gateway endpoints are delayed.
 pub(super) struct GatewayTimers {
-    /// When the endpoints may be updated again after an error.
+    /// The earliest time at which a failed update of the Gateway endpoints is retried.
     retry_at: Instant,
     /// When the endpoint of each deleted Gateway may be removed.
     removals: BTreeMap<NamespacedName, Instant>,
@@ -45,6 +45,8 @@ impl Reconciler {
             .await
     }
 
+    /// Creates and deletes this node's Gateway endpoints to match the cluster's Gateways. Failures
+    /// are added to the node's status report, and are retried after a delay.
     pub(super) async fn follow_gateways(&mut self) {
         let is_due = self.progress.is_running()
             && self.mesh.is_complete()

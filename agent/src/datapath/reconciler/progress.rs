@@ -6,7 +6,8 @@
 //!                                   └── maps were taken over ─► Probing ─ probes, or 3 s ──► Running
 //! ```
 //!
-//! A feed that has sent the saved records of the previous agent also ends `Reading`, although it has no position in the store.
+//! Replaying the records that the previous agent saved also ends `Reading`, although the store
+//! revision is unknown in that case.
 //!
 //! Pure: time is an argument.
 
@@ -25,7 +26,8 @@ pub(super) struct StoreProgress {
     feeds: [Option<Position>; PREFIXES.len()],
     /// The indices of the store watches that are currently disconnected.
     disconnected: BTreeSet<usize>,
-    /// Feeds that have sent all their records, from the store or from the journal.
+    /// The indices of the store watches that have delivered their initial records, either from the
+    /// store or from the copy that the previous agent saved.
     complete: BTreeSet<usize>,
     phase: Phase,
 }
@@ -41,13 +43,13 @@ struct Position {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// A feed has not sent its first complete list yet. `took_over`: the maps have content of a previous
-    /// agent.
+    /// At least one store watch has not delivered its initial list yet. `took_over` is true if the
+    /// BPF maps contain entries from a previous agent.
     Reading { took_over: bool },
     /// Every store watch is synced, and the reconciler is waiting for the first health probe
     /// results.
     Probing { deadline: Instant },
-    /// Startup is complete, and reconciler passes write the BPF maps.
+    /// Startup is complete, and the reconciler may write the BPF maps.
     Running,
 }
 
@@ -89,7 +91,8 @@ impl StoreProgress {
     /// Records that a store watch has listed all its records. Returns true if this completes the
     /// initial read of all watches.
     pub(super) fn synced(&mut self, feed: usize, revision: i64, now: Instant) -> bool {
-        // The revision may decrease, because the store may have been restored from a backup.
+        // Overwrite the revision even with a lower value: the store may have been restored from a
+        // backup.
         self.feeds[feed] = Some(Position {
             revision,
             updated_at: now,
@@ -97,7 +100,8 @@ impl StoreProgress {
         self.completed(feed, now)
     }
 
-    /// Records that a feed has sent all its records. Returns true if it was the last feed to do so for the first time.
+    /// Records that a store watch has delivered its initial records, from the store or from a saved
+    /// copy. Returns true if this completes the initial read of all watches.
     pub(super) fn completed(&mut self, feed: usize, now: Instant) -> bool {
         self.complete.insert(feed);
 
@@ -112,7 +116,8 @@ impl StoreProgress {
                 deadline: now + PROBING_TIMEOUT,
             }
         } else {
-            // Probes travel through the datapath, so they start after the first pass.
+            // Do not wait for health probes, which cannot work until the empty BPF maps are
+            // written.
             Phase::Running
         };
         true
@@ -133,14 +138,14 @@ impl StoreProgress {
         needed
     }
 
-    /// Ends the wait for the probes if it has lasted too long.
+    /// Ends the startup wait for health probe results if its deadline has passed.
     pub(super) fn check_deadline(&mut self, now: Instant) {
         if self.deadline().is_some_and(|deadline| deadline <= now) {
             self.phase = Phase::Running;
         }
     }
 
-    /// Returns when the wait for the probes ends.
+    /// Returns the deadline of the startup wait for health probe results, if the agent is waiting.
     pub(super) const fn deadline(&self) -> Option<Instant> {
         match self.phase {
             Phase::Probing { deadline } => Some(deadline),
@@ -153,12 +158,13 @@ impl StoreProgress {
         self.phase == Phase::Running
     }
 
-    /// Returns whether all records come from the store, and none from the journal.
+    /// Returns whether every watch has read from the store itself, and not only from the copy that
+    /// the previous agent saved.
     pub(super) fn has_read_store(&self) -> bool {
         self.feeds.iter().all(Option::is_some)
     }
 
-    /// Returns whether every feed has read the store and is still connected.
+    /// Returns whether every store watch has delivered its initial list and is still connected.
     pub(super) fn follows_store(&self) -> bool {
         self.has_read_store() && self.disconnected.is_empty()
     }
@@ -167,12 +173,12 @@ impl StoreProgress {
         self.feeds.iter().flatten().count()
     }
 
-    /// Returns the revision up to which every feed has sent every change, once all feeds are synced.
+    /// Returns the store revision that all watches have reached, or `None` until all are synced.
     pub(super) fn revision(&self) -> Option<i64> {
         self.oldest(|position| position.revision)
     }
 
-    /// Returns when the feed that lags most was last up to date, once all feeds are synced.
+    /// Returns when the slowest store watch was last up to date, or `None` until all are synced.
     pub(super) fn current_at(&self) -> Option<Instant> {
         self.oldest(|position| position.updated_at)
     }

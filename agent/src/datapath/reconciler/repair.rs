@@ -17,7 +17,8 @@ use crate::datapath::writer::NetworkChanged;
 use crate::host::netlink::NetworkChange;
 
 impl Reconciler {
-    /// Schedules a repair. Returns whether a pass is urgent.
+    /// Schedules a repair of the node's network after the kernel has reported a change. Returns
+    /// whether the BPF maps must be reconciled immediately.
     ///
     /// # Errors
     /// [`NetworkChanged::Uplinks`] if an uplink or its address has changed.
@@ -25,8 +26,8 @@ impl Reconciler {
         &mut self,
         change: NetworkChange,
     ) -> Result<bool, NetworkChanged> {
-        // Only pod interfaces matter here, because the neighbour entries of uplinks expire
-        // routinely.
+        // Ignore neighbour changes except on pod interfaces, because the neighbour entries of
+        // uplinks expire routinely.
         if let NetworkChange::Neighbour(interface) = change
             && self
                 .endpoints
@@ -46,7 +47,8 @@ impl Reconciler {
         Ok(is_urgent)
     }
 
-    /// Compares the network with what the agent needs, and restores the differences.
+    /// Restores the tc filters, interfaces, kernel parameters and routes that other software has
+    /// changed.
     ///
     /// # Errors
     /// [`NetworkChanged`] if an interface or address that the programs depend on has changed.

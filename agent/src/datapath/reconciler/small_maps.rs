@@ -1,4 +1,4 @@
-//! Writes the small maps that are computed as a whole, and not as part of a [`Pass`].
+//! Writes the BPF maps that are small enough to be recomputed in full instead of incrementally.
 
 use landbridge_agent_mesh::{Pass, PassScope};
 use landbridge_bpf_loader::MapError;
@@ -8,8 +8,8 @@ use tracing::warn;
 use super::Reconciler;
 
 impl Reconciler {
-    /// Writes the small maps, which must precede the writes of `pass`. Returns false if a write
-    /// failed and must be retried.
+    /// Writes the BPF maps that are always recomputed in full. Call this before the incremental
+    /// writes in `pass`. Returns false if a write failed and must be retried.
     pub(super) fn write_small_maps(&mut self, pass: &Pass) -> bool {
         let written = self.try_write_small_maps(pass);
         if let Err(error) = &written {
@@ -18,17 +18,22 @@ impl Reconciler {
         written.is_ok()
     }
 
+    /// Recomputes and writes each of the small BPF maps, and stops at the first error. `pass`
+    /// describes the current reconciliation, so that maps whose inputs are unchanged can be
+    /// skipped.
     fn try_write_small_maps(&mut self, pass: &Pass) -> Result<(), MapError> {
         let maps = self.datapath.small_maps();
 
+        // Isolate pods with a reused IP from nodes that may still associate the IP with an old pod.
         let fences = self.mesh.fences();
         maps.set_stale_nodes(fences.stale_nodes)?;
         maps.set_fences(fences.pods)?;
 
         maps.set_route_consumers(&self.mesh.route_consumers())?;
         if let Some(namespaces) = latest(&self.inputs.pod_namespaces) {
-            // These pods bypass socket load balancing, because only packets that still have the
-            // service IP are redirected to a proxy.
+            // A pod bypasses socket load balancing if it redirects its own connections, or if its
+            // namespace defines routes for another namespace's service (a route consumer). Only
+            // packets that still have the service IP are redirected to a proxy.
             let consumers = self.mesh.consumer_pods();
             let cookies = namespaces
                 .iter()
@@ -49,7 +54,8 @@ impl Reconciler {
             maps.set_pod_namespaces(cookies_by_pod_ip)?;
         }
 
-        if pass.scope == PassScope::Everything || !pass.nodes.is_empty() {
+        let have_nodes_changed = pass.scope == PassScope::Everything || !pass.nodes.is_empty();
+        if have_nodes_changed {
             maps.set_tunnel_sources(self.mesh.tunnel_sources())?;
             maps.set_dsr_senders(&self.mesh.dsr_senders())?;
         }

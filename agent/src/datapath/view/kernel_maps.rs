@@ -25,6 +25,8 @@ impl<'a> KernelMaps<'a> {
         }
     }
 
+    /// Returns the first error that occurred during the BPF map lookups, if any.
+    ///
     /// # Errors
     /// If a map could not be read. Any verdict that was computed from the lookups is then invalid.
     pub(super) fn finish(self) -> Result<(), DatapathError> {

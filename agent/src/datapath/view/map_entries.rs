@@ -30,9 +30,9 @@ use crate::datapath::view::protocol::protocol_name;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MapQuery {
     pub(crate) map: Map,
-    /// Restricts the result to the entries about these addresses, pods or services.
+    /// Restricts the listing to the BPF map entries that concern these addresses, pods or services.
     pub(crate) about: Option<About>,
-    /// Maximum number of entries.
+    /// The maximum number of BPF map entries to return.
     pub(crate) limit: usize,
     /// The addresses that the proxy has learned from DNS responses. Used for [`Map::Names`].
     pub(crate) learned: Vec<LearnedAddress>,
@@ -41,9 +41,9 @@ pub(crate) struct MapQuery {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum About {
     Addresses(IpPrefix),
-    /// A pod of this node.
+    /// Selects the BPF map entries of a pod on this node.
     Pod(NamespacedName),
-    /// Pods or a service with this name, on any node.
+    /// Selects the BPF map entries of the pods or the service with this name, on any node.
     Name(NamespacedName),
 }
 
@@ -63,11 +63,11 @@ impl AddressFilter {
 struct DnsClient {
     address: Address,
     egress_rules: PolicySet,
-    /// Whether the filter matches any address of the pod.
+    /// Whether the user's address filter matches any IP of the pod.
     is_selected: bool,
 }
 
-/// Collects entries up to a limit, and counts the omitted entries.
+/// Collects the rows of a BPF map listing up to a limit, and counts the rows that do not fit.
 struct Limited<T> {
     entries: Vec<T>,
     limit: usize,
@@ -93,7 +93,8 @@ impl<T> Limited<T> {
 }
 
 impl NodeState<'_> {
-    /// Returns entries of a map as the programs see them now.
+    /// Lists the current entries of one BPF map in readable form, filtered and limited as `query`
+    /// asks.
     pub(crate) fn map_entries(self, query: &MapQuery) -> Result<ListResponse, QueryError> {
         let MapQuery {
             map,
@@ -126,6 +127,8 @@ impl NodeState<'_> {
         Ok(listed.map_err(landbridge_bpf_loader::DatapathError::from)?)
     }
 
+    /// Lists up to `limit` service frontends whose own IP, or the IP of any backend, matches
+    /// `filter`.
     fn service_entries(
         self,
         filter: &AddressFilter,
@@ -147,7 +150,7 @@ impl NodeState<'_> {
             }
         }
 
-        // A NodePort has no address of its own, but the ID of its service.
+        // Look up service names by service ID, because a NodePort frontend has no IP to look up.
         let names = Names::of(self.mesh, known_services.keys().map(|key| key.address));
         let names = known_services
             .iter()
@@ -156,7 +159,7 @@ impl NodeState<'_> {
 
         let mut services = Vec::new();
         for key in listing.entries {
-            // The service may have been deleted in the meantime.
+            // Skip a service that has been deleted from the kernel's map in the meantime.
             let Some((settings, backends)) = self.datapath.live_maps().find_service(&key)? else {
                 continue;
             };
@@ -170,6 +173,7 @@ impl NodeState<'_> {
         })
     }
 
+    /// Converts a service frontend and its backends from their BPF map form to the API message.
     fn service(
         self,
         key: &ServiceKey,
@@ -177,7 +181,7 @@ impl NodeState<'_> {
         settings: ServiceSettings,
         backends: &[landbridge_bpf_maps::Backend],
     ) -> Service {
-        // With session affinity, a backend that has gone leaves a gap.
+        // Skip the empty entries that removed backends leave in a service with session affinity.
         let backends = backends.iter().filter(|backend| !backend.address.is_none());
         let names = Names::of(self.mesh, backends.clone().map(|backend| backend.address));
         let backends = backends.map(|backend| Backend {
@@ -209,6 +213,8 @@ impl NodeState<'_> {
         }
     }
 
+    /// Lists the ingress and egress policy rules of the node and of each local pod that matches
+    /// `filter`. `limit` applies to the total number of rules.
     fn policy_entries(
         self,
         filter: &AddressFilter,
@@ -234,34 +240,7 @@ impl NodeState<'_> {
                 continue;
             };
             for (direction, set) in [("ingress", endpoint.ingress), ("egress", endpoint.egress)] {
-                let mut rules = Limited::new(remaining_limit);
-                let first = PolicyKey {
-                    set,
-                    ..PolicyKey::default()
-                };
-                for (key, _) in maps
-                    .policy
-                    .range(first..)
-                    .take_while(|(key, _)| key.set == set && set != PolicySet::NOT_ENFORCED)
-                {
-                    let Some(rule) = live.find_rule(key)? else {
-                        continue;
-                    };
-                    let verdict = match rule.verdict {
-                        verdict if verdict == PolicyVerdict::Deny as u8 => "deny",
-                        verdict if verdict == PolicyVerdict::Allow as u8 => "allow",
-                        _ => "proxy",
-                    };
-                    for peer in peers(self.mesh, &ranges, key) {
-                        rules.add(|| Rule {
-                            verdict: verdict.to_owned(),
-                            peer,
-                            peer_id: key.peer,
-                            ports: ports(key),
-                        });
-                    }
-                }
-
+                let rules = self.rules_of_set(set, &ranges, remaining_limit)?;
                 remaining_limit -= rules.entries.len();
                 omitted += rules.omitted;
                 policies.push(PodPolicy {
@@ -281,6 +260,47 @@ impl NodeState<'_> {
         })
     }
 
+    /// Lists up to `limit` rules of one policy rule set, with one row for each peer of a rule.
+    fn rules_of_set(
+        self,
+        set: PolicySet,
+        ranges: &CidrNames,
+        limit: usize,
+    ) -> Result<Limited<Rule>, MapError> {
+        let mut rules = Limited::new(limit);
+        if set == PolicySet::NOT_ENFORCED {
+            return Ok(rules);
+        }
+
+        // Policy keys sort by rule set first, so the keys of one set are contiguous.
+        let first_key = PolicyKey {
+            set,
+            ..PolicyKey::default()
+        };
+        let entries = self.datapath.maps().policy.range(first_key..);
+        for (key, _) in entries.take_while(|(key, _)| key.set == set) {
+            let Some(rule) = self.datapath.live_maps().find_rule(key)? else {
+                continue;
+            };
+            let verdict = match rule.verdict {
+                verdict if verdict == PolicyVerdict::Deny as u8 => "deny",
+                verdict if verdict == PolicyVerdict::Allow as u8 => "allow",
+                _ => "proxy",
+            };
+
+            for peer in peers(self.mesh, ranges, key) {
+                rules.add(|| Rule {
+                    verdict: verdict.to_owned(),
+                    peer,
+                    peer_id: key.peer,
+                    ports: ports(key),
+                });
+            }
+        }
+        Ok(rules)
+    }
+
+    /// Lists up to `limit` ipcache entries that match `filter`: single IPs first, and then CIDRs.
     fn address_entries(
         self,
         filter: &AddressFilter,
@@ -358,7 +378,8 @@ impl NodeState<'_> {
         let endpoints = &self.datapath.maps().endpoints;
         let names = Names::of(self.mesh, endpoints.keys().copied());
 
-        // A pod has an entry for each of its addresses.
+        // Group the endpoint entries by their tag, which identifies a pod, because a dual-stack pod
+        // has one entry for each IP.
         let mut pods = BTreeMap::new();
         for (address, endpoint) in endpoints {
             let pod = pods.entry(endpoint.tag()).or_insert(DnsClient {
@@ -377,28 +398,7 @@ impl NodeState<'_> {
                 continue;
             }
 
-            listing.add(|| {
-                let entry = self
-                    .proxy
-                    .and_then(|proxy| proxy.address(&learned.key()))
-                    .unwrap_or_default();
-                let selectors = entry
-                    .selectors
-                    .iter()
-                    .filter_map(|number| self.mesh.name_selector(pod.egress_rules, *number));
-                let time_left = entry.expires_at.max(learned.expires_at).saturating_sub(now);
-                NamedAddress {
-                    pod: names.get(pod.address).unwrap_or_default(),
-                    address: learned.address.to_string(),
-                    names: learned.names.clone(),
-                    selectors: if time_left > 0 {
-                        selectors.map(str::to_owned).collect()
-                    } else {
-                        Vec::new()
-                    },
-                    expires_seconds: Duration::from_nanos(to_nanoseconds(time_left)).as_secs(),
-                }
-            });
+            listing.add(|| self.learned_address_row(learned, pod, &names, now));
         }
 
         ListResponse {
@@ -406,6 +406,50 @@ impl NodeState<'_> {
             omitted: listing.omitted,
             ..ListResponse::default()
         }
+    }
+
+    /// Describes an IP that a pod has learned from DNS: its DNS names, its remaining lifetime, and
+    /// the `toFQDNs` selectors that match it until it expires.
+    fn learned_address_row(
+        self,
+        learned: &LearnedAddress,
+        pod: &DnsClient,
+        names: &Names,
+        now: u32,
+    ) -> NamedAddress {
+        let entry = self
+            .proxy
+            .and_then(|proxy| proxy.address(&learned.key()))
+            .unwrap_or_default();
+        let selectors = entry
+            .selectors
+            .iter()
+            .filter_map(|number| self.mesh.name_selector(pod.egress_rules, *number));
+        let time_left = entry.expires_at.max(learned.expires_at).saturating_sub(now);
+
+        NamedAddress {
+            pod: names.get(pod.address).unwrap_or_default(),
+            address: learned.address.to_string(),
+            names: learned.names.clone(),
+            selectors: if time_left > 0 {
+                selectors.map(str::to_owned).collect()
+            } else {
+                Vec::new()
+            },
+            expires_seconds: Duration::from_nanos(to_nanoseconds(time_left)).as_secs(),
+        }
+    }
+
+    /// Returns the backend IPs of the services whose frontend IP is one of `service_ips`.
+    fn backend_ips(self, service_ips: &[IpPrefix]) -> Vec<IpPrefix> {
+        self.datapath
+            .maps()
+            .services
+            .iter()
+            .filter(|(key, _)| service_ips.contains(&IpPrefix::host(key.address.into())))
+            .flat_map(|(_, spec)| &spec.backends)
+            .map(|backend| IpPrefix::host(backend.address.into()))
+            .collect()
     }
 
     /// Lists tracked connections. A connection between two local pods has an entry for each pod.
@@ -418,15 +462,7 @@ impl NodeState<'_> {
     ) -> ListResponse {
         if !is_of_pod && let Some(ranges) = &mut filter.0 {
             // Socket load balancing replaces the service IP with a backend IP, so match both.
-            let services = self.datapath.maps().services.iter();
-            let services =
-                services.filter(|(key, _)| ranges.contains(&IpPrefix::host(key.address.into())));
-            let backends = services
-                .flat_map(|(_, spec)| &spec.backends)
-                .map(|backend| backend.address);
-            let backends: Vec<_> = backends
-                .map(|address| IpPrefix::host(address.into()))
-                .collect();
+            let backends = self.backend_ips(ranges);
             ranges.extend(backends);
         }
 

@@ -32,7 +32,9 @@ impl NodeState<'_> {
         Ok(departure)
     }
 
-    /// Checks the policies for inquiries, each of which comes with the other node that asks, if any.
+    /// Checks for each inquiry, which names a client and an unresponsive backend, whether a policy
+    /// on this node drops the client's packets. Each inquiry comes with the client's node, if it is
+    /// remote.
     pub(crate) fn check_inquiries(
         self,
         inquiries: &[(Inquiry, Option<NodeRef>)],
@@ -44,6 +46,9 @@ impl NodeState<'_> {
         Ok(findings)
     }
 
+    /// Simulates how this node would handle the first packet of an incoming connection. Also finds
+    /// the receiving pod and, if ingress is denied, counts the established connections that are
+    /// blocked.
     pub(crate) fn arrive(
         self,
         packet: &FirstPacket,

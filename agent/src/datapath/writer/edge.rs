@@ -11,11 +11,11 @@ use super::DatapathWriter;
 use crate::host::netlink::FairQueueError;
 use crate::host::node_network::WIREGUARD_INTERFACE;
 
-/// The queueing disciplines for pacing.
+/// The state of the `fq` qdiscs that enforce the egress bandwidth limits of pods (pacing).
 pub(super) struct Queues {
-    /// Whether new pods should be paced.
+    /// Whether the egress bandwidth limits of new pods should be enforced by pacing.
     is_enabled: bool,
-    /// Whether each interface has `fq`. `None` before the first check.
+    /// The result of installing the `fq` qdisc on each interface, or `None` before the first check.
     interfaces: Option<BTreeMap<String, Result<(), FairQueueError>>>,
 }
 
@@ -44,19 +44,28 @@ impl DatapathWriter {
     pub(crate) async fn check_queues(&mut self, has_paced_pods: bool) {
         let is_needed = self.queues.is_enabled || has_paced_pods;
         let previous_states = self.queues.interfaces.replace(BTreeMap::new());
-        if !is_needed {
-            if previous_states.is_none_or(|previous_states| !previous_states.is_empty())
-                && let Err(error) = self.netlink.remove_fair_queues().await
-            {
-                warn!(
-                    error = chain(&error),
-                    "queueing disciplines for pacing not removed"
-                );
-            }
+        if is_needed {
+            self.install_fair_queues(&previous_states.unwrap_or_default())
+                .await;
             return;
         }
 
-        let previous_states = previous_states.unwrap_or_default();
+        // Before the first check, a previous agent may have left `fq` qdiscs to remove.
+        let may_be_installed = previous_states.is_none_or(|states| !states.is_empty());
+        if may_be_installed && let Err(error) = self.netlink.remove_fair_queues().await {
+            warn!(
+                error = chain(&error),
+                "queueing disciplines for pacing not removed"
+            );
+        }
+    }
+
+    /// Installs the `fq` qdisc on each uplink and on the WireGuard interface, and records the
+    /// results. A success or failure is logged only if it is new compared with `previous_states`.
+    async fn install_fair_queues(
+        &mut self,
+        previous_states: &BTreeMap<String, Result<(), FairQueueError>>,
+    ) {
         // Do not retry if the kernel lacks `fq`, because every attempt would flush the queues.
         let is_unsupported = previous_states
             .values()

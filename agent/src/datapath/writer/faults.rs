@@ -1,10 +1,10 @@
-//! Writes the faults of drills, and attaches their programs if there are any.
+//! Writes the fault injection BPF maps, and attaches the BPF programs that drop or delay packets.
 
 use landbridge_bpf_loader::{Datapath, DatapathError, MapError};
 
 use crate::datapath::faults::FaultMaps;
 
-/// Reads the faults that the previous agent left.
+/// Reads the injected faults that the previous agent left in the BPF maps.
 pub(super) fn read(datapath: &mut Datapath) -> Result<FaultMaps, MapError> {
     Ok(FaultMaps {
         faults: datapath.faults().entries()?,
@@ -12,12 +12,15 @@ pub(super) fn read(datapath: &mut Datapath) -> Result<FaultMaps, MapError> {
     })
 }
 
-/// Changes the maps from `actual` to `desired`. After an error, `actual` has what was written.
+/// Updates the fault injection BPF maps from `actual` to `desired`, and attaches the programs if
+/// any fault has a target. `actual` is updated after each write, so it stays accurate after an
+/// error.
 pub(super) fn write(
     datapath: &mut Datapath,
     actual: &mut FaultMaps,
     desired: &FaultMaps,
 ) -> Result<(), DatapathError> {
+    // Targets refer to faults by number, so faults are added before targets and removed after them.
     for (number, fault) in &desired.faults {
         if actual.faults.get(number) != Some(fault) {
             datapath.faults().upsert(number, fault)?;

@@ -31,7 +31,7 @@ impl Names {
     }
 }
 
-/// The CIDRs of rule sets, by their numbers in `IP_BLOCKS`.
+/// Maps the numeric ID by which a policy rule set refers to an IP block back to the block's CIDRs.
 pub(super) struct CidrNames(BTreeMap<(PolicySet, u32), BTreeSet<CidrKey>>);
 
 impl CidrNames {
@@ -63,7 +63,7 @@ pub(super) fn range(
     format!("{}/{len}", IpAddr::from(*address))
 }
 
-/// Returns the labels of an identity, without their source.
+/// Formats the labels of a security identity as `key=value` pairs, without the label source prefix.
 pub(super) fn labels(mesh: &Mesh, number: u32) -> String {
     if let Some(reserved) = NumericIdentity(number).reserved_label() {
         return format!("reserved:{reserved}");
@@ -79,7 +79,8 @@ pub(super) fn labels(mesh: &Mesh, number: u32) -> String {
 /// Describes the peers of a rule. CIDRs with the same rules share one map entry.
 pub(super) fn peers(mesh: &Mesh, ranges: &CidrNames, key: &PolicyKey) -> Vec<String> {
     match key.peer {
-        // This entry accompanies a rule for the world identity, which is listed already.
+        // Omit this policy entry: it only accompanies a rule for the world identity, which is
+        // listed.
         identity::FIRST_LOCAL => Vec::new(),
         identity::FIRST_BLOCK..identity::FIRST_UNKNOWN_POD => ranges
             .0
