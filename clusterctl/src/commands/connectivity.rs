@@ -127,29 +127,18 @@ impl Connectivity {
 }
 
 impl Test {
+    /// Runs the connectivity test in all reachable clusters, deletes the test namespace and prints
+    /// the results. With `--cleanup`, only deletes the namespaces that earlier tests left behind.
     async fn run(&self) -> anyhow::Result<ExitCode> {
         let mesh = Mesh::of(self.contexts.find_all(&self.clusters)?, CONNECT_TIMEOUT).await;
-        for error in &mesh.unreachable {
-            eprintln!("{} not tested: {error:#}", Mark::Bad);
-        }
-        for name in mesh.cilium_peers() {
-            eprintln!(
-                "{} not tested: the paths to cluster {}, which runs Cilium",
-                Mark::Warning,
-                escaped(name)
-            );
-        }
+        warn_about_untested_clusters(&mesh);
         if mesh.members.is_empty() {
             bail!("no cluster responds");
         }
 
-        // The global service needs the same namespace in all clusters. The time-based suffix keeps
-        // concurrent tests apart.
-        let micros = SystemTime::UNIX_EPOCH
-            .elapsed()
-            .unwrap_or_default()
-            .as_micros();
-        let namespace = format!("landbridge-test-{:06x}", micros & 0xff_ffff);
+        // All clusters use the same namespace name, because the test's global service requires
+        // that.
+        let namespace = new_namespace_name();
         let workloads = try_join_all(
             mesh.members
                 .iter()
@@ -158,14 +147,7 @@ impl Test {
         .await?;
 
         if self.cleanup {
-            for workload in &workloads {
-                let count = workload.delete_all().await?;
-                print_line(format_args!(
-                    "{} cluster {}: deleted {count} namespaces",
-                    Mark::Good,
-                    workload.cluster
-                ))?;
-            }
+            delete_all_test_namespaces(&workloads).await?;
             return Ok(if mesh.unreachable.is_empty() {
                 ExitCode::SUCCESS
             } else {
@@ -180,19 +162,9 @@ impl Test {
             () = signals.next() => Err(anyhow!("interrupted")),
         };
 
-        // Clean up even if the test failed or was interrupted.
-        let mut is_complete = mesh.unreachable.is_empty();
-        for error in join_all(workloads.iter().map(Workload::delete))
-            .await
-            .into_iter()
-            .filter_map(Result::err)
-        {
-            eprintln!(
-                "{} {error:#}; run `clusterctl connectivity test --cleanup` later",
-                Mark::Bad
-            );
-            is_complete = false;
-        }
+        // Delete the test namespace even if the test failed or was interrupted.
+        let is_cleaned_up = delete_workloads(&workloads).await;
+        let is_complete = is_cleaned_up && mesh.unreachable.is_empty();
 
         let report = Report {
             api_version: API_VERSION,
@@ -215,7 +187,8 @@ impl Test {
         })
     }
 
-    /// Starts the workloads, runs the probes in all pods, and adds the results that nodes report.
+    /// Starts the test pods in each cluster, runs their probes concurrently, and returns the result
+    /// of every check.
     async fn test(&self, mesh: &Mesh, workloads: &[Workload]) -> anyhow::Result<Vec<Outcome>> {
         let deadline = Instant::now() + *self.timeout;
         let selector = self.node_selector.as_deref();
@@ -246,6 +219,7 @@ impl Test {
         }));
         let mut outcomes: Vec<_> = outcomes.await?.into_iter().flatten().collect();
 
+        // Pods cannot observe encryption or direct server return, so check both in the node status.
         for Member { cluster, .. } in &mesh.members {
             let status = cluster
                 .api
@@ -265,7 +239,60 @@ impl Test {
     }
 }
 
-/// Returns one line for each kind of check, with its first failures.
+/// Warns about the clusters that the test skips because they are unreachable or run Cilium.
+fn warn_about_untested_clusters(mesh: &Mesh) {
+    for error in &mesh.unreachable {
+        eprintln!("{} not tested: {error:#}", Mark::Bad);
+    }
+    for name in mesh.cilium_peers() {
+        eprintln!(
+            "{} not tested: the paths to cluster {}, which runs Cilium",
+            Mark::Warning,
+            escaped(name)
+        );
+    }
+}
+
+/// Returns a name for the test namespace. A time-based suffix keeps concurrent tests apart.
+fn new_namespace_name() -> String {
+    let micros = SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .as_micros();
+    format!("landbridge-test-{:06x}", micros & 0xff_ffff)
+}
+
+/// Deletes the namespaces of all connectivity tests, and prints how many each cluster had.
+async fn delete_all_test_namespaces(workloads: &[Workload]) -> anyhow::Result<()> {
+    for workload in workloads {
+        let count = workload.delete_all().await?;
+        print_line(format_args!(
+            "{} cluster {}: deleted {count} namespaces",
+            Mark::Good,
+            workload.cluster
+        ))?;
+    }
+    Ok(())
+}
+
+/// Deletes this test's namespace in every cluster. Prints each failure, and returns whether all
+/// deletions succeeded.
+async fn delete_workloads(workloads: &[Workload]) -> bool {
+    let results = join_all(workloads.iter().map(Workload::delete)).await;
+
+    let mut all_deleted = true;
+    for error in results.into_iter().filter_map(Result::err) {
+        eprintln!(
+            "{} {error:#}; run `clusterctl connectivity test --cleanup` later",
+            Mark::Bad
+        );
+        all_deleted = false;
+    }
+    all_deleted
+}
+
+/// Formats the test results for the terminal, grouped by the kind of check. Checks within clusters
+/// come first, followed by checks between clusters and the overall result.
 fn summary(outcomes: &[Outcome]) -> String {
     let mut kinds: BTreeMap<(bool, Kind), Vec<&Outcome>> = BTreeMap::new();
     for outcome in outcomes {
@@ -288,35 +315,7 @@ fn summary(outcomes: &[Outcome]) -> String {
             lines.push(heading.to_owned());
         }
 
-        let failures: Vec<_> = kind_outcomes
-            .iter()
-            .filter_map(|outcome| Some((&outcome.check, outcome.error.as_ref()?)))
-            .collect();
-        let mark = if failures.is_empty() {
-            Mark::Good
-        } else {
-            Mark::Bad
-        };
-        lines.push(format!(
-            "  {mark} {}: {} of {}",
-            kind.title(),
-            kind_outcomes.len() - failures.len(),
-            kind_outcomes.len()
-        ));
-
-        for (check, error) in failures.iter().take(SHOWN_FAILURES) {
-            let plan::Check {
-                from, to, probe, ..
-            } = check;
-            let target = probe
-                .as_ref()
-                .map(|probe| format!(" ({})", probe.target()))
-                .unwrap_or_default();
-            lines.push(escaped(&format!("      {from} to {to}{target}: {error}")));
-        }
-        if !failures.is_empty() {
-            lines.push(format!("      hint: {}", kind.hint()));
-        }
+        lines.extend(summarize_kind(kind, &kind_outcomes));
     }
 
     let failed_count = outcomes
@@ -332,4 +331,38 @@ fn summary(outcomes: &[Outcome]) -> String {
         )
     });
     lines.join("\n")
+}
+
+/// Formats how many checks of one kind passed, followed by the first few failures and a hint.
+fn summarize_kind(kind: Kind, kind_outcomes: &[&Outcome]) -> Vec<String> {
+    let failures: Vec<_> = kind_outcomes
+        .iter()
+        .filter_map(|outcome| Some((&outcome.check, outcome.error.as_ref()?)))
+        .collect();
+    let mark = if failures.is_empty() {
+        Mark::Good
+    } else {
+        Mark::Bad
+    };
+    let mut lines = vec![format!(
+        "  {mark} {}: {} of {}",
+        kind.title(),
+        kind_outcomes.len() - failures.len(),
+        kind_outcomes.len()
+    )];
+
+    for (check, error) in failures.iter().take(SHOWN_FAILURES) {
+        let plan::Check {
+            from, to, probe, ..
+        } = check;
+        let target = probe
+            .as_ref()
+            .map(|probe| format!(" ({})", probe.target()))
+            .unwrap_or_default();
+        lines.push(escaped(&format!("      {from} to {to}{target}: {error}")));
+    }
+    if !failures.is_empty() {
+        lines.push(format!("      hint: {}", kind.hint()));
+    }
+    lines
 }

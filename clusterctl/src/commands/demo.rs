@@ -1,4 +1,5 @@
-//! `clusterctl demo`: starts the program `landbridge-demo`, which only a clone of the repository has.
+//! `clusterctl demo`: starts the `landbridge-demo` program, which is only available in a clone of
+//! the repository.
 
 use std::convert::Infallible;
 use std::env;

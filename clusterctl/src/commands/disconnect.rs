@@ -53,7 +53,8 @@ Exit codes:
 
 impl Disconnect {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
-        // One of the two clusters may be unknown, because it no longer exists.
+        // Continue if only one of the two clusters is configured, because the other cluster may no
+        // longer exist.
         let (near, far) = match (
             self.contexts.find(&self.near),
             self.contexts.find(&self.far),
@@ -220,7 +221,8 @@ pub(super) async fn needs_peer(cluster: Option<&Cluster>, peer: &str) -> anyhow:
         return Ok(false);
     };
 
-    // A dry run of draining the peer performs exactly this check.
+    // A dry run of draining the peer lists the services whose last healthy backends are in the
+    // peer.
     let request = DrainRequest {
         peer: peer.to_owned(),
         dry_run: true,
@@ -228,7 +230,7 @@ pub(super) async fn needs_peer(cluster: Option<&Cluster>, peer: &str) -> anyhow:
     };
     let services = match cluster.api.clone().drain(request).await {
         Ok(response) => response.into_inner().last_backends,
-        // The cluster has no such peer, which the removal step will report.
+        // Ignore an unknown peer here, because the attempt to remove the peer reports it later.
         Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument) => {
             Vec::new()
         }
@@ -267,7 +269,8 @@ async fn remove_from_cilium(cilium: &Cilium, peer: &str) -> anyhow::Result<bool>
 
 /// Removes `peer` from a cluster. Returns false and prints the reason if that failed.
 ///
-/// If the peer is down, its name comes from the command line and may be wrong.
+/// If the peer is down, its name comes from the command line and may be wrong. An unknown peer then
+/// counts as a failure rather than as already removed.
 async fn remove_peer(
     cluster: anyhow::Result<Member>,
     peer: &str,
@@ -285,33 +288,32 @@ async fn remove_peer(
     let request = RemovePeerRequest {
         peer: peer.to_owned(),
     };
-    match cluster.api.remove_peer(request).await {
-        Ok(response) => {
-            let removed = response.into_inner().removed;
-            let peer = escaped(peer);
-            if !removed && !peer_is_up {
-                eprintln!(
-                    "{} cluster {cluster} has no peer {peer}, and {peer} does not respond to tell its own name: find the \
-                     name with `clusterctl status {cluster}`, and use it in the configuration",
-                    Mark::Bad
-                );
-                return Ok(false);
-            }
-
-            let outcome = if removed {
-                "removed its peer"
-            } else {
-                "had no peer"
-            };
-            print_line(format_args!(
-                "{} cluster {cluster} {outcome} {peer}",
-                Mark::Good
-            ))?;
-            Ok(true)
-        }
+    let removed = match cluster.api.remove_peer(request).await {
+        Ok(response) => response.into_inner().removed,
         Err(status) => {
             eprintln!("{} {:#}", Mark::Bad, cluster.error(&status));
-            Ok(false)
+            return Ok(false);
         }
+    };
+
+    let peer = escaped(peer);
+    if !removed && !peer_is_up {
+        eprintln!(
+            "{} cluster {cluster} has no peer {peer}, and {peer} does not respond to tell its own name: find the \
+             name with `clusterctl status {cluster}`, and use it in the configuration",
+            Mark::Bad
+        );
+        return Ok(false);
     }
+
+    let outcome = if removed {
+        "removed its peer"
+    } else {
+        "had no peer"
+    };
+    print_line(format_args!(
+        "{} cluster {cluster} {outcome} {peer}",
+        Mark::Good
+    ))?;
+    Ok(true)
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! off ◄──► prepared ◄──► on
-//!          all nodes have sessions, but send plain packets
+//!          all nodes have WireGuard sessions, but send unencrypted packets
 //! ```
 //!
 //! Both clusters take each step at the same time, and roll back if a step fails. Packets are lost
@@ -43,19 +43,7 @@ pub(crate) enum Encryption {
 pub(super) async fn switch(sides: [&Side; 2], options: Options) -> anyhow::Result<()> {
     let (near, far) = tokio::try_join!(sides[0].status(), sides[1].status())?;
     let previous_modes = verify::modes([&near, &far]);
-    let target = match (options.encryption, previous_modes) {
-        (Some(Encryption::On), _) | (None, [EncryptionMode::On, EncryptionMode::On]) => {
-            EncryptionMode::On
-        }
-        (Some(Encryption::Off), _) | (None, [EncryptionMode::Off, EncryptionMode::Off]) => {
-            EncryptionMode::Off
-        }
-        (None, _) => bail!(
-            "a switch of the encryption between {} and {} is not complete: add --encryption on, or off",
-            sides[0],
-            sides[1]
-        ),
-    };
+    let target = target_mode(sides, options.encryption, previous_modes)?;
     if previous_modes == [target; 2] {
         return Ok(());
     }
@@ -69,6 +57,7 @@ pub(super) async fn switch(sides: [&Side; 2], options: Options) -> anyhow::Resul
     };
     let Err(error) = outcome else { return Ok(()) };
 
+    // Roll back, because traffic is interrupted while the clusters disagree about encryption.
     match set(sides, previous_modes).await {
         Ok(()) => eprintln!(
             "the encryption between {} and {} is as before",
@@ -81,58 +70,93 @@ pub(super) async fn switch(sides: [&Side; 2], options: Options) -> anyhow::Resul
     Err(error)
 }
 
-/// Moves both clusters to the `target` mode by way of "prepared", and waits for the nodes each
-/// time.
+/// Returns the requested encryption mode, or the current mode if the user requested none. Without a
+/// request, fails if an earlier switch was left unfinished.
+fn target_mode(
+    sides: [&Side; 2],
+    requested: Option<Encryption>,
+    current_modes: [EncryptionMode; 2],
+) -> anyhow::Result<EncryptionMode> {
+    match (requested, current_modes) {
+        (Some(Encryption::On), _) | (None, [EncryptionMode::On, EncryptionMode::On]) => {
+            Ok(EncryptionMode::On)
+        }
+        (Some(Encryption::Off), _) | (None, [EncryptionMode::Off, EncryptionMode::Off]) => {
+            Ok(EncryptionMode::Off)
+        }
+        (None, _) => bail!(
+            "a switch of the encryption between {} and {} is not complete: add --encryption on, or off",
+            sides[0],
+            sides[1]
+        ),
+    }
+}
+
+/// Moves both clusters to the `target` encryption mode in two steps. The intermediate mode is
+/// "prepared", in which nodes have WireGuard sessions but send unencrypted packets.
 async fn take_steps(
     sides: [&Side; 2],
     previous_modes: [EncryptionMode; 2],
     target: EncryptionMode,
-    Options {
-        timeout, progress, ..
-    }: Options,
+    options: Options,
 ) -> anyhow::Result<()> {
-    let step = async |mode: EncryptionMode, timeout: Duration| {
-        set(sides, [mode; 2]).await?;
-        // A node needs WireGuard sessions to proceed to "on", but not to proceed to "off".
-        let check = |clusters: [&GetStatusResponse; 2]| {
-            verify::sessions(clusters, mode, target == EncryptionMode::On)
-        };
-        let outcome = wait_for(sides, Instant::now() + timeout, check).await;
-        outcome.map_err(|missing| {
-            anyhow!(
-                "cannot switch the encryption {}: {}",
-                target.name(),
-                verify::with_advice(&missing)
-            )
-        })
-    };
+    let Options {
+        timeout, progress, ..
+    } = options;
+    // Entering or leaving "on" interrupts traffic, so that step is abandoned sooner.
+    let short_timeout = timeout.min(STEP_TIMEOUT);
 
-    let statuses = async || tokio::try_join!(sides[0].status(), sides[1].status());
     if target == EncryptionMode::Off {
-        let paths_worked = statuses()
-            .await
-            .map(|(near, far)| verify::silent_paths([&near, &far]).is_empty())?;
-        step(EncryptionMode::Prepared, timeout.min(STEP_TIMEOUT)).await?;
+        let (near, far) = tokio::try_join!(sides[0].status(), sides[1].status())?;
+        let paths_worked = verify::silent_paths([&near, &far]).is_empty();
+
+        apply_mode(sides, EncryptionMode::Prepared, target, short_timeout).await?;
         check_plain_paths(sides, paths_worked, timeout).await?;
-        step(target, timeout).await?;
+        apply_mode(sides, EncryptionMode::Off, target, timeout).await?;
         return progress.success(format_args!("all nodes send plain packets"));
     }
 
-    // A cluster that encrypts already does not return to plain text.
+    // Skip the "prepared" mode if a cluster already encrypts, so that it never falls back to
+    // unencrypted packets.
     if !previous_modes.contains(&EncryptionMode::On) {
-        step(EncryptionMode::Prepared, timeout).await?;
-        // Check again: an agent that had only just died still had a report at the first check.
-        statuses()
-            .await
-            .and_then(|(near, far)| check_ready([&near, &far]))?;
+        apply_mode(sides, EncryptionMode::Prepared, target, timeout).await?;
+
+        // Check again that all agents are running. An agent that died just before the switch began
+        // still appeared to be alive then.
+        let (near, far) = tokio::try_join!(sides[0].status(), sides[1].status())?;
+        check_ready([&near, &far])?;
         progress.success(format_args!(
             "all nodes have WireGuard sessions with each other"
         ))?;
     }
-    step(target, timeout.min(STEP_TIMEOUT)).await?;
+
+    apply_mode(sides, target, target, short_timeout).await?;
     progress.success(format_args!(
         "all nodes send and accept only encrypted packets"
     ))
+}
+
+/// Sets the encryption `mode` in both clusters and waits until all nodes have applied it. `target`
+/// is the mode in which the whole switch will end.
+async fn apply_mode(
+    sides: [&Side; 2],
+    mode: EncryptionMode,
+    target: EncryptionMode,
+    timeout: Duration,
+) -> anyhow::Result<()> {
+    set(sides, [mode; 2]).await?;
+
+    let needs_sessions = target == EncryptionMode::On;
+    let check =
+        |clusters: [&GetStatusResponse; 2]| verify::sessions(clusters, mode, needs_sessions);
+    let outcome = wait_for(sides, Instant::now() + timeout, check).await;
+    outcome.map_err(|missing| {
+        anyhow!(
+            "cannot switch the encryption {}: {}",
+            target.name(),
+            verify::with_advice(&missing)
+        )
+    })
 }
 
 /// Checks that all paths between the nodes work without encryption. `paths_worked` tells whether
@@ -142,7 +166,8 @@ async fn check_plain_paths(
     paths_worked: bool,
     timeout: Duration,
 ) -> anyhow::Result<()> {
-    // If all paths worked before, any path that breaks fails the switch right away.
+    // Give the health probes time to detect that the switch broke a path between two nodes. The
+    // wait ends early as soon as this closure returns `Ok`.
     let any_path_broke = |clusters: [&GetStatusResponse; 2]| {
         if paths_worked && !verify::silent_paths(clusters).is_empty() {
             Ok(())
@@ -154,7 +179,8 @@ async fn check_plain_paths(
         .await
         .is_ok();
 
-    // Paths that were already down need some time to recover.
+    // Fail immediately if the switch broke a path between two nodes. Otherwise, give the paths that
+    // were already down time to recover.
     let recovery_time = if has_broken {
         Duration::ZERO
     } else {
@@ -181,11 +207,11 @@ async fn check_plain_paths(
 /// Refuses to switch the encryption mode if some nodes could not apply the change.
 fn check_ready([near, far]: [&GetStatusResponse; 2]) -> anyhow::Result<()> {
     for (status, peer_status) in [(near, far), (far, near)] {
-        if status
+        let is_out_of_sync = status
             .peers
             .iter()
-            .any(|peer| peer.name == peer_status.cluster && peer.state != "synced")
-        {
+            .any(|peer| peer.name == peer_status.cluster && peer.state != "synced");
+        if is_out_of_sync {
             bail!(
                 "cannot switch the encryption while cluster {} does not read {}: see `clusterctl peers`",
                 status.cluster,
@@ -193,6 +219,8 @@ fn check_ready([near, far]: [&GetStatusResponse; 2]) -> anyhow::Result<()> {
             );
         }
 
+        // A node whose agent is down keeps forwarding traffic in the old encryption mode. Recognize
+        // such a node by the fact that the peer's health probes still reach it.
         let paths = || peer_status.nodes.iter().flat_map(|node| &node.paths);
         let is_alive = |name: &str| {
             paths()

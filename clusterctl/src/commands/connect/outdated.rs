@@ -17,8 +17,8 @@ pub(super) enum Consent {
     Impossible,
 }
 
-/// Returns why the record that `side` has of `peer` is outdated, or `None` if it is not.
-/// `dry_run` is the response of `side` to a dry run of adding the peer.
+/// Explains why the connection from cluster `side` to cluster `peer` is outdated, or returns `None`
+/// if it is still valid. `dry_run` is the response of `side` to a dry run of adding the peer.
 pub(super) fn reason(side: &Side, peer: &Side, dry_run: &AddPeerResponse) -> Option<String> {
     let has_peer =
         |side: &Side, peer: &Side| side.description.peers.contains(&peer.description.name);

@@ -1,4 +1,5 @@
-//! Decides from the measurements of all nodes whether two clusters are connected.
+//! Decides whether two clusters are connected, based on the sync state and the health probe results
+//! that their nodes report.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,15 +13,15 @@ struct View<'a> {
     other: &'a GetStatusResponse,
 }
 
-/// The measurements that prove a connection, as text for the user.
+/// The evidence that two clusters are connected, which `clusterctl connect` shows to the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Proof {
     /// The number of store records of each kind that each cluster has copied from the other
     /// cluster.
     pub(super) records: String,
-    /// The number of paths between nodes. Each direction is a path of its own.
+    /// The number of network paths between the nodes of two clusters, counting each direction.
     pub(super) paths: usize,
-    /// The shortest and the longest round-trip time.
+    /// The range of round-trip times between the nodes of the two clusters, formatted for display.
     pub(super) round_trips: String,
     /// The kinds of WireGuard device that the nodes use. Empty if the traffic is not encrypted.
     pub(super) wireguard: Vec<String>,
@@ -52,6 +53,8 @@ pub(super) fn verify_from_first(clusters: [&GetStatusResponse; 2]) -> Result<Pro
     verify_views(clusters, &views(clusters)[..1])
 }
 
+/// Verifies the connection between two clusters in each of the directions in `views`. On failure,
+/// returns a message for each unmet condition.
 fn verify_views(
     clusters: [&GetStatusResponse; 2],
     views: &[View<'_>],
@@ -66,26 +69,23 @@ fn verify_views(
         )]);
     }
 
-    let mut missing = Vec::new();
+    let mut problems = Vec::new();
     let mut round_trips = Vec::new();
     let mut records = Vec::new();
-    let missing_nodes = clusters
-        .iter()
-        .flat_map(|status| &status.nodes)
-        .filter(|node| !node.reporting);
     for view in views {
         match view.records() {
             Ok(summary) => records.push(summary),
-            Err(problem) => missing.push(problem),
+            Err(problem) => problems.push(problem),
         }
+
         for node in reporting(view.status) {
             match view.round_trips(node) {
                 Ok(micros) => round_trips.extend(micros),
-                Err(problem) => missing.push(problem),
+                Err(problem) => problems.push(problem),
             }
         }
         if reporting(view.status).next().is_none() {
-            missing.push(format!(
+            problems.push(format!(
                 "no agent of cluster {} reports",
                 view.status.cluster
             ));
@@ -99,37 +99,47 @@ fn verify_views(
     {
         return Err(sessions);
     }
-    if !missing.is_empty() {
-        return Err(missing);
+    if !problems.is_empty() {
+        return Err(problems);
     }
 
-    let devices: BTreeSet<_> = if mode == EncryptionMode::On {
-        clusters
-            .into_iter()
-            .flat_map(reporting)
-            .map(|node| node.wireguard.clone())
-            .collect()
-    } else {
-        BTreeSet::new()
-    };
+    let missing_nodes = clusters
+        .iter()
+        .flat_map(|status| &status.nodes)
+        .filter(|node| !node.reporting);
     let [near_nodes, far_nodes] = clusters.map(|status| reporting(status).count());
-    let shortest = round_trips.iter().min();
-    let longest = round_trips.iter().max();
-    let millis = |micros: Option<&u32>| f64::from(*micros.unwrap_or(&0)) / 1_000.0;
     Ok(Proof {
         records: records.join(", "),
         paths: 2 * near_nodes * far_nodes,
-        round_trips: format!(
-            "round-trip time {:.2} to {:.2} ms",
-            millis(shortest),
-            millis(longest)
-        ),
-        wireguard: devices.into_iter().collect(),
+        round_trips: format_round_trip_range(&round_trips),
+        wireguard: wireguard_devices(clusters, mode),
         missing_nodes: missing_nodes.map(|node| node.name.clone()).collect(),
     })
 }
 
-/// Returns the errors of [`verify`] for paths without a response.
+/// Formats the shortest and the longest of the given round-trip times in milliseconds.
+fn format_round_trip_range(round_trips_micros: &[u32]) -> String {
+    let millis = |micros: Option<&u32>| f64::from(*micros.unwrap_or(&0)) / 1_000.0;
+    let shortest = millis(round_trips_micros.iter().min());
+    let longest = millis(round_trips_micros.iter().max());
+    format!("round-trip time {shortest:.2} to {longest:.2} ms")
+}
+
+/// Returns the distinct kinds of WireGuard device that encrypt the traffic between two clusters.
+fn wireguard_devices(clusters: [&GetStatusResponse; 2], mode: EncryptionMode) -> Vec<String> {
+    if mode != EncryptionMode::On {
+        return Vec::new();
+    }
+
+    let devices: BTreeSet<_> = clusters
+        .into_iter()
+        .flat_map(reporting)
+        .map(|node| node.wireguard.clone())
+        .collect();
+    devices.into_iter().collect()
+}
+
+/// Returns an error message for each node whose health probes to the other cluster go unanswered.
 pub(super) fn silent_paths(clusters: [&GetStatusResponse; 2]) -> Vec<String> {
     let silent = views(clusters).into_iter().flat_map(|view| {
         reporting(view.status).filter_map(move |node| view.round_trips(node).err())
@@ -137,7 +147,7 @@ pub(super) fn silent_paths(clusters: [&GetStatusResponse; 2]) -> Vec<String> {
     silent.filter(|text| text.contains(NO_RESPONSE)).collect()
 }
 
-/// Returns the mode of encryption that each cluster has for the other.
+/// Returns the encryption mode that each of the two clusters uses for traffic to the other cluster.
 pub(super) fn modes(clusters: [&GetStatusResponse; 2]) -> [EncryptionMode; 2] {
     views(clusters).map(|view| {
         let peer = view
@@ -157,43 +167,54 @@ pub(super) fn sessions(
     mode: EncryptionMode,
     needs_sessions: bool,
 ) -> Result<(), Vec<String>> {
-    let check = |view: View<'_>, node: &NodeStatus| {
-        let name = &node.name;
-        let other = &view.other.cluster;
-        let paths = node
-            .encrypted_paths
-            .iter()
-            .find(|paths| paths.cluster == *other);
-        if paths.map_or("off", |paths| &paths.mode) != mode.name() {
-            return Some(format!(
-                "node {name} {NOT_FOLLOWED} {} for cluster {other}",
-                mode.name()
-            ));
+    let mut problems = Vec::new();
+    for view in views(clusters) {
+        for node in reporting(view.status) {
+            problems.extend(encryption_problem(view, node, mode, needs_sessions));
         }
+    }
 
-        if !needs_sessions {
-            return None;
-        }
-        let paths = paths?;
-        if node.wireguard.is_empty() {
-            return Some(format!("node {name} has no WireGuard device"));
-        }
-        let lacks_session = (paths.sessions as usize) < reporting(view.other).count();
-        lacks_session.then(|| match &paths.missing[..] {
-            [] => format!("node {name} does not know all nodes of cluster {other}"),
-            missing => format!("node {name} {NO_HANDSHAKE} {}", missing.join(", ")),
-        })
-    };
-
-    let missing = views(clusters)
-        .into_iter()
-        .flat_map(|view| reporting(view.status).filter_map(move |node| check(view, node)));
-    let missing: Vec<_> = missing.collect();
-    if missing.is_empty() {
+    if problems.is_empty() {
         Ok(())
     } else {
-        Err(missing)
+        Err(problems)
     }
+}
+
+/// Returns an error message if `node` does not use the encryption `mode` for the other cluster, or
+/// if `needs_sessions` is set and the node lacks a WireGuard session with a node of that cluster.
+fn encryption_problem(
+    view: View<'_>,
+    node: &NodeStatus,
+    mode: EncryptionMode,
+    needs_sessions: bool,
+) -> Option<String> {
+    let name = &node.name;
+    let other = &view.other.cluster;
+    let paths = node
+        .encrypted_paths
+        .iter()
+        .find(|paths| paths.cluster == *other);
+    if paths.map_or("off", |paths| &paths.mode) != mode.name() {
+        return Some(format!(
+            "node {name} {NOT_FOLLOWED} {} for cluster {other}",
+            mode.name()
+        ));
+    }
+
+    if !needs_sessions {
+        return None;
+    }
+    let paths = paths?;
+    if node.wireguard.is_empty() {
+        return Some(format!("node {name} has no WireGuard device"));
+    }
+
+    let lacks_session = (paths.sessions as usize) < reporting(view.other).count();
+    lacks_session.then(|| match &paths.missing[..] {
+        [] => format!("node {name} does not know all nodes of cluster {other}"),
+        missing => format!("node {name} {NO_HANDSHAKE} {}", missing.join(", ")),
+    })
 }
 
 /// Returns the nodes whose last report still mentions the other cluster from an earlier connection.
@@ -221,13 +242,14 @@ fn views([near, far]: [&GetStatusResponse; 2]) -> [View<'_>; 2] {
     ]
 }
 
-/// Returns the nodes with an agent that reports.
+/// Returns the nodes of a cluster whose agents are currently reporting their status.
 fn reporting(status: &GetStatusResponse) -> impl Iterator<Item = &NodeStatus> {
     status.nodes.iter().filter(|node| node.reporting)
 }
 
 impl View<'_> {
-    /// Counts the records of the other cluster in this cluster's store.
+    /// Summarizes how many nodes, identities, addresses and services this cluster has copied from
+    /// the other cluster. Returns an error message if the copy is not in sync.
     fn records(&self) -> Result<String, String> {
         let cluster = &self.status.cluster;
         let other = &self.other.cluster;
@@ -249,7 +271,8 @@ impl View<'_> {
             ));
         }
 
-        // A node is unreachable for other nodes if the store record that describes it is missing.
+        // Fail if this cluster has rejected every node of the peer, because a node that is not in
+        // the store cannot be reached.
         if let (0, Some(refusal)) = (peer.nodes, peer.refusals.first()) {
             return Err(format!(
                 "cluster {cluster} refuses the nodes of {other}: {refusal}"
@@ -273,38 +296,21 @@ impl View<'_> {
             ));
         }
 
-        let listed_paths: BTreeMap<&str, &Path> = node
-            .paths
-            .iter()
-            .filter(|path| path.cluster == *other)
-            .map(|path| (path.node.as_str(), path))
-            .collect();
-        let mut round_trips = Vec::new();
-        let mut silent_nodes = Vec::new();
-        let mut unlisted_nodes = Vec::new();
-        let mut unproven_nodes = Vec::new();
-        for target in reporting(self.other).map(|node| node.name.as_str()) {
-            match listed_paths.get(target) {
-                Some(path)
-                    if path.reachable && path.round_trip_micros > 0 && path.fault == "unproven" =>
-                {
-                    unproven_nodes.push(target);
-                }
-                Some(path) if path.reachable && path.round_trip_micros > 0 => {
-                    round_trips.push(path.round_trip_micros);
-                }
-                Some(_) => silent_nodes.push(target),
-                None => unlisted_nodes.push(target),
-            }
-        }
+        let ProbeResults {
+            mut round_trips,
+            mut silent_nodes,
+            mut unlisted_nodes,
+            unproven_nodes,
+        } = ProbeResults::collect(node, self.other);
 
-        // A large node report lists only some of the paths to other nodes, and counts the remaining
-        // paths.
-        match node
+        // A large node report lists only some of the remote nodes, and counts how many of the rest
+        // reply to health probes. Treat an unlisted node as unreachable unless that count covers
+        // it.
+        let omitted_paths = node
             .omitted_paths
             .iter()
-            .find(|omitted| omitted.cluster == *other)
-        {
+            .find(|omitted| omitted.cluster == *other);
+        match omitted_paths {
             None => silent_nodes.append(&mut unlisted_nodes),
             Some(omitted)
                 if silent_nodes.is_empty() && unlisted_nodes.len() > omitted.replying as usize =>
@@ -338,7 +344,50 @@ impl View<'_> {
     }
 }
 
-// `advice` recognizes the kind of an error by these phrases.
+/// The results of one node's health probes to the nodes of a remote cluster.
+#[derive(Default)]
+struct ProbeResults<'a> {
+    /// The round-trip times to the fully reachable remote nodes, in microseconds.
+    round_trips: Vec<u32>,
+    /// The remote nodes that do not reply to health probes.
+    silent_nodes: Vec<&'a str>,
+    /// The remote nodes that the probing node's status report does not list.
+    unlisted_nodes: Vec<&'a str>,
+    /// The remote nodes that reply to health probes, but that full-size packets have not reached.
+    unproven_nodes: Vec<&'a str>,
+}
+
+impl<'a> ProbeResults<'a> {
+    /// Groups the reporting nodes of the `remote` cluster by how well `node` can reach them.
+    fn collect(node: &NodeStatus, remote: &'a GetStatusResponse) -> Self {
+        let listed_paths: BTreeMap<&str, &Path> = node
+            .paths
+            .iter()
+            .filter(|path| path.cluster == remote.cluster)
+            .map(|path| (path.node.as_str(), path))
+            .collect();
+
+        let mut results = Self::default();
+        for target in reporting(remote).map(|node| node.name.as_str()) {
+            let Some(path) = listed_paths.get(target) else {
+                results.unlisted_nodes.push(target);
+                continue;
+            };
+
+            let has_replied = path.reachable && path.round_trip_micros > 0;
+            if !has_replied {
+                results.silent_nodes.push(target);
+            } else if path.fault == "unproven" {
+                results.unproven_nodes.push(target);
+            } else {
+                results.round_trips.push(path.round_trip_micros);
+            }
+        }
+        results
+    }
+}
+
+// `advice` searches error messages for these phrases to choose a troubleshooting hint.
 const NO_RESPONSE: &str = "gets no response from";
 const LARGE_PACKETS: &str = "full-size packets do not pass";
 const IN_WIREGUARD: &str = " through WireGuard";

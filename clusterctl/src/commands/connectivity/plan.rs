@@ -99,7 +99,7 @@ pub(super) struct Check {
     pub(super) probe: Option<Probe>,
 }
 
-/// A check and its result.
+/// A connectivity check that has been run, together with its result.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Outcome {
@@ -115,124 +115,144 @@ pub(super) fn checks(
     local_cluster: &TestCluster,
     pod: &TestPod,
 ) -> Vec<Check> {
-    let reachable_clusters = || {
-        clusters.iter().filter(|other| {
+    let reachable_clusters: Vec<_> = clusters
+        .iter()
+        .filter(|other| {
             other.name == local_cluster.name || local_cluster.peers.contains(&other.name)
         })
-    };
-    let has_same_ip_family = |address: &&IpAddr| {
-        pod.addresses
-            .iter()
-            .any(|pod_ip| pod_ip.is_ipv4() == address.is_ipv4())
-    };
+        .collect();
 
-    let mut checks = Vec::new();
-    let mut add = |kind, between_clusters, to: String, probe| {
-        checks.push(Check {
-            kind,
-            between_clusters,
-            from: format!("{}/{}", local_cluster.name, pod.node),
-            to,
-            probe: Some(probe),
-        });
+    let mut plan = PodPlan {
+        local_cluster,
+        pod,
+        checks: Vec::new(),
     };
-    let answer = |address: &IpAddr, port, clusters| Probe::Answer {
-        to: SocketAddr::new(*address, port),
-        clusters,
-    };
-    let only = |cluster: &TestCluster| BTreeSet::from([cluster.name.clone()]);
+    for cluster in &reachable_clusters {
+        plan.add_pod_checks(cluster);
+    }
+    plan.add_local_service_checks();
+    plan.add_global_service_checks(&reachable_clusters);
+    plan.checks
+}
 
-    // Probe every other server pod directly.
-    for cluster in reachable_clusters() {
-        let between_clusters = cluster.name != local_cluster.name;
-        for server in cluster
-            .pods
-            .iter()
-            .filter(|server| !server.is_stranger && (between_clusters || server.name != pod.name))
-        {
-            for address in server.addresses.iter().filter(has_same_ip_family) {
-                let mut add = |kind, probe| {
-                    add(
-                        kind,
-                        between_clusters,
-                        format!("{}/{}", cluster.name, server.node),
-                        probe,
-                    );
-                };
-                let open = SocketAddr::new(*address, OPEN_PORT);
-                let guarded = SocketAddr::new(*address, GUARDED_PORT);
-                if pod.is_stranger {
-                    add(Kind::PolicyDenies, Probe::Denied { to: guarded, open });
-                    continue;
+/// Collects the connectivity checks that one test pod runs as a client.
+struct PodPlan<'a> {
+    local_cluster: &'a TestCluster,
+    pod: &'a TestPod,
+    checks: Vec<Check>,
+}
+
+impl PodPlan<'_> {
+    /// Adds direct pod-to-pod checks against every other server pod in `cluster`.
+    fn add_pod_checks(&mut self, cluster: &TestCluster) {
+        let between_clusters = cluster.name != self.local_cluster.name;
+        for server in &cluster.pods {
+            let is_client_itself = !between_clusters && server.name == self.pod.name;
+            if server.is_stranger || is_client_itself {
+                continue;
+            }
+
+            let destination = format!("{}/{}", cluster.name, server.node);
+            for address in self.usable_addresses(&server.addresses) {
+                for (kind, probe) in self.pod_probes(address, cluster) {
+                    self.add(kind, between_clusters, &destination, probe);
                 }
-                add(Kind::Pod, answer(address, OPEN_PORT, only(cluster)));
-                add(
-                    Kind::PolicyAllows,
-                    answer(address, GUARDED_PORT, only(cluster)),
-                );
-                add(Kind::LargeSegments, Probe::Stream { to: open });
-                add(Kind::Fragments, Probe::Datagram { to: open });
             }
         }
     }
 
-    // The local service must resolve in DNS, and only the local cluster may answer for it.
-    let name = &local_cluster.local_service_name;
-    let addresses = &local_cluster.local_service_ips;
-    add(
-        Kind::Dns,
-        false,
-        "the DNS service".to_owned(),
-        Probe::Resolve {
-            name: name.clone(),
-            addresses: addresses.clone(),
-        },
-    );
-    for address in addresses.iter().filter(has_same_ip_family) {
-        add(
-            Kind::Service,
-            false,
-            "a service".to_owned(),
-            answer(address, OPEN_PORT, only(local_cluster)),
-        );
+    /// Returns the probes to send to one IP address of a server pod in `cluster`.
+    fn pod_probes(&self, address: IpAddr, cluster: &TestCluster) -> Vec<(Kind, Probe)> {
+        let open = SocketAddr::new(address, OPEN_PORT);
+        let guarded = SocketAddr::new(address, GUARDED_PORT);
+        if self.pod.is_stranger {
+            return vec![(Kind::PolicyDenies, Probe::Denied { to: guarded, open })];
+        }
+
+        vec![
+            (Kind::Pod, answer_probe(open, &[cluster])),
+            (Kind::PolicyAllows, answer_probe(guarded, &[cluster])),
+            (Kind::LargeSegments, Probe::Stream { to: open }),
+            (Kind::Fragments, Probe::Datagram { to: open }),
+        ]
     }
 
-    // Every reachable cluster must answer for the global service, on its IPs and its node port.
-    let backend_clusters: BTreeSet<String> = reachable_clusters()
+    /// Adds checks that the cluster-local service resolves in DNS and uses only local backends.
+    fn add_local_service_checks(&mut self) {
+        let cluster = self.local_cluster;
+        let between_clusters = false;
+
+        let dns_probe = Probe::Resolve {
+            name: cluster.local_service_name.clone(),
+            addresses: cluster.local_service_ips.clone(),
+        };
+        self.add(Kind::Dns, between_clusters, "the DNS service", dns_probe);
+
+        for address in self.usable_addresses(&cluster.local_service_ips) {
+            let probe = answer_probe(SocketAddr::new(address, OPEN_PORT), &[cluster]);
+            self.add(Kind::Service, between_clusters, "a service", probe);
+        }
+    }
+
+    /// Adds checks that the global service reaches backends in each of `backend_clusters`, both
+    /// through its cluster IPs and through its node port.
+    fn add_global_service_checks(&mut self, backend_clusters: &[&TestCluster]) {
+        let cluster = self.local_cluster;
+        let between_clusters = backend_clusters
+            .iter()
+            .any(|other| other.name != cluster.name);
+
+        for address in self.usable_addresses(&cluster.global_service) {
+            let probe = answer_probe(SocketAddr::new(address, OPEN_PORT), backend_clusters);
+            self.add(Kind::Service, between_clusters, "a global service", probe);
+        }
+
+        for server in &cluster.pods {
+            if server.is_stranger || !self.supports_ip_family(server.node_address) {
+                continue;
+            }
+
+            let node_port = SocketAddr::new(server.node_address, cluster.node_port);
+            let destination = format!("{}/{}", cluster.name, server.node);
+            let probe = answer_probe(node_port, backend_clusters);
+            self.add(Kind::NodePort, between_clusters, &destination, probe);
+        }
+    }
+
+    fn add(&mut self, kind: Kind, between_clusters: bool, destination: &str, probe: Probe) {
+        self.checks.push(Check {
+            kind,
+            between_clusters,
+            from: format!("{}/{}", self.local_cluster.name, self.pod.node),
+            to: destination.to_owned(),
+            probe: Some(probe),
+        });
+    }
+
+    /// Returns the `addresses` whose IP family the client pod supports.
+    fn usable_addresses(&self, addresses: &[IpAddr]) -> Vec<IpAddr> {
+        addresses
+            .iter()
+            .copied()
+            .filter(|address| self.supports_ip_family(*address))
+            .collect()
+    }
+
+    fn supports_ip_family(&self, address: IpAddr) -> bool {
+        self.pod
+            .addresses
+            .iter()
+            .any(|pod_ip| pod_ip.is_ipv4() == address.is_ipv4())
+    }
+}
+
+/// Returns a probe that expects connections to `to` to reach servers in exactly these `clusters`.
+fn answer_probe(to: SocketAddr, clusters: &[&TestCluster]) -> Probe {
+    let clusters: BTreeSet<_> = clusters
+        .iter()
         .map(|cluster| cluster.name.clone())
         .collect();
-    let between_clusters = backend_clusters.len() > 1;
-    for address in local_cluster
-        .global_service
-        .iter()
-        .filter(has_same_ip_family)
-    {
-        add(
-            Kind::Service,
-            between_clusters,
-            "a global service".to_owned(),
-            answer(address, OPEN_PORT, backend_clusters.clone()),
-        );
-    }
-
-    for server in local_cluster
-        .pods
-        .iter()
-        .filter(|server| !server.is_stranger && has_same_ip_family(&&server.node_address))
-    {
-        let probe = answer(
-            &server.node_address,
-            local_cluster.node_port,
-            backend_clusters.clone(),
-        );
-        add(
-            Kind::NodePort,
-            between_clusters,
-            format!("{}/{}", local_cluster.name, server.node),
-            probe,
-        );
-    }
-    checks
+    Probe::Answer { to, clusters }
 }
 
 /// Checks that every node encrypts the paths that require encryption. An encrypting node drops
@@ -243,15 +263,18 @@ pub(super) fn encryption(status: &GetStatusResponse) -> Vec<Outcome> {
         .iter()
         .map(|peer| (&peer.name, &peer.encryption))
         .chain([(&status.cluster, &status.encryption)]);
+    let encrypted_clusters = modes
+        .filter(|(_, mode)| !["", "off"].contains(&mode.as_str()))
+        .map(|(cluster, _)| cluster);
 
     let mut outcomes = Vec::new();
-    for (cluster, _) in modes.filter(|(_, mode)| !["", "off"].contains(&mode.as_str())) {
+    for cluster in encrypted_clusters {
         for node in status.nodes.iter().filter(|node| node.reporting) {
-            let error = match node
+            let encrypted_paths = node
                 .encrypted_paths
                 .iter()
-                .find(|paths| paths.cluster == *cluster && paths.mode == "on")
-            {
+                .find(|paths| paths.cluster == *cluster && paths.mode == "on");
+            let error = match encrypted_paths {
                 None => Some("the node sends plain packets".to_owned()),
                 Some(_) if node.wireguard.is_empty() => {
                     Some("the node has no WireGuard device".to_owned())

@@ -22,7 +22,8 @@ use crate::terminal::signals::Signals;
 pub(in super::super) const OPEN_PORT: u16 = 8080;
 /// The TCP port that only the pods allowed by the network policy may reach.
 pub(super) const GUARDED_PORT: u16 = 8081;
-/// New pods, services and policies have this long to reach all nodes.
+/// How long a failing probe is retried while new pods, services and policies propagate to all
+/// nodes.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Total timeout for a stream that keeps making progress. It is generous because all streams of a
@@ -36,8 +37,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// repeats, the retries would hide packet loss.
 const REPEATS: usize = 3;
 const MAX_CONCURRENT_PROBES: usize = 32;
-/// The maximum number of connections to a service, per expected cluster. A cluster with a fifth of
-/// the usual number of backends is missed in fewer than one in a million runs.
+/// How many connections a probe opens, per expected cluster, to see a reply from every cluster
+/// behind a service. A cluster with a fifth of the usual number of backends is missed in fewer than
+/// one in a million runs.
 const CALLS_PER_CLUSTER: usize = 100;
 const STREAM_LEN: usize = 300_000;
 /// The UDP payload size. It exceeds a jumbo frame, so the datagram has to be fragmented.
@@ -54,13 +56,14 @@ pub(super) enum Probe {
         to: SocketAddr,
         clusters: BTreeSet<String>,
     },
-    /// Checks that the port `to` does not answer, while the port `open` of the same pod does.
+    /// Checks that a network policy blocks connections to the address `to`, while the same pod
+    /// still accepts connections on the address `open`.
     Denied { to: SocketAddr, open: SocketAddr },
     /// Checks that the echo server returns a large TCP stream unchanged.
     Stream { to: SocketAddr },
     /// Checks that the echo server returns a large UDP datagram unchanged.
     Datagram { to: SocketAddr },
-    /// The DNS name resolves to a non-empty subset of `addresses`.
+    /// Checks that the DNS name resolves to a non-empty subset of `addresses`.
     Resolve {
         name: String,
         addresses: Vec<IpAddr>,
@@ -92,7 +95,7 @@ pub(super) async fn run_input() -> anyhow::Result<()> {
     print_line(serde_json::to_string(&errors)?)
 }
 
-/// Runs [`Probe::Stream`] for each address.
+/// Checks that the echo server at each address returns a large TCP stream unchanged.
 pub(super) async fn reach(addresses: Vec<SocketAddr>) -> anyhow::Result<()> {
     for to in addresses {
         Probe::Stream { to }
@@ -127,29 +130,20 @@ impl Probe {
             return Ok(());
         }
         for _ in 0..REPEATS {
-            self.attempt().await.context("it works only sometimes")?;
+            self.attempt()
+                .await
+                .context("the probe fails intermittently")?;
         }
         Ok(())
     }
 
+    /// Runs the probe once, and fails if the network does not behave as the probe expects.
     async fn attempt(&self) -> anyhow::Result<()> {
         match self {
-            Self::Answer { to, clusters } => {
-                let mut missing = clusters.clone();
-                for _ in 0..CALLS_PER_CLUSTER * clusters.len() {
-                    let (cluster, _) = in_time(greet(*to)).await?;
-                    ensure!(clusters.contains(&cluster), "cluster {cluster:?} answers");
-                    missing.remove(&cluster);
-                    if missing.is_empty() {
-                        return Ok(());
-                    }
-                }
-                bail!(
-                    "no answer from cluster {}",
-                    Vec::from_iter(missing).join(", ")
-                )
-            }
+            Self::Answer { to, clusters } => check_answering_clusters(*to, clusters).await,
             Self::Denied { to, open } => {
+                // Connect to the open port first, so that an unreachable pod does not pass as a
+                // denial.
                 in_time(greet(*open))
                     .await
                     .context("cannot tell, because the open port fails, too")?;
@@ -168,22 +162,46 @@ impl Probe {
                     )
                 })?,
             Self::Datagram { to } => in_time(echo_datagram(*to)).await,
-            Self::Resolve { name, addresses } => {
-                let resolved_ips =
-                    in_time(async { Ok(lookup_host((name.as_str(), 0)).await?) }).await?;
-                let resolved_ips: Vec<IpAddr> = resolved_ips.map(|address| address.ip()).collect();
-                let is_expected = !resolved_ips.is_empty()
-                    && resolved_ips
-                        .iter()
-                        .all(|address| addresses.contains(address));
-                ensure!(
-                    is_expected,
-                    "it has the addresses {resolved_ips:?} instead of {addresses:?}"
-                );
-                Ok(())
-            }
+            Self::Resolve { name, addresses } => check_dns(name, addresses).await,
         }
     }
+}
+
+/// Connects to `to` repeatedly until a server in each of `clusters` has replied. Fails if a server
+/// in any other cluster replies.
+async fn check_answering_clusters(
+    to: SocketAddr,
+    clusters: &BTreeSet<String>,
+) -> anyhow::Result<()> {
+    let mut missing_clusters = clusters.clone();
+    for _ in 0..CALLS_PER_CLUSTER * clusters.len() {
+        let (cluster, _) = in_time(greet(to)).await?;
+        ensure!(clusters.contains(&cluster), "cluster {cluster:?} answers");
+        missing_clusters.remove(&cluster);
+        if missing_clusters.is_empty() {
+            return Ok(());
+        }
+    }
+    bail!(
+        "no answer from cluster {}",
+        Vec::from_iter(missing_clusters).join(", ")
+    )
+}
+
+/// Checks that the DNS `name` resolves to a non-empty subset of `addresses`.
+async fn check_dns(name: &str, addresses: &[IpAddr]) -> anyhow::Result<()> {
+    let resolved_ips = in_time(async { Ok(lookup_host((name, 0)).await?) }).await?;
+    let resolved_ips: Vec<IpAddr> = resolved_ips.map(|address| address.ip()).collect();
+
+    let is_expected = !resolved_ips.is_empty()
+        && resolved_ips
+            .iter()
+            .all(|address| addresses.contains(address));
+    ensure!(
+        is_expected,
+        "the name resolves to {resolved_ips:?} instead of {addresses:?}"
+    );
+    Ok(())
 }
 
 async fn in_time<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
@@ -254,7 +272,8 @@ async fn echo_datagram(to: SocketAddr) -> anyhow::Result<()> {
 
 /// Runs the echo server until the process receives a termination signal.
 pub(super) async fn serve(cluster: String) -> anyhow::Result<ExitCode> {
-    // The first address serves IPv6 and IPv4. The second is for nodes without IPv6.
+    // Bind to the IPv6 wildcard address, which also serves IPv4. Fall back to the IPv4 wildcard
+    // address on nodes without IPv6.
     let wildcard_addresses = |port| {
         [
             IpAddr::from(Ipv6Addr::UNSPECIFIED),
@@ -277,7 +296,7 @@ pub(super) async fn serve(cluster: String) -> anyhow::Result<ExitCode> {
             Some(_) = clients.join_next() => continue,
             received = datagrams.recv_from(&mut buffer) => {
                 if let Ok((len, from)) = received {
-                    // If sending fails, the client reports the missing reply.
+                    // Ignore a send error, because the client reports the missing reply.
                     let _ = datagrams.send_to(&buffer[..len], from).await;
                 }
                 continue;

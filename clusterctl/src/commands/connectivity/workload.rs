@@ -26,7 +26,7 @@ use crate::client::short_lived_pods::{
 };
 
 const NAME_LABEL: &str = "app.kubernetes.io/name";
-/// The value of [`NAME_LABEL`] for the namespaces of all tests.
+/// The `app.kubernetes.io/name` label value that identifies the namespaces of connectivity tests.
 const NAME: &str = "landbridge-connectivity-test";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for running all probes of one pod.
@@ -70,7 +70,8 @@ impl Workload {
         })
     }
 
-    /// Creates all objects, with pods on up to `count` nodes, and waits until they are ready.
+    /// Creates the test's namespace, policy and services, starts test pods on up to `count` nodes,
+    /// and waits until the pods are ready.
     pub(super) async fn start(
         &self,
         count: usize,
@@ -88,6 +89,8 @@ impl Workload {
         started.with_context(|| format!("cannot start the test in cluster {}", self.cluster))
     }
 
+    /// Creates the test's Kubernetes objects, waits for the pods, and returns the addresses to
+    /// probe. The API calls have no timeout of their own, so the caller has to set one.
     async fn try_start(
         &self,
         count: usize,
@@ -115,6 +118,7 @@ impl Workload {
             self.create::<Pod>(self.pod(&format!("echo-{number}"), "echo", node))
                 .await?;
         }
+        // The network policy does not allow the "stranger" role, so this pod can test denials.
         self.create::<Pod>(self.pod("stranger", "stranger", &nodes[0]))
             .await?;
 
@@ -168,19 +172,6 @@ impl Workload {
             .map_err(api_error)?
             .items;
 
-        let agent_image = |node: &str| {
-            let mut specs = agents
-                .iter()
-                .filter(|agent| is_pod_ready(agent))
-                .filter_map(|agent| agent.spec.as_ref());
-            specs
-                .find(|spec| spec.node_name.as_deref() == Some(node))?
-                .containers
-                .first()?
-                .image
-                .clone()
-        };
-
         let mut nodes = nodes.map_err(api_error)?.items;
         nodes.retain(|node| {
             node.spec
@@ -197,7 +188,7 @@ impl Workload {
 
         let usable_nodes = nodes.iter().filter_map(|node| {
             let name = node.name_any();
-            let image = agent_image(&name)?;
+            let image = agent_image(&agents, &name)?;
             Some(TestNode { name, image })
         });
         let usable_nodes: Vec<_> = usable_nodes.take(count).collect();
@@ -278,13 +269,13 @@ impl Workload {
                 .ok()
                 .filter(|errors| errors.len() == probes.len());
             errors.context(
-                "it has ended without results: use the clusterctl of the cluster's release",
+"the probe command returned no results: use the clusterctl of the cluster's release",
             )
         };
 
         let errors = timeout(PROBE_TIMEOUT, run)
             .await
-            .context("no results in time")
+            .context("timed out waiting for the probe results")
             .flatten();
         errors.with_context(|| {
             format!(
@@ -315,7 +306,7 @@ impl Workload {
 
         let deleted = timeout(DELETE_TIMEOUT, delete)
             .await
-            .context("its pods do not end")
+            .context("timed out waiting for the test pods to terminate")
             .flatten();
         deleted.with_context(|| {
             format!(
@@ -325,7 +316,7 @@ impl Workload {
         })
     }
 
-    /// Deletes the namespaces of all tests. Returns their number.
+    /// Deletes the namespaces of all connectivity tests, and returns how many were deleted.
     pub(super) async fn delete_all(&self) -> anyhow::Result<usize> {
         let namespaces = Api::<Namespace>::all(self.client.clone());
         let test_namespaces = namespaces
@@ -361,6 +352,16 @@ impl Workload {
             .await
             .map_err(api_error)
     }
+}
+
+/// Returns the container image of the agent on `node`, or `None` if the node has no ready agent.
+fn agent_image(agents: &[Pod], node: &str) -> Option<String> {
+    let spec = agents
+        .iter()
+        .filter(|agent| is_pod_ready(agent))
+        .filter_map(|agent| agent.spec.as_ref())
+        .find(|spec| spec.node_name.as_deref() == Some(node))?;
+    spec.containers.first()?.image.clone()
 }
 
 fn service(name: &str, is_global: bool) -> Value {
@@ -404,7 +405,7 @@ fn unready_reason(status: PodStatus) -> String {
         .unwrap_or_else(|| "its readiness probe fails".to_owned())
 }
 
-/// Describes a pod if it is ready.
+/// Extracts the name, node and addresses of a test pod. Returns `None` if the pod is not ready.
 fn test_pod(pod: &Pod) -> Option<TestPod> {
     if !is_pod_ready(pod) {
         return None;

@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 
 /// The Secret that lists the stores that Cilium's agents read.
 pub(super) const AGENTS: &str = "cilium-clustermesh";
-/// The Secret with the stores that kvstoremesh copies. Agents then read the copies.
+/// The Secret that lists the remote stores that Cilium's kvstoremesh mirrors into the local store.
+/// With kvstoremesh, Cilium's agents read the mirrored data instead of the remote stores.
 pub(super) const KVSTOREMESH: &str = "cilium-kvstoremesh";
 /// The `ConfigMap` with the users of Cilium's store.
 pub(super) const USERS: &str = "clustermesh-remote-users";
@@ -22,11 +23,12 @@ const FOLDER: &str = "/var/lib/cilium/clustermesh";
 const HTTPS_PORT: u16 = 443;
 const CREDENTIALS: [&str; 3] = ["etcd-client-ca.crt", "etcd-client.crt", "etcd-client.key"];
 
-/// How Cilium reads the store of a peer.
+/// The address and TLS credentials with which Cilium connects to the store of a peer cluster.
 pub(super) struct Access<'a> {
     peer: &'a str,
     host: String,
-    /// The IPs of `host`. Empty if `host` is resolved through DNS.
+    /// The IP addresses of the peer's store. Empty if the store's host name is resolved through
+    /// DNS.
     addresses: Vec<IpAddr>,
     port: u16,
     /// The CA certificate, the client certificate and the key, in the order of [`CREDENTIALS`].
@@ -34,8 +36,8 @@ pub(super) struct Access<'a> {
 }
 
 impl<'a> Access<'a> {
-    /// Derives the settings from the peer's store URLs. Cilium supports only one port per peer, so
-    /// URLs whose port differs from the first URL's port are ignored.
+    /// Derives Cilium's connection settings from the peer's store URLs. Cilium supports only one
+    /// port per peer, so URLs whose port differs from the first URL's port are ignored.
     pub(super) fn new(
         peer: &'a DescribeClusterResponse,
         certificate: &'a str,
@@ -63,6 +65,9 @@ impl<'a> Access<'a> {
             .filter(|(_, endpoint_port)| *endpoint_port == port)
             .filter_map(|(host, _)| host.parse().ok())
             .collect();
+
+        // Cilium is given a single host name. A store that is addressed by IP gets a synthetic
+        // name, which a host alias maps to all of the store's IPs.
         let host = if addresses.is_empty() {
             first_host
         } else {
