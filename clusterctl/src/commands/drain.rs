@@ -9,7 +9,7 @@ use std::fmt;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{anyhow, bail, ensure};
+use anyhow::{bail, ensure};
 use clap::Args;
 use futures_util::future::try_join_all;
 use landbridge_api::admin::{DrainRequest, DrainResponse, DrainStatus};
@@ -23,6 +23,9 @@ use crate::client::mesh::{Member, Mesh};
 use crate::terminal::cells::names;
 use crate::terminal::completion::{clusters, services};
 use crate::{PARTIAL, REFUSED, runtime};
+
+/// The exit code for a drain that did not start, was undone, or whose state is unknown.
+const FAILED: u8 = 1;
 
 /// Take a cluster, a node or a service out of service
 ///
@@ -148,9 +151,13 @@ struct Target {
 }
 
 impl Drain {
+    /// Drains the cluster, node or service, and prints the result in the requested output format.
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let part = self.target.part()?;
         runtime()?.block_on(async {
+            // The request normally goes to the cluster that is being drained. With `--from`, it
+            // goes to the client clusters instead, and `peer` names the cluster that they must
+            // avoid.
             let (members, peer) = if self.target.from.is_empty() {
                 (vec![self.target.owner(&part).await?], String::new())
             } else {
@@ -223,11 +230,10 @@ impl Drain {
             .all(|response| response.unchecked.is_empty());
         let mut exit_code = if is_fully_checked { 0 } else { PARTIAL };
         if self.dry_run {
-            if is_fully_checked
-                && responses
-                    .iter()
-                    .all(|response| response.last_backends.is_empty())
-            {
+            let has_other_backends = responses
+                .iter()
+                .all(|response| response.last_backends.is_empty());
+            if is_fully_checked && has_other_backends {
                 self.say(format_args!(
                     "{} {part} can be drained: services have other backends",
                     Mark::Good
@@ -239,45 +245,30 @@ impl Drain {
         // Start the drain everywhere before waiting for any cluster.
         let member_count = members.len();
         let mut started_drains = Vec::new();
-        for (member, stored_response) in members.into_iter().zip(responses) {
-            let from = if request.peer.is_empty() {
-                String::new()
-            } else {
-                format!(" from cluster {}", escaped(&member.name))
-            };
-            let response = if first_request.dry_run {
-                call(&member, request.clone()).await
-            } else {
-                Ok(stored_response.clone())
-            };
-            match response {
-                Ok(response) if self.force || response.last_backends.is_empty() => {
-                    *stored_response = response;
-                    let cluster = if request.peer.is_empty() {
-                        member.name.clone()
-                    } else {
-                        request.peer.clone()
-                    };
-                    let watched = Watched {
-                        part,
-                        cluster,
-                        from,
-                        response: &*stored_response,
-                        output: &self.output,
-                    };
-                    started_drains.push((member, watched));
-                }
-                failed => {
-                    let error = failed
-                        .err()
-                        .unwrap_or_else(|| anyhow!("a service has just lost its other backends"));
-                    eprintln!("{} {part} is not drained{from}: {error:#}", Mark::Bad);
+        for (member, response) in members.into_iter().zip(responses) {
+            if first_request.dry_run {
+                match self.start_after_dry_run(&member, request).await {
+                    Ok(new_response) => *response = new_response,
+                    Err(error) => {
+                        let from = client_suffix(&member, request);
+                        eprintln!("{} {part} is not drained{from}: {error:#}", Mark::Bad);
+                        continue;
+                    }
                 }
             }
+
+            let watched = Watched {
+                part,
+                cluster: drained_cluster(&member, request),
+                from: client_suffix(&member, request),
+                response: &*response,
+                output: &self.output,
+            };
+            started_drains.push((member, watched));
         }
 
         if started_drains.is_empty() {
-            return Ok(1);
+            return Ok(FAILED);
         }
         if started_drains.len() < member_count {
             exit_code = PARTIAL;
@@ -298,8 +289,42 @@ impl Drain {
         Ok(exit_code)
     }
 
+    /// Starts the drain in a cluster that has accepted a dry run. Without `--force`, fails if the
+    /// drain target has become a service's last source of healthy backends since the dry run.
+    async fn start_after_dry_run(
+        &self,
+        member: &Member,
+        request: &DrainRequest,
+    ) -> anyhow::Result<DrainResponse> {
+        let response = call(member, request.clone()).await?;
+        ensure!(
+            self.force || response.last_backends.is_empty(),
+            "a service has just lost its other backends"
+        );
+        Ok(response)
+    }
+
     fn say(&self, line: fmt::Arguments<'_>) -> anyhow::Result<()> {
         say(&self.output, line)
+    }
+}
+
+/// Returns the name of the cluster that is drained when `member` receives `request`.
+fn drained_cluster(member: &Member, request: &DrainRequest) -> String {
+    if request.peer.is_empty() {
+        member.name.clone()
+    } else {
+        request.peer.clone()
+    }
+}
+
+/// Returns a message suffix such as " from cluster a" if the drain applies only to the clients in
+/// `member`, and an empty string if it applies to all clients.
+fn client_suffix(member: &Member, request: &DrainRequest) -> String {
+    if request.peer.is_empty() {
+        String::new()
+    } else {
+        format!(" from cluster {}", escaped(&member.name))
     }
 }
 
@@ -328,6 +353,7 @@ fn may_begin(part: &Part, responses: &[DrainResponse], force: bool) -> bool {
         .flat_map(|response| &response.needed_by)
         .map(|user| user.cluster.clone());
     let clients = match names(&clusters.collect()).as_str() {
+        // `names` formats an empty list of clusters as a dash.
         "-" => String::new(),
         clusters => format!(" for clients in {clusters}"),
     };
@@ -389,7 +415,8 @@ impl Undrain {
         runtime()?.block_on(self.undrain(&part, &request))
     }
 
-    /// Ends the drain in the cluster that owns `part`, and in the peers that drained it themselves.
+    /// Ends the drain of `part` in the cluster that owns it, and in the client clusters that were
+    /// told to avoid it with `drain --from`.
     async fn undrain(&self, part: &Part, request: &DrainRequest) -> anyhow::Result<ExitCode> {
         let Target {
             contexts,
@@ -407,6 +434,8 @@ impl Undrain {
 
         let mut responses = Vec::new();
         for member in &mesh.members {
+            // An empty `peer` tells a cluster to undrain itself, while a client cluster needs the
+            // name of the drained cluster. Undraining a node involves only the node's own cluster.
             let peer = if member.name == owner {
                 String::new()
             } else if part.node.is_none() && member.peers.contains(&owner) {
@@ -443,7 +472,8 @@ impl Undrain {
         })
     }
 
-    /// Prints the clusters' responses. Returns false if the target remains drained.
+    /// Prints the result of an undrain, and the drains that remain in effect. `responses` pairs
+    /// each cluster's name with its response. Returns false if `part` is still drained.
     fn print(
         &self,
         part: &Part,
@@ -467,27 +497,37 @@ impl Undrain {
             }
         }
 
-        let has_changed = responses.iter().any(|(_, response)| response.changed);
-        let time_left = responses
-            .iter()
-            .filter_map(|(_, response)| time_until(response.complete_millis))
-            .max();
-        let state = match time_left.map(humantime::format_duration) {
-            _ if !is_in_service => {
-                "stays out of service, because it is drained for all clusters".to_owned()
-            }
-            _ if !has_changed => "was in service".to_owned(),
-            _ if self.dry_run => "would return to service; nothing has changed".to_owned(),
-            None => "is in service again".to_owned(),
-            Some(time_left) => format!("returns to service within {time_left}"),
+        let state = if is_in_service {
+            self.describe_return_to_service(responses)
+        } else {
+            "stays out of service, because it is drained for all clusters".to_owned()
         };
-
         print_line(format_args!(
             "{} {part} {state}",
             if is_in_service { Mark::Good } else { Mark::Bad }
         ))?;
         lines.iter().try_for_each(print_line)?;
         Ok(is_in_service)
+    }
+
+    /// Describes when the undrained target receives traffic again, such as "is in service again".
+    fn describe_return_to_service(&self, responses: &[(&str, DrainResponse)]) -> String {
+        let has_changed = responses.iter().any(|(_, response)| response.changed);
+        if !has_changed {
+            return "was in service".to_owned();
+        }
+        if self.dry_run {
+            return "would return to service; nothing has changed".to_owned();
+        }
+
+        let time_left = responses
+            .iter()
+            .filter_map(|(_, response)| time_until(response.complete_millis))
+            .max();
+        match time_left.map(humantime::format_duration) {
+            None => "is in service again".to_owned(),
+            Some(time_left) => format!("returns to service within {time_left}"),
+        }
     }
 }
 
@@ -496,7 +536,7 @@ impl Target {
     /// names a cluster.
     fn part(&self) -> anyhow::Result<Part> {
         let target = &self.name;
-        // In the admin API, an empty name means the whole cluster.
+        // Reject an empty service name, which the admin API would take to mean the whole cluster.
         ensure!(
             self.service.as_deref() != Some(""),
             "--service is empty; use NAMESPACE/NAME"
@@ -554,7 +594,7 @@ impl Target {
         Ok((mesh, part.cluster.clone()))
     }
 
-    /// The command that undoes a drain.
+    /// Returns the `clusterctl undrain` command line that reverts a drain of this target.
     fn undo(&self) -> String {
         let service = self
             .service

@@ -35,20 +35,20 @@ pub(crate) struct Events {
 }
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The check code for an unreachable cluster.
+/// The diagnostic code that is reported for an unreachable cluster.
 const UNREACHABLE: &str = "M0501";
 /// The maximum number of similar events printed at once. When a node goes down, every other node
 /// reports an event.
 const MAX_OF_A_KIND: usize = 3;
 
-/// The messages of all active problems and failovers. A key stays the same when numbers in a
-/// problem's message change.
+/// The messages of all active health problems and failovers. The map key ignores numbers in a
+/// problem's message, so that a changing age or count does not look like a new problem.
 type State = BTreeMap<Key, String>;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
     cluster: String,
-    /// Code of the check that has failed. Empty for a failover.
+    /// The diagnostic code of the health problem, such as `M0501`. Empty for a failover.
     code: String,
     subject: String,
 }
@@ -57,7 +57,8 @@ struct Key {
 #[serde(rename_all = "camelCase")]
 struct Event {
     cluster: String,
-    /// The code of the failed check. Empty for a failover.
+    /// The diagnostic code of the health problem, such as `M0501`. Empty if the event is a
+    /// failover.
     code: String,
     change: Change,
     message: String,
@@ -126,29 +127,18 @@ impl Events {
             (&event.cluster, &event.code, event.change) == (&next.cluster, &next.code, next.change)
         };
         for events in events.chunk_by(same_kind) {
-            for Event {
-                cluster,
-                change,
-                message,
-                ..
-            } in events.iter().take(MAX_OF_A_KIND)
-            {
-                let mark = if *change == Change::Ends {
-                    Mark::Good
-                } else {
-                    Mark::Bad
-                };
-                let over = if *change == Change::Ends {
-                    "over: "
-                } else {
-                    ""
+            for event in events.iter().take(MAX_OF_A_KIND) {
+                let (mark, prefix) = match event.change {
+                    Change::Begins => (Mark::Bad, ""),
+                    Change::Ends => (Mark::Good, "over: "),
                 };
                 print_line(format_args!(
-                    "{time} {mark} {}: {over}{}",
-                    escaped(cluster),
-                    escaped(message)
+                    "{time} {mark} {}: {prefix}{}",
+                    escaped(&event.cluster),
+                    escaped(&event.message)
                 ))?;
             }
+
             if let Some(omitted_count @ 1..) = events.len().checked_sub(MAX_OF_A_KIND) {
                 print_line(format_args!("{time}   and {omitted_count} more like this"))?;
             }
@@ -201,8 +191,9 @@ fn state(answers: &Answers, previous_state: &State) -> State {
     }
 
     if !answers.unreachable.is_empty() {
-        // Unreachable clusters are known only by their configured names, which may differ from the
-        // mesh names in `previous_state`. So keep the entries of every cluster that did not answer.
+        // Keep the previous problems of every cluster that did not answer, so that they are not
+        // reported as resolved. The names in `unreachable` cannot be used for this: they come from
+        // the configuration, and may differ from the clusters' own names.
         let has_answered =
             |name: &str| answers.clusters.iter().any(|status| status.cluster == name);
         let carried_over = previous_state

@@ -54,6 +54,7 @@ impl Drop for SocketGuard<'_> {
 }
 
 impl Forward {
+    /// Creates the Unix socket and forwards its connections to the cluster until interrupted.
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let context = self.contexts.find(&self.cluster)?;
         let socket = path::absolute(&self.socket).context("PATH")?;
@@ -134,7 +135,7 @@ async fn forward(listener: &mut UnixListener, target: &Target, access: &Access) 
 
 async fn serve(mut client: UnixStream, target: Target, access: Access) {
     match connect(&target, &access).await {
-        // Either side may end the connection at any time.
+        // Ignore I/O errors, because the client or the server may close the connection at any time.
         Ok(mut server) => drop(copy_bidirectional(&mut client, &mut server).await),
         Err(error) => eprintln!(
             "cannot connect to the cluster: {}",
@@ -147,6 +148,6 @@ async fn connect(target: &Target, access: &Access) -> anyhow::Result<Box<dyn Con
     if let Ok(connection) = target.connect().await {
         return Ok(connection);
     }
-    // Another pod may run the apiserver by now.
+    // Look up the apiserver again and retry, because it may have moved to another pod.
     Ok(Target::find(access).await?.connect().await?)
 }

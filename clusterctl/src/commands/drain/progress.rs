@@ -9,7 +9,7 @@ use landbridge_api::admin::{DrainEffect, DrainResponse, DrainStatus};
 use landbridge_output::{Format, Mark, Progress, eprintln, escaped};
 use tokio::time::sleep;
 
-use super::{Part, say, time_until};
+use super::{FAILED, Part, say, time_until};
 use crate::client::admin::{CALL_TIMEOUT, in_time};
 use crate::client::mesh::Member;
 use crate::terminal::cells::list;
@@ -56,6 +56,14 @@ pub(super) struct WaitOutcome {
     pub(super) last_status: Option<DrainStatus>,
 }
 
+impl WaitOutcome {
+    /// The outcome for a drain that was undone or whose status cannot be read.
+    const LOST: Self = Self {
+        exit_code: FAILED,
+        last_status: None,
+    };
+}
+
 /// The state of a drain according to one status query.
 enum DrainState {
     Drain(Box<DrainStatus>),
@@ -64,7 +72,9 @@ enum DrainState {
 }
 
 impl Wait {
-    /// Waits for the drain as the flags request, and prints its progress and result.
+    /// Waits until all nodes confirm that they send no new connections to the drain target, and
+    /// prints the result. With `--wait-idle`, also waits for the open connections to close. Without
+    /// a wait flag, a missing confirmation is not an error.
     pub(super) async fn follow(
         &self,
         watched: &Watched<'_>,
@@ -78,8 +88,9 @@ impl Wait {
             ..
         } = watched;
         let is_waiting = self.confirmed || self.idle;
-        let unchanged_note = if response.changed { "" } else { ", as before" };
+        let unchanged_note = watched.unchanged_note();
 
+        // A gradual drain (`--over`) ramps the traffic down first, so say how long that will take.
         let ramp_time = time_until(response.complete_millis);
         if let Some(time_left) = ramp_time.map(humantime::format_duration) {
             say(
@@ -91,22 +102,12 @@ impl Wait {
             )?;
         }
 
-        let timeout = match (is_waiting, ramp_time) {
-            (false, Some(_)) => Duration::ZERO,
-            (false, None) => SHORT_WAIT,
-            (true, _) => {
-                ramp_time.unwrap_or_default()
-                    + self.timeout.map_or(CONFIRMATION_TIMEOUT, Into::into)
-            }
-        };
+        let timeout = self.confirmation_timeout(ramp_time);
         let state = watched
             .poll_until_confirmed(&mut member, timeout, is_waiting)
             .await;
         let Some(drain) = watched.drain_or_report(state) else {
-            return Ok(WaitOutcome {
-                exit_code: 1,
-                last_status: None,
-            });
+            return Ok(WaitOutcome::LOST);
         };
 
         let effect = drain.effect.clone().unwrap_or_default();
@@ -116,7 +117,10 @@ impl Wait {
                 Mark::Warning
             );
         }
+
         if !effect.confirmed {
+            // Do not warn about a drain that is still ramping down, because it cannot be confirmed
+            // yet.
             if is_waiting || ramp_time.is_none() {
                 let mark = if is_waiting { Mark::Bad } else { Mark::Warning };
                 eprintln!("{mark} {part} is drained{from}, but {}", doubts(&drain));
@@ -127,22 +131,7 @@ impl Wait {
             });
         }
 
-        say(
-            output,
-            format_args!(
-                "{} {part} gets no new connections{from}{unchanged_note}: all nodes have confirmed",
-                Mark::Good
-            ),
-        )?;
-        for cluster in effect.cilium_clusters.iter().map(|name| escaped(name)) {
-            say(
-                output,
-                format_args!(
-                    "  except those of cluster {cluster}: Cilium no longer gets these backends, but cannot confirm that"
-                ),
-            )?;
-        }
-
+        watched.print_confirmation(&effect)?;
         if self.idle {
             return self.wait_until_idle(watched, member, &effect).await;
         }
@@ -158,6 +147,31 @@ impl Wait {
         })
     }
 
+    /// Returns how long to wait for the nodes to confirm a drain. `ramp_time` is the time that a
+    /// gradual drain still needs to ramp down.
+    fn confirmation_timeout(&self, ramp_time: Option<Duration>) -> Duration {
+        if self.confirmed || self.idle {
+            ramp_time.unwrap_or_default() + self.timeout.map_or(CONFIRMATION_TIMEOUT, Into::into)
+        } else if ramp_time.is_some() {
+            Duration::ZERO
+        } else {
+            SHORT_WAIT
+        }
+    }
+
+    /// Returns how long to wait for the open connections to a drain target to close. If
+    /// `--close-after` has scheduled connection resets, the timeout starts after the last reset.
+    fn idle_timeout(&self, effect: &DrainEffect) -> Duration {
+        let has_scheduled_resets = effect.closed_millis != 0;
+        let default_timeout = if has_scheduled_resets {
+            CONFIRMATION_TIMEOUT
+        } else {
+            IDLE_TIMEOUT
+        };
+        time_until(effect.closed_millis).unwrap_or_default()
+            + self.timeout.map_or(default_timeout, Into::into)
+    }
+
     /// Waits until no connections to the drain target are open, and prints their counts meanwhile.
     async fn wait_until_idle(
         &self,
@@ -168,13 +182,7 @@ impl Wait {
         let Watched {
             part, from, output, ..
         } = watched;
-        let default_timeout = if initial_effect.closed_millis == 0 {
-            IDLE_TIMEOUT
-        } else {
-            CONFIRMATION_TIMEOUT
-        };
-        let timeout = time_until(initial_effect.closed_millis).unwrap_or_default()
-            + self.timeout.map_or(default_timeout, Into::into);
+        let timeout = self.idle_timeout(initial_effect);
         let is_idle = |effect: &DrainEffect| {
             effect.confirmed && effect.open.is_empty() && effect.uncounted_nodes.is_empty()
         };
@@ -182,6 +190,7 @@ impl Wait {
         let mut last_printed = String::new();
         let state = watched.poll_until(&mut member, timeout, |drain| {
             let Some(effect) = &drain.effect else {
+                // Stop polling, because this apiserver version does not report open connections.
                 return true;
             };
             let open = open_connections(effect);
@@ -192,10 +201,7 @@ impl Wait {
             is_idle(effect)
         });
         let Some(drain) = watched.drain_or_report(state.await) else {
-            return Ok(WaitOutcome {
-                exit_code: 1,
-                last_status: None,
-            });
+            return Ok(WaitOutcome::LOST);
         };
 
         let effect = drain.effect.clone().unwrap_or_default();
@@ -228,6 +234,40 @@ impl Wait {
 }
 
 impl Watched<'_> {
+    /// Returns the message suffix ", as before" if the same drain was already in effect.
+    const fn unchanged_note(&self) -> &'static str {
+        if self.response.changed {
+            ""
+        } else {
+            ", as before"
+        }
+    }
+
+    /// Prints that all nodes have confirmed the drain, and lists the Cilium clusters, which cannot.
+    fn print_confirmation(&self, effect: &DrainEffect) -> anyhow::Result<()> {
+        let Self {
+            part, from, output, ..
+        } = self;
+        let unchanged_note = self.unchanged_note();
+        say(
+            output,
+            format_args!(
+                "{} {part} gets no new connections{from}{unchanged_note}: all nodes have confirmed",
+                Mark::Good
+            ),
+        )?;
+
+        for cluster in effect.cilium_clusters.iter().map(|name| escaped(name)) {
+            say(
+                output,
+                format_args!(
+                    "  except those of cluster {cluster}: Cilium no longer gets these backends, but cannot confirm that"
+                ),
+            )?;
+        }
+        Ok(())
+    }
+
     /// Shows a progress bar until all nodes have responded to the drain or `timeout` expires. With
     /// `print_steps`, also prints a line for each 10 % step.
     async fn poll_until_confirmed(
@@ -253,7 +293,8 @@ impl Watched<'_> {
                 );
             }
 
-            // Also stop if all nodes have responded, but some use the target as a last resort.
+            // Stop polling once the drain is confirmed. Also stop if all nodes have responded, but
+            // some clients still use the drain target because they have no other backends.
             drain.effect.as_ref().is_none_or(|effect| {
                 effect.confirmed
                     || (effect.waiting_for.is_empty() && !effect.last_resort.is_empty())

@@ -1,4 +1,5 @@
-//! `clusterctl drill compare`: shows whether a change has made failovers better.
+//! `clusterctl drill compare`: compares the error rates, failover times and latencies of two
+//! drills.
 
 use clap::Args;
 use landbridge_output::{Format, escaped, print_line, table};
@@ -43,6 +44,7 @@ enum Unit {
 }
 
 impl Compare {
+    /// Prints the metrics of two drills side by side, with a warning if their setups differ.
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let before = self.folder.find(&self.before)?;
         let after = self.folder.find(&self.after)?;
@@ -57,10 +59,10 @@ impl Compare {
             return print_line(document);
         }
 
-        if before.fault != after.fault
-            || before.service != after.service
-            || before.rate != after.rate
-        {
+        let has_same_setup = before.fault == after.fault
+            && before.service == after.service
+            && before.rate == after.rate;
+        if !has_same_setup {
             print_line("These drills differ in more than their results:")?;
             for report in [&before, &after] {
                 print_line(format_args!(
@@ -80,6 +82,7 @@ impl Compare {
     }
 }
 
+/// Extracts the error rate, the failover times and the p99 latencies from two drill reports.
 fn differences(before: &Report, after: &Report) -> Vec<Difference> {
     #[expect(
         clippy::cast_precision_loss,
@@ -92,6 +95,7 @@ fn differences(before: &Report, after: &Report) -> Vec<Difference> {
         after: metric(after),
         unit,
     };
+    // Treat a latency of zero as missing, because it means that nothing was measured in that phase.
     let p99 = |phase| {
         move |report: &Report| {
             Some(number(latency_of(report, phase).p99_micros)).filter(|micros| *micros > 0.0)

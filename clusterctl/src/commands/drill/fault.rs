@@ -1,4 +1,5 @@
-//! The fault of a drill: its flags, and what each cluster injects for it. This module does no I/O.
+//! Parses the flags that select the fault of a failure drill, and translates that fault into a
+//! request for each cluster. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,8 +16,8 @@ use crate::terminal::completion::clusters;
 
 /// The loss rate at which all packets are lost, in thousandths.
 const TOTAL_LOSS: u32 = 1000;
-/// Added to parse errors, because a context name such as `arn:aws:eks:eu-west-1:1234:cluster/paris`
-/// contains the separators of the fault flags.
+/// A hint that is appended to parse errors, because a kubeconfig context name such as
+/// `arn:aws:eks:eu-west-1:1234:cluster/paris` contains the separators of the fault flags.
 const CONTEXT_NAME_HINT: &str = "; for a context with ':' or '/', use the name of its cluster";
 /// The longest delay that the faults API accepts.
 const MAX_DELAY: Duration = Duration::from_secs(10);
@@ -58,7 +59,7 @@ pub(crate) struct FaultArgs {
     store_leader: Option<String>,
 }
 
-/// A cluster or one of its nodes.
+/// The target of an injected fault: a whole cluster or one of its nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) cluster: String,
@@ -91,7 +92,7 @@ impl fmt::Display for Place {
     }
 }
 
-/// The path from one cluster to another.
+/// The network path from one cluster to another, written `FROM:TO` on the command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Link {
     pub(crate) from: String,
@@ -123,7 +124,7 @@ pub(crate) enum Where {
     Link(Link),
 }
 
-/// The value of a flag like `--delay b=100ms`.
+/// A fault's location and magnitude, parsed from a flag value such as `b=100ms` in `--delay`.
 #[derive(Clone, Debug)]
 struct Placed<T> {
     place: Where,
@@ -193,7 +194,7 @@ impl FromStr for Delay {
 /// How an injected network fault affects packets: it drops or delays them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disturbance {
-    /// Drops this share of the packets, in thousandths.
+    /// Drops packets at the given loss rate, in thousandths.
     Loss(u32),
     Delay(Duration),
 }
@@ -222,6 +223,34 @@ pub(crate) enum DrillFault {
 impl FaultArgs {
     /// Returns the fault that the flags select. `one_way` limits a link fault to one direction.
     pub(crate) fn fault(&self, one_way: bool) -> anyhow::Result<DrillFault> {
+        let fault = self.selected_fault(one_way)?;
+
+        if matches!(
+            fault,
+            DrillFault::Packets {
+                disturbance: Disturbance::Loss(0),
+                ..
+            }
+        ) {
+            bail!("--loss needs at least 0.1%");
+        }
+
+        let is_link_fault = matches!(
+            fault,
+            DrillFault::Packets {
+                place: Where::Link(_),
+                ..
+            }
+        );
+        if one_way && !is_link_fault {
+            bail!("--one-way needs the path between two clusters, such as --cut a:b");
+        }
+        Ok(fault)
+    }
+
+    /// Converts the fault flag that the user has set into a fault. The flags are mutually
+    /// exclusive.
+    fn selected_fault(&self, one_way: bool) -> anyhow::Result<DrillFault> {
         let packets = |place, disturbance| DrillFault::Packets {
             place,
             one_way,
@@ -273,28 +302,11 @@ impl FaultArgs {
         } else {
             bail!("name a fault, such as --kill b");
         };
-
-        match &fault {
-            DrillFault::Packets {
-                disturbance: Disturbance::Loss(0),
-                ..
-            } => {
-                bail!("--loss needs at least 0.1%")
-            }
-            DrillFault::Packets {
-                place: Where::Link(_),
-                ..
-            } => {}
-            _ if one_way => {
-                bail!("--one-way needs the path between two clusters, such as --cut a:b")
-            }
-            _ => {}
-        }
         Ok(fault)
     }
 }
 
-/// A cluster of the mesh.
+/// The name of a cluster in the mesh, and the names of the clusters that it is connected to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KnownCluster {
     pub(crate) name: String,
@@ -361,7 +373,8 @@ impl DrillFault {
         }
     }
 
-    /// Whether the fault is between the cluster `client` and all others.
+    /// Returns whether the fault affects the traffic between the cluster `client` and all its
+    /// peers.
     pub(crate) fn isolates(&self, client: &str) -> bool {
         matches!(self, Self::Packets { place: Where::Place(Place { cluster, node: None }), .. } if cluster == client)
     }
@@ -396,7 +409,7 @@ impl DrillFault {
         }
     }
 
-    /// Returns the fault to inject, by the name of each cluster that has to inject it.
+    /// Returns the fault definition to send to each participating cluster, keyed by cluster name.
     ///
     /// # Errors
     /// If the clusters are not connected.
@@ -406,89 +419,7 @@ impl DrillFault {
         service: &str,
         clusters: &[KnownCluster],
     ) -> anyhow::Result<BTreeMap<String, Fault>> {
-        let fault = |target, effect| Fault {
-            id: id.to_owned(),
-            target: Some(target),
-            effect: Some(effect),
-        };
-        let remote = |cluster: &str, node: Option<&String>, service: &str| {
-            let node = node.cloned().unwrap_or_default();
-            Target::Remote(Remote {
-                cluster: cluster.to_owned(),
-                node,
-                service: service.to_owned(),
-            })
-        };
-        let peers_of = |cluster: &str| {
-            let peers = clusters
-                .iter()
-                .filter(|known| known.peers.iter().any(|peer| peer == cluster));
-            peers.map(|known| known.name.clone()).collect::<Vec<_>>()
-        };
-
-        let (injecting_clusters, fault) = match self {
-            Self::Packets {
-                place: Where::Place(place),
-                disturbance,
-                ..
-            } => {
-                let mut injecting_clusters = peers_of(&place.cluster);
-                // If the fault targets one node, the node's own cluster injects it as well, so that
-                // traffic within that cluster is affected too.
-                if place.node.is_some() {
-                    injecting_clusters.push(place.cluster.clone());
-                }
-                let target = remote(&place.cluster, place.node.as_ref(), "");
-                (injecting_clusters, fault(target, disturbance.effect(false)))
-            }
-            Self::Packets {
-                place: Where::Link(link),
-                one_way,
-                disturbance,
-            } => {
-                let is_connected = peers_of(&link.to).contains(&link.from);
-                let injecting_clusters = if is_connected {
-                    vec![link.from.clone()]
-                } else {
-                    Vec::new()
-                };
-                (
-                    injecting_clusters,
-                    fault(remote(&link.to, None, ""), disturbance.effect(*one_way)),
-                )
-            }
-            Self::Backends { cluster, .. } | Self::RemovedBackends { cluster } => {
-                let mut injecting_clusters = peers_of(cluster);
-                if clusters.iter().any(|known| known.name == *cluster) {
-                    injecting_clusters.push(cluster.clone());
-                }
-                let effect = match self {
-                    Self::Backends {
-                        delay: Some(delay), ..
-                    } => Disturbance::Delay(*delay).effect(false),
-                    Self::Backends { .. } => Effect {
-                        refuse: true,
-                        ..Effect::default()
-                    },
-                    _ => Effect {
-                        withdraw: true,
-                        ..Effect::default()
-                    },
-                };
-                (
-                    injecting_clusters,
-                    fault(remote(cluster, None, service), effect),
-                )
-            }
-            Self::StoreLeader { cluster } => {
-                let effect = Disturbance::Loss(TOTAL_LOSS).effect(false);
-                (
-                    vec![cluster.clone()],
-                    fault(Target::StoreLeader(StoreLeader {}), effect),
-                )
-            }
-        };
-
+        let injecting_clusters = self.injecting_clusters(clusters);
         if injecting_clusters.is_empty() {
             let arguments = match self.clusters()[..] {
                 [from, to] => format!("{from} {to}"),
@@ -498,29 +429,128 @@ impl DrillFault {
                 "{self}: the clusters are not connected; connect them with `clusterctl connect {arguments}`"
             );
         }
+
+        let fault = Fault {
+            id: id.to_owned(),
+            target: Some(self.api_target(service)),
+            effect: Some(self.api_effect()),
+        };
         Ok(injecting_clusters
             .into_iter()
             .map(|cluster| (cluster, fault.clone()))
             .collect())
     }
+
+    /// Returns the clusters that have to inject the fault. A network or backend fault is injected
+    /// by the clusters that send traffic to the fault's target.
+    fn injecting_clusters(&self, clusters: &[KnownCluster]) -> Vec<String> {
+        let peers_of = |cluster: &str| {
+            let peers = clusters
+                .iter()
+                .filter(|known| known.peers.iter().any(|peer| peer == cluster));
+            peers.map(|known| known.name.clone()).collect::<Vec<_>>()
+        };
+
+        match self {
+            Self::Packets {
+                place: Where::Place(place),
+                ..
+            } => {
+                let mut names = peers_of(&place.cluster);
+                // If the fault targets one node, the node's own cluster injects it as well, so that
+                // traffic within that cluster is affected too.
+                if place.node.is_some() {
+                    names.push(place.cluster.clone());
+                }
+                names
+            }
+            Self::Packets {
+                place: Where::Link(link),
+                ..
+            } => {
+                let is_connected = peers_of(&link.to).contains(&link.from);
+                if is_connected {
+                    vec![link.from.clone()]
+                } else {
+                    Vec::new()
+                }
+            }
+            Self::Backends { cluster, .. } | Self::RemovedBackends { cluster } => {
+                let mut names = peers_of(cluster);
+                if clusters.iter().any(|known| known.name == *cluster) {
+                    names.push(cluster.clone());
+                }
+                names
+            }
+            Self::StoreLeader { cluster } => vec![cluster.clone()],
+        }
+    }
+
+    /// Returns the cluster, node, service or store leader that the faults API should disturb.
+    fn api_target(&self, service: &str) -> Target {
+        match self {
+            Self::Packets {
+                place: Where::Place(place),
+                ..
+            } => Target::Remote(Remote {
+                cluster: place.cluster.clone(),
+                node: place.node.clone().unwrap_or_default(),
+                ..Remote::default()
+            }),
+            Self::Packets {
+                place: Where::Link(link),
+                ..
+            } => Target::Remote(Remote {
+                cluster: link.to.clone(),
+                ..Remote::default()
+            }),
+            Self::Backends { cluster, .. } | Self::RemovedBackends { cluster } => {
+                Target::Remote(Remote {
+                    cluster: cluster.clone(),
+                    service: service.to_owned(),
+                    ..Remote::default()
+                })
+            }
+            Self::StoreLeader { .. } => Target::StoreLeader(StoreLeader {}),
+        }
+    }
+
+    /// Returns how the faults API should disturb the target: by dropping or delaying packets,
+    /// refusing connections, or withdrawing backends.
+    fn api_effect(&self) -> Effect {
+        match self {
+            Self::Packets {
+                place: Where::Link(_),
+                one_way: true,
+                disturbance,
+            } => disturbance.effect(Direction::To),
+            Self::Packets { disturbance, .. } => disturbance.effect(Direction::Both),
+            Self::Backends {
+                delay: Some(delay), ..
+            } => Disturbance::Delay(*delay).effect(Direction::To),
+            Self::Backends { delay: None, .. } => Effect {
+                refuse: true,
+                ..Effect::default()
+            },
+            Self::RemovedBackends { .. } => Effect {
+                withdraw: true,
+                ..Effect::default()
+            },
+            Self::StoreLeader { .. } => Disturbance::Loss(TOTAL_LOSS).effect(Direction::Both),
+        }
+    }
 }
 
 impl Disturbance {
-    fn effect(self, one_way: bool) -> Effect {
+    fn effect(self, loss_direction: Direction) -> Effect {
         match self {
-            Self::Loss(loss) => {
-                let direction = if one_way {
-                    Direction::To
-                } else {
-                    Direction::Both
-                };
-                Effect {
-                    direction: direction.into(),
-                    loss,
-                    ..Effect::default()
-                }
-            }
-            // A delay in one direction makes each round trip longer by this time.
+            Self::Loss(loss) => Effect {
+                direction: loss_direction.into(),
+                loss,
+                ..Effect::default()
+            },
+            // Delay packets in one direction only, so that a round trip grows by the requested
+            // delay.
             Self::Delay(delay) => Effect {
                 direction: Direction::To.into(),
                 delay_millis: u32::try_from(delay.as_millis()).unwrap_or(u32::MAX),
@@ -531,6 +561,7 @@ impl Disturbance {
 }
 
 impl fmt::Display for DrillFault {
+    /// Describes the fault in a sentence, such as "cluster b loses 5 % of its packets".
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Packets {

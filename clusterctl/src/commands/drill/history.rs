@@ -15,10 +15,10 @@ use super::report::{KIND, Report};
 /// The limit on reports per day, which bounds the search for a free report ID.
 const MAX_PER_DAY: u32 = 10_000;
 
-/// The content of the reports folder.
+/// The reports of past failure drills, as read from the reports folder.
 #[derive(Default, PartialEq)]
 pub(super) struct History {
-    /// The reports, oldest first.
+    /// The drill reports that were read successfully, oldest first.
     pub(super) reports: Vec<Report>,
     /// An error message for each file that cannot be read.
     pub(super) unreadable: Vec<String>,
@@ -152,10 +152,10 @@ fn reserve_id(folder: &Path, day: &str) -> anyhow::Result<String> {
 fn read(path: &Path) -> anyhow::Result<Report> {
     let text = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     let report: Report = serde_json::from_slice(&text)
-        .with_context(|| format!("{} is no report of this version", path.display()))?;
+        .with_context(|| format!("{} is not a drill report of this version", path.display()))?;
     if report.kind != KIND {
         bail!(
-            "{} is a {}, and no {KIND}",
+            "{} is a {}, not a {KIND}",
             path.display(),
             escaped(&report.kind)
         );

@@ -55,7 +55,7 @@ pub(super) struct NodeKey {
     node: String,
 }
 
-/// The fault that one cluster injects.
+/// A fault definition, together with the connection to the cluster that injects the fault.
 struct Injection {
     cluster: Cluster,
     fault: Fault,
@@ -84,7 +84,8 @@ impl Injection {
         }
     }
 
-    /// Renews the lease. Fails if any node that is not listed in `missing` fails to renew it.
+    /// Renews the fault's lease in this cluster. Fails if any node does not renew the lease, except
+    /// for the `missing` nodes, which never injected the fault.
     async fn renew(&self, missing: &[MissingNode]) -> anyhow::Result<()> {
         let mut response = self.inject(false).await?;
         response
@@ -102,7 +103,7 @@ impl Injection {
         loop {
             sleep(RENEWAL_INTERVAL).await;
             let requested_at = Timestamp::now();
-            // Renewing an expired lease would inject the fault a second time.
+            // Give up if the lease has expired, because renewing it would inject the fault again.
             if renewed_at.elapsed() > LEASE {
                 bail!("the fault has ended with its lease, because this program was suspended");
             }
@@ -193,53 +194,58 @@ impl Lease {
         self.look_for_other_drills(true).await
     }
 
-    /// Fails if a cluster has the fault of another drill. Clusters that return an error are ignored
-    /// unless `must_respond` is set.
+    /// Fails if any cluster is injecting the fault of another drill. Clusters that return an error
+    /// are ignored unless `must_respond` is set.
     async fn look_for_other_drills(&self, must_respond: bool) -> anyhow::Result<()> {
-        let check = async |cluster: &Cluster| -> anyhow::Result<()> {
-            let active = match FaultsClient::new(cluster.channel.clone())
-                .list(ListRequest {})
-                .await
-            {
-                // Older versions do not implement the faults API.
-                Err(status) if status.code() == Code::Unimplemented || !must_respond => {
-                    return Ok(());
-                }
-                active => {
-                    active
-                        .map_err(|status| cluster.error(&status))?
-                        .into_inner()
-                        .faults
-                }
-            };
+        let checks = self
+            .clusters
+            .iter()
+            .map(|cluster| self.ensure_no_other_fault(cluster, must_respond));
+        try_join_all(checks).await.map(drop)
+    }
 
-            let is_own = |fault: &Fault| {
-                self.injections
-                    .iter()
-                    .any(|injection| injection.fault.id == fault.id)
-            };
-            let mut other_faults = active
-                .iter()
-                .filter(|active| !active.fault.as_ref().is_some_and(is_own));
-            let Some(active) = other_faults.next() else {
+    /// Fails if `cluster` is injecting a fault that does not belong to this drill. A failure to
+    /// list the cluster's faults is ignored unless `must_respond` is set.
+    async fn ensure_no_other_fault(
+        &self,
+        cluster: &Cluster,
+        must_respond: bool,
+    ) -> anyhow::Result<()> {
+        let response = FaultsClient::new(cluster.channel.clone())
+            .list(ListRequest {})
+            .await;
+        let active_faults = match response {
+            Ok(response) => response.into_inner().faults,
+            // A cluster that is too old to implement the faults API cannot be injecting a fault.
+            Err(status) if status.code() == Code::Unimplemented || !must_respond => {
                 return Ok(());
-            };
-
-            let id = active
-                .fault
-                .as_ref()
-                .map(|fault| escaped(&fault.id))
-                .unwrap_or_default();
-            let time_left = humantime::format_duration(Duration::from_secs(
-                u64::from(active.remaining_millis).div_ceil(1000),
-            ));
-            bail!(
-                "cluster {cluster} has the fault {id} of another drill; it ends within {time_left}, unless that drill goes on"
-            );
+            }
+            Err(status) => return Err(cluster.error(&status)),
         };
-        try_join_all(self.clusters.iter().map(check))
-            .await
-            .map(drop)
+
+        let belongs_to_this_drill = |fault: &Fault| {
+            self.injections
+                .iter()
+                .any(|injection| injection.fault.id == fault.id)
+        };
+        let mut other_faults = active_faults
+            .iter()
+            .filter(|active| !active.fault.as_ref().is_some_and(belongs_to_this_drill));
+        let Some(active) = other_faults.next() else {
+            return Ok(());
+        };
+
+        let id = active
+            .fault
+            .as_ref()
+            .map(|fault| escaped(&fault.id))
+            .unwrap_or_default();
+        let time_left = humantime::format_duration(Duration::from_secs(
+            u64::from(active.remaining_millis).div_ceil(1000),
+        ));
+        bail!(
+            "cluster {cluster} has the fault {id} of another drill; it ends within {time_left}, unless that drill goes on"
+        );
     }
 
     /// Injects the fault in all clusters, and removes it everywhere if any cluster fails. Returns,
@@ -260,16 +266,17 @@ impl Lease {
             .into_iter()
             .collect();
         if injected.is_err() {
-            // A fault that cannot be removed now ends when its lease expires.
+            // Ignore a failure to remove the fault, because it ends anyway when its lease expires.
             drop(self.remove().await);
         }
         injected.context("cannot inject the fault")
     }
 
-    /// Keeps renewing the lease, and returns only if the fault may have ended somewhere or must
-    /// end.
+    /// Keeps the fault active by renewing its lease. Returns only with an error: if a renewal
+    /// fails, if someone stops the drill, or if another drill is running.
     ///
-    /// `missing` is the result of [`Self::inject`]. All other nodes have to keep the fault.
+    /// `missing` lists the nodes of each cluster that never injected the fault, as returned by
+    /// [`Self::inject`]. Renewal failures on these nodes are ignored.
     pub(super) async fn keep(&self, missing: &[Vec<MissingNode>]) -> anyhow::Error {
         let injections = self.injections.iter().zip(missing);
         let renewals =

@@ -38,12 +38,12 @@ pub(super) struct Load {
     cluster: Cluster,
     /// The time at which the load started, which is also the start of the drill.
     pub(super) start: Instant,
-    /// The node that calls the service.
+    /// The name of the node that runs the load generator.
     pub(super) node: String,
     names: BTreeSet<Arc<str>>,
     target_node: Option<TargetNode>,
     pub(super) calls: Vec<Call>,
-    /// Long-lived connections that have broken.
+    /// The load generator's long-lived test connections that have broken so far.
     pub(super) broken: Vec<Call>,
     /// The number of calls that the agent skipped because too many calls were in flight.
     pub(super) skipped: u32,
@@ -65,7 +65,8 @@ impl Load {
 
         let mut stream = responses.into_inner();
         let (sender, responses) = mpsc::channel(QUEUE_LEN);
-        // Read in a separate task, so that the load continues during calls to other clusters.
+        // Read the response stream in a separate task, so that the load generator is not blocked
+        // while the drill waits for API calls to other clusters.
         let reader = tokio::spawn(async move {
             while let Some(response) = stream.message().await.transpose() {
                 let has_failed = response.is_err();
@@ -91,10 +92,11 @@ impl Load {
         Ok(load)
     }
 
-    /// Waits for the agent's next response, and returns the number of new calls.
+    /// Receives the next batch of test call results from the agent, and returns the number of
+    /// calls.
     ///
     /// # Errors
-    /// If the load has ended.
+    /// If the load generator has stopped or does not respond.
     pub(super) async fn read(&mut self) -> anyhow::Result<usize> {
         let response = match timeout(RESPONSE_TIMEOUT, self.responses.recv()).await {
             Ok(Some(Ok(response))) => response,
@@ -122,7 +124,8 @@ impl Load {
         Ok(count)
     }
 
-    /// Converts a call from its API representation.
+    /// Converts a test call from its API representation, and records whether its backend is on the
+    /// node that the fault targets.
     fn call(&mut self, call: load::Call) -> Call {
         let error = match call.outcome() {
             Outcome::Success => None,

@@ -22,7 +22,7 @@ const SHORTEST_STEP: Duration = Duration::from_millis(500);
 /// The maximum number of data points in a time series of the drill report.
 const MAX_POINTS: u32 = 300;
 
-/// Why a call has failed.
+/// The reason why a test call to the service failed during a drill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Cause {
@@ -55,9 +55,10 @@ pub(crate) struct Call {
     pub(crate) duration: Duration,
     /// Why the call failed, or `None` if it succeeded.
     pub(crate) error: Option<Cause>,
-    /// The cluster of the backend. Empty if the call had no backend.
+    /// The cluster of the backend that the test call went to. Empty if the call reached no backend.
     pub(crate) cluster: Arc<str>,
-    /// `CLUSTER/NODE` of the backend if that node has the fault, otherwise empty.
+    /// The backend's node as `CLUSTER/NODE` if the injected fault targets that node, otherwise
+    /// empty.
     pub(crate) node: Arc<str>,
 }
 
@@ -90,7 +91,7 @@ pub(crate) struct Phases {
     pub(crate) end: Duration,
 }
 
-/// The statistics of all calls of a drill.
+/// The results of a drill's test calls: statistics per phase, failover times and a time series.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Measurement {
@@ -144,7 +145,7 @@ pub(crate) struct Phase {
     pub(crate) summary: Summary,
 }
 
-/// The statistics of the calls that started in one interval.
+/// The error counts and latencies of the test calls in one time interval of a drill.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Summary {
@@ -273,7 +274,8 @@ pub(crate) fn measure(calls: &[Call], phases: Phases, target: Option<&str>) -> M
     }
 }
 
-/// Computes how long the failover took.
+/// Computes from a drill's test calls how long it took to detect the fault, to recover from it, and
+/// for traffic to return afterwards. `target` is the faulty `CLUSTER[/NODE]`, if there is one.
 pub(crate) fn times(calls: &[Call], phases: Phases, target: Option<&str>) -> Times {
     let Some(fault_start) = phases.fault_on else {
         return Times::default();
@@ -281,46 +283,45 @@ pub(crate) fn times(calls: &[Call], phases: Phases, target: Option<&str>) -> Tim
     let fault_end = phases.fault_off.unwrap_or(phases.end);
     let is_affected = |call: &&Call| target.is_some_and(|target| call.is_to(target));
 
-    // Leave out the trial calls that test whether ejected backends have recovered, because these
-    // calls do not indicate a slow failover.
-    let trials_start = first_trial(
-        counted_in(calls, phases, fault_start, fault_end)
-            .map(|call| CallStart {
-                time: call.start,
-                is_to_target: is_affected(&call),
-            })
-            .collect(),
+    let fault_calls = failover_calls(
+        counted_in(calls, phases, fault_start, fault_end).collect(),
+        target,
     );
-    let fault_calls = || {
-        counted_in(calls, phases, fault_start, fault_end).filter(|call| {
-            !is_affected(call) || trials_start.is_none_or(|first| call.start < first)
-        })
+
+    // Returns the time from the start of the fault to `last_event`. The event must precede the end
+    // of the fault by a quiet period, or else it may have been the last only because the fault
+    // ended.
+    let time_until_quiet = |last_event: Duration| {
+        let stayed_quiet = fault_end.saturating_sub(last_event) >= QUIET_PERIOD;
+        stayed_quiet.then(|| last_event.saturating_sub(fault_start))
     };
 
+    // The fault counts as detected once no more calls go to the faulty cluster or node.
     let had_traffic =
         counted_in(calls, phases, Duration::ZERO, fault_start).any(|call| is_affected(&call));
-    let last_affected = fault_calls()
+    let last_affected = fault_calls
+        .iter()
+        .copied()
         .filter(is_affected)
         .map(|call| call.start)
         .max();
     let time_to_detect = match last_affected {
-        Some(last) => (fault_end.saturating_sub(last) >= QUIET_PERIOD)
-            .then(|| last.saturating_sub(fault_start)),
-        None => (had_traffic && fault_end.saturating_sub(fault_start) >= QUIET_PERIOD)
-            .then_some(Duration::ZERO),
+        Some(call_start) => time_until_quiet(call_start),
+        None if had_traffic => time_until_quiet(fault_start),
+        None => None,
     };
 
-    let last_error = fault_calls()
+    // The service counts as recovered once the last failed call has ended.
+    let last_failed_call = fault_calls
+        .iter()
         .filter(|call| call.error.is_some())
         .max_by_key(|call| call.start);
-    // Calls that start just before the fault ends may succeed only because it ends, so the errors
-    // must have stopped some time earlier.
-    let time_to_recover = match last_error {
-        Some(last) => (fault_end.saturating_sub(last.end()) >= QUIET_PERIOD)
-            .then(|| last.end().saturating_sub(fault_start)),
+    let time_to_recover = match last_failed_call {
+        Some(call) => time_until_quiet(call.end()),
         None => Some(Duration::ZERO),
     };
 
+    // Traffic can return to the target only if it had moved away and the fault has been removed.
     let time_to_return = if phases.fault_off.is_some() && time_to_detect.is_some() {
         counted_in(calls, phases, fault_end, Duration::MAX)
             .filter(is_affected)
@@ -338,7 +339,25 @@ pub(crate) fn times(calls: &[Call], phases: Phases, target: Option<&str>) -> Tim
     }
 }
 
-/// The start of a call during the fault.
+/// Filters the test calls of the fault phase, removing the trial calls with which a node checks
+/// whether ejected backends have recovered. Trial calls do not indicate a slow failover.
+fn failover_calls<'a>(mut calls: Vec<&'a Call>, target: Option<&str>) -> Vec<&'a Call> {
+    let is_to_target = |call: &Call| target.is_some_and(|target| call.is_to(target));
+    let call_starts = calls
+        .iter()
+        .map(|call| CallStart {
+            time: call.start,
+            is_to_target: is_to_target(call),
+        })
+        .collect();
+
+    if let Some(trials_start) = first_trial(call_starts) {
+        calls.retain(|call| !is_to_target(call) || call.start < trials_start);
+    }
+    calls
+}
+
+/// The start time of a test call, and whether the call went to the faulty cluster or node.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct CallStart {
     time: Duration,
@@ -347,7 +366,7 @@ struct CallStart {
 
 /// Returns the time at which the node began to send trial calls to ejected backends.
 ///
-/// Calls to the target count as trials if they follow a long pause, and make up only a small share
+/// Calls to the target count as trials if they follow a long pause, and make up only a small part
 /// of the calls since the pause began.
 fn first_trial(mut calls: Vec<CallStart>) -> Option<Duration> {
     const MIN_PAUSE: Duration = Duration::from_secs(5);
@@ -369,7 +388,8 @@ fn first_trial(mut calls: Vec<CallStart>) -> Option<Duration> {
     (trials.len() * 100 <= calls_since_pause * MAX_PERCENT).then(|| trials[0])
 }
 
-/// Returns the calls that [`Call::counts_at`] places in the interval `start..end`.
+/// Returns the test calls that belong to the period `start..end` of a drill. [`Call::counts_at`]
+/// defines the time of a call.
 fn counted_in(
     calls: &[Call],
     phases: Phases,
@@ -388,7 +408,7 @@ fn curve(calls: &[Call], end: Duration) -> Vec<Point> {
         .map(|index| (index, Vec::new()))
         .collect();
     for call in calls {
-        // Calls that start after the end of the drill belong to none of its phases.
+        // Ignore test calls that started after the end of the drill.
         if let Some(interval) = intervals.get_mut(&(millis(call.start) / step)) {
             interval.push(call);
         }
@@ -404,12 +424,13 @@ pub(crate) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The number of errors that a drill may cause.
+/// The error budget of a drill: the number of test calls that may fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Budget(u32);
 
 impl Budget {
-    /// Allows `max_percent` of the calls that are planned at `rate` calls per second for `time`.
+    /// Creates an error budget of `max_percent` of the calls planned at `rate` per second for
+    /// `time`.
     pub(crate) fn new(max_percent: f64, rate: u32, time: Duration) -> Self {
         let errors = f64::from(rate) * time.as_secs_f64() * max_percent / 100.0;
         #[expect(
@@ -430,17 +451,18 @@ impl Budget {
     }
 }
 
-/// The number of calls in a phase, and the duration of the phase so far.
+/// The number of test calls made in one phase of a drill, and how long that phase has lasted so
+/// far.
 #[derive(Clone, Copy)]
 pub(crate) struct PhaseLoad {
     pub(crate) calls: u32,
     pub(crate) duration: Duration,
 }
 
-/// Returns the calls per second that a node can make: `planned`, or fewer if it is clearly too
-/// busy.
+/// Returns the rate of test calls that the load generator achieves, in calls per second. This is
+/// the `planned` rate, unless the node has clearly fallen behind.
 ///
-/// The phase with the highest rate counts, because a single stall can empty a short phase.
+/// The drill phase with the highest rate is used, because a single stall can distort a short phase.
 pub(crate) fn achieved_rate(planned: u32, phases: [PhaseLoad; 2]) -> u32 {
     const BUSY_BELOW_PERCENT: u64 = 80;
 

@@ -1,4 +1,4 @@
-//! The lines that a drill prints while it runs.
+//! Prints a live timeline of events, error counts and latencies while a failure drill runs.
 
 use std::fmt;
 use std::time::Duration;
@@ -19,11 +19,11 @@ const MAX_SILENCE: Duration = Duration::from_secs(10);
 /// output line.
 pub(super) struct Narrator {
     is_for_people: bool,
-    /// The number of calls that earlier lines have summarized.
+    /// The number of test calls that previous output lines have already summarized.
     summarized_calls: usize,
     last_line: Duration,
     last_evaluation: Duration,
-    /// The failover times whose events have already been printed.
+    /// The failover times measured so far, kept so that each failover event is printed only once.
     announced_times: Times,
     has_announced_error: bool,
 }
@@ -54,7 +54,7 @@ impl Narrator {
         Ok(())
     }
 
-    /// Prints an event, with a summary of the calls since the previous line.
+    /// Prints a drill event, with a summary of the test calls made since the previous output line.
     pub(super) fn event(&mut self, elapsed: Duration, event: &str, calls: &[Call]) {
         let summary = Summary::of(calls.iter().skip(self.summarized_calls));
         self.summarized_calls = calls.len();
@@ -76,12 +76,13 @@ impl Narrator {
                 summary.errors
             )
         };
-        // The drill has to end its fault even if standard output is closed.
+        // Ignore write errors, because the drill must remove its fault even if its output is
+        // closed.
         drop(self.say(format_args!("{}", line.trim_end())));
     }
 
-    /// Prints the events that the latest calls reveal. Calls that started less than `timeout` ago
-    /// may still be in flight, so that period does not count towards the failover times yet.
+    /// Prints any new events in a running drill: the first failed call, traffic moving away from
+    /// the faulty `target`, and traffic returning. `timeout` is the timeout of a single test call.
     pub(super) fn observe(
         &mut self,
         calls: &[Call],
@@ -96,50 +97,65 @@ impl Narrator {
         self.last_evaluation = now;
 
         if let Some(fault_start) = phases.fault_on {
-            let first_error = calls
-                .iter()
-                .filter(|call| call.start >= fault_start)
-                .find_map(|call| call.error);
-            if !self.has_announced_error
-                && let Some(cause) = first_error
-            {
-                self.has_announced_error = true;
-                self.event(now, &format!("first error: {}", cause.text()), calls);
-            }
+            self.announce_first_error(now, fault_start, calls);
 
-            let current_times = times(
-                calls,
-                Phases {
-                    end: now.saturating_sub(timeout),
-                    ..phases
-                },
-                target,
-            );
-            if phases.fault_off.is_none()
-                && self.announced_times.detect_millis.is_none()
-                && current_times.detect_millis.is_some()
-            {
-                let name = escaped(target.unwrap_or_default());
-                let place = format!(
-                    "{} {name}",
-                    if name.contains('/') {
-                        "node"
-                    } else {
-                        "cluster"
-                    }
-                );
-                self.event(now, &format!("new connections avoid {place}"), calls);
-                self.announced_times.detect_millis = current_times.detect_millis;
-            }
-            if self.announced_times.return_millis.is_none() && current_times.return_millis.is_some()
-            {
-                self.event(now, "new connections return", calls);
-                self.announced_times.return_millis = current_times.return_millis;
-            }
+            // Exclude the most recent period from the failover times, because its test calls may
+            // still be in flight.
+            let settled_phases = Phases {
+                end: now.saturating_sub(timeout),
+                ..phases
+            };
+            self.announce_failover(now, calls, settled_phases, target);
         }
 
         if now.saturating_sub(self.last_line) >= MAX_SILENCE {
             self.event(now, "", calls);
+        }
+    }
+
+    /// Prints the cause of the first test call that failed after the fault began, once per drill.
+    fn announce_first_error(&mut self, now: Duration, fault_start: Duration, calls: &[Call]) {
+        let first_error = calls
+            .iter()
+            .filter(|call| call.start >= fault_start)
+            .find_map(|call| call.error);
+        if !self.has_announced_error
+            && let Some(cause) = first_error
+        {
+            self.has_announced_error = true;
+            self.event(now, &format!("first error: {}", cause.text()), calls);
+        }
+    }
+
+    /// Prints one event when traffic moves away from the faulty `target`, and one when it returns.
+    fn announce_failover(
+        &mut self,
+        now: Duration,
+        calls: &[Call],
+        phases: Phases,
+        target: Option<&str>,
+    ) {
+        let current_times = times(calls, phases, target);
+
+        let is_fault_active = phases.fault_off.is_none();
+        let has_just_moved =
+            self.announced_times.detect_millis.is_none() && current_times.detect_millis.is_some();
+        if is_fault_active && has_just_moved {
+            let name = escaped(target.unwrap_or_default());
+            let kind = if name.contains('/') {
+                "node"
+            } else {
+                "cluster"
+            };
+            self.event(now, &format!("new connections avoid {kind} {name}"), calls);
+            self.announced_times.detect_millis = current_times.detect_millis;
+        }
+
+        let has_just_returned =
+            self.announced_times.return_millis.is_none() && current_times.return_millis.is_some();
+        if has_just_returned {
+            self.event(now, "new connections return", calls);
+            self.announced_times.return_millis = current_times.return_millis;
         }
     }
 }

@@ -18,7 +18,7 @@ const COLORS: usize = 8;
 #[template(path = "report.html")]
 struct Page<'a> {
     report: &'a Report,
-    /// The share of calls that failed.
+    /// The percentage of the drill's test calls that failed, formatted for display.
     failed: String,
     charts: [Chart; 3],
 }
@@ -105,7 +105,8 @@ fn share_series(curve: &[Point]) -> Vec<Series> {
         .flat_map(|point| point.summary.clusters.keys())
         .collect();
 
-    // The tallest area comes first, and each later area covers the lower part of the previous area.
+    // Stack the chart areas by drawing the sum of all clusters first, and then painting over it
+    // with sums that each leave out one more cluster.
     let mut shares = Vec::new();
     let mut remaining_clusters: Vec<&String> = clusters.iter().copied().collect();
     while let Some(cluster) = remaining_clusters.last().copied() {

@@ -1,10 +1,11 @@
 //! Determines what a failure drill would do, and refuses the drill if it is unsafe or cannot
 //! produce a meaningful result.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail};
 use landbridge_api::admin::{DrainRequest, GetStatusRequest, GetStatusResponse, ServiceStatus};
+use landbridge_api::faults::Fault;
 use landbridge_kvstore_schema::IpPrefix;
 use landbridge_output::{Mark, eprintln, escaped};
 use tonic::Code;
@@ -20,17 +21,18 @@ use crate::client::mesh::{Member, Mesh};
 pub(super) struct Plan {
     pub(super) fault: DrillFault,
     pub(super) lease: Lease,
-    /// Clusters that inject the fault.
+    /// The names of the clusters that inject the drill's fault.
     pub(super) injecting: Vec<String>,
-    /// The cluster whose node calls the service.
+    /// The cluster from which the drill sends its test calls to the service.
     pub(super) source: Member,
-    /// The node that calls the service. Empty if any node of the source cluster will do.
+    /// The node that sends the test calls. Empty if any node of the source cluster can be used.
     pub(super) node: String,
-    /// The node that has the fault, if the fault targets a single node.
+    /// The node that the fault targets, or `None` if the fault is not limited to a single node.
     pub(super) target_node: Option<TargetNode>,
     /// Reasons not to run the drill. If there are any, the drill needs `--force`.
     pub(super) dangers: Vec<String>,
-    /// Whether all clusters belong to `clusterctl demo up`.
+    /// Whether all clusters were created by `clusterctl demo up`, so that no confirmation is
+    /// needed.
     pub(super) is_demo: bool,
 }
 
@@ -49,7 +51,8 @@ impl Plan {
     /// Checks a requested drill against the mesh, and chooses the node that calls the service.
     ///
     /// # Errors
-    /// If a cluster does not respond, or the drill makes no sense.
+    /// If a cluster does not respond, or the request names a cluster or service that cannot be
+    /// tested.
     pub(super) async fn new(
         contexts: &Contexts,
         request: DrillRequest<'_>,
@@ -61,20 +64,8 @@ impl Plan {
             fault_id,
             force,
         } = request;
-        let names = fault
-            .clusters()
-            .into_iter()
-            .chain(from.map(|from| from.cluster.as_str()));
-        let mesh = Mesh::open(
-            contexts,
-            &names.map(str::to_owned).collect::<Vec<_>>(),
-            2 * CALL_TIMEOUT,
-        )
-        .await;
-        if let Some(error) = mesh.unreachable.first() {
-            bail!("{error:#}; a drill needs all clusters, because each of them injects the fault");
-        }
 
+        let mesh = open_mesh(contexts, &fault, from).await?;
         fault.rename(|name| mesh.own_name(name));
         let known_clusters: Vec<_> = mesh.members.iter().map(known_cluster).collect();
         check_names(&fault, &known_clusters, &mesh.cilium_peers())?;
@@ -93,18 +84,7 @@ impl Plan {
             .members
             .iter()
             .all(|member| contexts.is_demo(&member.cluster.context));
-        let clusters = mesh
-            .members
-            .iter()
-            .map(|member| member.cluster.clone())
-            .collect();
-        let lease = Lease::new(faults, clusters, |name| {
-            let member = mesh.members.iter().find(|member| member.name == name);
-            Ok(member
-                .with_context(|| format!("cluster {name} does not respond"))?
-                .cluster
-                .clone())
-        })?;
+        let lease = prepare_lease(&mesh, faults)?;
 
         let target_node = target_node(&mesh, &fault).await?;
         let status = status(&mesh, &source).await?;
@@ -113,6 +93,8 @@ impl Plan {
             Some(node) => node,
             None => other_node(&fault, &status)?,
         };
+
+        // Ask the nodes whether they can inject the fault, unless the drill will be refused anyway.
         let mut dangers = outages(&mesh, &fault, service, service_status, &source).await?;
         if dangers.is_empty() || force {
             dangers.extend(lease.check().await?);
@@ -126,13 +108,48 @@ impl Plan {
             fault,
             lease,
             injecting,
-            source: source.context("the source is one of the members")?,
+            source: source.context("bug: the source cluster is not a member of the mesh")?,
             node,
             target_node,
             dangers,
             is_demo,
         })
     }
+}
+
+/// Connects to the clusters of the mesh, and fails if any cluster is unreachable.
+async fn open_mesh(
+    contexts: &Contexts,
+    fault: &DrillFault,
+    from: Option<&Place>,
+) -> anyhow::Result<Mesh> {
+    let mut names: Vec<_> = fault.clusters().into_iter().map(str::to_owned).collect();
+    if let Some(from) = from {
+        names.push(from.cluster.clone());
+    }
+
+    let mesh = Mesh::open(contexts, &names, 2 * CALL_TIMEOUT).await;
+    if let Some(error) = mesh.unreachable.first() {
+        bail!("{error:#}; a drill needs all clusters, because each of them injects the fault");
+    }
+    Ok(mesh)
+}
+
+/// Creates the handle that later injects `faults`, which are keyed by the injecting cluster.
+fn prepare_lease(mesh: &Mesh, faults: BTreeMap<String, Fault>) -> anyhow::Result<Lease> {
+    let clusters = mesh
+        .members
+        .iter()
+        .map(|member| member.cluster.clone())
+        .collect();
+    Lease::new(faults, clusters, |name| {
+        Ok(find_member(mesh, name)?.cluster.clone())
+    })
+}
+
+fn find_member<'a>(mesh: &'a Mesh, name: &str) -> anyhow::Result<&'a Member> {
+    let member = mesh.members.iter().find(|member| member.name == name);
+    member.with_context(|| format!("cluster {name} does not respond"))
 }
 
 fn known_cluster(member: &Member) -> KnownCluster {
@@ -164,10 +181,11 @@ fn check_names(
             );
         }
 
-        let peers = known
+        let unconfigured_peer = known
             .iter()
             .filter(|known| known.name == cluster)
-            .flat_map(|known| &known.peers);
+            .flat_map(|known| &known.peers)
+            .find(|peer| !names.contains(peer.as_str()));
         let peers_inject_fault = matches!(
             fault,
             DrillFault::Packets {
@@ -176,11 +194,7 @@ fn check_names(
             } | DrillFault::Backends { .. }
                 | DrillFault::RemovedBackends { .. }
         );
-        if peers_inject_fault
-            && let Some(peer) = peers
-                .into_iter()
-                .find(|peer| !names.contains(peer.as_str()))
-        {
+        if peers_inject_fault && let Some(peer) = unconfigured_peer {
             bail!(
                 "cluster {} is connected to {}, which also has to inject the fault; add it to the configuration of clusterctl",
                 escaped(cluster),
@@ -191,13 +205,28 @@ fn check_names(
     Ok(())
 }
 
-/// Returns the cluster that calls the service: by default the first that does not have the fault.
+/// Chooses the cluster that sends the test calls. Unless the user has named it with `--from`, this
+/// is a cluster whose clients would notice the fault.
 fn source(
     fault: &DrillFault,
     from: Option<&str>,
     known: &[KnownCluster],
 ) -> anyhow::Result<String> {
-    let avoided = match fault {
+    if let Some(from) = from {
+        if !known.iter().any(|known| known.name == from) {
+            bail!("--from: there is no cluster {:?}", escaped(from));
+        }
+        return Ok(from.to_owned());
+    }
+
+    let candidate = match fault {
+        DrillFault::Packets {
+            place: Where::Link(link),
+            ..
+        } => return Ok(link.from.clone()),
+        // Measure in the cluster whose backends are removed, because its clients are affected most.
+        DrillFault::RemovedBackends { cluster } => return Ok(cluster.clone()),
+        // Measure the failure of a whole cluster, or of its backends, from one of its peers.
         DrillFault::Packets {
             place:
                 Where::Place(Place {
@@ -206,32 +235,16 @@ fn source(
                 }),
             ..
         }
-        | DrillFault::Backends { cluster, .. } => Some(cluster.as_str()),
-        _ => None,
-    };
-    if let Some(from) = from {
-        if !known.iter().any(|known| known.name == from) {
-            bail!("--from: there is no cluster {:?}", escaped(from));
+        | DrillFault::Backends { cluster, .. } => known
+            .iter()
+            .find(|known| known.name != *cluster && known.peers.contains(cluster)),
+        // Measure the failure of a node or of the store leader from within the same cluster.
+        DrillFault::Packets {
+            place: Where::Place(Place { cluster, .. }),
+            ..
         }
-        return Ok(from.to_owned());
-    }
-    if let DrillFault::Packets {
-        place: Where::Link(link),
-        ..
-    } = fault
-    {
-        return Ok(link.from.clone());
-    }
-    // Removing the backends of a cluster affects the clients in that cluster most.
-    if let DrillFault::RemovedBackends { cluster } = fault {
-        return Ok(cluster.clone());
-    }
-
-    let is_candidate = |known: &&KnownCluster| match avoided {
-        Some(avoided) => known.name != avoided && known.peers.iter().any(|peer| peer == avoided),
-        None => known.name == fault.cluster(""),
+        | DrillFault::StoreLeader { cluster } => known.iter().find(|known| known.name == *cluster),
     };
-    let candidate = known.iter().find(is_candidate);
     Ok(candidate
         .context("no other cluster can call the service")?
         .name
@@ -239,8 +252,7 @@ fn source(
 }
 
 async fn status(mesh: &Mesh, cluster: &str) -> anyhow::Result<GetStatusResponse> {
-    let member = mesh.members.iter().find(|member| member.name == cluster);
-    let member = member.with_context(|| format!("cluster {cluster} does not respond"))?;
+    let member = find_member(mesh, cluster)?;
     let request = GetStatusRequest {
         without_paths: true,
         without_services: false,
@@ -356,23 +368,7 @@ async fn outages(
     }
 
     if let DrillFault::StoreLeader { cluster } = fault {
-        let replicas = status(mesh, cluster).await?.replicas;
-        let ready = replicas.iter().filter(|replica| replica.ready).count();
-        // The ready members must still form a quorum without the leader.
-        let is_safe = ready > replicas.len() / 2 + 1;
-        // An apiserver that is alone reports no replicas.
-        let members = match replicas.len() {
-            0 | 1 => bail!(
-                "the store of cluster {} has a single member, so no other can take over; run 3 apiservers",
-                escaped(cluster)
-            ),
-            total => format!("{ready} of {total} members ready"),
-        };
-        let danger = format!(
-            "the store of cluster {} has {members}, and would stop without its leader",
-            escaped(cluster)
-        );
-        return Ok(if is_safe { Vec::new() } else { vec![danger] });
+        return store_outages(mesh, cluster).await;
     }
     if !fault.is_outage() {
         return Ok(Vec::new());
@@ -390,7 +386,32 @@ async fn outages(
     Ok(dangers)
 }
 
-/// Returns the services whose last healthy backends the clients of `member` lose with the fault.
+/// Returns a warning if the store of `cluster` would lose its quorum without its leader. Fails if
+/// the store has only one member.
+async fn store_outages(mesh: &Mesh, cluster: &str) -> anyhow::Result<Vec<String>> {
+    let replicas = status(mesh, cluster).await?.replicas;
+    let total = replicas.len();
+    // An empty list also means a single member, because a lone apiserver reports no replicas.
+    if total <= 1 {
+        bail!(
+            "the store of cluster {} has a single member, so no other can take over; run 3 apiservers",
+            escaped(cluster)
+        );
+    }
+
+    let ready = replicas.iter().filter(|replica| replica.ready).count();
+    let quorum = total / 2 + 1;
+    if ready > quorum {
+        return Ok(Vec::new());
+    }
+    Ok(vec![format!(
+        "the store of cluster {} has {ready} of {total} members ready, and would stop without its leader",
+        escaped(cluster)
+    )])
+}
+
+/// Returns the services that would have no healthy backend left for the clients in cluster `member`
+/// if the fault were injected.
 async fn lost_services(
     mesh: &Mesh,
     member: &Member,
@@ -398,6 +419,38 @@ async fn lost_services(
     measured_service: &str,
     failed_cluster: &str,
 ) -> anyhow::Result<Vec<String>> {
+    // A cluster that is cut off from all peers loses every service that has no local backends.
+    if member.name == failed_cluster && fault.isolates(failed_cluster) {
+        return Ok(only_in_peers(&status(mesh, failed_cluster).await?));
+    }
+
+    // A dry run of the equivalent drain reports the services that would lose their last backends.
+    let Some(mut request) = equivalent_drain(member, fault, measured_service, failed_cluster)
+    else {
+        return Ok(Vec::new());
+    };
+    request.dry_run = true;
+
+    let is_for_one_service = !request.service.is_empty();
+    let response = member.cluster.api.clone().drain(request).await;
+    match response {
+        Ok(response) => Ok(response.into_inner().last_backends),
+        // This error means that the cluster does not use the service, so its clients lose nothing.
+        Err(status) if is_for_one_service && status.code() == Code::FailedPrecondition => {
+            Ok(Vec::new())
+        }
+        Err(status) => Err(member.cluster.error(&status)),
+    }
+}
+
+/// Returns the drain request that takes the same backends away from the clients in cluster `member`
+/// as the fault does. Returns `None` if there is nothing to check in that cluster.
+fn equivalent_drain(
+    member: &Member,
+    fault: &DrillFault,
+    measured_service: &str,
+    failed_cluster: &str,
+) -> Option<DrainRequest> {
     let is_failed = member.name == failed_cluster;
     let drain_peer = |peer: &str| {
         let is_peer = member.peers.iter().any(|known| known == peer);
@@ -407,8 +460,8 @@ async fn lost_services(
         })
     };
 
-    // A dry run of the equivalent drain reports the services that would lose their last backends.
-    let request = match fault {
+    match fault {
+        // Only a node's own cluster can drain the node.
         DrillFault::Packets {
             place: Where::Place(Place {
                 node: Some(node), ..
@@ -418,27 +471,21 @@ async fn lost_services(
             node: node.clone(),
             ..DrainRequest::default()
         }),
-        DrillFault::Packets {
-            place: Where::Place(_),
-            ..
-        } if is_failed => {
-            return Ok(only_in_peers(&status(mesh, failed_cluster).await?));
-        }
-        DrillFault::Packets {
-            place: Where::Link(link),
-            ..
-        } if link.from == member.name => drain_peer(&link.to),
+        // When a link fails, the cluster at each end loses the backends at the other end.
         DrillFault::Packets {
             place: Where::Link(link),
             ..
         } => {
-            if link.to == member.name {
+            if link.from == member.name {
+                drain_peer(&link.to)
+            } else if link.to == member.name {
                 drain_peer(&link.from)
             } else {
                 None
             }
         }
         DrillFault::Backends { .. } | DrillFault::RemovedBackends { .. } => {
+            // A drain request without a peer applies to the cluster that receives it.
             let request = if is_failed {
                 Some(DrainRequest::default())
             } else {
@@ -450,28 +497,6 @@ async fn lost_services(
             })
         }
         _ => drain_peer(failed_cluster),
-    };
-    let Some(request) = request else {
-        return Ok(Vec::new());
-    };
-
-    let is_for_one_service = !request.service.is_empty();
-    match member
-        .cluster
-        .api
-        .clone()
-        .drain(DrainRequest {
-            dry_run: true,
-            ..request
-        })
-        .await
-    {
-        Ok(response) => Ok(response.into_inner().last_backends),
-        // This cluster does not use the service.
-        Err(status) if is_for_one_service && status.code() == Code::FailedPrecondition => {
-            Ok(Vec::new())
-        }
-        Err(status) => Err(member.cluster.error(&status)),
     }
 }
 

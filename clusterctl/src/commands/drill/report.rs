@@ -11,7 +11,7 @@ use crate::commands::services::shares;
 
 pub(super) const KIND: &str = "DrillReport";
 
-/// Everything that is known about a drill after its end.
+/// The saved report of a failure drill: its setup, its result and its measurements.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Report {
@@ -23,7 +23,7 @@ pub(super) struct Report {
     pub(super) started: String,
     /// A one-sentence description of the fault.
     pub(super) fault: String,
-    /// The cluster that has the fault.
+    /// The name of the cluster that the injected fault targeted.
     pub(super) cluster: String,
     /// The command that repeats the drill.
     pub(super) command: String,
@@ -31,7 +31,7 @@ pub(super) struct Report {
     pub(super) service: String,
     /// The node that called the service, as `CLUSTER/NODE`.
     pub(super) source: String,
-    /// The requested rate, in calls per second.
+    /// The requested rate of test calls, in calls per second.
     pub(super) rate: u32,
     /// Notes on broken connections and on the limits of the measurement, one sentence each.
     #[serde(default)]
@@ -39,7 +39,7 @@ pub(super) struct Report {
     /// The number of calls that were skipped because too many calls were in flight.
     pub(super) skipped: u32,
     pub(super) result: DrillResult,
-    /// Why the drill has ended early. Empty if it has not.
+    /// The reason why the drill failed or ended early. Empty if there is nothing to explain.
     pub(super) message: String,
     pub(super) budget: BudgetUse,
     #[serde(flatten)]
@@ -112,7 +112,8 @@ impl Report {
         causes
     }
 
-    /// Returns the achieved calls per second. A busy node stays below the requested rate.
+    /// Returns the measured test calls per second, which is below the requested rate on a busy
+    /// node.
     pub(super) fn measured_rate(&self) -> u64 {
         let calls: u64 = self
             .measurement
@@ -130,7 +131,7 @@ impl Report {
             .unwrap_or_default()
     }
 
-    /// Whether any call in the baseline phase went to the cluster that gets the fault.
+    /// Returns whether the targeted cluster served any test call before the fault was injected.
     pub(super) fn had_traffic(&self) -> bool {
         let baseline = self.measurement.phases.first();
         baseline.is_some_and(|phase| phase.summary.clusters.contains_key(&self.cluster))
@@ -200,7 +201,8 @@ impl Report {
         let times = self.measurement.times;
         let cluster = escaped(&self.cluster);
         let mut lines = Vec::new();
-        if self.measurement.phases.len() < 2 {
+        let was_fault_injected = self.measurement.phases.len() >= 2;
+        if !was_fault_injected {
             return lines;
         }
 
@@ -209,8 +211,8 @@ impl Report {
                 "time to detect: {}, until new connections avoided the fault",
                 seconds(millis)
             )),
-            // The fault did not require clients to avoid any backends, as is the case with
-            // `--store-leader`.
+            // Omit the detection time if no call failed, because clients then had no backends to
+            // avoid. This is the case with `--store-leader`.
             None if self.had_traffic() && times.recover_millis == Some(0) => {}
             None if self.had_traffic() => {
                 lines

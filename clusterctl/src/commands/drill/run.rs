@@ -36,8 +36,8 @@ const INTERRUPTED: u8 = 130;
 const MAX_CALLS: u64 = 1_000_000;
 /// The extra time for which the load generator runs, to cover injecting and removing the fault.
 const MARGIN: Duration = Duration::from_secs(25);
-/// How much the baseline is extended at most while no call has reached the target cluster. The
-/// cluster may still be recovering from another drill.
+/// The longest time by which the fault is postponed while no test call has reached the target
+/// cluster. That cluster may still be recovering from another drill.
 const MAX_BASELINE_EXTENSION: Duration = Duration::from_secs(5);
 /// The report notes an overloaded node if it achieves less than this percentage of `--rate`.
 const OVERLOADED_RATE_PERCENT: u64 = 90;
@@ -205,7 +205,7 @@ enum Stop {
 }
 
 impl Run {
-    /// Checks the combination of flags.
+    /// Validates the fault flags and the load flags of the drill without contacting a cluster.
     pub(super) fn check(&self) -> anyhow::Result<()> {
         self.fault.fault(self.one_way)?;
         self.load.check()
@@ -220,6 +220,8 @@ impl Run {
         ))
     }
 
+    /// Plans the drill and runs it. A dangerous drill is refused without `--force`, and a drill
+    /// outside the demo clusters needs the user's confirmation.
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
         self.check()?;
         let fault = self.fault.fault(self.one_way)?;
@@ -238,15 +240,13 @@ impl Run {
             };
             let plan = Plan::new(&self.contexts, request).await?;
 
+            let mark = if self.consent.force {
+                Mark::Warning
+            } else {
+                Mark::Bad
+            };
             for danger in &plan.dangers {
-                eprintln!(
-                    "{} {danger}",
-                    if self.consent.force {
-                        Mark::Warning
-                    } else {
-                        Mark::Bad
-                    }
-                );
+                eprintln!("{mark} {danger}");
             }
             if !self.consent.force && !plan.dangers.is_empty() {
                 eprintln!("nothing has changed; use --force to start the drill nevertheless");
@@ -268,7 +268,7 @@ impl Run {
         })
     }
 
-    /// Prints what the drill does.
+    /// Prints the planned fault, the test load and the error budget before the drill starts.
     fn describe(&self, plan: &Plan, narrator: &Narrator) -> anyhow::Result<()> {
         let LoadArgs {
             service,
@@ -321,9 +321,8 @@ impl Run {
         }
     }
 
-    /// Runs the drill, and then saves and prints its report.
-    async fn drill(&self, plan: &Plan, narrator: Narrator) -> anyhow::Result<ExitCode> {
-        let started = Timestamp::now();
+    /// Starts the load generator and the progress bar, and returns the initial state of the drill.
+    async fn start_load(&self, plan: &Plan, narrator: Narrator) -> anyhow::Result<Running> {
         let load = Load::start(
             &plan.source.cluster,
             self.load.request(plan.node.clone())?,
@@ -332,7 +331,8 @@ impl Run {
         .await?;
         let signals = Signals::new()?;
         let avoided = plan.fault.avoided(&plan.source.name);
-        let mut drill = Running {
+
+        Ok(Running {
             load,
             signals,
             narrator,
@@ -348,7 +348,13 @@ impl Run {
             baseline_calls: 0,
             progress: Some(Progress::start("drill")),
             planned_duration: self.load.total(),
-        };
+        })
+    }
+
+    /// Runs the drill, and then saves and prints its report.
+    async fn drill(&self, plan: &Plan, narrator: Narrator) -> anyhow::Result<ExitCode> {
+        let started = Timestamp::now();
+        let mut drill = self.start_load(plan, narrator).await?;
 
         // Save a preliminary report, so that the drill leaves a record if this program is killed.
         let mut unfinished = Report {
@@ -392,15 +398,8 @@ impl Run {
         }
     }
 
-    /// Builds the report from the calls so far. `stop` is the reason for an early end, if any.
-    fn report(
-        &self,
-        plan: &Plan,
-        drill: &Running,
-        started: Timestamp,
-        stop: Option<&Stop>,
-    ) -> Report {
-        let measurement = measure(&drill.load.calls, drill.phases, drill.avoided.as_deref());
+    /// Sums up the test calls and errors that count against the drill's error budget.
+    fn budget_use(&self, drill: &Running, measurement: &Measurement) -> BudgetUse {
         let mut budget = BudgetUse {
             max_percent: self.max_errors.0,
             max_errors: drill.budget().errors(),
@@ -413,9 +412,26 @@ impl Run {
             budget.calls += phase.summary.calls;
             budget.errors += phase.summary.errors;
         }
-        let BudgetUse { errors, calls, .. } = budget;
+        budget
+    }
 
-        let (result, message) = match stop {
+    /// Decides whether the drill has passed. Returns the result and an explanation, which may be
+    /// empty. `stop` is the reason why the drill ended early, if it did.
+    fn verdict(
+        &self,
+        drill: &Running,
+        measurement: &Measurement,
+        budget: BudgetUse,
+        stop: Option<&Stop>,
+    ) -> (DrillResult, String) {
+        let BudgetUse { errors, calls, .. } = budget;
+        // Check the error percentage as well as the error count, because the node may have made
+        // fewer test calls than planned.
+        let is_within_budget =
+            drill.budget().allows(errors) && percent(errors, calls) <= self.max_errors.0;
+        let is_too_slow = recovery_millis(measurement) > millis(*self.max_recovery);
+
+        match stop {
             Some(Stop::Failed(error)) => (DrillResult::Failed, format!("{error:#}")),
             Some(Stop::Interrupted) => (DrillResult::Interrupted, String::new()),
             Some(Stop::TooManyErrors) if drill.phases.fault_on.is_none() => (
@@ -430,25 +446,30 @@ impl Run {
                 DrillResult::Failed,
                 "no call was measured since the start of the fault".to_owned(),
             ),
-            // The error percentage is checked as well as the error count, because the node may have
-            // made fewer calls than planned.
-            None if drill.budget().allows(errors)
-                && percent(errors, calls) <= self.max_errors.0 =>
-            {
-                if recovery_millis(&measurement) > millis(*self.max_recovery) {
-                    (
-                        DrillResult::TooSlow,
-                        format!(
-                            "calls failed for more than {} (--max-recovery)",
-                            self.max_recovery
-                        ),
-                    )
-                } else {
-                    (DrillResult::Passed, String::new())
-                }
-            }
-            None => (DrillResult::BudgetExceeded, String::new()),
-        };
+            None if !is_within_budget => (DrillResult::BudgetExceeded, String::new()),
+            None if is_too_slow => (
+                DrillResult::TooSlow,
+                format!(
+                    "calls failed for more than {} (--max-recovery)",
+                    self.max_recovery
+                ),
+            ),
+            None => (DrillResult::Passed, String::new()),
+        }
+    }
+
+    /// Builds the drill report from the test calls made so far. `stop` is the reason why the drill
+    /// ended early, if it did.
+    fn report(
+        &self,
+        plan: &Plan,
+        drill: &Running,
+        started: Timestamp,
+        stop: Option<&Stop>,
+    ) -> Report {
+        let measurement = measure(&drill.load.calls, drill.phases, drill.avoided.as_deref());
+        let budget = self.budget_use(drill, &measurement);
+        let (result, message) = self.verdict(drill, &measurement, budget, stop);
 
         let mut report = Report {
             api_version: API_VERSION.to_owned(),
@@ -565,7 +586,7 @@ struct Running {
     narrator: Narrator,
     phases: Phases,
     limit: Limit,
-    /// The timeout of a single call.
+    /// The timeout of a single test call to the service.
     timeout: Duration,
     /// The number of real client connections that agents have closed since the start of the fault.
     aborted: u64,
@@ -580,45 +601,30 @@ struct Running {
     baseline_calls: u32,
     /// The progress bar, which is removed after the last phase.
     progress: Option<Progress>,
-    /// The planned duration of all phases together.
+    /// The planned total duration of the drill's baseline, fault and recovery phases.
     planned_duration: Duration,
 }
 
 impl Running {
-    /// Runs the baseline, fault and recovery phases. Returns the reason if the drill ends early.
+    /// Runs all phases of the drill, and counts the connections of real clients that agents closed
+    /// meanwhile. Returns the reason if the drill ends early.
     async fn phases(&mut self, plan: &Plan, run: &Run) -> Option<Stop> {
         let times = &run.load;
         self.tell("calls without a fault");
         let aborted_before = plan.lease.aborted_connections().await;
-        let mut stop = self.baseline(plan, times).await;
-        if stop.is_none() {
-            // Another drill may have started since the first check.
-            stop = plan
-                .lease
-                .check_other_drills()
-                .await
-                .err()
-                .map(Stop::Failed);
-        }
 
-        if stop.is_none() {
-            stop = self.fault_phase(plan, *times.duration).await;
-        }
-
-        if matches!(stop, None | Some(Stop::TooManyErrors)) && self.phases.fault_off.is_some() {
-            self.keep_going = true;
-            let recovery_stop = self.watch(Instant::now() + *times.recovery).await;
-            stop = stop.or(recovery_stop);
-        }
-
+        let stop = self.run_phases(plan, times).await;
         self.phases.end = self.load.start.elapsed();
-        if !matches!(stop, Some(Stop::Interrupted | Stop::Failed(_))) {
+
+        let was_cut_short = matches!(stop, Some(Stop::Interrupted | Stop::Failed(_)));
+        if !was_cut_short {
             // Wait for the test calls that are still in flight, so that the report includes their
             // results.
             let _ = timeout(*times.timeout, async {
                 while self.load.read().await.is_ok() {}
             })
             .await;
+
             let aborted_after = plan.lease.aborted_connections().await;
             self.aborted = aborted_before
                 .iter()
@@ -626,6 +632,29 @@ impl Running {
                 .sum();
         }
         stop
+    }
+
+    /// Measures the service before, during and after the fault. Returns the reason for an early
+    /// end.
+    async fn run_phases(&mut self, plan: &Plan, times: &LoadArgs) -> Option<Stop> {
+        if let Some(stop) = self.baseline(plan, times).await {
+            return Some(stop);
+        }
+
+        // Look for other drills again, because one may have started during the baseline phase.
+        if let Err(error) = plan.lease.check_other_drills().await {
+            return Some(Stop::Failed(error));
+        }
+
+        let fault_stop = self.fault_phase(plan, *times.duration).await;
+        if matches!(fault_stop, Some(Stop::Interrupted | Stop::Failed(_))) {
+            return fault_stop;
+        }
+
+        // Measure the whole recovery even if the error budget is spent, because the fault is over.
+        self.keep_going = true;
+        let recovery_stop = self.watch(Instant::now() + *times.recovery).await;
+        fault_stop.or(recovery_stop)
     }
 
     /// Runs the baseline phase. Stops the drill if the fault would affect none of the calls,
@@ -708,7 +737,9 @@ impl Running {
         }
     }
 
-    /// Reads and counts calls until the given time. Returns the reason if the drill must end early.
+    /// Collects test call results and prints the drill's progress until the given time. Returns
+    /// early with a reason on Ctrl-C, if the load generator fails, or if the error budget is
+    /// exceeded.
     async fn watch(&mut self, until: Instant) -> Option<Stop> {
         loop {
             let count = tokio::select! {
@@ -723,18 +754,7 @@ impl Running {
                 },
             };
 
-            let counted_since = self.phases.fault_on.unwrap_or_default();
-            let new_calls = self
-                .load
-                .calls
-                .iter()
-                .rev()
-                .take(count)
-                .filter(|call| call.counts_at(self.phases) >= counted_since);
-            for call in new_calls {
-                self.calls = self.calls.saturating_add(1);
-                self.errors = self.errors.saturating_add(call.error.is_some().into());
-            }
+            self.count_new_calls(count);
             if !self.keep_going && !self.budget().allows(self.errors) {
                 self.tell("too many errors");
                 return Some(Stop::TooManyErrors);
@@ -754,6 +774,18 @@ impl Running {
                 self.avoided.as_deref(),
                 self.timeout,
             );
+        }
+    }
+
+    /// Adds the last `count` test calls to the call and error counters. Once the fault is injected,
+    /// late results from the baseline phase are ignored.
+    fn count_new_calls(&mut self, count: usize) {
+        let counted_since = self.phases.fault_on.unwrap_or_default();
+        for call in self.load.calls.iter().rev().take(count) {
+            if call.counts_at(self.phases) >= counted_since {
+                self.calls = self.calls.saturating_add(1);
+                self.errors = self.errors.saturating_add(call.error.is_some().into());
+            }
         }
     }
 

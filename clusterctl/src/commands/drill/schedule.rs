@@ -22,9 +22,9 @@ const MAX_NAME_LEN: usize = 52;
 /// A drill that misses its scheduled time by more than this is skipped, so that it does not
 /// surprise anyone hours later.
 const STARTING_DEADLINE_SECONDS: i64 = 300;
-/// Folder of the reports in the CronJob's container.
+/// The directory in the CronJob's container to which drill reports are written.
 const REPORTS: &str = "/reports";
-/// Secret with the kubeconfig and `clusterctl.yaml`.
+/// The name of the Secret that gives a scheduled drill its kubeconfig and `clusterctl.yaml`.
 const SECRET: &str = "landbridge-drill";
 /// The `XDG_CONFIG_HOME` of the CronJob's container. `clusterctl` reads its `landbridge` subfolder.
 const CONFIG_HOME: &str = "/etc/drill";
@@ -91,7 +91,7 @@ impl Schedule {
         };
 
         let Some(folder) = &self.into else {
-            // A single file can be piped to kubectl.
+            // Print a single file without a file name header, so that it can be piped to kubectl.
             return match &files[..] {
                 [file] => print_line(file.text.trim_end()),
                 files => files.iter().try_for_each(|file| {
@@ -131,7 +131,8 @@ impl Schedule {
     /// Parses the drill's flags, so that mistakes show up now and not at the scheduled time.
     fn check_drill(&self) -> anyhow::Result<Run> {
         let command = Run::augment_args(clap::Command::new("clusterctl drill run"));
-        // Parse the full command, so that repeating a flag that `command` adds is an error, too.
+        // Parse the complete command line, to also catch user flags that repeat one of the flags
+        // added automatically, such as `--reports`.
         let args = self.command();
         let args =
             std::iter::once("clusterctl drill run").chain(args.iter().skip(3).map(String::as_str));
@@ -221,6 +222,7 @@ impl Schedule {
         }
     }
 
+    /// Returns the YAML manifest of a `CronJob` that runs the drill on the given cron `schedule`.
     fn cron_job(&self, schedule: &str) -> anyhow::Result<NamedFile> {
         if schedule.split_whitespace().count() != 5 && !schedule.starts_with('@') {
             bail!("--cron {schedule:?} needs five fields, such as '0 3 * * 1' for Monday at 3:00");

@@ -24,6 +24,7 @@ pub(super) struct Stop {
 }
 
 impl Stop {
+    /// Removes all injected faults from every reachable cluster, and prints their IDs.
     pub(super) fn run(&self) -> anyhow::Result<ExitCode> {
         runtime()?.block_on(async {
             let mut mesh = Mesh::of(

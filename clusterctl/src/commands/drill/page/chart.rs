@@ -35,7 +35,7 @@ pub(super) struct Series {
     pub(super) values: Vec<(u64, f64)>,
 }
 
-/// One chart with a legend.
+/// An SVG time series chart with a legend, as shown in the HTML report of a drill.
 #[derive(Template)]
 #[template(path = "chart.html")]
 pub(super) struct Chart {
@@ -131,7 +131,7 @@ fn round_up(value: f64) -> f64 {
             .find(|next| *next >= value);
         match next {
             Some(next) if next.is_finite() => return next,
-            // The value is too large to round up, which no real latency is.
+            // Fall back to 1 if rounding up overflows, which cannot happen for a real latency.
             Some(_) => return 1.0,
             None => power *= 10.0,
         }
