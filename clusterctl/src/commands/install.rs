@@ -1,4 +1,4 @@
-//! `clusterctl install`, `upgrade` and `uninstall`: Landbridge on a Kubernetes cluster.
+//! `clusterctl install`, `upgrade` and `uninstall`: manage Landbridge on a Kubernetes cluster.
 //!
 //! ```text
 //! facts of the cluster ─┐
@@ -114,7 +114,8 @@ impl Settings {
         Ok(values)
     }
 
-    /// Prints the problems, and fails if there are any unless `--ignore-problems` is set.
+    /// Prints the problems that the preflight checks found. Fails if there are any, unless
+    /// `--ignore-problems` is set.
     fn fail_on_problems(&self, problems: &[String]) -> anyhow::Result<()> {
         for problem in problems {
             print_line(format_args!("{} {}", Mark::Bad, escaped(problem)))?;
@@ -221,7 +222,8 @@ enum Mode {
     Upgrade,
 }
 
-/// Checks the cluster, and then installs or upgrades Landbridge.
+/// Installs or upgrades Landbridge: runs the preflight checks, renders the Helm chart, applies its
+/// objects, and then handles the pods that still use the previous CNI.
 async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Result<()> {
     let user_values = settings.user_values()?;
     let Connection { client, server, .. } = target.connect().await?;
@@ -245,38 +247,21 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
         facts.daemon_sets.remove(&daemon_set.name);
     }
 
-    let values = Values::new(&[facts.values(), facts.installed_layer(), user_values])?;
-    values.check()?;
-    ensure!(
-        mode != Mode::Replace || !(values.migration.enabled || values.is_chained()),
-        "--remove-others: these values need the present network; leave out the flag"
-    );
-    if values.migration.enabled {
-        // In a migration, `clusterctl migrate` restarts the pods of the former CNI.
-        facts.old_pods.clear();
-    }
-    if let Some(installed) = &facts.installed {
-        values.check_change(installed)?;
-    }
-
-    let problems = if mode == Mode::Upgrade {
-        preflight::new_problems(&facts, &values)
-    } else {
-        preflight::problems(&facts, &values)
-    };
-    settings.fail_on_problems(&problems)?;
+    let values = checked_values(&mut facts, user_values, settings, mode)?;
 
     let chart_values = facts.with_replicas(values.clone());
     let mut objects = all_objects(&values, &chart_values, namespace, &facts.old_pods)?;
     check_kinds(&client, &objects).await?;
+
     if !settings.dry_run {
         finish_deletion(&client, namespace, deadline).await?;
     }
     if owner(&client, namespace).await? == Owner::User {
-        // Remove the managed-by label, so that `uninstall` leaves the user's own namespace in
-        // place.
+        // Remove the managed-by label from the namespace, which is the first object, so that
+        // `uninstall` leaves a namespace that the user created in place.
         objects[0].labels_mut().remove(MANAGED_BY_LABEL);
     }
+
     if !settings.dry_run && !settings.ignore_problems {
         let node_problems = node_checks::problems(&client, &facts, &objects, deadline).await?;
         settings.fail_on_problems(&node_problems)?;
@@ -318,6 +303,40 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
     } else {
         print_restart_commands(&facts.old_pods)
     }
+}
+
+/// Merges the chart values detected in the cluster, the installed values and the user's values, and
+/// runs the preflight checks on the result. In a migration, also clears `facts.old_pods`.
+fn checked_values(
+    facts: &mut Facts,
+    user_values: Value,
+    settings: &Settings,
+    mode: Mode,
+) -> anyhow::Result<Values> {
+    let values = Values::new(&[facts.values(), facts.installed_layer(), user_values])?;
+    values.check()?;
+
+    let needs_other_cni = values.migration.enabled || values.is_chained();
+    ensure!(
+        mode != Mode::Replace || !needs_other_cni,
+        "--remove-others: these values need the present network; leave out the flag"
+    );
+    if values.migration.enabled {
+        // Leave the pods of the previous CNI alone, because `clusterctl migrate` restarts them
+        // later.
+        facts.old_pods.clear();
+    }
+    if let Some(installed) = &facts.installed {
+        values.check_change(installed)?;
+    }
+
+    let problems = if mode == Mode::Upgrade {
+        preflight::new_problems(facts, &values)
+    } else {
+        preflight::problems(facts, &values)
+    };
+    settings.fail_on_problems(&problems)?;
+    Ok(values)
 }
 
 /// Reports that all nodes are Ready, and lists the nodes that the command did not wait for.
@@ -440,8 +459,8 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Applies all objects. The replaced `DaemonSet`s are deleted as late as possible, right before
-    /// the agents are applied.
+    /// Applies the installation's Kubernetes objects in order. The `DaemonSet`s of the replaced
+    /// network are deleted as late as possible, right before the agents' `DaemonSet` is applied.
     async fn apply(
         &self,
         objects: &[DynamicObject],
@@ -452,23 +471,17 @@ impl Rollout<'_> {
             client,
             namespace,
             dry_run,
-            deadline,
+            ..
         } = *self;
         if !dry_run {
-            delete_lost_apiservers(client, namespace, false).await?;
+            let include_unready_nodes = false;
+            delete_lost_apiservers(client, namespace, include_unready_nodes).await?;
         }
 
         for object in objects {
-            if !dry_run
-                && replicas > 1
-                && is_kind(object, "Deployment")
-                && is_stuck(client, namespace).await?
-                && apply(client, object, true).await? == Change::Changed
-            {
-                delete_lost_apiservers(client, namespace, true).await?;
-                // Kubernetes cannot roll out a change while the apiserver replicas lack a quorum,
-                // so recreate their Deployment. The data of the store stays on the nodes.
-                delete(client, object, deadline).await?;
+            let is_replicated_apiserver = replicas > 1 && is_kind(object, "Deployment");
+            if is_replicated_apiserver && !dry_run {
+                self.delete_deployment_if_stuck(object).await?;
             }
 
             if is_kind(object, "DaemonSet") {
@@ -481,7 +494,25 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Deletes the objects that the `installed` values produce, but that are not in `objects`.
+    /// Deletes the apiserver Deployment if it has to change but is stuck, so that it can be
+    /// recreated. Kubernetes cannot roll out a change while the replicas lack a quorum. The store's
+    /// data stays on the nodes.
+    async fn delete_deployment_if_stuck(&self, deployment: &DynamicObject) -> anyhow::Result<()> {
+        if !is_stuck(self.client, self.namespace).await? {
+            return Ok(());
+        }
+
+        let dry_run = true;
+        if apply(self.client, deployment, dry_run).await? == Change::Changed {
+            let include_unready_nodes = true;
+            delete_lost_apiservers(self.client, self.namespace, include_unready_nodes).await?;
+            delete(self.client, deployment, self.deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the Kubernetes objects that the previously `installed` chart values produced, but
+    /// that are no longer among the new `objects`.
     async fn delete_obsolete(
         &self,
         objects: &[DynamicObject],
@@ -489,7 +520,8 @@ impl Rollout<'_> {
     ) -> anyhow::Result<()> {
         let is_current =
             |object: &DynamicObject| objects.iter().any(|new| describe(new) == describe(object));
-        // The values of an interrupted installation may be incomplete, so errors are ignored.
+        // Ignore rendering errors, because an interrupted installation may have left incomplete
+        // values.
         let previous_objects = installed
             .and_then(|installed| Values::new(std::slice::from_ref(installed)).ok())
             .and_then(|values| chart::objects(&values, self.namespace).ok())
@@ -552,7 +584,7 @@ fn values_object(
 /// Who has created a namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Owner {
-    /// There is no such namespace.
+    /// The namespace does not exist, or is being deleted.
     None,
     Clusterctl,
     User,
@@ -591,7 +623,7 @@ async fn finish_deletion(
     Ok(())
 }
 
-/// Prints all objects as YAML documents.
+/// Prints all Kubernetes objects of an installation as YAML documents.
 fn print(values: &Values, namespace: &str) -> anyhow::Result<()> {
     values.check()?;
     for object in &all_objects(values, values, namespace, &[])? {

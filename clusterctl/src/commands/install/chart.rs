@@ -1,4 +1,4 @@
-//! The Helm chart in `deploy/chart`, which this program contains.
+//! Embeds the Helm chart from `deploy/chart` in the binary, and renders it into Kubernetes objects.
 
 use anyhow::Context as _;
 use kube::api::DynamicObject;
@@ -26,7 +26,8 @@ const TEMPLATES: [(&str, &str); 4] = [
     ),
 ];
 const HELPERS: &str = include_str!("../../../../deploy/chart/templates/_helpers.tpl");
-/// Files that the templates insert, by their path in the chart.
+/// The alert rules and dashboards that the chart templates include, each with its path in the
+/// chart.
 const FILES: [(&str, &str); 3] = [
     (
         "monitoring/alerts.yaml",

@@ -1,4 +1,5 @@
-//! What `install` has to know about a Kubernetes cluster.
+//! Reads the cluster state that `clusterctl install` needs for its preflight checks and its default
+//! chart values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,18 +19,18 @@ use crate::client::kubernetes::{ServerAddress, api_error};
 
 /// The node annotation that lists the pod CIDRs that the apiserver has assigned to the node.
 pub(super) const POD_CIDRS_ANNOTATION: &str = "landbridge.io/pod-cidrs";
-/// The `DaemonSet` of the agents.
+/// The name of the `DaemonSet` that runs the Landbridge agents.
 pub(super) const AGENTS: &str = "landbridge-agent";
-/// The `ConfigMap` with the values of the installation.
+/// The name of the `ConfigMap` in which `clusterctl` stores the chart values of an installation.
 pub(super) const VALUES: &str = "landbridge-values";
-/// The `ConfigMap` key that holds the values, as JSON.
+/// The `ConfigMap` key that holds the installed chart values, as JSON.
 const VALUES_ENTRY: &str = "values.json";
-/// The `ConfigMap` key that holds the version of the `clusterctl` that wrote the values.
+/// The `ConfigMap` key that holds the version of `clusterctl` that last installed or upgraded.
 const VERSION_ENTRY: &str = "version";
 /// The `ConfigMap` key that holds the UIDs of the pods that predate the installation, one per line.
 const OLD_PODS_ENTRY: &str = "old-pods";
-/// The maximum number of stored pod UIDs, because a `ConfigMap` is limited to 1 MiB. An interrupted
-/// installation forgets any further pods.
+/// The maximum number of pre-existing pods whose UIDs are stored for a later restart, because a
+/// `ConfigMap` is limited to 1 MiB. An interrupted installation forgets any further pods.
 const MAX_OLD_PODS: usize = 25_000;
 /// The default number of apiserver replicas in a cluster that has enough nodes.
 const HIGH_AVAILABILITY_REPLICAS: u8 = 3;
@@ -54,7 +55,7 @@ pub(super) struct OldPod {
     network_since: Option<Time>,
 }
 
-/// What `clusterctl` has stored about an installation.
+/// The state of a Landbridge installation that `clusterctl` keeps in a `ConfigMap` between runs.
 #[derive(Clone, Debug)]
 pub(super) struct Installation {
     pub(super) values: Value,
@@ -87,7 +88,9 @@ pub(super) struct Facts {
 }
 
 impl Facts {
-    /// Reads the facts from the cluster. `server` is the API host and port from the kubeconfig.
+    /// Reads the cluster's version, nodes and network setup, and any existing Landbridge
+    /// installation in `namespace`. `server` is the Kubernetes API host and port from the
+    /// kubeconfig.
     ///
     /// # Errors
     /// If the Kubernetes API does not respond, or the user may not read something.
@@ -97,7 +100,7 @@ impl Facts {
         namespace: &str,
     ) -> anyhow::Result<Self> {
         let version = client.apiserver_version().await.map_err(api_error)?;
-        // Some Kubernetes distributions append a plus sign to the version number.
+        // Strip the plus sign that some Kubernetes distributions append to the version number.
         let number = |text: &str| text.trim_end_matches('+').parse().unwrap_or_default();
 
         let list_params = ListParams::default();
@@ -106,24 +109,10 @@ impl Facts {
             .list(&list_params)
             .await
             .map_err(api_error)?;
-        // The name alone does not identify the agent `DaemonSet`, because a tenant can use the same
-        // name in another namespace.
-        let agents = daemon_sets.iter().find(|daemon_set| {
-            daemon_set.name_any() == AGENTS && daemon_set.namespace().as_deref() == Some(namespace)
-        });
-        let installed_image = agents.and_then(|agents| {
-            agents
-                .spec
-                .as_ref()?
-                .template
-                .spec
-                .as_ref()?
-                .containers
-                .first()?
-                .image
-                .clone()
-        });
+        let installed_image = agent_image(&daemon_sets.items, namespace);
 
+        // The endpoints of the `kubernetes` Service are the addresses of the Kubernetes API
+        // servers.
         let slices = Api::<EndpointSlice>::namespaced(client.clone(), "default");
         let slices = slices
             .list(
@@ -136,6 +125,7 @@ impl Facts {
         let installation = installation(client, namespace).await?;
         let mut old_pods = old_pods(client, installation.as_ref()).await?;
         if installation.is_none() {
+            // Pods that got their IP from a since deleted Landbridge installation need no restart.
             old_pods.retain(|pod| !has_landbridge(pod, &nodes));
         }
 
@@ -160,7 +150,8 @@ impl Facts {
         })
     }
 
-    /// Returns the values of the existing installation.
+    /// Returns the chart values of the existing installation. An empty Kubernetes API address is
+    /// left out, so that it does not override the detected address.
     pub(super) fn installed_layer(&self) -> Value {
         let mut installed = self.installed.clone().unwrap_or(json!({}));
         if let Some(values) = installed
@@ -181,35 +172,43 @@ impl Facts {
             "ipam": {"operator": {"clusterPoolIPv4PodCIDRList": v4, "clusterPoolIPv6PodCIDRList": v6}},
         });
 
-        // The service address of the API server works only after Landbridge has started.
+        // Configure a direct address for the Kubernetes API, because its service IP works only
+        // after Landbridge has started. Managed clusters are addressed by name, because their IPs
+        // change.
         let ServerAddress { host, port } = &self.server;
-        let control_plane: Vec<_> = self
-            .nodes
-            .iter()
-            .filter(|node| is_control_plane(node))
-            .collect();
-        let is_api_server = |node: &&Node| {
-            self.api_servers
-                .iter()
-                .any(|(server, _)| addresses(node).any(|node_ip| node_ip == server))
-        };
         if MANAGED_DOMAINS.iter().any(|domain| host.ends_with(domain)) {
             values["k8sServiceHost"] = host.clone().into();
             values["k8sServicePort"] = (*port).into();
         } else if let Some((address, port)) = self.api_servers.first() {
             // If possible, each Landbridge apiserver uses the Kubernetes API server on its own
             // node, so that losing one Kubernetes API server does not stop all replicas.
-            let has_local_api_servers =
-                control_plane.len() >= 3 && control_plane.iter().all(is_api_server);
-            values["k8sServiceHost"] = if has_local_api_servers {
+            let api_host = if self.has_local_api_servers() {
                 HOST_IP
             } else {
-                address
-            }
-            .into();
+                address.as_str()
+            };
+            values["k8sServiceHost"] = api_host.into();
             values["k8sServicePort"] = (*port).into();
         }
         values
+    }
+
+    /// Returns whether the cluster has enough control plane nodes for high availability, and each
+    /// of these nodes runs a Kubernetes API server.
+    fn has_local_api_servers(&self) -> bool {
+        let control_plane: Vec<_> = self
+            .nodes
+            .iter()
+            .filter(|node| is_control_plane(node))
+            .collect();
+        let runs_api_server = |node: &&Node| {
+            self.api_servers
+                .iter()
+                .any(|(server, _)| addresses(node).any(|node_ip| node_ip == server))
+        };
+
+        control_plane.len() >= usize::from(HIGH_AVAILABILITY_REPLICAS)
+            && control_plane.iter().all(runs_api_server)
     }
 
     /// Returns the number of nodes that may run an apiserver.
@@ -244,6 +243,17 @@ impl Facts {
 
 /// The value of `k8sServiceHost` for the API server on the same node.
 const HOST_IP: &str = "hostIP";
+
+/// Returns the container image of the Landbridge agents that are installed in `namespace`, if any.
+fn agent_image(daemon_sets: &[DaemonSet], namespace: &str) -> Option<String> {
+    // Match the namespace too, because a tenant can create a `DaemonSet` of the same name
+    // elsewhere.
+    let agents = daemon_sets.iter().find(|daemon_set| {
+        daemon_set.name_any() == AGENTS && daemon_set.namespace().as_deref() == Some(namespace)
+    })?;
+    let pod_spec = agents.spec.as_ref()?.template.spec.as_ref()?;
+    pod_spec.containers.first()?.image.clone()
+}
 
 fn is_control_plane(node: &Node) -> bool {
     node.labels()
@@ -327,7 +337,7 @@ pub(super) async fn installation(
     }))
 }
 
-/// Converts values that an earlier version has stored to the current names and defaults.
+/// Converts the chart values stored by an earlier version to the current names and defaults.
 fn with_new_names(mut values: Value) -> Value {
     let device = values
         .as_object_mut()
@@ -344,7 +354,9 @@ fn with_new_names(mut values: Value) -> Value {
     if let Some(values) = values.as_object_mut() {
         values.entry("etcd").or_insert(json!({"enabled": false}));
     }
-    // Versions with `apiserver.node` fixed the apiserver nodes and their number at install time.
+
+    // Versions with the value `apiserver.node` pinned the apiservers to nodes at install time. Drop
+    // those settings, and keep only the resources and a replica count other than 1.
     if let Some(apiserver) = values
         .get_mut("apiserver")
         .and_then(Value::as_object_mut)
@@ -355,7 +367,8 @@ fn with_new_names(mut values: Value) -> Value {
     values
 }
 
-/// Returns the content of the `ConfigMap` for [`installation`].
+/// Serializes the chart values, the `clusterctl` version and the UIDs of pre-existing pods as the
+/// `ConfigMap` data that [`installation`] reads back.
 pub(super) fn installation_data(values: &Values, old_pods: &[OldPod]) -> anyhow::Result<Value> {
     let uids: Vec<_> = old_pods
         .iter()
@@ -413,8 +426,8 @@ fn network_since(pod: &Pod) -> Option<Time> {
     has_network.and_then(|condition| condition.last_transition_time.clone())
 }
 
-/// Whether a pod has its network from Landbridge, although its installation is gone. This is so after somebody
-/// deleted the namespace of Landbridge: the nodes keep their annotations.
+/// Returns whether a pod got its IP from a Landbridge installation whose namespace has since been
+/// deleted. This is the case if the pod's network was set up after Landbridge annotated its node.
 fn has_landbridge(pod: &OldPod, nodes: &[Node]) -> bool {
     let node = nodes.iter().find(|node| node.metadata.name == pod.node);
     let annotation_writes = node
@@ -446,8 +459,8 @@ fn api_servers(slice: &EndpointSlice) -> Vec<(String, i32)> {
         .collect()
 }
 
-/// Finds the ranges of pod addresses in the configuration of kubeadm, or in the flags of the controller
-/// manager.
+/// Finds the cluster's pod CIDRs in the kubeadm configuration, or else in the `--cluster-cidr` flag
+/// of kube-controller-manager.
 async fn pod_cidrs(client: &Client) -> anyhow::Result<Vec<String>> {
     let split_cidrs = |text: &str| text.split(',').map(|cidr| cidr.trim().to_owned()).collect();
     let config_map = Api::<ConfigMap>::namespaced(client.clone(), "kube-system")

@@ -1,4 +1,5 @@
-//! `clusterctl from-cilium`: says what a cluster would gain or lose without Cilium. It changes nothing.
+//! `clusterctl from-cilium`: reports which features would work, differ or be missing if a cluster
+//! replaced Cilium with Landbridge. The command is read-only.
 
 mod assessment;
 
@@ -56,6 +57,9 @@ pub(crate) struct FromCilium {
 }
 
 impl FromCilium {
+    /// Compares the cluster's Cilium setup with Landbridge, and prints the findings and the
+    /// equivalent chart values. Exits with a nonzero code if the cluster uses a feature that
+    /// Landbridge lacks.
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
         let cluster = runtime()?.block_on(async {
             let connection = connect(self.kubeconfig.as_deref(), self.context.as_deref()).await?;
@@ -64,6 +68,8 @@ impl FromCilium {
                 .with_context(|| format!("cannot read Cilium in cluster {}", connection.context))
         })?;
         let Assessment { findings, values } = cluster.assess();
+
+        // Parse the generated chart values only to check that `clusterctl install` can read them.
         Values::new(std::slice::from_ref(&values))
             .context("Cilium's settings have no counterpart")?;
 
@@ -110,7 +116,7 @@ impl FromCilium {
     }
 }
 
-/// Prints the findings under one heading for each outcome.
+/// Prints the Cilium features in use, grouped under the headings "Works", "Differs" and "Missing".
 fn print_findings(findings: &[Finding]) -> anyhow::Result<()> {
     for (outcome, heading, mark) in [
         (Outcome::Works, "Works", Mark::Good),
@@ -150,16 +156,29 @@ async fn read(client: &Client) -> anyhow::Result<CiliumCluster> {
     for (api_version, kind) in POLICY_KINDS {
         cluster
             .policies
-            .extend(list(client, api_version, kind, false).await?);
+            .extend(list(client, api_version, kind, Content::Full).await?);
     }
     for resource in UNREAD_KINDS {
-        let objects = list(client, resource.api_version, resource.kind, true).await?;
+        let objects = list(
+            client,
+            resource.api_version,
+            resource.kind,
+            Content::Metadata,
+        )
+        .await?;
         cluster.others.extend(objects);
     }
+
     for kind in ["Namespace", "Node", "Pod", "Service"] {
-        let only_metadata = kind != "Service";
-        let objects = list(client, "v1", kind, only_metadata).await?.into_iter();
-        // Cilium's own pods and services are removed together with Cilium.
+        // Only the annotations matter here, except that Services are also checked for
+        // `externalIPs`.
+        let content = if kind == "Service" {
+            Content::Full
+        } else {
+            Content::Metadata
+        };
+        let objects = list(client, "v1", kind, content).await?.into_iter();
+        // Skip Cilium's own pods and services, because they are removed together with Cilium.
         cluster.annotated.extend(objects.filter(|object| {
             object
                 .labels()
@@ -170,12 +189,20 @@ async fn read(client: &Client) -> anyhow::Result<CiliumCluster> {
     Ok(cluster)
 }
 
-/// Lists all objects of a kind. Returns an empty list if the cluster does not serve the kind.
+/// How much of each listed Kubernetes object is kept in memory.
+#[derive(Clone, Copy)]
+enum Content {
+    Full,
+    Metadata,
+}
+
+/// Lists all Kubernetes objects of a kind, page by page. Returns an empty list if the cluster does
+/// not serve the kind.
 async fn list(
     client: &Client,
     api_version: &str,
     kind: &str,
-    only_metadata: bool,
+    content: Content,
 ) -> anyhow::Result<Vec<DynamicObject>> {
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind));
@@ -193,11 +220,11 @@ async fn list(
 
         objects.extend(page.items.into_iter().map(|mut object| {
             object.managed_fields_mut().clear();
-            let data = if only_metadata {
-                json!({})
-            } else {
-                object.data
+            let data = match content {
+                Content::Full => object.data,
+                Content::Metadata => json!({}),
             };
+            // Rebuild the object to set its API version and kind, which list items may lack.
             DynamicObject {
                 metadata: object.metadata,
                 data,

@@ -31,7 +31,8 @@ use super::{Mode, Settings, Target, deploy};
 use crate::client::kubernetes::api_error;
 use crate::runtime;
 
-/// Marks a node that this command has cordoned. Nodes that someone else cordoned stay cordoned.
+/// The annotation on a node that the migration has cordoned. Only these nodes are uncordoned
+/// afterwards, so that a node that someone else cordoned stays cordoned.
 const CORDONED: &str = "landbridge.io/cordoned";
 
 /// The time after which an eviction counts as refused. The Kubernetes client would otherwise retry
@@ -111,6 +112,14 @@ impl Migrate {
     }
 }
 
+/// The result of a request to evict a pod.
+enum Eviction {
+    Accepted,
+    PodIsGone,
+    /// A pod disruption budget blocks the eviction, or the eviction request timed out.
+    Blocked,
+}
+
 /// A cluster that is being migrated between another CNI and Landbridge.
 struct Cluster {
     client: Client,
@@ -121,6 +130,7 @@ struct Cluster {
 }
 
 impl Cluster {
+    /// Reads the Landbridge installation in `namespace`, and fails unless it is in migration mode.
     async fn find(client: Client, namespace: &str) -> anyhow::Result<Self> {
         let agents = Api::<DaemonSet>::namespaced(client.clone(), namespace)
             .get_opt(AGENTS)
@@ -129,13 +139,14 @@ impl Cluster {
         let agents = agents.with_context(|| {
             format!("namespace {namespace} has no Landbridge: install it with migration.enabled=true, or add --namespace")
         })?;
+
+        let migration_flag = agents
+            .spec
+            .as_ref()
+            .and_then(|spec| variable(&spec.template, "LANDBRIDGE_AGENT_MIGRATION"));
         ensure!(
-            agents
-                .spec
-                .as_ref()
-                .and_then(|spec| variable(&spec.template, "LANDBRIDGE_AGENT_MIGRATION"))
-                == Some("true"),
-            "the cluster is in no migration: migration.enabled is false"
+            migration_flag == Some("true"),
+            "the cluster is not being migrated: migration.enabled is false"
         );
 
         let apiservers = Api::<Deployment>::namespaced(client.clone(), namespace)
@@ -148,7 +159,7 @@ impl Cluster {
         let ranges = ranges
             .map(str::parse)
             .collect::<Result<_, _>>()
-            .context("invalid range for pods")?;
+            .context("invalid pod CIDR")?;
 
         Ok(Self {
             client,
@@ -202,6 +213,9 @@ impl Cluster {
                     .count()
                     .to_string()
             };
+            let former_pods = count_to_move(Network::Landbridge);
+            let landbridge_pods = count_to_move(Network::Former);
+
             let network = Network::of_node(node);
             let state = if self.is_done(node, &pods, network) {
                 ""
@@ -211,8 +225,8 @@ impl Cluster {
             [
                 node.name_any(),
                 network.to_string(),
-                count_to_move(Network::Landbridge),
-                count_to_move(Network::Former),
+                former_pods,
+                landbridge_pods,
                 state.to_owned(),
             ]
         });
@@ -237,7 +251,8 @@ impl Cluster {
         ))
     }
 
-    /// Moves the selected nodes one at a time, starting with any node that is half moved.
+    /// Migrates the selected nodes to the `destination` CNI one at a time. A node that an
+    /// interrupted run left cordoned ("half moved") goes first.
     async fn move_nodes(&self, options: &Move, destination: Network) -> anyhow::Result<()> {
         let mut nodes = linux_nodes(&self.client).await?;
         if let Some(unknown) = options
@@ -249,17 +264,18 @@ impl Cluster {
         }
 
         let pods = self.pods(None).await?;
-        let mut cordoned_nodes = nodes
+        let is_selected = |node: &Node| options.all || options.nodes.contains(&node.name_any());
+        let is_half_moved = |node: &Node| node.annotations().contains_key(CORDONED);
+        let stuck_node = nodes
             .iter()
-            .filter(|node| node.annotations().contains_key(CORDONED))
+            .find(|node| is_half_moved(node) && !is_selected(node))
             .map(Node::name_any);
-        let stuck_node = cordoned_nodes.find(|name| !options.all && !options.nodes.contains(name));
 
-        nodes.sort_by_key(|node| !node.annotations().contains_key(CORDONED));
-        nodes.retain(|node| {
-            (options.all || options.nodes.contains(&node.name_any()))
-                && !self.is_done(node, &pods, destination)
-        });
+        nodes.sort_by_key(|node| !is_half_moved(node));
+        nodes.retain(|node| is_selected(node) && !self.is_done(node, &pods, destination));
+
+        // Do not move more nodes to Landbridge while another node's migration is unfinished. Moving
+        // nodes back to the former CNI is always allowed.
         ensure!(
             nodes.is_empty() || destination == Network::Former || stuck_node.is_none(),
             "node {} is half moved: finish that one first, in either direction",
@@ -331,7 +347,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Cordons, drains, switches, checks and uncordons a node, and waits for the replacement pods.
+    /// Migrates one node to the `destination` CNI: cordons and drains the node, switches its CNI,
+    /// checks its connectivity, uncordons it, and waits for the evicted pods to be replaced.
     async fn move_node(
         &self,
         node: &str,
@@ -349,11 +366,11 @@ impl Cluster {
         let print_step = |step: &str| print_line(format_args!("{} {node}: {step}", Mark::Good));
 
         let mut node_object = nodes.get(node).await.map_err(api_error)?;
-        if node_object
+        let is_schedulable = node_object
             .spec
             .as_ref()
-            .is_none_or(|spec| spec.unschedulable != Some(true))
-        {
+            .is_none_or(|spec| spec.unschedulable != Some(true));
+        if is_schedulable {
             node_object = patch(
                 json!({"metadata": {"annotations": {CORDONED: "true"}}, "spec": {"unschedulable": true}}),
             )
@@ -361,18 +378,23 @@ impl Cluster {
             print_step("cordoned")?;
         }
 
+        // Note which workloads are healthy before the drain, so that an already broken workload is
+        // not waited for. DaemonSet pods stay for now, because they would restart with the same
+        // CNI.
         let healthy_owners = pods::healthy_owners(&self.pods(None).await?);
         let mut owners = self
             .evict(node, destination, |pod| !is_of_daemon_set(pod), deadline)
             .await?;
         print_step("drained")?;
 
+        // A node label selects the CNI for new pods. Patching the label to null removes it.
         let label = (destination == Network::Landbridge).then_some("true");
         patch(json!({"metadata": {"labels": {MIGRATED_LABEL: label}}})).await?;
         let check_summary =
             check::run(self, node, destination, !options.no_check, deadline).await?;
         print_step(&format!("switched to {destination}{check_summary}"))?;
 
+        // Now evict the remaining pods, so that DaemonSets recreate theirs with the new CNI.
         owners.extend(self.evict(node, destination, |_| true, deadline).await?);
         if node_object.annotations().contains_key(CORDONED) {
             patch(json!({"metadata": {"annotations": {CORDONED: null}}, "spec": {"unschedulable": null}}))
@@ -382,8 +404,19 @@ impl Cluster {
 
         // Wait for the replacement pods. Otherwise, draining the next node could evict the last
         // ready pod of a service.
-        let owners = &owners & &healthy_owners;
-        while let Some(unready_pod) = pods::first_unready(&self.pods(None).await?, &owners) {
+        let awaited_owners = owners.intersection(&healthy_owners).cloned().collect();
+        self.wait_for_replacements(&awaited_owners, deadline)
+            .await?;
+        print_step("the new pods are ready")
+    }
+
+    /// Waits until the controllers with the UIDs in `owners` have no unready pods.
+    async fn wait_for_replacements(
+        &self,
+        owners: &BTreeSet<String>,
+        deadline: Instant,
+    ) -> anyhow::Result<()> {
+        while let Some(unready_pod) = pods::first_unready(&self.pods(None).await?, owners) {
             ensure!(
                 Instant::now() < deadline,
                 "the new pod {} is not ready in time",
@@ -391,11 +424,12 @@ impl Cluster {
             );
             sleep(2 * POLL_INTERVAL).await;
         }
-        print_step("the new pods are ready")
+        Ok(())
     }
 
-    /// Evicts the chosen pods that have to move, and waits until they are gone. Returns the UIDs of
-    /// their controllers.
+    /// Evicts the pods on `node` that match `is_chosen` and do not use the `destination` CNI yet,
+    /// and waits until they are gone. Blocked evictions are retried until `deadline`. Returns the
+    /// UIDs of the pods' controllers.
     async fn evict(
         &self,
         node: &str,
@@ -407,6 +441,7 @@ impl Cluster {
         let mut refused_pods = BTreeSet::new();
         loop {
             let pods = self.pods(Some(node)).await?;
+            // The error to report if the deadline has passed. It stays `None` once no pod is left.
             let mut wait_reason = None;
             for pod in self
                 .to_move(&pods, destination)
@@ -418,26 +453,10 @@ impl Cluster {
                     continue;
                 }
 
-                let api = Api::<Pod>::namespaced(
-                    self.client.clone(),
-                    &pod.namespace().unwrap_or_default(),
-                );
-                match timeout(
-                    EVICTION_TIMEOUT,
-                    api.evict(&pod.name_any(), &EvictParams::default()),
-                )
-                .await
-                {
-                    Ok(Ok(_)) => {}
-                    Ok(Err(kube::Error::Api(status))) if status.code == 404 => continue,
-                    Ok(Err(error)) if !matches!(&error, kube::Error::Api(status) if status.code == 429) =>
-                    {
-                        return Err(
-                            api_error(error).context(format!("cannot evict pod {}", name(pod)))
-                        );
-                    }
-                    // A disruption budget blocks the eviction: status 429, or a timeout.
-                    _ => {
+                match self.request_eviction(pod).await? {
+                    Eviction::Accepted => {}
+                    Eviction::PodIsGone => continue,
+                    Eviction::Blocked => {
                         let reason = format!(
                             "pod {} is not evicted; see its budget with kubectl get pdb",
                             name(pod)
@@ -452,7 +471,8 @@ impl Cluster {
                     }
                 }
 
-                // The pod may have been evicted even if the request got no response.
+                // Record the pod's controller even if the eviction seemed blocked, because a
+                // request that timed out may still have evicted the pod.
                 owners.extend(owner(pod).map(|owner| owner.uid.clone()));
             }
 
@@ -464,7 +484,30 @@ impl Cluster {
         }
     }
 
-    /// Checks that all nodes have moved, and turns off `migration.enabled`.
+    /// Asks the Kubernetes API once to evict a pod.
+    async fn request_eviction(&self, pod: &Pod) -> anyhow::Result<Eviction> {
+        const NOT_FOUND: u16 = 404;
+        const TOO_MANY_REQUESTS: u16 = 429;
+
+        let api = Api::<Pod>::namespaced(self.client.clone(), &pod.namespace().unwrap_or_default());
+        let pod_name = pod.name_any();
+        let params = EvictParams::default();
+        let Ok(response) = timeout(EVICTION_TIMEOUT, api.evict(&pod_name, &params)).await else {
+            return Ok(Eviction::Blocked);
+        };
+
+        match response {
+            Ok(_) => Ok(Eviction::Accepted),
+            Err(kube::Error::Api(status)) if status.code == NOT_FOUND => Ok(Eviction::PodIsGone),
+            Err(kube::Error::Api(status)) if status.code == TOO_MANY_REQUESTS => {
+                Ok(Eviction::Blocked)
+            }
+            Err(error) => Err(api_error(error).context(format!("cannot evict pod {}", name(pod)))),
+        }
+    }
+
+    /// Checks that all nodes use Landbridge, and turns off `migration.enabled`. If `clusterctl` did
+    /// not install Landbridge, tells the user to change that chart value instead.
     async fn finish(&self, target: &Target) -> anyhow::Result<()> {
         let nodes = linux_nodes(&self.client).await?;
         let pods = self.pods(None).await?;

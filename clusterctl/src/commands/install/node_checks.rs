@@ -1,7 +1,7 @@
 //! Runs `landbridge-agent --check` in a pod on each node, before agents get a new image.
 //!
-//! This finds what the Kubernetes API does not show: a missing image, a kernel that lacks something, and leftovers of
-//! other CNIs.
+//! This finds problems that the Kubernetes API does not show: a missing image, missing kernel
+//! features, and leftovers of other CNIs.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,15 +21,16 @@ use crate::client::kubernetes::api_error;
 use crate::client::short_lived_pods::wait_for_service_account;
 
 const NAME: &str = "landbridge-check";
-/// The volumes of the agent that the checks read.
+/// The agent's volumes that are also mounted in the preflight check pods.
 const VOLUMES: [&str; 3] = ["bpf", "cgroup", "cni-conf"];
-/// The minimum time allowed for deleting the namespace, even if the command has timed out.
+/// The minimum time allowed for deleting the namespace after failed preflight checks, even if the
+/// command has timed out.
 const CLEANUP_TIMEOUT: Duration = Duration::from_mins(1);
-/// Maximum number of nodes in the text of a problem.
+/// The maximum number of node names listed in the message about one preflight problem.
 const SHOWN_NODES: usize = 5;
 
-/// Checks all nodes and returns their problems. Skips the checks if the agent image does not
-/// change.
+/// Runs a preflight check pod on each node, and returns a message for each problem found. Skips the
+/// checks if the agent image does not change.
 ///
 /// `objects` must start with the namespace. If the checks have to create the namespace, they delete
 /// it again unless all nodes pass.
@@ -48,46 +49,57 @@ pub(super) async fn problems(
         return Ok(Vec::new());
     }
 
-    // Before the first installation, no node is Ready. Afterwards, a node that is not Ready may be
-    // unable to start a pod.
-    let is_first_install = facts.installed_image.is_none();
-    let nodes = facts.nodes.iter().filter(|node| {
-        if is_first_install {
-            !is_lost(node)
-        } else {
-            is_ready(node)
-        }
-    });
-    let is_selected = |node: &Node| {
-        spec.node_selector
-            .iter()
-            .flatten()
-            .all(|(name, value)| node.labels().get(name) == Some(value))
-    };
-    let nodes = nodes.filter(|node| is_selected(node) && tolerates(&spec, node));
-    let nodes: Vec<_> = nodes.map(ResourceExt::name_any).collect();
-
+    let nodes = nodes_to_check(facts, &spec);
     print_line(format_args!(
         "checking the nodes with the image {}",
         image.unwrap_or_default()
     ))?;
-    let namespace = objects[0].name_any();
-    let created_namespace = apply(client, &objects[0], false).await? == Change::Created;
+
+    let namespace_object = &objects[0];
+    let namespace = namespace_object.name_any();
+    let dry_run = false;
+    let created_namespace = apply(client, namespace_object, dry_run).await? == Change::Created;
     let nodes_by_problem = run(client, &namespace, &spec, nodes, deadline).await;
+
+    // Clean up before returning any error, so that failed checks leave nothing in the cluster.
     delete_pods(client, &namespace).await?;
-    if created_namespace && !nodes_by_problem.as_ref().is_ok_and(BTreeMap::is_empty) {
-        delete(
-            client,
-            &objects[0],
-            deadline.max(Instant::now() + CLEANUP_TIMEOUT),
-        )
-        .await?;
+    let all_passed = nodes_by_problem.as_ref().is_ok_and(BTreeMap::is_empty);
+    if created_namespace && !all_passed {
+        let cleanup_deadline = deadline.max(Instant::now() + CLEANUP_TIMEOUT);
+        delete(client, namespace_object, cleanup_deadline).await?;
     }
 
     Ok(nodes_by_problem?
         .into_iter()
         .map(|(problem, nodes)| format!("{}: {problem}", list(&nodes)))
         .collect())
+}
+
+/// Returns the names of the nodes that will run an agent and are able to start a check pod.
+fn nodes_to_check(facts: &Facts, spec: &PodSpec) -> Vec<String> {
+    // Skip nodes that are not Ready, because they may be unable to start a pod. Before the first
+    // installation no node is Ready, so only unresponsive nodes are skipped then.
+    let is_first_install = facts.installed_image.is_none();
+    let can_start_pod = |node: &Node| {
+        if is_first_install {
+            !is_lost(node)
+        } else {
+            is_ready(node)
+        }
+    };
+    let is_selected = |node: &Node| {
+        spec.node_selector
+            .iter()
+            .flatten()
+            .all(|(name, value)| node.labels().get(name) == Some(value))
+    };
+
+    facts
+        .nodes
+        .iter()
+        .filter(|node| can_start_pod(node) && is_selected(node) && tolerates(spec, node))
+        .map(ResourceExt::name_any)
+        .collect()
 }
 
 /// Deletes all check pods, including any that an interrupted command has left behind.
@@ -142,16 +154,29 @@ async fn run(
         node_by_pod.insert(created_pod.name_any(), node);
     }
 
+    collect_problems(&pods, node_by_pod, deadline).await
+}
+
+/// Waits for the check pods to finish, and returns each reported problem with the affected nodes.
+/// `node_by_pod` maps the name of each unfinished pod to its node. A pod that is still unfinished
+/// at `deadline` counts as a problem.
+async fn collect_problems(
+    pods: &Api<Pod>,
+    mut node_by_pod: BTreeMap<String, String>,
+    deadline: Instant,
+) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
     let mut nodes_by_problem: BTreeMap<String, Vec<String>> = BTreeMap::new();
     while !node_by_pod.is_empty() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
         let current_pods = pods.list(&selector()).await.map_err(api_error)?.items;
+
         // Stop waiting for pods that have disappeared, which happens when their node is deleted.
         node_by_pod.retain(|name, _| {
             current_pods
                 .iter()
                 .any(|pod| pod.metadata.name.as_ref() == Some(name))
         });
+
         for pod in current_pods {
             let Some(problems) = outcome(&pod) else {
                 continue;
@@ -175,7 +200,8 @@ async fn run(
     Ok(nodes_by_problem)
 }
 
-/// Returns a pod with the image, the settings and the permissions of the agents.
+/// Derives the spec of a preflight check pod from the agent `DaemonSet` in `objects`, so that the
+/// check runs with the same image, settings and privileges as the agents.
 fn pod_spec(objects: &[DynamicObject]) -> anyhow::Result<PodSpec> {
     let agents = objects
         .iter()
@@ -186,11 +212,11 @@ fn pod_spec(objects: &[DynamicObject]) -> anyhow::Result<PodSpec> {
     let mut spec = agents
         .spec
         .and_then(|spec| spec.template.spec)
-        .context("the agents have no pod")?;
+        .context("the agent DaemonSet has no pod template")?;
     let mut agent = spec
         .containers
         .pop()
-        .context("the agents have no container")?;
+        .context("the agent DaemonSet has no container")?;
 
     agent
         .volume_mounts
@@ -213,7 +239,7 @@ fn pod_spec(objects: &[DynamicObject]) -> anyhow::Result<PodSpec> {
         restart_policy: Some("Never".to_owned()),
         service_account_name: None,
         automount_service_account_token: Some(false),
-        // A check pod must not preempt another pod.
+        // Drop the agent's priority class, so that a check pod does not preempt another pod.
         priority_class_name: None,
         ..spec
     })
@@ -222,7 +248,8 @@ fn pod_spec(objects: &[DynamicObject]) -> anyhow::Result<PodSpec> {
 /// Whether a `DaemonSet` pod with this spec tolerates all taints of a node.
 fn tolerates(spec: &PodSpec, node: &Node) -> bool {
     let is_tolerated = |taint: &Taint| {
-        // Kubernetes adds tolerations for the conditions of a node.
+        // Treat node condition taints as tolerated, because Kubernetes adds tolerations for them to
+        // DaemonSet pods.
         taint.key.starts_with("node.kubernetes.io/")
             || taint.effect == "PreferNoSchedule"
             || spec
@@ -250,10 +277,10 @@ fn matches_taint(toleration: &Toleration, taint: &Taint) -> bool {
         && (toleration.operator.as_deref() == Some("Exists") || value == taint_value)
 }
 
-/// Returns the problems that a pod has found, or `None` if it has not ended.
+/// Returns the problems that a preflight check pod has found, or `None` if it has not finished.
 fn outcome(pod: &Pod) -> Option<Vec<String>> {
     let status = pod.status.as_ref()?;
-    // The kubelet has rejected the pod, for example because the node is full.
+    // Report no problems if the kubelet has rejected the pod, for example because the node is full.
     if status.reason.is_some() {
         return Some(Vec::new());
     }
@@ -265,6 +292,7 @@ fn outcome(pod: &Pod) -> Option<Vec<String>> {
         .as_ref()
         .and_then(|waiting| waiting.reason.as_ref())
     {
+        // A waiting container is only a problem if its image cannot be pulled.
         let problem = format!(
             "the image {} cannot be pulled: load it on the nodes, or set image.repository and imagePullSecrets",
             container.image
@@ -277,6 +305,7 @@ fn outcome(pod: &Pod) -> Option<Vec<String>> {
         return Some(Vec::new());
     }
 
+    // The agent lists its problems as bullet points. Report any other output as a single problem.
     let output = termination
         .message
         .clone()

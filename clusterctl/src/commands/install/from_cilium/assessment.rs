@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use self::Outcome::{Differs, Missing, Works};
 
-/// The maximum number of objects that a finding lists by name.
+/// The maximum number of Kubernetes objects that one line of the migration report lists by name.
 const MAX_NAMES: usize = 3;
 
 /// A kind of resource that users write for Cilium, and that Landbridge ignores.
@@ -79,10 +79,10 @@ pub(super) const UNREAD_KINDS: [UnreadKind; 10] = [
     },
 ];
 
-/// Produces a finding if a Cilium setting has certain values.
+/// A rule that adds a line to the migration report if a Cilium setting has certain values.
 struct SettingRule {
     key: &'static str,
-    /// The values that the rule applies to. An empty list matches every value.
+    /// The values of the Cilium setting that trigger the rule. An empty list matches every value.
     values: &'static [&'static str],
     outcome: Outcome,
     text: &'static str,
@@ -340,7 +340,7 @@ pub(super) struct CiliumCluster {
     /// The type of the `clustermesh-apiserver` Service, if the cluster has this Service.
     pub(super) store_service: Option<String>,
     pub(super) policies: Vec<DynamicObject>,
-    /// The objects of the kinds in [`UNREAD_KINDS`].
+    /// The cluster's objects of the resource kinds that Landbridge ignores ([`UNREAD_KINDS`]).
     pub(super) others: Vec<DynamicObject>,
     /// The objects that may carry Cilium annotations. Services are read in full, and for other
     /// objects only the metadata is read.
@@ -397,7 +397,8 @@ fn name(object: &DynamicObject) -> String {
     )
 }
 
-/// The `externalIPs` of a Service. Landbridge ignores them by default.
+/// Returns the `externalIPs` of a Service as single-address CIDRs. Landbridge ignores external IPs
+/// unless the chart values allow them.
 fn external_cidrs(object: &DynamicObject) -> impl Iterator<Item = String> {
     let addresses = object.data["spec"]["externalIPs"]
         .as_array()
@@ -415,6 +416,43 @@ fn list_names<'a>(objects: impl Iterator<Item = &'a DynamicObject>) -> Option<St
         names.push(format!("{omitted_count} more"));
     }
     (!names.is_empty()).then(|| names.join(", "))
+}
+
+/// Returns whether an annotation key belongs to Cilium and is set by users rather than by Cilium.
+fn is_cilium_user_annotation(key: &str) -> bool {
+    let belongs_to_cilium = key
+        .split('/')
+        .next()
+        .is_some_and(|group| group.ends_with(".cilium.io") || group.starts_with("io.cilium"));
+    let is_internal = INTERNAL_ANNOTATIONS
+        .iter()
+        .any(|prefix| key.starts_with(prefix));
+    belongs_to_cilium && !is_internal
+}
+
+/// Converts the text of the Cilium setting `key` to the format of the equivalent chart value.
+/// Returns `None` if the setting should not be carried over.
+fn chart_value(key: &str, text: &str) -> Option<Value> {
+    let words = || {
+        text.split([' ', ','])
+            .filter(|word| !word.is_empty())
+            .collect::<Vec<_>>()
+    };
+
+    match (key, text) {
+        // Skip Cilium's placeholders for unset values. Also skip a disabled encryption method,
+        // because WireGuard and IPsec map to the same chart value and must not overwrite each
+        // other.
+        (_, "0") | ("cluster-name", "default") | ("enable-wireguard" | "enable-ipsec", "false") => {
+            None
+        }
+        ("cluster-pool-ipv4-cidr" | "cluster-pool-ipv6-cidr", _) => Some(json!(words())),
+        ("devices", _) => Some(json!(words().join(","))),
+        ("node-port-range", _) => Some(json!(words().join("-"))),
+        ("cluster-name" | "labels", _) => Some(json!(text)),
+        // Parse other settings as JSON if possible, so that numbers and booleans get their type.
+        _ => Some(serde_json::from_str(text).unwrap_or_else(|_| json!(text))),
+    }
 }
 
 impl CiliumCluster {
@@ -524,19 +562,7 @@ impl CiliumCluster {
             .annotated
             .iter()
             .flat_map(|object| object.annotations().keys());
-        let is_of_cilium = |key: &&String| {
-            key.split('/').next().is_some_and(|group| {
-                group.ends_with(".cilium.io") || group.starts_with("io.cilium")
-            })
-        };
-        let keys: BTreeSet<_> = keys
-            .filter(is_of_cilium)
-            .filter(|key| {
-                !INTERNAL_ANNOTATIONS
-                    .iter()
-                    .any(|prefix| key.starts_with(prefix))
-            })
-            .collect();
+        let keys: BTreeSet<_> = keys.filter(|key| is_cilium_user_annotation(key)).collect();
 
         let finding = |key: &String| {
             let names = list_names(
@@ -563,6 +589,8 @@ impl CiliumCluster {
     /// Translates Cilium's settings to values for the Landbridge chart.
     fn values(&self) -> Value {
         let mut values = json!({"k8sServiceHost": "auto"});
+        // Sets the chart value at a dotted path such as `cluster.name`, creating its parent
+        // objects.
         let mut set = |path: &str, value: Value| {
             *path
                 .split('.')
@@ -570,25 +598,11 @@ impl CiliumCluster {
         };
 
         for (key, path) in VALUES {
-            let words = |text: &'_ str| {
-                text.split([' ', ','])
-                    .filter(|word| !word.is_empty())
-                    .map(str::to_owned)
-                    .collect::<Vec<_>>()
-            };
-            let value = match (key, self.setting(key)) {
-                (_, None | Some("0"))
-                | ("cluster-name", Some("default"))
-                | ("enable-wireguard" | "enable-ipsec", Some("false")) => continue,
-                ("cluster-pool-ipv4-cidr" | "cluster-pool-ipv6-cidr", Some(text)) => {
-                    json!(words(text))
-                }
-                ("devices", Some(text)) => json!(words(text).join(",")),
-                ("node-port-range", Some(text)) => json!(words(text).join("-")),
-                ("cluster-name" | "labels", Some(text)) => json!(text),
-                (_, Some(text)) => serde_json::from_str(text).unwrap_or_else(|_| json!(text)),
-            };
-            set(path, value);
+            if let Some(text) = self.setting(key)
+                && let Some(value) = chart_value(key, text)
+            {
+                set(path, value);
+            }
         }
 
         if self.setting("ipam") == Some("cluster-pool") {

@@ -25,10 +25,11 @@ use crate::client::kubernetes::is_pod_ready;
 use crate::client::short_lived_pods::{ConnectivityPod, wait_until_deleted};
 use crate::commands::connectivity::probe::OPEN_PORT;
 
-/// The label on all objects of the check. Its value is the object's role, such as `server`.
+/// The label on the temporary pods and services that check a migrated node's connectivity. Its
+/// value is the object's role, such as `server`.
 pub(super) const LABEL: &str = "landbridge.io/migration-check";
-/// How many pods may start in the wrong network before the check fails. The agent and the container
-/// runtime react to the node label within a second or two.
+/// How many test pods may get an IP from the wrong CNI after a node is switched, before the check
+/// fails. The agent and the container runtime apply the switch within a second or two.
 const MAX_WRONG_PODS: usize = 15;
 
 /// Waits until new pods on `node` get IPs from the `destination` network, and optionally checks
@@ -62,6 +63,9 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
+    /// Starts a server pod on `node` that uses the `destination` CNI. With `checks_connectivity`,
+    /// also tests traffic to and from pods on other nodes. Returns a suffix for the progress
+    /// message.
     async fn run(
         &self,
         node: &str,
@@ -73,17 +77,7 @@ impl Check<'_> {
             return Ok(String::new());
         }
 
-        // Test against one other ready node from each network.
-        let nodes = linux_nodes(&self.cluster.client).await?;
-        let mut other_nodes = Vec::new();
-        for network in [Network::Former, Network::Landbridge] {
-            let other_node = nodes.iter().find(|other| {
-                other.name_any() != node && is_ready(other) && Network::of_node(other) == network
-            });
-            if let Some(other_node) = other_node {
-                other_nodes.push(other_node.name_any());
-            }
-        }
+        let other_nodes = self.other_nodes(node).await?;
         let servers = try_join_all(
             other_nodes
                 .iter()
@@ -91,6 +85,8 @@ impl Check<'_> {
         )
         .await?;
 
+        // A client pod on each node connects to every server pod, and to a Service in front of
+        // them.
         let mut targets = BTreeSet::from([self.service().await?]);
         targets.extend(servers.iter().chain([&local_server]).filter_map(address));
         let mut command = vec!["reach".to_owned()];
@@ -110,6 +106,22 @@ impl Check<'_> {
                 other_nodes.join(" and ")
             )
         })
+    }
+
+    /// Picks the nodes to test `node` against: one other ready node for each CNI, if there is one.
+    async fn other_nodes(&self, node: &str) -> anyhow::Result<Vec<String>> {
+        let nodes = linux_nodes(&self.cluster.client).await?;
+
+        let mut names = Vec::new();
+        for network in [Network::Former, Network::Landbridge] {
+            let other_node = nodes.iter().find(|other| {
+                other.name_any() != node && is_ready(other) && Network::of_node(other) == network
+            });
+            if let Some(other_node) = other_node {
+                names.push(other_node.name_any());
+            }
+        }
+        Ok(names)
     }
 
     /// Runs a client pod on a node to completion, and fails unless the pod succeeds.
@@ -171,12 +183,12 @@ impl Check<'_> {
             .spec
             .as_ref()
             .and_then(|spec| spec.template.spec.as_ref())
-            .context("the agents have no pod")?;
+            .context("the agent DaemonSet has no pod template")?;
         let image = agent
             .containers
             .first()
             .and_then(|container| container.image.as_deref())
-            .context("the agents have no image")?;
+            .context("the agent DaemonSet has no image")?;
 
         let manifest = ConnectivityPod {
             metadata: metadata(role),
@@ -222,8 +234,8 @@ impl Check<'_> {
         ))
     }
 
-    /// Deletes all objects of the check, including leftovers of an interrupted command. Waits for
-    /// the pods, because a pod has to terminate before its node is switched again.
+    /// Deletes all test pods and services, including leftovers of an interrupted command. Waits for
+    /// the pods, because a pod has to terminate before its node switches to another CNI again.
     async fn clean_up(&self) -> anyhow::Result<()> {
         let selector = ListParams::default().labels(LABEL);
         let params = DeleteParams::default();
@@ -248,7 +260,8 @@ fn metadata(role: &str) -> Value {
     json!({"generateName": "landbridge-migration-", "labels": {LABEL: role}})
 }
 
-/// Returns the server address on a pod's primary IP. The former CNI may lack the other IP family.
+/// Returns the address of a test server pod. Uses the pod's primary IP, because the former CNI may
+/// not support the other IP family.
 fn address(pod: &Pod) -> Option<SocketAddr> {
     Some(SocketAddr::new(
         pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?,

@@ -1,4 +1,5 @@
-//! Classifies pods and nodes for a migration. This module does no I/O.
+//! Determines which CNI pods and nodes use during a migration, and whether pods can be evicted
+//! safely. This module does no I/O.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -28,8 +29,8 @@ impl Network {
         }
     }
 
-    /// Returns the network of a pod, or `None` if the pod has no IP of its own or has terminated.
-    /// `ranges` are Landbridge's pod CIDRs.
+    /// Returns the CNI that a pod uses, or `None` if the pod has no IP of its own or has
+    /// terminated. `ranges` are Landbridge's pod CIDRs.
     pub(super) fn of_pod(pod: &Pod, ranges: &[IpPrefix]) -> Option<Self> {
         if pod.spec.as_ref()?.host_network == Some(true) || has_ended(pod) {
             return None;
