@@ -1,4 +1,5 @@
-//! What the agent says about itself: its report in the store, metrics, and warnings about full maps.
+//! Reports the agent's status: the node report in the store, metrics, and warnings about full BPF
+//! maps.
 
 pub(crate) mod crashes;
 pub(crate) mod map_pressure;
@@ -40,7 +41,8 @@ pub(crate) struct StatusArgs {
 
 /// Adds the tasks that publish the node report and serve `/healthz`, `/readyz` and `/metrics`.
 ///
-/// This takes the report sections and the metrics out of `node`, so call it after all parts that add any.
+/// This takes the report sections and the metrics registry out of `node`, so call it after all
+/// other components have registered theirs.
 ///
 /// # Errors
 /// If an address is in use, or if the counters of the BPF maps cannot be read.

@@ -7,9 +7,10 @@
 //!     └── held: routes ◄─────────┘
 //! ```
 //!
-//! The kernel answers ARP and neighbour solicitations for the addresses that it has as proxy neighbours (`ip neighbour show
-//! proxy`), and continues while no agent runs. For IPv4, it needs a route to another interface, too. The reconciler adds it when
-//! the node has the address, not before: the route would cut the node off from another machine with this address.
+//! The kernel answers ARP requests and neighbour solicitations for its proxy neighbour entries
+//! (`ip neighbour show proxy`), even while no agent runs. For IPv4, the kernel also needs a route
+//! for the address through another interface. The reconciler adds that route only once this node
+//! owns the address, because the route would cut the node off from any other owner.
 //!
 //! A Gateway needs the proxy, so the datapath drops ARP requests and neighbour solicitations for
 //! Gateway addresses while no proxy is running.
@@ -45,10 +46,11 @@ use crate::host::sysctl;
 use crate::node::NodeContext;
 use crate::node::plan::WantedAddresses;
 
-/// The maximum number of packets read at once, so that a flood does not delay other work.
+/// The maximum number of ARP or NDP packets that are read from a socket at once, so that a flood
+/// does not delay other work.
 const BATCH_LEN: usize = 64;
-/// How often a node with addresses checks that the kernel still answers for them. The kernel sends no notification when a proxy
-/// neighbour is removed.
+/// How often the agent checks that its load balancer addresses still have proxy neighbour entries.
+/// Polling is needed because the kernel sends no notification when such an entry is removed.
 const REPAIR_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct AddressAnnouncer {
@@ -59,7 +61,7 @@ pub(crate) struct AddressAnnouncer {
     status: watch::Sender<AddressStatus>,
 }
 
-/// An uplink with its sockets.
+/// An uplink interface, with the ARP and NDP sockets that announce addresses on it.
 struct Link {
     index: u32,
     arp: Option<ArpSocket>,
@@ -92,8 +94,8 @@ pub(super) fn start(node: &mut NodeContext<'_>, datapath: &mut OpenDatapath) -> 
 }
 
 impl AddressAnnouncer {
-    /// Announces addresses. An error is retried instead of stopping the agent, because pod
-    /// networking does not depend on the announcements.
+    /// Announces load balancer addresses forever. Errors are retried instead of stopping the agent,
+    /// because pod networking does not depend on the announcements.
     pub(crate) async fn run(mut self) -> anyhow::Result<()> {
         let mut backoff = Backoff::default();
         loop {
@@ -104,11 +106,9 @@ impl AddressAnnouncer {
         }
     }
 
-    /// Claims, announces and releases addresses until an error occurs.
-    ///
-    /// # Errors
-    /// If sockets or kernel parameters cannot be set up, or a socket fails.
-    async fn announce(&mut self) -> anyhow::Result<Infallible> {
+    /// Takes over the load balancer addresses that already have proxy neighbour entries in the
+    /// kernel, and returns them as soon as there is any address to announce or release.
+    async fn adopt_addresses_and_wait(&mut self) -> anyhow::Result<BTreeSet<IpAddr>> {
         let held = self.netlink.proxy_neighbours().await?;
         let held: BTreeSet<IpAddr> = held.into_iter().map(|(_, address)| address).collect();
         self.publish(AddressStatus {
@@ -116,12 +116,11 @@ impl AddressAnnouncer {
             ..AddressStatus::default()
         });
 
-        // An earlier agent may have left addresses in the map that are no longer wanted.
+        // Rewrite the BPF map of Gateway addresses, in which an earlier agent may have left stale IPs.
         if self.wanted.wait_for(Option::is_some).await.is_ok() {
             self.write_gateway_addresses();
         }
 
-        // Most clusters have no load balancer addresses, so the sockets are opened on demand.
         let is_needed = |wanted: &WantedAddresses| {
             wanted
                 .as_ref()
@@ -130,10 +129,26 @@ impl AddressAnnouncer {
         if self.wanted.wait_for(is_needed).await.is_err() {
             return std::future::pending().await;
         }
+        Ok(held)
+    }
 
+    /// Claims, announces and releases load balancer addresses until an error occurs.
+    ///
+    /// The [`AddressClaims`] state machine makes the decisions. This loop passes it the desired
+    /// addresses, received ARP and NDP packets and timeouts, and executes the resulting actions.
+    ///
+    /// # Errors
+    /// If sockets or kernel parameters cannot be set up, or a socket fails.
+    async fn announce(&mut self) -> anyhow::Result<Infallible> {
+        // Most clusters have no load balancer addresses, so wait before opening any sockets.
+        let held_addresses = self.adopt_addresses_and_wait().await?;
         let mut macs = self.uplink_macs().await?;
         let mut links = self.open_links(&macs)?;
-        let mut claims = AddressClaims::new(Instant::now(), macs.values().copied().collect(), held);
+        let mut claims = AddressClaims::new(
+            Instant::now(),
+            macs.values().copied().collect(),
+            held_addresses,
+        );
         self.set_wanted(&mut claims, &links).await;
 
         let mut repairs = interval(REPAIR_INTERVAL);
@@ -151,8 +166,8 @@ impl AddressAnnouncer {
                     self.set_wanted(&mut claims, &links).await;
                 }
                 _ = repairs.tick() => {
-                    // A bond or a bridge changes its MAC address with its ports. Requests with the old address would make
-                    // all neighbours send the node's packets there.
+                    // The MAC address of a bond or bridge changes with its ports. Reopen the sockets
+                    // then, or neighbours would learn the old MAC and send the node's packets to it.
                     let current_macs = self.uplink_macs().await?;
                     if current_macs != macs {
                         macs = current_macs;
@@ -161,7 +176,8 @@ impl AddressAnnouncer {
                     }
 
                     if let Err(error) = self.repair(&claims.held()).await {
-                        // The next check of each address fails in the same way, and logs a warning.
+                        // Debug level is enough: the next periodic check of each address hits the
+                        // same error and logs a warning.
                         debug!(error = chain(&*error), "proxy neighbours not repaired");
                     }
                 }
@@ -255,7 +271,7 @@ impl AddressAnnouncer {
         Ok(macs)
     }
 
-    /// Opens the sockets of the uplinks in `macs`.
+    /// Opens ARP and NDP sockets on each uplink whose interface index is in `macs`.
     fn open_links(&self, macs: &BTreeMap<u32, MacAddress>) -> anyhow::Result<Vec<Link>> {
         let mut links = Vec::new();
         for uplink in self.uplinks.iter() {
@@ -285,7 +301,7 @@ impl AddressAnnouncer {
         for action in actions {
             for link in links {
                 if let Err(error) = self.execute_at(link, action).await {
-                    // The action is repeated at the next periodic check of the address.
+                    // Only log the error, because the next periodic check of the address retries.
                     warn!(
                         ?action,
                         error = chain(&*error),
@@ -324,7 +340,8 @@ impl AddressAnnouncer {
 }
 
 impl Link {
-    /// Sends a packet about an address, if the interface has its address family.
+    /// Sends an ARP packet for an IPv4 address, or an NDP packet for an IPv6 address. Does nothing
+    /// if the uplink has no IP of that family.
     fn send(
         &self,
         address: IpAddr,
@@ -358,7 +375,7 @@ impl Link {
     }
 }
 
-/// Waits until one of the sockets has a packet.
+/// Waits until the ARP or NDP socket of any uplink has a packet to read.
 async fn any_readable(links: &[Link]) -> io::Result<()> {
     poll_fn(|context| {
         for link in links {

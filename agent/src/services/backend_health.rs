@@ -30,13 +30,16 @@ use self::inquirer::Inquirer;
 use crate::datapath::view::{NodeView, QueryError, ServiceHealth};
 use crate::health::InquiryChannel;
 
-/// How often open connections are counted, unless a service has a limit. Settings of services are read again then, too.
+/// The minimum interval for counting open connections and reloading service settings. If a service
+/// has a connection limit, connections are counted in every outlier detection round instead.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
-/// Ratio of the pause to the duration of the last count, which grows with the size of the connection table.
+/// The pause between scans of the connection table, as a multiple of the last scan's duration. This
+/// limits CPU usage when the table is large.
 const PAUSE_RATIO: u32 = 200;
-/// The longest pause between two counts, even if a busy node made the last count slow.
+/// The longest pause between scans of the connection table, however slow the last scan was.
 const MAX_COUNT_INTERVAL: Duration = Duration::from_secs(10);
-/// If the agent stops, ejections and limits expire after this time. Connection retries continue.
+/// How long backend ejections and connection limits stay in effect if the agent stops refreshing
+/// them. Connection retries keep working after that.
 const ALLOWANCE_LIFETIME: Duration = Duration::from_secs(10);
 /// The timeout for requests to the proxy, so that a slow proxy does not hold up outlier detection.
 const PROXY_TIMEOUT: Duration = Duration::from_millis(250);
@@ -52,13 +55,13 @@ pub(crate) struct OutlierDetector {
     next_count: Option<Instant>,
     /// Whether the BPF map of backend ejections and connection limits may have entries.
     has_allowances: bool,
-    /// Whether a drill had a fault at the last update.
+    /// Whether an injected fault (`clusterctl drill`) was active in the previous detection round.
     had_faults: bool,
     /// The UDP backends that were ejected for the node's own sockets at the last update.
     ejected_for_node: BTreeSet<BackendKey>,
-    /// The ejections whose end has to be logged, each with its service.
+    /// The backend ejections whose end still has to be logged, each with the backend's service.
     logged_ejections: BTreeMap<EjectionKey, NamespacedName>,
-    /// Wakes the [`SocketTerminator`](super::sockets::SocketTerminator).
+    /// Wakes the task that closes sockets whose backend is no longer usable.
     socket_checks: watch::Sender<()>,
     health: watch::Sender<Arc<ServiceHealth>>,
 }
@@ -86,14 +89,15 @@ impl OutlierDetector {
         }
     }
 
-    /// Runs outlier detection until the future is dropped.
+    /// Runs a round of outlier detection at a fixed interval, until the future is dropped. Between
+    /// rounds, handles the queries and answers about backends that other nodes send.
     pub(crate) async fn run(mut self) -> ! {
         while !self.view.status().is_written {
             self.view.status_changed().await;
         }
 
-        // Discard the counters from before the start, because their age is unknown. An error here
-        // recurs in the first update, which logs it.
+        // Discard the connection counters from before the agent started, because their age is
+        // unknown. An error here recurs in the first detection round, which logs it.
         let _ = self.maps.take_stats();
         let _ = self.maps.take_external_stats();
 
@@ -110,11 +114,12 @@ impl OutlierDetector {
                 }
             }
 
-            // On a busy node, the next detection interval is due at once. The answers that other
-            // nodes have sent about their backends must be applied first.
+            // On a busy node the timer may always be due, and starve the messages from other nodes.
+            // Apply their pending answers about backends before deciding on ejections.
             if let Some(messages) = self.inquirer.receive().now_or_never() {
                 self.inquirer.handle(&mut self.outliers, messages).await;
             }
+
             let outcome = self.update().await;
             if let Err(error) = &outcome
                 && !is_failing
@@ -128,58 +133,75 @@ impl OutlierDetector {
         }
     }
 
+    /// Runs one round of outlier detection: collects the connection results since the last round,
+    /// decides which backends are ejected or limited, and applies and publishes those decisions.
     async fn update(&mut self) -> anyhow::Result<()> {
         let mut results = self.take_datapath_results()?;
         let external_results = self.maps.take_external_stats()?;
         let proxy_results = self.take_proxy_results().await;
         let now = Instant::now();
 
-        let is_due = self.next_count.is_none_or(|next| next <= now);
-        let keys_with_pods = || results.keys().chain(proxy_results.keys());
-        let keys = || keys_with_pods().chain(external_results.keys());
-        // A client that is not a known pod may be a new pod, which must not be taken for an external client.
-        let has_unknown = keys().any(|key| self.outliers.is_unknown(key))
-            || !keys_with_pods().all(|key| self.is_local(key));
-        if is_due || has_unknown {
-            let called = keys().map(|key| key.service).collect();
-            if self.refresh_services(called).await.is_err() {
-                // The agent is stopping.
+        let is_count_due = self.next_count.is_none_or(|next| next <= now);
+        let internal_keys = || results.keys().chain(proxy_results.keys());
+        let all_keys = || internal_keys().chain(external_results.keys());
+
+        // Reload services and pods early if a result refers to something unknown. Otherwise a new
+        // pod would be mistaken for an external client.
+        let needs_refresh = all_keys().any(|key| self.outliers.is_unknown(key))
+            || !internal_keys().all(|key| self.is_local(key));
+        if is_count_due || needs_refresh {
+            let service_ids = all_keys().map(|key| key.service).collect();
+            if self.refresh_services(service_ids).await.is_err() {
+                // Reloading services only fails during shutdown, so skip this round silently.
                 return Ok(());
             }
         }
 
-        // Drop the results of deleted pods, and of network namespaces that are not pods.
+        // Merge the connection results of all sources. Ignore the datapath's results for deleted
+        // pods and for network namespaces that are not pods.
         results.retain(|key, _| self.is_local(key));
         for (key, counts) in proxy_results {
             *results.entry(key).or_default() += counts;
         }
         for (key, counts) in external_results {
-            // An external client with a spoofed address must not speak for the node or for a pod.
+            // Ignore external clients that spoof a local IP, so that they cannot get a backend
+            // ejected for the node or for a pod.
             if !self.is_local(&key) {
                 *results.entry(key).or_default() += counts.into();
             }
         }
         self.outliers.observe(now, &results);
+        self.forget_injected_failures();
 
-        // Failures that a drill has injected must not keep backends ejected after the drill.
+        if is_count_due || self.outliers.has_limits() {
+            self.count_open_connections(now, is_count_due);
+        }
+        self.apply_decisions(now).await?;
+        self.inquirer.ask(&mut self.outliers).await;
+        Ok(())
+    }
+
+    /// Clears the recorded failures once fault injection has ended, so that injected failures do
+    /// not keep backends ejected.
+    fn forget_injected_failures(&mut self) {
         let has_faults = self.view.status().has_faults;
         if self.had_faults && !has_faults {
             self.outliers.forget_failures();
         }
         self.had_faults = has_faults;
+    }
 
-        if is_due || self.outliers.has_limits() {
-            self.count_open_connections(now, is_due);
-        }
+    /// Enforces the current backend ejections and connection limits, and publishes service health.
+    async fn apply_decisions(&mut self, now: Instant) -> Result<(), MapError> {
         let allowances = self.outliers.allowances(now);
         self.write_allowances(&allowances).await?;
         self.publish(now);
         self.close_sockets_of_ejected(&allowances);
-        self.inquirer.ask(&mut self.outliers).await;
         Ok(())
     }
 
-    /// Whether the client of a key is known on this node, as opposed to the address of an external client.
+    /// Returns whether the client in `key` is the node, a local pod or the placeholder for all
+    /// external clients, rather than the IP of an individual external client.
     fn is_local(&self, key: &BackendKey) -> bool {
         [BackendKey::NODE, BackendKey::OUTSIDE].contains(&key.client)
             || self.outliers.pod_tag(&key.client).is_some()
@@ -195,7 +217,8 @@ impl OutlierDetector {
             .collect())
     }
 
-    /// Returns the results that the proxy has counted since the last call. Without a proxy, there are none.
+    /// Returns the successes and failures per backend that the proxy has counted since the last
+    /// call. The result is empty if no proxy is running.
     async fn take_proxy_results(&mut self) -> Results {
         let reported: Vec<ResultCounts> = self
             .view
@@ -217,10 +240,12 @@ impl OutlierDetector {
         results
     }
 
-    /// Reads the pods of the node, and the settings and backends of the known services and of the services with the IDs in `called`.
+    /// Reloads the node's pods, and the settings and backends of services. This covers the services
+    /// that outlier detection already tracks and the service IDs in `called`.
     async fn refresh_services(&mut self, mut called: BTreeSet<u32>) -> Result<(), QueryError> {
         called.extend(self.outliers.services());
-        // At first, any service may have connections from before this agent.
+        // Load all services the first time, because any of them may have connections from before
+        // the agent started.
         let ids = self.next_count.is_some().then_some(called);
 
         let reply = self.view.called_services(ids).await?;
@@ -237,7 +262,8 @@ impl OutlierDetector {
         if !self.has_allowances && allowances.is_empty() {
             return Ok(());
         }
-        // If the write fails, the map may have some of the entries.
+        // Treat the BPF map as non-empty until the write succeeds, because a failed write may leave
+        // some ejections in it.
         self.has_allowances = true;
         self.maps.set_allowances(allowances, ALLOWANCE_LIFETIME)?;
         self.has_allowances = !allowances.is_empty();
@@ -255,7 +281,8 @@ impl OutlierDetector {
         Ok(())
     }
 
-    /// Starts a check of the sockets when a UDP backend is newly ejected for the node. No program can move a connected socket of the node.
+    /// Triggers the closing of the node's own UDP sockets when their backend is newly ejected. The
+    /// BPF programs cannot move a connected host socket to another backend.
     fn close_sockets_of_ejected(&mut self, allowances: &BTreeMap<BackendKey, u32>) {
         let ejected: BTreeSet<BackendKey> = allowances
             .iter()
@@ -297,8 +324,8 @@ impl OutlierDetector {
     }
 }
 
-/// Logs the ejections that have begun or ended, and updates `logged`. Each client has its own ejections, so only the first few
-/// get a line.
+/// Logs the backend ejections that have begun or ended, and updates `logged`. Ejections are per
+/// client and can be numerous, so each call logs only the first few.
 fn log_changes(logged: &mut BTreeMap<EjectionKey, NamespacedName>, health: &ServiceHealth) {
     const MAX_LINES: usize = 5;
 

@@ -12,7 +12,7 @@ use crate::services::health_check_ports::listen;
 
 const PORT: u16 = 4240;
 
-/// Opens and closes the port as nodes of Cilium come and go. Never returns.
+/// Serves Cilium's health port whenever the mesh has at least one Cilium node. Never returns.
 pub(crate) async fn run(mut nodes: watch::Receiver<Targets>) -> ! {
     let has_cilium = |nodes: &Targets| nodes.values().any(|node| node.is_cilium);
     while nodes.wait_for(has_cilium).await.is_ok() {
@@ -28,7 +28,7 @@ pub(crate) async fn run(mut nodes: watch::Receiver<Targets>) -> ! {
             _ = async { nodes.wait_for(|nodes| !has_cilium(nodes)).await.is_ok() } => {}
         }
     }
-    // The reconciler has ended, and its error is the one to report.
+    // The reconciler has ended. Wait forever, so that the agent reports the reconciler's error.
     std::future::pending().await
 }
 

@@ -34,7 +34,7 @@ const BACKLOG: u32 = 128;
 /// The response header with the number of local backends, for load balancers that weight nodes.
 const WEIGHT: &str = "x-load-balancing-endpoint-weight";
 
-/// Opens and closes ports as `checks` requires. Never returns.
+/// Runs one HTTP listener for each health check node port in `checks`. Never returns.
 pub(crate) async fn run(mut checks: watch::Receiver<HealthChecks>) -> ! {
     let mut tasks = JoinSet::new();
     let mut ports: BTreeMap<NonZeroU16, AbortHandle> = BTreeMap::new();
@@ -50,8 +50,7 @@ pub(crate) async fn run(mut checks: watch::Receiver<HealthChecks>) -> ! {
         }
 
         tokio::select! {
-            // After the reconciler has ended, this branch is disabled and the ports stay open until the agent
-            // ends.
+            // If the reconciler has ended, the health check ports stay open until the agent exits.
             Ok(()) = checks.changed() => {}
             // Reap the task of a closed port.
             Some(_) = tasks.join_next() => {}
@@ -67,7 +66,7 @@ async fn serve(port: NonZeroU16, checks: watch::Receiver<HealthChecks>) {
     http::serve(listener, Router::new().fallback(respond)).await;
 }
 
-/// Listens at an address or at all addresses of the node, and retries until it can.
+/// Binds a TCP listener to `address`, or to all node IPs if it is `None`. Retries until it succeeds.
 pub(crate) async fn listen(address: Option<IpAddr>, port: u16) -> TcpListener {
     let mut is_logged = false;
     let mut backoff = Backoff::default();
@@ -84,13 +83,14 @@ pub(crate) async fn listen(address: Option<IpAddr>, port: u16) -> TcpListener {
     }
 }
 
-/// Without an address, binds to both address families, or to IPv4 on a node without IPv6.
+/// Binds a TCP listener. If `address` is `None`, the listener is dual-stack, or IPv4-only on a node
+/// without IPv6.
 fn bind(address: Option<IpAddr>, port: u16) -> io::Result<TcpListener> {
     let (socket, address): (_, IpAddr) = match (address, TcpSocket::new_v6()) {
         (Some(address @ IpAddr::V4(_)), _) => (TcpSocket::new_v4()?, address),
         (Some(address), socket) => (socket?, address),
         (None, Ok(socket)) => {
-            // Overrides the kernel parameter `net.ipv6.bindv6only`.
+            // Accept IPv4 connections too, regardless of the sysctl `net.ipv6.bindv6only`.
             sockopt::set_ipv6_v6only(&socket, false)?;
             (socket, Ipv6Addr::UNSPECIFIED.into())
         }
@@ -117,7 +117,7 @@ fn response(check: &HealthCheck) -> Response {
     (status, [(WEIGHT, *ready)], Json(body)).into_response()
 }
 
-/// The response while the port of a deleted service closes.
+/// Returns the 503 response for a health check that arrives just after its service was deleted.
 fn closing() -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, Json(json!({}))).into_response()
 }

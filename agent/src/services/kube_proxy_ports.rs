@@ -21,7 +21,7 @@ use crate::services::health_check_ports::listen;
 const HEALTH_PORT: u16 = 10_256;
 const STATUS_PORT: u16 = 10_249;
 
-/// Opens both ports as soon as kube-proxy does not use them. Never returns.
+/// Serves kube-proxy's health and status ports as soon as they are free. Never returns.
 pub(crate) async fn run(view: NodeView) {
     let healthz = any(move || ready(health(view.status().is_written)));
     let health = Router::new()

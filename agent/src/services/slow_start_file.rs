@@ -1,7 +1,7 @@
-//! Saves which backends are in their slow start, so that a restart of the agent does not end it.
+//! Persists slow start, the gradual ramp-up of traffic to new backends, across agent restarts.
 //!
-//! The file `slow-start.json` in the state directory has the time when each backend became healthy, by service and address. A
-//! task of its own writes it, because a slow disk must not delay changes of the datapath.
+//! The file `slow-start.json` in the state directory records when each backend became healthy, by
+//! service and address. A separate task writes it, so that a slow disk cannot delay the datapath.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,13 +26,13 @@ pub(crate) struct SlowStartFile {
 }
 
 impl SlowStartFile {
-    /// Reads the file into `channel`. [`Self::run`] saves the later values of the channel.
+    /// Loads the saved slow start times into `channel`. [`Self::run`] saves later changes.
     ///
     /// If the file cannot be read, all backends get their full share of traffic.
     pub(crate) fn open(state_dir: &Path, channel: &watch::Sender<SlowStarts>) -> Self {
         let path = state_dir.join(NAME);
         let saved = read(&path).unwrap_or_else(|error| {
-            warn!(path = %path.display(), %error, "slow starts not read, healthy backends get their whole share");
+            warn!(path = %path.display(), %error, "cannot read the slow start state; healthy backends get their full weight");
             SlowStarts::new()
         });
         channel.send_replace(saved);
@@ -43,13 +43,13 @@ impl SlowStartFile {
         }
     }
 
-    /// Writes the file after each change, until the sender is dropped.
+    /// Saves the backends' slow start times whenever they change, until the channel is closed.
     pub(crate) async fn run(mut self) -> anyhow::Result<()> {
         while self.starts.changed().await.is_ok() {
             let starts = self.starts.borrow_and_update().clone();
             let path = self.path.clone();
             if let Err(error) = spawn_blocking(move || write(&path, starts)).await? {
-                warn!(path = %self.path.display(), %error, "slow starts not saved, a restart of the agent would end them");
+                warn!(path = %self.path.display(), %error, "cannot save the slow start state; an agent restart would lose it");
             }
         }
         Ok(())

@@ -1,11 +1,12 @@
-//! Closes sockets if their backend was removed or its node is lost, and UDP sockets of the node if their backend is ejected. Then
-//! applications connect again.
+//! Closes sockets whose service backend is stale, so that applications reconnect. A backend is
+//! stale if it was removed or its node is lost. For the node's own UDP sockets, a backend that
+//! outlier detection has ejected is also stale.
 //!
 //! ```text
 //! maps changed ─► is any backend of a socket stale? ─► list the sockets of every pod ─► destroy the stale ones
 //! ```
 //!
-//! Each check looks at all sockets, not at what changed. So an agent that starts also finds what it missed.
+//! Each check covers all sockets, so a restarted agent also catches up on changes that it missed.
 
 mod diagnosis;
 mod drained;
@@ -43,20 +44,21 @@ pub(crate) struct SocketTerminator {
     view: NodeView,
     /// Each new value on this channel starts a check for sockets with a stale backend.
     checks: watch::Receiver<()>,
-    /// Number of terminated sockets.
+    /// The total number of sockets that were closed because their backend was stale.
     terminated: watch::Sender<u64>,
 }
 
-/// The translated sockets of one network namespace.
+/// The sockets in one network namespace that socket-level load balancing connected to a backend.
 struct Namespace {
     diagnosis: Diagnosis,
     sockets: Vec<TranslatedSocket>,
 }
 
-/// See [`ConnectedSockets::redirected`].
+/// The current backend IP and port of each TCP connection that a connection retry has redirected,
+/// keyed by the client and the original backend.
 type Redirected = BTreeMap<ConnectionEnds, (Address, [u8; 2])>;
 
-/// A socket that called a service, and the backend that has its connection.
+/// A socket that connected to a service, together with the backend that serves the connection.
 struct TranslatedSocket {
     socket: Socket,
     translation: SocketTranslation,
@@ -76,12 +78,12 @@ impl SocketTerminator {
         }
     }
 
-    /// Returns the number of sockets that were terminated so far.
+    /// Returns a receiver for the total number of sockets closed because of a stale backend.
     pub(crate) fn terminated(&self) -> watch::Receiver<u64> {
         self.terminated.subscribe()
     }
 
-    /// Checks sockets whenever the reconciler asks for it. Never returns.
+    /// Closes the sockets with a stale backend each time a check is requested. Never returns.
     pub(crate) async fn run(mut self) -> ! {
         while self.checks.changed().await.is_ok() {
             if let Err(error) = self.check().await {
@@ -89,12 +91,14 @@ impl SocketTerminator {
             }
             sleep(PAUSE).await;
         }
-        // The reconciler has ended. Its error has to be the first that the agent sees.
+        // The reconciler has ended. Wait forever, so that the agent reports the reconciler's error.
         pending().await
     }
 
-    /// Whether a socket may be stale, according to the BPF maps. Reading them is much cheaper than listing sockets, for
-    /// which the kernel walks through its table of connections once for each pod.
+    /// Returns whether the BPF maps show any socket with a stale backend, or cannot be read.
+    ///
+    /// Reading the maps is much cheaper than listing sockets, for which the kernel scans its
+    /// connection table once per pod.
     async fn may_have_stale_sockets(&self, redirected: &Redirected) -> Result<bool, QueryError> {
         let connected = Arc::clone(&self.connected);
         let Ok(Ok(mut translations)) = spawn_blocking(move || connected.translations()).await
@@ -107,18 +111,10 @@ impl SocketTerminator {
             .iter()
             .map(|([_, original_backend], current_backend)| (*original_backend, *current_backend))
             .collect();
-        let moved = translations.iter().flat_map(|&translation| {
-            let original_backend = (translation.backend, translation.backend_port);
-            let moves = moves
-                .range((original_backend, Default::default())..)
-                .take_while(move |(from, _)| *from == original_backend);
-            moves.map(move |&(_, (backend, backend_port))| SocketTranslation {
-                backend,
-                backend_port,
-                ..translation
-            })
-        });
-        translations.append(&mut moved.collect());
+        let moved_translations = translations
+            .iter()
+            .flat_map(|&translation| after_retries(translation, &moves));
+        translations.append(&mut moved_translations.collect());
 
         // The BPF maps do not record the protocol, so both TCP and UDP are checked.
         let with_protocols = |translation| {
@@ -131,12 +127,13 @@ impl SocketTerminator {
         Ok(self.find_stale(connections).await?.contains(&true))
     }
 
-    /// Returns for each connection whether it has to be closed.
+    /// Returns for each service connection whether its backend is gone or ejected, in which case
+    /// the connection must be closed.
     async fn find_stale(
         &self,
         connections: Vec<ServiceConnection>,
     ) -> Result<Vec<bool>, QueryError> {
-        // Only the UDP sockets of the node are ever closed, so only the ejections for the node matter.
+        // Ejections only close the node's own UDP sockets, so look them up with the node as client.
         let health = self.view.service_health();
         let is_ejected = |connection: &ServiceConnection| {
             let SocketTranslation {
@@ -160,6 +157,8 @@ impl SocketTerminator {
             .collect())
     }
 
+    /// Finds the sockets of the node and its pods whose service backend is stale, and closes them.
+    /// The check is skipped if the redirected connections cannot be read from the BPF maps.
     async fn check(&self) -> Result<(), QueryError> {
         let connected = Arc::clone(&self.connected);
         let Ok(Ok(redirected)) = spawn_blocking(move || connected.redirected()).await else {
@@ -200,8 +199,29 @@ impl SocketTerminator {
     }
 }
 
+/// A backend's IP, and its port in network byte order.
+type BackendAddress = (Address, [u8; 2]);
+
+/// Returns a copy of `translation` for each backend to which connection retries have moved
+/// connections from its backend. `moves` holds pairs of the original and the current backend.
+fn after_retries(
+    translation: SocketTranslation,
+    moves: &BTreeSet<(BackendAddress, BackendAddress)>,
+) -> impl Iterator<Item = SocketTranslation> {
+    let original_backend = (translation.backend, translation.backend_port);
+    moves
+        .range((original_backend, Default::default())..)
+        .take_while(move |(from, _)| *from == original_backend)
+        .map(move |&(_, (backend, backend_port))| SocketTranslation {
+            backend,
+            backend_port,
+            ..translation
+        })
+}
+
 impl TranslatedSocket {
-    /// Returns a socket that was translated and is still connected to the backend of that translation.
+    /// Looks up the backend that socket-level load balancing selected for `socket`. Returns `None`
+    /// if there is no such backend, or if the socket is now connected to another address.
     fn new(socket: Socket, connected: &ConnectedSockets) -> Option<Self> {
         let translation = connected
             .translation(socket.cookie())
@@ -244,49 +264,67 @@ impl TranslatedSocket {
     }
 }
 
-/// Lists the translated sockets of the node's own network namespace and of those at `paths`.
-fn list(paths: &[PathBuf], connected: &ConnectedSockets) -> Vec<Namespace> {
-    let open_all = || {
-        let node_diagnosis = Diagnosis::open().inspect_err(|error| {
-            warn!(error = chain(error), "cannot list sockets");
-        });
-        // A namespace that cannot be entered belongs to a pod that was just deleted.
-        let pod_diagnoses = paths.iter().filter_map(|path| {
-            network_namespace::enter(path)
-                .and_then(|()| Diagnosis::open())
-                .inspect_err(|error| {
-                    debug!(?path, error = chain(error), "network namespace not entered");
-                })
-                .ok()
-        });
-        // UDP sockets of pods are skipped, because the datapath moves them to another backend.
-        let node_diagnosis = node_diagnosis
-            .ok()
-            .map(|node_diagnosis| (node_diagnosis, &[TCP, UDP][..]));
-        node_diagnosis
-            .into_iter()
-            .chain(pod_diagnoses.map(|pod| (pod, &[TCP][..])))
-            .collect::<Vec<_>>()
-    };
+/// A `sock_diag` connection into one network namespace, and the IP protocols to list there.
+struct SocketSource {
+    diagnosis: Diagnosis,
+    protocols: &'static [u8],
+}
 
+/// Opens a `sock_diag` connection in the node's network namespace and in each pod namespace at
+/// `paths`. The calling thread stays in the last namespace that it enters.
+fn open_socket_sources(paths: &[PathBuf]) -> Vec<SocketSource> {
+    let mut sources = Vec::new();
+    match Diagnosis::open() {
+        Ok(diagnosis) => sources.push(SocketSource {
+            diagnosis,
+            protocols: &[TCP, UDP],
+        }),
+        Err(error) => warn!(error = chain(&error), "cannot list sockets"),
+    }
+
+    for path in paths {
+        match network_namespace::enter(path).and_then(|()| Diagnosis::open()) {
+            // UDP sockets of pods are skipped, because the datapath moves them to another backend.
+            Ok(diagnosis) => sources.push(SocketSource {
+                diagnosis,
+                protocols: &[TCP],
+            }),
+            // Skip a network namespace that cannot be entered, because its pod was just deleted.
+            Err(error) => debug!(
+                ?path,
+                error = chain(&error),
+                "network namespace not entered"
+            ),
+        }
+    }
+    sources
+}
+
+/// Lists the sockets that are connected to service backends, in the node's network namespace and
+/// in the pod namespaces at `paths`.
+fn list(paths: &[PathBuf], connected: &ConnectedSockets) -> Vec<Namespace> {
     // Use a separate thread, because a thread cannot return to the node's network namespace.
-    let diagnoses = thread::scope(|scope| scope.spawn(open_all).join().unwrap_or_default());
-    let namespaces = diagnoses.into_iter().filter_map(|(diagnosis, protocols)| {
+    let open_all = || open_socket_sources(paths);
+    let sources = thread::scope(|scope| scope.spawn(open_all).join().unwrap_or_default());
+
+    let mut namespaces = Vec::new();
+    for SocketSource {
+        diagnosis,
+        protocols,
+    } in sources
+    {
         match diagnosis.connected_sockets(protocols) {
             Ok(sockets) => {
-                let translated = |socket| TranslatedSocket::new(socket, connected);
-                let sockets = sockets.into_iter().filter_map(translated).collect();
-                Some(Namespace { diagnosis, sockets })
+                let with_backend = |socket| TranslatedSocket::new(socket, connected);
+                let sockets = sockets.into_iter().filter_map(with_backend).collect();
+                namespaces.push(Namespace { diagnosis, sockets });
             }
-            Err(error) => {
-                warn!(error = chain(&error), "sockets not listed");
-                None
-            }
+            Err(error) => warn!(error = chain(&error), "sockets not listed"),
         }
-    });
-    let mut namespaces: Vec<Namespace> = namespaces.collect();
+    }
 
-    // The redirections are read after the sockets, so that they cover every established socket.
+    // Connection retries may have moved sockets to other backends. Read these moves after listing
+    // the sockets, so that the moves of all established sockets are included.
     let Ok(redirected) = connected.redirected() else {
         return Vec::new();
     };

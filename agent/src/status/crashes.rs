@@ -8,12 +8,12 @@ use landbridge_daemon::CrashLog;
 use landbridge_kvstore_schema::RecentCrashes;
 use tracing::{debug, warn};
 
-/// The programs that carry traffic beside the agent.
+/// The names of the agent's helper processes that forward traffic: the proxy and WireGuard.
 pub(crate) const HELPER_PROGRAMS: [&str; 2] = [PROXY, WIREGUARD];
 const PROXY: &str = "landbridge-proxy";
 const WIREGUARD: &str = "landbridge-wireguard";
 
-/// The crash logs of the [`HELPER_PROGRAMS`].
+/// The crash logs of the proxy and of the userspace WireGuard process.
 pub(crate) struct HelperCrashes {
     logs: BTreeMap<&'static str, CrashLog>,
 }
@@ -28,7 +28,7 @@ impl HelperCrashes {
         }
     }
 
-    /// Returns the programs that have crashed recently.
+    /// Returns the number of recent crashes and the time of the last crash, by helper process.
     pub(crate) fn recent(&self, now: SystemTime) -> BTreeMap<String, RecentCrashes> {
         let mut by_program = BTreeMap::new();
         for (program, log) in &self.logs {
@@ -38,7 +38,8 @@ impl HelperCrashes {
                         by_program.insert((*program).to_owned(), crashes);
                     }
                 }
-                // The program uses the same folder, and warns about it once.
+                // Debug level is enough, because the helper process itself warns if its crash log
+                // directory is unusable.
                 Err(error) => debug!(program, %error, "cannot read the crash log"),
             }
         }
@@ -61,7 +62,7 @@ impl HelperCrashes {
 
 /// Counts the crashes within [`RecentCrashes::WINDOW`] of `now`. Returns `None` if there are none.
 fn summarize(times: &[SystemTime], now: SystemTime) -> Option<RecentCrashes> {
-    // The window also extends into the future, because the clock may have been set back.
+    // Also count crashes with a future timestamp, because the clock may have been set back.
     let window = now - RecentCrashes::WINDOW..now + RecentCrashes::WINDOW;
     let recent = times.iter().filter(|time| window.contains(*time));
     let last = recent.clone().max()?.duration_since(UNIX_EPOCH).ok()?;

@@ -14,12 +14,13 @@ use tracing::{info, warn};
 
 /// The shortest pause between two counts of the map entries that the BPF programs write.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
-/// Ratio of the pause to the CPU time of the last count, which grows with the number of entries.
+/// The pause between scans of the BPF maps, as a multiple of the last scan's CPU time. This limits
+/// CPU usage when the maps have many entries.
 const PAUSE_RATIO: u32 = 200;
 /// A map that was nearly full has room again when its usage falls below this percentage.
 const RECOVERY_PERCENT: u64 = 80;
 
-/// Usage of the maps that the programs write.
+/// Tracks how full the BPF maps are, including the LRU maps that the BPF programs write.
 pub(crate) struct MapPressure {
     lru_maps: Arc<LruMaps>,
     sizes: MapSizes,
@@ -67,7 +68,7 @@ impl MapPressure {
                     thread_cpu_time().saturating_sub(begin),
                 ))
             };
-            // The task has no result only if the agent is stopping.
+            // The scan of the maps is cancelled only at shutdown. Keep the previous usage then.
             if let Ok(counted) = spawn_blocking(count).await {
                 let (in_use, unwritten, cpu_time) = counted?;
                 self.set_usage(&in_use, &unwritten);
@@ -118,7 +119,7 @@ impl MapPressure {
                 size,
                 evicts,
             } = map;
-            // This threshold is below the warning threshold, so that the messages do not flap.
+            // A map recovers only well below the "nearly full" threshold, so the log does not flap.
             let has_room = u64::from(*entries) * 100 < u64::from(*size) * RECOVERY_PERCENT;
             if map.is_nearly_full() && self.nearly_full.insert(name.clone()) {
                 let when_full = if *evicts {
@@ -137,15 +138,16 @@ impl MapPressure {
     }
 }
 
-/// Returns the CPU time of this thread. Wall-clock time would overstate the cost of a count: a busy
-/// node may stall a thread for a second, which would postpone the next count by minutes.
+/// Returns the CPU time of this thread. Wall-clock time would overstate the cost of a BPF map scan:
+/// a busy node may stall a thread for a second, which would postpone the next scan by minutes.
 fn thread_cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime)
         .try_into()
         .unwrap_or_default()
 }
 
-/// Returns the differences between two counters by map name, without zeros.
+/// Returns the number of failed insertions between two snapshots, by BPF map name. Maps without new
+/// failures are omitted.
 fn since(before: &Unwritten, now: &Unwritten, sizes: &MapSizes) -> BTreeMap<String, u64> {
     let counts = before
         .iter()

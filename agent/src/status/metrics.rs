@@ -42,6 +42,8 @@ impl Collector for NodeMetrics {
     }
 }
 
+/// Encodes the reconciler's state: its sync with the store, the number of local pods, and the
+/// global services without backends.
 fn encode_status(encoder: &mut DescriptorEncoder<'_>, status: &SyncStatus) -> fmt::Result {
     let is_synced = i64::from(status.synced_feeds == PREFIXES.len());
     let endpoints = i64::from(status.endpoints);
@@ -97,7 +99,25 @@ fn encode_status(encoder: &mut DescriptorEncoder<'_>, status: &SyncStatus) -> fm
 
 /// Encodes the connection results and backend health of the services that local clients call.
 fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) -> fmt::Result {
-    let label = |service: &NamespacedName| ("called_service", service.to_string());
+    encode_connect_results(encoder, health)?;
+    encode_open_connections(encoder, health)?;
+    encode_failing_services(encoder, health)?;
+    encode_ejected_backends(encoder, health)
+}
+
+fn service_label(service: &NamespacedName) -> (&'static str, String) {
+    ("called_service", service.to_string())
+}
+
+fn saturating_gauge(value: u64) -> ConstGauge<i64> {
+    ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX))
+}
+
+/// Encodes one counter for each service and connection outcome, such as accepted or refused.
+fn encode_connect_results(
+    encoder: &mut DescriptorEncoder<'_>,
+    health: &ServiceHealth,
+) -> fmt::Result {
     let results = health.totals.iter().flat_map(|(service, totals)| {
         let ConnectErrors {
             refused,
@@ -116,7 +136,7 @@ fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) 
         ]
         .map(|(result, count)| {
             (
-                [label(service), ("result", result.to_owned())],
+                [service_label(service), ("result", result.to_owned())],
                 ConstCounter::new(count),
             )
         })
@@ -128,14 +148,18 @@ fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) 
         help,
         None,
         results,
-    )?;
+    )
+}
 
-    let gauge = |value: u64| ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
+fn encode_open_connections(
+    encoder: &mut DescriptorEncoder<'_>,
+    health: &ServiceHealth,
+) -> fmt::Result {
     let open = health.reports.iter().flat_map(|(service, report)| {
         report.open.iter().map(move |(cluster, open)| {
             (
-                [label(service), ("to_cluster", cluster.to_string())],
-                gauge(*open),
+                [service_label(service), ("to_cluster", cluster.to_string())],
+                saturating_gauge(*open),
             )
         })
     });
@@ -145,8 +169,13 @@ fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) 
         "Open TCP connections to a service",
         None,
         open,
-    )?;
+    )
+}
 
+fn encode_failing_services(
+    encoder: &mut DescriptorEncoder<'_>,
+    health: &ServiceHealth,
+) -> fmt::Result {
     let is_failing = |service| {
         health
             .reports
@@ -159,19 +188,29 @@ fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) 
         "landbridge_agent_service_failing",
         help,
         None,
-        health
-            .totals
-            .keys()
-            .map(|service| ([label(service)], gauge(is_failing(service).into()))),
-    )?;
+        health.totals.keys().map(|service| {
+            (
+                [service_label(service)],
+                saturating_gauge(is_failing(service).into()),
+            )
+        }),
+    )
+}
 
+/// Encodes how many distinct backends of each service are ejected by outlier detection. Services
+/// without ejections are reported as zero.
+fn encode_ejected_backends(
+    encoder: &mut DescriptorEncoder<'_>,
+    health: &ServiceHealth,
+) -> fmt::Result {
     let mut ejected: BTreeMap<&NamespacedName, BTreeSet<_>> = health
         .totals
         .keys()
         .map(|service| (service, BTreeSet::new()))
         .collect();
     for (key, ejection) in &health.ejected {
-        // An alert must not fire for the ejections that `status` leaves out.
+        // Skip ejections that are the client's fault. `clusterctl status` hides them, so they must
+        // not trigger alerts either.
         if !ejection.is_fault_of_client {
             ejected
                 .entry(&ejection.service)
@@ -179,9 +218,13 @@ fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) 
                 .insert(key.backend);
         }
     }
-    let ejected = ejected
-        .into_iter()
-        .map(|(service, backends)| ([label(service)], gauge(backends.len() as u64)));
+
+    let ejected = ejected.into_iter().map(|(service, backends)| {
+        (
+            [service_label(service)],
+            saturating_gauge(backends.len() as u64),
+        )
+    });
     let help = "Backends of a service that are ejected for at least one client";
     encode_samples(
         encoder,
@@ -192,12 +235,14 @@ fn encode_services(encoder: &mut DescriptorEncoder<'_>, health: &ServiceHealth) 
     )
 }
 
+/// Encodes all metrics that are derived from the node report.
 fn encode_report(
     encoder: &mut DescriptorEncoder<'_>,
     report: &NodeReport,
     own_cluster: &ClusterName,
 ) -> fmt::Result {
     encode_peers(encoder, report, own_cluster)?;
+    encode_path_quality(encoder, report)?;
     encode_failovers(encoder, report)?;
     encode_encryption(encoder, &report.encryption)?;
     encode_edge(encoder, &report.edge)?;
@@ -222,7 +267,11 @@ fn encode_report(
         [([], ConstGauge::new(problems))],
     )?;
     encode_maps(encoder, report)?;
+    encode_drops(encoder, report)
+}
 
+/// Encodes the dropped packets and bytes by reason and direction, under Cilium's metric names.
+fn encode_drops(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt::Result {
     let drops = || {
         report.datapath.drops.iter().map(|drop| {
             let direction = drop.direction.to_uppercase();
@@ -267,26 +316,29 @@ fn encode_crashes(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> f
     )
 }
 
-/// Encodes the state of connected clusters, and the nodes that the local node cannot reach.
+fn cluster_label(name: &'static str, cluster: &ClusterName) -> [(&'static str, String); 1] {
+    [(name, cluster.to_string())]
+}
+
+/// Encodes whether each connected cluster is synced and reachable, and its round-trip time.
 fn encode_peers(
     encoder: &mut DescriptorEncoder<'_>,
     report: &NodeReport,
     own_cluster: &ClusterName,
 ) -> fmt::Result {
-    let label = |name, cluster: &ClusterName| [(name, cluster.to_string())];
     let peers = || {
         report
             .paths
             .iter()
             .filter(|(cluster, _)| *cluster != own_cluster)
     };
-    let known: BTreeSet<_> = peers()
+    let known_clusters: BTreeSet<_> = peers()
         .map(|(cluster, _)| cluster)
         .chain(&report.datapath.synced)
         .collect();
-    let synced = known.into_iter().map(|cluster| {
+    let synced = known_clusters.into_iter().map(|cluster| {
         (
-            label("peer", cluster),
+            cluster_label("peer", cluster),
             ConstGauge::new(i64::from(report.datapath.synced.contains(cluster))),
         )
     });
@@ -295,7 +347,10 @@ fn encode_peers(
 
     let up = peers().map(|(cluster, nodes)| {
         let is_up = nodes.values().any(|path| path.reachable);
-        (label("peer", cluster), ConstGauge::new(i64::from(is_up)))
+        (
+            cluster_label("peer", cluster),
+            ConstGauge::new(i64::from(is_up)),
+        )
     });
     let help = "Whether any node in a connected cluster responds to health probes from this node";
     encode_samples(encoder, "landbridge_peer_up", help, None, up)?;
@@ -306,7 +361,7 @@ fn encode_peers(
             .filter(|path| path.reachable && path.round_trip_micros > 0);
         let longest = reachable.map(|path| path.round_trip_micros).max()?;
         Some((
-            label("peer", cluster),
+            cluster_label("peer", cluster),
             ConstGauge::new(f64::from(longest) / 1e6),
         ))
     });
@@ -317,8 +372,12 @@ fn encode_peers(
         help,
         Some(&Unit::Seconds),
         round_trips,
-    )?;
+    )
+}
 
+/// Encodes the health probe results for each cluster, including the local cluster: the packet
+/// loss, and the number of degraded and unreachable nodes.
+fn encode_path_quality(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt::Result {
     let loss = report.paths.iter().map(|(cluster, nodes)| {
         let highest = nodes
             .values()
@@ -326,7 +385,7 @@ fn encode_peers(
             .max()
             .unwrap_or_default();
         (
-            label("to_cluster", cluster),
+            cluster_label("to_cluster", cluster),
             ConstGauge::new(f64::from(highest) / 100.0),
         )
     });
@@ -343,7 +402,7 @@ fn encode_peers(
         let is_bad =
             |path: &&PathReport| matches!(path.fault, Some(PathFault::Lossy | PathFault::Slow));
         (
-            label("to_cluster", cluster),
+            cluster_label("to_cluster", cluster),
             ConstGauge::new(
                 i64::try_from(nodes.values().filter(is_bad).count()).unwrap_or(i64::MAX),
             ),
@@ -361,7 +420,7 @@ fn encode_peers(
     let unreachable = report.paths.iter().map(|(cluster, nodes)| {
         let count = nodes.values().filter(|path| !path.reachable).count();
         (
-            label("to_cluster", cluster),
+            cluster_label("to_cluster", cluster),
             ConstGauge::new(i64::try_from(count).unwrap_or(i64::MAX)),
         )
     });
@@ -375,7 +434,8 @@ fn encode_peers(
     )
 }
 
-/// Encodes where connections go instead of the preferred clusters of a service.
+/// Encodes the number of failed-over services, and the fraction of their new connections that each
+/// cluster receives.
 fn encode_failovers(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt::Result {
     let count = i64::try_from(report.failovers.len()).unwrap_or(i64::MAX);
     let help = "Global services whose preferred clusters do not get all new connections";
@@ -406,6 +466,7 @@ fn encode_failovers(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) ->
     )
 }
 
+/// Encodes the WireGuard implementation in use, and the sessions and handshake age per cluster.
 fn encode_encryption(
     encoder: &mut DescriptorEncoder<'_>,
     report: &EncryptionReport,
@@ -456,6 +517,7 @@ fn encode_encryption(
     )
 }
 
+/// Encodes the metrics for external traffic: XDP, pacing, prefilters and direct server return.
 fn encode_edge(encoder: &mut DescriptorEncoder<'_>, report: &EdgeReport) -> fmt::Result {
     let features = report.uplinks.iter().flat_map(|(name, uplink)| {
         [("xdp", &uplink.xdp), ("pacing", &uplink.pacing)]
@@ -501,6 +563,7 @@ fn encode_edge(encoder: &mut DescriptorEncoder<'_>, report: &EdgeReport) -> fmt:
     encode_samples(encoder, "landbridge_agent_return_path", help, None, is_open)
 }
 
+/// Encodes the usage, the capacity and the number of rejected entries of each BPF map.
 fn encode_maps(encoder: &mut DescriptorEncoder<'_>, report: &NodeReport) -> fmt::Result {
     let maps = || {
         report

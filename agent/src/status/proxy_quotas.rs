@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use crate::node::NodeContext;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The maximum number of namespaces that a node report names.
+/// The maximum number of namespaces with an exhausted proxy quota that a node report lists.
 const MAX_REPORTED_NAMESPACES: usize = 10;
 
 pub(super) fn start(node: &mut NodeContext<'_>) {
@@ -37,12 +37,12 @@ pub(super) fn start(node: &mut NodeContext<'_>) {
 async fn exhausted_quotas(proxy: &Folder) -> Vec<ExhaustedQuota> {
     let reply = proxy.ask::<Vec<ExhaustedQuota>>(Request::ExhaustedQuotas);
 
-    // A proxy that is needed and does not run is reported separately.
+    // Report no quotas if the proxy does not respond. A missing proxy is reported separately.
     let Ok(Ok(mut quotas)) = timeout(TIMEOUT, reply).await else {
         return Vec::new();
     };
 
-    // The quota of a namespace sorts before the quotas of its pods.
+    // Keep one quota per namespace. A namespace-wide quota sorts first, so it wins over pod quotas.
     quotas.sort();
     quotas.dedup_by(|next, previous| next.namespace == previous.namespace);
     quotas.truncate(MAX_REPORTED_NAMESPACES);

@@ -31,17 +31,19 @@ use crate::node::{NodeContext, ReportSections};
 use crate::status::map_pressure::MapPressure;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The average write rate limit of a node for state changes, in bytes per second.
+/// The average rate at which a node may write reports with state changes, in bytes per second.
 const MAX_CHANGE_RATE: u32 = 20_000;
-/// The average write rate limit of a node if only measurements change, in bytes per second.
+/// The average rate at which a node may write reports in which only measurements such as
+/// round-trip times changed, in bytes per second.
 const MAX_MEASUREMENT_RATE: u32 = 200;
-/// The write rate limit for the measurements of all nodes together, in bytes per second.
+/// The rate at which all nodes of a cluster together may write reports in which only measurements
+/// such as round-trip times changed, in bytes per second.
 const MAX_CLUSTER_MEASUREMENT_RATE: u32 = 1_000;
-/// How long a report remains after the agent has crashed.
+/// How long the node report remains in the store after the agent has crashed.
 const LEASE_TTL: Duration = Duration::from_secs(10);
 /// The timeout for queries to the reconciler.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait for the lease to be revoked when the agent stops.
+/// How long the agent waits at shutdown for the store to revoke the node report's lease.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Reporter {
@@ -52,14 +54,14 @@ pub(crate) struct Reporter {
     faults: FaultClient,
     sections: ReportSections,
     map_pressure: MapPressure,
-    /// The last report, for the metrics. `None` while the node cannot be measured.
+    /// The latest node report, for the metrics. `None` while the node's state cannot be read.
     latest: watch::Sender<Option<NodeReport>>,
     lease: Option<LeaseKeeper>,
     /// The last report in the store, and when it was written.
     written: Option<(NodeReport, Instant)>,
-    /// The drains that were applied when the BPF maps were last up to date.
+    /// The backend drains of each cluster that were in effect when the BPF maps were last in sync.
     drains: BTreeMap<ClusterName, AppliedDrains>,
-    /// Whether the last write failed. Only the first failure is logged.
+    /// Whether the last write of the node report failed. Repeated failures are logged only once.
     is_failing: bool,
 }
 
@@ -88,7 +90,8 @@ impl Reporter {
         }
     }
 
-    /// Returns a receiver of the latest report, which is `None` while the node cannot be measured.
+    /// Returns a receiver for the latest node report, which is `None` while the node's state cannot
+    /// be read.
     pub(crate) fn reports(&self) -> watch::Receiver<Option<NodeReport>> {
         self.latest.subscribe()
     }
@@ -115,11 +118,13 @@ impl Reporter {
         }
 
         if let Some(lease) = self.lease.take() {
-            // On a timeout, the lease expires by itself.
+            // Ignore a failure to revoke the report's lease, because the lease expires by itself.
             let _ = timeout(REVOKE_TIMEOUT, lease.revoke()).await;
         }
     }
 
+    /// Collects the node's current state into a report, and publishes it to the metrics and the
+    /// store. If the state cannot be read, the previous report is withdrawn.
     async fn report(&mut self) {
         let queries = join3(
             self.view.datapath_stats(),
@@ -128,6 +133,7 @@ impl Reporter {
         );
         let (mut stats, faults, drains) = match timeout(QUERY_TIMEOUT, queries).await {
             Ok((Ok(stats), Ok(faults), Ok(drains))) => (stats, faults, drains),
+            // The agent is shutting down, so there is nothing to report.
             Ok((Err(QueryError::Stopping), ..) | (_, Err(_), _) | (.., Err(_))) => return,
             Ok((Err(error), ..)) => return self.withdraw(&chain(&error)),
             Err(_) => return self.withdraw("the reconciler does not respond"),
@@ -141,6 +147,7 @@ impl Reporter {
             .into_iter()
             .filter_map(|active| Some(active.fault?.id))
             .collect();
+        // Drains are unknown while a reconciliation is pending. Keep the previous ones then.
         if let Some(drains) = drains {
             self.drains = drains;
         }
@@ -151,12 +158,17 @@ impl Reporter {
         report.drains.clone_from(&self.drains);
         self.sections.fill_in(&mut report);
         self.latest.send_replace(Some(report.clone()));
+        self.write_if_due(report).await;
+    }
 
-        let nodes = 1 + report.paths.get(&self.cluster).map_or(0, BTreeMap::len);
+    /// Trims the node report and writes it to the store, unless it is unchanged or rate limited.
+    async fn write_if_due(&mut self, mut report: NodeReport) {
+        // The cluster consists of this node and the other nodes that it probes there.
+        let cluster_size = 1 + report.paths.get(&self.cluster).map_or(0, BTreeMap::len);
         report.limit_paths();
         report.limit_services();
         if let Some((written, written_at)) = &self.written
-            && !is_due(written, &report, written_at.elapsed(), nodes)
+            && !is_due(written, &report, written_at.elapsed(), cluster_size)
         {
             return;
         }
@@ -178,10 +190,13 @@ impl Reporter {
         }
     }
 
-    /// Lets the report expire, because its values are no longer known to be correct.
+    /// Lets the node report expire from the store, because its values may no longer be correct.
     fn withdraw(&mut self, error: &str) {
         if self.lease.take().is_some() {
-            warn!(error, "node cannot be measured, its report expires");
+            warn!(
+                error,
+                "cannot read the node's state; its report will expire"
+            );
         }
         self.written = None;
         self.latest.send_replace(None);
@@ -245,7 +260,8 @@ fn is_due(written: &NodeReport, report: &NodeReport, age: Duration, nodes: usize
     }
 }
 
-/// Returns a copy of the report in which measurements are cleared or reduced to zero and non-zero.
+/// Returns a copy of the node report in which constantly changing measurements are cleared, or
+/// reduced to 0 or 1. Two such copies differ only if the node's state has really changed.
 fn without_measurements(report: &NodeReport) -> NodeReport {
     let mut state = report.clone();
     state.datapath.applied_revision = 0;
@@ -262,7 +278,8 @@ fn without_measurements(report: &NodeReport) -> NodeReport {
         .values_mut()
         .for_each(|paths| paths.oldest_handshake_seconds = 0);
 
-    // Failures that clients have noticed must appear and disappear on time, however few they are.
+    // Keep the fact that a service has failed or stalled connections. Clients notice even a few of
+    // these, so their start and end must be reported without delay.
     state.services.retain(|_, service| {
         service.is_suffering() || service.errors.failed > 0 || service.errors.stalled > 0
     });

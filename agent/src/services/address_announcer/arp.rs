@@ -1,4 +1,4 @@
-//! ARP packets about IPv4 addresses (RFC 826, RFC 5227).
+//! Sends and receives ARP packets to probe for and announce IPv4 addresses (RFC 826, RFC 5227).
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -16,21 +16,24 @@ const ETHERTYPE: u16 = 0x0806;
 const FORMAT: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
-/// An Ethernet header, and an ARP packet for IPv4.
+/// The length in bytes of an Ethernet header followed by an ARP packet for IPv4.
 const FRAME_LEN: usize = 14 + 28;
 
 /// Sends and receives the ARP packets of one interface.
 pub(super) struct ArpSocket {
-    /// A packet socket, which behaves like a UDP socket in tokio.
+    /// An `AF_PACKET` socket, wrapped in tokio's `UdpSocket` to get asynchronous datagram I/O.
     socket: UdpSocket,
     mac: MacAddress,
-    /// The node IP on this interface. The owner of an address only answers senders that have an IP.
+    /// The node IP on this interface. It is the sender IP of ARP requests, because the owner of an
+    /// address only answers senders that have an IP.
     source: Ipv4Addr,
 }
 
 impl ArpSocket {
+    /// Opens a socket for ARP on the interface with the given index.
+    ///
     /// # Errors
-    /// Without `CAP_NET_RAW`, or if the interface is gone.
+    /// If the process lacks `CAP_NET_RAW`, or if the interface no longer exists.
     pub(super) fn open(interface: u32, mac: MacAddress, source: Ipv4Addr) -> io::Result<Self> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         // Without a protocol, the socket receives nothing until it is bound to the uplink.
@@ -69,7 +72,7 @@ impl ArpSocket {
     /// Reads a packet and returns its sender's IP and MAC address, or `None` if it is not valid ARP.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] without a packet; errors of the socket.
+    /// [`io::ErrorKind::WouldBlock`] if no packet is waiting, or any other socket error.
     pub(super) fn receive(&self) -> io::Result<Option<(Ipv4Addr, MacAddress)>> {
         let mut frame = [0; FRAME_LEN];
         let len = self.socket.try_recv(&mut frame)?;
@@ -100,7 +103,7 @@ fn frame(operation: u8, source: (MacAddress, Ipv4Addr), target: (MacAddress, Ipv
     .concat()
 }
 
-/// Returns the sender of an ARP packet, whether it asks or answers.
+/// Returns the sender's IP and MAC address from an ARP request or reply.
 fn sender(frame: &[u8; FRAME_LEN]) -> Option<(Ipv4Addr, MacAddress)> {
     if frame[12..14] != ETHERTYPE.to_be_bytes() || frame[14..20] != FORMAT {
         return None;
@@ -112,7 +115,7 @@ fn sender(frame: &[u8; FRAME_LEN]) -> Option<(Ipv4Addr, MacAddress)> {
     Some((address.into(), mac))
 }
 
-/// `sockaddr_ll`, see packet(7).
+/// The address to which a packet socket is bound (`sockaddr_ll` in packet(7)).
 #[repr(C)]
 struct PacketAddress {
     family: u16,
@@ -140,7 +143,8 @@ impl PacketAddress {
 }
 
 #[expect(unsafe_code, reason = "rustix has no address of packet sockets")]
-// SAFETY: the struct has the layout of `sockaddr_ll` without padding, and the length is that of the struct.
+// SAFETY: `PacketAddress` has the layout of `sockaddr_ll` without padding, and its exact size is
+// passed as the address length.
 unsafe impl SocketAddrArg for PacketAddress {
     unsafe fn with_sockaddr<R>(
         &self,

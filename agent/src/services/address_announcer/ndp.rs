@@ -1,4 +1,5 @@
-//! Neighbour discovery messages about IPv6 addresses (RFC 4861).
+//! Sends and receives neighbour discovery (NDP) messages to probe for and announce IPv6 addresses
+//! (RFC 4861).
 
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
@@ -12,10 +13,10 @@ const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 /// The advertisement flag that makes other hosts replace their neighbour cache entry.
 const OVERRIDE: u8 = 0x20;
-/// Options with the link-layer address of the sender and of the target.
+/// The NDP option types that carry the sender's and the target's MAC address.
 const SOURCE_MAC: u8 = 1;
 const TARGET_MAC: u8 = 2;
-/// The hop limit proves that a message comes from the same link.
+/// The hop limit that NDP requires. It proves to the receiver that no router forwarded the message.
 const HOP_LIMIT: u32 = 255;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 /// The length of a neighbour discovery message in bytes: type, code, checksum, flags, target, and
@@ -24,15 +25,17 @@ const MESSAGE_LEN: usize = 8 + 16 + 8;
 
 /// Sends and receives the neighbour discovery messages of one interface.
 pub(super) struct NdpSocket {
-    /// A raw socket, which behaves like a UDP socket in tokio.
+    /// A raw `ICMPv6` socket, wrapped in tokio's `UdpSocket` to get asynchronous datagram I/O.
     socket: UdpSocket,
     interface: u32,
     mac: MacAddress,
 }
 
 impl NdpSocket {
+    /// Opens a socket for neighbour discovery on the interface with the given name and index.
+    ///
     /// # Errors
-    /// Without `CAP_NET_RAW`, or if the interface is gone.
+    /// If the process lacks `CAP_NET_RAW`, or if the interface no longer exists.
     pub(super) fn open(name: &str, interface: u32, mac: MacAddress) -> io::Result<Self> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let socket = socket_with(
@@ -79,16 +82,17 @@ impl NdpSocket {
         )
     }
 
-    /// Sends a message on this interface. The kernel fills in the checksum.
+    /// Sends a neighbour discovery message on this interface. The kernel fills in the checksum.
     fn send(&self, to: Ipv6Addr, message: [u8; MESSAGE_LEN]) -> io::Result<()> {
         let to = SocketAddr::V6(SocketAddrV6::new(to, 0, 0, self.interface));
         self.socket.try_send_to(&message, to).map(drop)
     }
 
-    /// Returns the address and the MAC address of the next advertisement. `None` for another message.
+    /// Reads a message, and returns the advertised IP and MAC address. Returns `None` if the
+    /// message is not a neighbour advertisement.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] without a message; errors of the socket.
+    /// [`io::ErrorKind::WouldBlock`] if no message is waiting, or any other socket error.
     pub(super) fn receive(&self) -> io::Result<Option<(Ipv6Addr, MacAddress)>> {
         let mut message = [0; MESSAGE_LEN];
         let len = self.socket.try_recv(&mut message)?;

@@ -1,4 +1,5 @@
-//! Sends the inquiries of outlier detection to the nodes of backends, and answers the inquiries of other nodes.
+//! Sends and answers inquiries for outlier detection. An inquiry asks a backend's node why a
+//! client's traffic went unanswered, for example because a network policy denied it.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -13,10 +14,12 @@ use tracing::debug;
 use crate::datapath::view::NodeView;
 use crate::health::InquiryChannel;
 
-/// Maximum number of messages that are handled together.
+/// The maximum number of messages from other nodes that outlier detection handles in one batch.
 const BATCH_LEN: usize = 64;
-/// Maximum number of answers to one node in an interval, and to all nodes. Each answer costs the reconciler a policy lookup.
+/// How many queries about local backends are answered per remote node in one outlier detection
+/// interval. The limit exists because each answer costs the reconciler a policy lookup.
 const MAX_ANSWERS_PER_NODE: usize = 256;
+/// How many queries about local backends are answered in total in one outlier detection interval.
 const MAX_ANSWERS: usize = 2048;
 
 pub(super) struct Inquirer {
@@ -28,7 +31,8 @@ pub(super) struct Inquirer {
     /// The unanswered questions about backends from the previous outlier detection interval.
     /// Answers to them are still accepted.
     previously_open: BTreeMap<Inquiry, NodeRef>,
-    /// The number of inquiries accepted from each node in this interval.
+    /// How many queries about local backends were accepted from each node in the current outlier
+    /// detection interval, for rate limiting.
     taken: BTreeMap<NodeRef, usize>,
 }
 
@@ -43,8 +47,8 @@ impl Inquirer {
         }
     }
 
-    /// Starts an interval and sends its inquiries. Inquiries about local backends are answered
-    /// immediately.
+    /// Starts a new outlier detection interval, and asks the nodes of unresponsive backends why
+    /// traffic went unanswered. Questions about local backends are answered immediately.
     pub(super) async fn ask(&mut self, outliers: &mut Outliers) {
         self.previously_open = std::mem::take(&mut self.open);
         self.taken.clear();
@@ -61,7 +65,7 @@ impl Inquirer {
         }
     }
 
-    /// Waits for messages of other nodes. It is cancel safe.
+    /// Waits for other nodes' queries and answers about backends. This method is cancel safe.
     pub(super) async fn receive(&mut self) -> Vec<(NodeRef, InquiryMessage)> {
         let mut messages = Vec::new();
         if self
@@ -71,7 +75,7 @@ impl Inquirer {
             .await
             == 0
         {
-            // The prober has ended, so the agent is stopping.
+            // The channel closes only when the health prober ends, so wait for the agent to stop.
             return pending().await;
         }
         messages
@@ -107,8 +111,8 @@ impl Inquirer {
         }
     }
 
-    /// Closes an inquiry if it was sent to `node`, and returns whether it was. This ensures that a
-    /// node can only answer for its own backends.
+    /// Marks a pending query about a backend as answered if it was sent to `node`, and returns
+    /// whether it was. This ensures that a node can only answer for its own backends.
     fn take_open(&mut self, inquiry: &Inquiry, node: &NodeRef) -> bool {
         [&mut self.open, &mut self.previously_open]
             .into_iter()
@@ -124,7 +128,8 @@ impl Inquirer {
         has_room
     }
 
-    /// Returns a finding for each inquiry, or no findings if the maps cannot be read.
+    /// Checks for each queried client and backend whether a network policy denies their traffic.
+    /// Returns an empty list if the BPF maps cannot be read.
     async fn check(&self, inquiries: Vec<(Inquiry, Option<NodeRef>)>) -> Vec<PolicyFinding> {
         if inquiries.is_empty() {
             return Vec::new();
@@ -136,13 +141,15 @@ impl Inquirer {
     }
 
     fn send(&self, node: NodeRef, inquiry: Inquiry, answer: Option<InquiryAnswer>) {
-        // If the queue is full, the client's node asks again in the next interval.
+        // Drop the message if the queue is full. The client's node repeats its query in the next
+        // outlier detection interval.
         let message = InquiryMessage { inquiry, answer };
         let _ = self.channel.sender.try_send((node, message));
     }
 }
 
-/// Returns the answer to an inquiry, or `None` if this node does not know it.
+/// Builds the answer to a query about an unresponsive backend. Returns `None` if the backend is on
+/// another node or the policy verdict is unknown.
 fn answer(
     outliers: &Outliers,
     inquiry: &Inquiry,

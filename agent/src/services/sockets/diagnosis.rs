@@ -24,7 +24,8 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    /// Returns the socket cookie, by which BPF programs identify the socket. Its lower half comes first.
+    /// Returns the socket cookie, by which BPF programs identify the socket. The kernel reports the
+    /// cookie as two 32-bit words, with the low word first.
     pub(super) fn cookie(&self) -> u64 {
         let halves = self.id.cookie.as_chunks().0;
         halves.iter().rev().fold(0, |cookie, half| {
@@ -58,7 +59,7 @@ impl Diagnosis {
         BlockingSocket::open(SOCK_DIAG).map(Self)
     }
 
-    /// Lists all sockets of these protocols, TCP or UDP, that have a peer.
+    /// Lists all connected sockets of the given IP protocols (TCP or UDP).
     pub(super) fn connected_sockets(&self, protocols: &[u8]) -> io::Result<Vec<Socket>> {
         let tcp_states =
             StateFlags::all() - StateFlags::TIME_WAIT - StateFlags::CLOSE - StateFlags::LISTEN;
@@ -92,7 +93,7 @@ impl Diagnosis {
 
     /// Lists the local addresses and ports of all sockets that accept connections or datagrams of any sender.
     pub(super) fn listening_sockets(&self, protocol: u8) -> io::Result<Vec<(IpAddr, u16)>> {
-        // A UDP socket without a peer has the state closed.
+        // UDP has no `LISTEN` state. The kernel reports unconnected UDP sockets as `CLOSE`.
         let state = if protocol == TCP {
             StateFlags::LISTEN
         } else {
@@ -131,7 +132,7 @@ impl Diagnosis {
         Ok(sockets)
     }
 
-    /// Sends a request, and returns the sockets in its replies.
+    /// Sends a `sock_diag` request to the kernel, and returns the socket IDs from the replies.
     fn request(&self, request: impl NetlinkSerializable, flags: u16) -> io::Result<Vec<SocketId>> {
         let mut sockets = Vec::new();
         self.0.request(request, flags, |reply| {

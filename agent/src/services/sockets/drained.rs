@@ -1,4 +1,5 @@
-//! Counts the TCP connections that drained backends of this node still have, and closes them when the drain says so.
+//! Counts the remaining TCP connections of drained backends on this node, and closes them gradually
+//! if the drain has a schedule for that.
 //!
 //! The count uses the server-side sockets, so it covers clients in every cluster and needs no help
 //! from them. The client of a closed connection receives a TCP reset.
@@ -24,14 +25,15 @@ use crate::datapath::view::{NodeView, QueryError};
 use crate::host::network_namespace;
 
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Ratio of the pause to the duration of the last count. The kernel walks through its table of connections once for each pod.
+/// The pause between socket scans, as a multiple of the last scan's duration. Scans are expensive,
+/// because the kernel walks its connection table once per pod.
 const PAUSE_RATIO: u32 = 10;
 
 pub(crate) struct DrainedSockets {
     view: NodeView,
     connections: watch::Sender<Option<DrainedConnections>>,
-    /// The end times of the closing schedules that have finished. Later connections are kept,
-    /// because their clients have no other backends.
+    /// The end times of the drains that have finished closing connections. Connections that are
+    /// opened after that are kept, because their clients have no other backends.
     closed: BTreeSet<i64>,
 }
 
@@ -52,7 +54,8 @@ impl DrainedSockets {
     pub(crate) async fn run(mut self) -> ! {
         loop {
             let begin = Instant::now();
-            // Counting only fails if the reconciler has ended. The agent must see that error first.
+            // Counting connections only fails if the reconciler has ended. Wait forever in that
+            // case, so that the agent reports the reconciler's error.
             let Ok(counted) = self.count().await else {
                 pending().await
             };
@@ -61,6 +64,9 @@ impl DrainedSockets {
         }
     }
 
+    /// Closes the connections of drained backends that are due, and counts the remaining
+    /// connections by service. Returns `None` if the reconciler has no drain to report, or if the
+    /// sockets cannot be listed.
     async fn count(&mut self) -> Result<Option<DrainedConnections>, QueryError> {
         let Some(DrainedBackends {
             generation,
@@ -70,15 +76,7 @@ impl DrainedSockets {
             return Ok(None);
         };
 
-        let endpoints = self.view.endpoints().await?.into_iter();
-        let paths: BTreeMap<IpAddr, PathBuf> = endpoints
-            .filter_map(|endpoint| {
-                Some((
-                    endpoint.record.address,
-                    endpoint.record.activation?.network_namespace.into(),
-                ))
-            })
-            .collect();
+        let paths = self.namespace_paths().await?;
 
         let now = unix_millis(SystemTime::now());
         let finished_schedules = backends
@@ -89,10 +87,11 @@ impl DrainedSockets {
 
         let mut namespaces: BTreeMap<Option<PathBuf>, Vec<DrainedBackend>> = BTreeMap::new();
         for mut backend in backends {
+            // Stop closing a backend's connections once its drain schedule has run to the end.
             backend
                 .close
                 .take_if(|ramp| self.closed.contains(&ramp.end));
-            // A backend without an endpoint is in the node's network namespace.
+            // Group backends by network namespace. Host-network backends get the key `None`.
             namespaces
                 .entry(paths.get(&backend.address.ip()).cloned())
                 .or_default()
@@ -101,13 +100,13 @@ impl DrainedSockets {
 
         // Use a separate thread, because a thread cannot return to the node's network namespace.
         // The node's namespace has the key `None`, so it is visited first.
-        let visit = move || {
-            thread::spawn(move || visit_all(&namespaces, now))
+        let scan_sockets = move || {
+            thread::spawn(move || close_and_count(&namespaces, now))
                 .join()
                 .ok()
                 .flatten()
         };
-        let by_service = spawn_blocking(visit).await.ok().flatten();
+        let by_service = spawn_blocking(scan_sockets).await.ok().flatten();
         if by_service.is_some() {
             self.closed = finished_schedules;
         }
@@ -116,17 +115,30 @@ impl DrainedSockets {
             by_service,
         }))
     }
+
+    /// Returns the path of each active pod's network namespace, keyed by pod IP.
+    async fn namespace_paths(&self) -> Result<BTreeMap<IpAddr, PathBuf>, QueryError> {
+        let mut paths = BTreeMap::new();
+        for endpoint in self.view.endpoints().await? {
+            if let Some(activation) = endpoint.record.activation {
+                paths.insert(endpoint.record.address, activation.network_namespace.into());
+            }
+        }
+        Ok(paths)
+    }
 }
 
-/// Closes the connections that are due, and counts the others. `None` if the kernel does not list them.
-fn visit_all(
+/// Enters each network namespace, and closes the connections of its drained backends that are due
+/// at `now` (Unix milliseconds). Returns the number of remaining connections by service, or `None`
+/// if the sockets cannot be listed.
+fn close_and_count(
     namespaces: &BTreeMap<Option<PathBuf>, Vec<DrainedBackend>>,
     now: i64,
 ) -> Option<BTreeMap<NamespacedName, u64>> {
-    let mut open = BTreeMap::new();
-    let mut closed = 0_u64;
+    let mut open_by_service = BTreeMap::new();
+    let mut closed_count = 0_u64;
     for (path, backends) in namespaces {
-        // The namespace of a pod that was just deleted cannot be entered.
+        // Skip a network namespace that cannot be entered, because its pod was just deleted.
         if path
             .as_ref()
             .is_some_and(|path| network_namespace::enter(path).is_err())
@@ -146,37 +158,41 @@ fn visit_all(
             .ok()?;
 
         for socket in sockets {
-            let local = SocketAddr::new(
+            let local_address = SocketAddr::new(
                 socket.id.source_address.to_canonical(),
                 socket.id.source_port,
             );
-            let Some(backend) = backends.iter().find(|backend| backend.address == local) else {
+            let Some(backend) = backends
+                .iter()
+                .find(|backend| backend.address == local_address)
+            else {
                 continue;
             };
-            if backend
+
+            let should_close = backend
                 .close
-                .is_some_and(|ramp| is_due(socket.cookie(), &ramp, now))
-                && diagnosis.destroy(&socket).is_ok()
-            {
-                closed += 1;
+                .is_some_and(|ramp| is_due(socket.cookie(), &ramp, now));
+            if should_close && diagnosis.destroy(&socket).is_ok() {
+                closed_count += 1;
             } else {
-                *open.entry(backend.service.clone()).or_default() += 1;
+                *open_by_service.entry(backend.service.clone()).or_default() += 1;
             }
         }
     }
 
-    if closed > 0 {
+    if closed_count > 0 {
         info!(
-            connections = closed,
+            connections = closed_count,
             "closed connections of drained backends"
         );
     }
-    Some(open)
+    Some(open_by_service)
 }
 
-/// Whether the socket with a cookie is among those that are closed by `now`. Consecutive cookies are spread evenly.
+/// Returns whether a drain should have closed the socket with this cookie by `now`. The cookie is
+/// hashed, so that sockets are closed evenly over the duration of the drain.
 fn is_due(cookie: u64, ramp: &Ramp, now: i64) -> bool {
-    /// The golden ratio as a fraction of 2^64.
+    /// The multiplier for Fibonacci hashing: 2^64 divided by the golden ratio.
     const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
     let place = ((cookie.wrapping_mul(SPREAD) >> 32) * u64::from(Ramp::ALL)) >> 32;
     place >= ramp.at(now).into()

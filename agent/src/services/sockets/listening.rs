@@ -20,7 +20,7 @@ pub(crate) enum Listening {
     /// The sidecar of a service mesh accepts the connections to all ports.
     Sidecar,
     No {
-        /// The ports where processes listen.
+        /// The other ports on which the pod accepts connections from outside the pod.
         others: BTreeSet<u16>,
     },
 }
@@ -28,7 +28,8 @@ pub(crate) enum Listening {
 /// Ports to which Istio and Linkerd redirect the connections of a pod.
 const SIDECAR_PORTS: [u16; 2] = [15006, 4143];
 
-/// Looks for a process in the network namespace at `path`. `None` for protocols without ports, or if the namespace is gone.
+/// Checks whether a process listens on `port` in the network namespace at `path`. Returns `None`
+/// for protocols other than TCP and UDP, or if the namespace no longer exists.
 pub(crate) fn listening(path: &Path, protocol: u8, port: u16) -> Option<Listening> {
     if !matches!(protocol, TCP | UDP) {
         return None;
