@@ -19,7 +19,8 @@ use self::journal::{Journal, JournalWriter};
 pub(crate) use self::settings::{StoreArgs, StoreSettings};
 use crate::node::{NodeContext, NodeSettings};
 
-/// Adds the tasks that use the store, and returns the queue of records for the reconciler.
+/// Adds the tasks that use the store, and returns the queue that delivers store changes to the
+/// reconciler.
 pub(crate) fn start(
     node: &mut NodeContext<'_>,
     settings: &StoreSettings,
@@ -38,7 +39,11 @@ pub(crate) fn start(
     events
 }
 
-/// Builds the pipeline `feeds ─► direct peers ─► journal ─► reconciler`, starting at its end.
+/// Starts the tasks that deliver store changes to the reconciler, and returns the final queue.
+///
+/// Changes pass from one watch per key prefix (`feeds`), through the optional merge with remote
+/// stores (`direct_peers`), to the task that saves them for a restart (`journal`). The pipeline is
+/// built backwards: each `insert` replaces `queue` with the input of the new stage.
 fn start_feeds(node: &mut NodeContext<'_>, settings: &StoreSettings) -> mpsc::Receiver<StoreEvent> {
     let (mut queue, events) = mpsc::channel(EVENT_QUEUE_LEN);
     let journal = journal(node.settings);
@@ -78,7 +83,8 @@ fn journal(settings: &NodeSettings) -> Journal {
     Journal::new(&settings.socket.with_file_name(""), &owner)
 }
 
-/// Adds the tasks that write this node's epochs and Gateways to the store.
+/// Adds the tasks that publish this node's Gateways and its epochs, which are counters that confirm
+/// that the node has seen the withdrawal of old pod IPs.
 fn start_publishers(node: &mut NodeContext<'_>) {
     let name = &node.settings.local.node;
     let store = &node.store;

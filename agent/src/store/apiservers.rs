@@ -15,13 +15,15 @@ use landbridge_kvstore_client::KvClient;
 use tokio::time::sleep;
 use tracing::warn;
 
-/// Ports of apiservers on Kubernetes.
+/// The port on which apiservers serve the store on Kubernetes.
 pub(crate) const STORE_PORT: u16 = 2479;
+/// The port on which apiservers issue client certificates on Kubernetes.
 pub(crate) const CERTIFICATE_PORT: u16 = 2390;
-/// How often the endpoints are refreshed. It takes longer than this to replace two apiservers.
+/// How often the list of store endpoints is refreshed. This is often enough, because Kubernetes
+/// takes longer to replace two apiservers.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns the URLs in the file.
+/// Reads the whitespace-separated store URLs from the file given by `--apiservers-file`.
 ///
 /// # Errors
 /// If the file cannot be read.
@@ -31,7 +33,8 @@ pub(crate) fn read(file: &Path) -> anyhow::Result<BTreeSet<String>> {
     Ok(text.split_whitespace().map(str::to_owned).collect())
 }
 
-/// Keeps the endpoints of the client current. Without a file, they are fixed.
+/// Periodically sets the store client's endpoints to the URLs in `file` plus the store's current
+/// members. If `file` is `None`, the endpoints never change.
 pub(crate) async fn follow(file: Option<&Path>, store: &KvClient) -> ! {
     let file = if let Some(file) = file {
         file
@@ -45,13 +48,16 @@ pub(crate) async fn follow(file: Option<&Path>, store: &KvClient) -> ! {
         if let Err(error) =
             read(file).and_then(|listed| Ok(store.set_endpoints(&(&listed | &members))?))
         {
-            warn!(error = format!("{error:#}"), "cannot follow the apiservers");
+            warn!(
+                error = format!("{error:#}"),
+                "cannot update the store endpoints"
+            );
         }
         sleep(INTERVAL).await;
     }
 }
 
-/// Returns where the apiservers of a store issue certificates.
+/// Returns the URLs of the apiservers' certificate service, derived from the store endpoints.
 pub(crate) fn certificate_urls(store: &KvClient) -> Vec<String> {
     store
         .endpoints()

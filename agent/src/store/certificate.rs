@@ -1,10 +1,12 @@
-//! The certificate with which an agent on Kubernetes reads the store. [`renewal`] is for other agents.
+//! Obtains the client certificate with which an agent on Kubernetes connects to the store. Agents
+//! outside Kubernetes use [`renewal`] instead.
 //!
 //! ```text
-//! token of the pod, request for client.key ──► apiserver ──► client.crt, each day anew
+//! service account token + signing request ──► apiserver ──► client.crt, renewed daily
 //! ```
 //!
-//! The key never leaves the node. It stays the same, so that the store's client always reads a matching pair.
+//! The private key never leaves the node. Renewals reuse the key, so that the store client never
+//! reads a certificate and a key that do not match.
 
 mod client_certificate;
 mod renewal;
@@ -36,19 +38,19 @@ const RENEWAL_INTERVAL: Duration = Duration::from_hours(24);
 /// How often the certificate is checked, and a failed renewal is repeated.
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
-/// Longest wait of a new node for its first certificate.
+/// How long a new node waits for its first client certificate before the agent gives up.
 const FIRST_TIMEOUT: Duration = Duration::from_mins(2);
 const FIRST_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the agent logs that it is still waiting for its first certificate.
 const FIRST_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Longest wait at the start if the node has a certificate that is not due for renewal.
+/// How long startup waits for a new client certificate if the existing certificate is still good.
 const OPTIONAL_RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Gets certificates from the apiserver.
+/// Obtains and renews the agent's client certificate, authenticating with a service account token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CertificateSource {
     /// The URLs at which apiservers issue certificates. If empty, the store's hosts are used.
@@ -65,7 +67,8 @@ impl CertificateSource {
     /// # Errors
     /// If the node has no certificate after two minutes.
     pub(crate) async fn obtain(&self, store: &KvClient) -> anyhow::Result<()> {
-        // The node does no failover until this returns, so a usable certificate is not worth a long wait.
+        // The node cannot fail over until startup completes, so wait only briefly for a new
+        // certificate if the existing certificate is usable.
         let is_usable = ClientCertificate::read(&self.files)
             .is_ok_and(|current| !current.is_due(SystemTime::now()));
         if !is_usable {
@@ -160,13 +163,15 @@ impl CertificateSource {
         bail!(errors.join("; "))
     }
 
+    /// Sends a certificate signing request to the apiserver at `url`, which is verified with the
+    /// cluster's CA. Returns the signed certificate in PEM format.
     async fn request(
         &self,
         url: &str,
         request: SignAgentCertificateRequest,
     ) -> anyhow::Result<String> {
         let endpoint = Endpoint::from_shared(url.to_owned())?;
-        // IPv6 addresses have brackets in a URL, but not in a certificate.
+        // Strip the brackets from an IPv6 host, so that it matches the server's certificate.
         let host = endpoint
             .uri()
             .host()
@@ -216,10 +221,10 @@ impl CertificateSource {
     }
 }
 
-/// Returns a request for a certificate of `key`, in PEM format.
+/// Returns a certificate signing request for `key`, in PEM format.
 fn request_for(key: &KeyPair) -> Result<String, rcgen::Error> {
     let mut params = CertificateParams::default();
-    // The apiserver chooses the name.
+    // Leave the certificate's subject empty, because the apiserver chooses it.
     params.distinguished_name = DistinguishedName::new();
     params.serialize_request(key)?.pem()
 }

@@ -1,4 +1,5 @@
-//! Reads the stores of peers, so that the node follows them while its own apiserver is down.
+//! Watches the stores of connected clusters (peers) directly, so that the node keeps receiving
+//! their updates while the local apiserver is down.
 //!
 //! ```text
 //! feeds of the local store ─────────────┬─► Copies ─► reconciler
@@ -43,18 +44,19 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the tasks that watch the stores of connected clusters are checked and get updated
 /// admission rules.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A peer that cannot be read for this long is a problem of the node.
+/// How long a connected cluster's store must be unreadable before the node reports a problem.
 const PROBLEM_DELAY: Duration = Duration::from_secs(15);
-/// Capacity of the update queue that all peers share. One update may hold a complete list.
+/// The capacity of the queue for updates from the stores of all connected clusters. It is small,
+/// because one update may hold all records of a cluster.
 const UPDATE_QUEUE_LEN: usize = 8;
-/// Maximum number of unreadable peers that the node reports.
+/// The maximum number of connected clusters that the node report lists as unreadable.
 const MAX_NAMED: usize = 5;
 
 /// The task that merges records read directly from connected clusters into the local store's events
 /// for the reconciler.
 pub(crate) struct DirectPeers {
     local: LocalNode,
-    /// The directory for credentials, with a subdirectory for each peer.
+    /// The directory for TLS credentials, with a subdirectory for each connected cluster.
     folder: PathBuf,
     events: mpsc::Receiver<StoreEvent>,
     reconciler: mpsc::Sender<StoreEvent>,
@@ -71,7 +73,7 @@ pub(crate) struct DirectPeers {
     unread: BTreeMap<ClusterName, Instant>,
 }
 
-/// The task that reads one peer.
+/// The handle and control channels of the task that watches one connected cluster's store.
 struct Watcher {
     record: DirectPeer,
     rules: watch::Sender<AdmissionRules>,
@@ -81,7 +83,7 @@ struct Watcher {
     task: AbortOnDropHandle<()>,
 }
 
-/// The channel from one peer's watcher to [`DirectPeers`].
+/// Sends the changes from one connected cluster's store to the [`DirectPeers`] task.
 #[derive(Clone)]
 struct Updates {
     peer: ClusterName,
@@ -118,10 +120,11 @@ impl DirectPeers {
         self.problems.subscribe()
     }
 
-    /// Runs until the future is dropped.
+    /// Merges the changes from the local store and from the stores of connected clusters, and
+    /// forwards them to the reconciler until the future is dropped.
     ///
     /// # Errors
-    /// If a watcher has ended.
+    /// If the task that watches a connected cluster ends unexpectedly.
     pub(crate) async fn run(mut self) -> anyhow::Result<()> {
         let (queue, mut updates) = mpsc::channel(UPDATE_QUEUE_LEN);
         let mut ticks = interval(CHECK_INTERVAL);
@@ -147,7 +150,8 @@ impl DirectPeers {
         }
     }
 
-    /// Records the peers and the local address ranges that an event carries.
+    /// Updates the known connected clusters and the local cluster's address ranges from a local
+    /// store event.
     fn note(&mut self, event: &StoreEvent) {
         self.complete_feeds.extend(event.completed_feed());
         let Some(Change { key, value }) = event.change() else {
@@ -167,12 +171,15 @@ impl DirectPeers {
         self.has_new_records = true;
     }
 
-    /// Brings the watchers up to date. Peers that cannot be read fall back to the apiserver's copy,
-    /// and the resulting events are returned.
+    /// Reconciles the tasks that watch the stores of connected clusters. A cluster whose store
+    /// cannot be read falls back to the local apiserver's cached copy of its records.
+    ///
+    /// Returns the events that the reconciler needs for that fallback.
     fn check(
         &mut self,
         queue: &mpsc::Sender<(ClusterName, Update)>,
     ) -> anyhow::Result<Vec<StoreEvent>> {
+        // The set of connected clusters is not known until the local store has been read once.
         if self.complete_feeds.len() < PREFIXES.len() {
             return Ok(Vec::new());
         }
@@ -189,24 +196,31 @@ impl DirectPeers {
             self.update_watchers(queue);
         }
 
-        let mut unread_peers = self.copies.peers();
-        unread_peers.remove(&self.local.cluster);
-        for (name, watcher) in &self.watchers {
-            let state = watcher.state.borrow();
-            let is_read =
-                state.outage.is_none() && state.phase == Phase::Synced && unread_peers.remove(name);
-            // When a watcher resumes, its complete list replaces the apiserver's copy.
-            watcher
-                .may_write
-                .send_if_modified(|may_write| std::mem::replace(may_write, is_read) != is_read);
-        }
-
+        let unread_peers = self.pause_unsynced_watchers();
         let events = unread_peers
             .iter()
             .flat_map(|peer| self.copies.fall_back(peer))
             .collect();
         self.report(unread_peers);
         Ok(events)
+    }
+
+    /// Lets only the watchers that are in sync with their remote store send updates. Returns the
+    /// connected clusters that have no such watcher.
+    fn pause_unsynced_watchers(&self) -> BTreeSet<ClusterName> {
+        let mut unread_peers = self.copies.peers();
+        unread_peers.remove(&self.local.cluster);
+        for (name, watcher) in &self.watchers {
+            let state = watcher.state.borrow();
+            let is_synced = state.outage.is_none() && state.phase == Phase::Synced;
+            let is_read = is_synced && unread_peers.remove(name);
+            // A resumed watcher resends all of its cluster's records, which then replace the local
+            // apiserver's cached copy.
+            watcher
+                .may_write
+                .send_if_modified(|may_write| std::mem::replace(may_write, is_read) != is_read);
+        }
+        unread_peers
     }
 
     fn report(&mut self, unread: BTreeSet<ClusterName>) {
@@ -237,6 +251,9 @@ impl DirectPeers {
         self.problems.send_replace(problems.collect());
     }
 
+    /// Starts, updates and stops watchers, so that each connected cluster has one watcher with
+    /// current admission rules. The rules restrict which addresses a cluster may publish, so no
+    /// watcher runs until the local cluster's own address ranges are known.
     fn update_watchers(&mut self, queue: &mpsc::Sender<(ClusterName, Update)>) {
         let mut running = std::mem::take(&mut self.watchers);
         self.node_owners = Arc::new(self.next_owners(&running));
@@ -274,44 +291,42 @@ impl DirectPeers {
                     Ok(watcher) => drop(self.watchers.insert(name.clone(), watcher)),
                     Err(error) => {
                         warn!(cluster = %name, error = format!("{error:#}"), "cannot read the store of a peer");
+                        // Try to start this cluster's watcher again at the next periodic check.
                         self.has_new_records = true;
                     }
                 }
             }
         }
 
+        // The remaining watchers are no longer needed. Delete their credentials; dropping the
+        // watchers stops their tasks.
         for name in running.keys() {
             let _ = fs::remove_dir_all(self.folder.join(name.as_str()));
         }
     }
 
-    /// Computes which peer owns each node IP. The apiserver's decision takes precedence. Until the
-    /// apiserver has decided, the peer whose claim this node saw first owns the address.
+    /// Computes which connected cluster owns each node IP. The apiserver's decision takes
+    /// precedence. Until it has decided, the cluster whose claim this node saw first owns the IP.
     fn next_owners(&self, running: &BTreeMap<ClusterName, Watcher>) -> NodeOwners {
+        // Lists each cluster's node IPs: the IPs that the apiserver has assigned to the cluster,
+        // plus the IPs from the cluster's own store that pass `is_included`.
         let claims_including = |is_included: &dyn Fn(&ClusterName, IpAddr) -> bool| {
             let claims = self.records.iter().map(|(name, record)| {
-                let seen = running
+                let claimed_ips = running
                     .get(name)
                     .and_then(|watcher| watcher.claimed_nodes.borrow().clone());
-                let seen = seen
+                let claimed_ips = claimed_ips
                     .into_iter()
                     .flatten()
                     .filter(|address| is_included(name, *address));
-                (
-                    name.clone(),
-                    record
-                        .peer
-                        .node_addresses
-                        .iter()
-                        .copied()
-                        .chain(seen)
-                        .collect(),
-                )
+                let assigned_ips = record.peer.node_addresses.iter().copied();
+                (name.clone(), assigned_ips.chain(claimed_ips).collect())
             });
             claims.collect()
         };
 
-        // The apiserver's assignments come first, then the current owners, then all other claims.
+        // Assign node IPs in three rounds: first as the apiserver decided, then to their current
+        // owners, and finally to any other cluster that claims them.
         let claims_by_priority = [
             claims_including(&|_, _| false),
             claims_including(&|name, address| self.node_owners.get(address) == Some(name)),
@@ -324,8 +339,9 @@ impl DirectPeers {
             })
     }
 
-    /// Returns the `running` watcher with new rules, or a new watcher if the connection settings
-    /// have changed.
+    /// Returns a watcher for a connected cluster's store, after saving any changed TLS credentials.
+    /// Reuses the `running` watcher with the new admission rules, unless the cluster's ID, store
+    /// endpoints or CA have changed.
     fn watch(
         &self,
         running: Option<Watcher>,
@@ -340,10 +356,10 @@ impl DirectPeers {
 
         let credentials =
             |record: &DirectPeer| [&record.ca, &record.certificate, &record.key].map(String::clone);
-        if running
+        let has_new_credentials = running
             .as_ref()
-            .is_none_or(|running| credentials(&running.record) != credentials(record))
-        {
+            .is_none_or(|running| credentials(&running.record) != credentials(record));
+        if has_new_credentials {
             fs::create_dir_all(&folder)?;
             for (path, content) in [&ca, &certificate, &key]
                 .into_iter()
@@ -353,16 +369,12 @@ impl DirectPeers {
             }
         }
 
-        let connection = |record: &DirectPeer| {
-            (
-                record.peer.id,
-                record.peer.endpoints.clone(),
-                record.ca.clone(),
-            )
+        let is_reusable = |watcher: &Watcher| {
+            watcher.record.peer.id == record.peer.id
+                && watcher.record.peer.endpoints == record.peer.endpoints
+                && watcher.record.ca == record.ca
         };
-        if let Some(running) =
-            running.filter(|running| connection(&running.record) == connection(record))
-        {
+        if let Some(running) = running.filter(is_reusable) {
             running.rules.send_replace(rules);
             return Ok(Watcher {
                 record: record.clone(),
@@ -384,7 +396,8 @@ impl DirectPeers {
         Ok(self.spawn_watcher(peer_store, record, rules, updates))
     }
 
-    /// Starts the task that follows the records and the drains in a peer's store.
+    /// Spawns the task that watches a connected cluster's store. `PeerWatcher` delivers the
+    /// cluster's records once `may_write` is set, and `SharedWatcher` delivers its backend drains.
     fn spawn_watcher(
         &self,
         peer_store: KvClient,
@@ -452,7 +465,7 @@ pub(crate) fn remove_credentials(state_dir: &Path) {
 
 impl Updates {
     async fn send(&self, update: Update) {
-        // Without a receiver, the agent is stopping.
+        // Ignore a closed queue, which only happens when the agent is stopping.
         let _ = self.queue.send((self.peer.clone(), update)).await;
     }
 
@@ -463,7 +476,7 @@ impl Updates {
                 .borrow_and_update()
                 .as_ref()
                 .map(|shared| shared.drains.clone());
-            // An invalid record is ignored, so that the last valid record stays in effect.
+            // Ignore an invalid drain record, so that the cluster's last valid drains stay in effect.
             if published != last
                 && let Some(Ok(drains)) = published
                     .as_ref()

@@ -1,7 +1,8 @@
 //! Feeds: list-then-watch streams of the store prefixes that the agent reads.
 //!
-//! Each feed is a task. When the reconciler's queue is full, the feed waits, which slows down the store's
-//! stream. If the store does not deliver the first list, the feed starts with the records in the [journal](super::journal).
+//! Each feed is a task. When the reconciler's queue is full, the feed waits, which slows down the
+//! store's stream. If the store does not deliver the initial list, the feed starts with the records
+//! that the previous agent saved in the [journal](super::journal).
 
 mod first_list;
 mod kept_records;
@@ -30,22 +31,24 @@ pub(crate) const PREFIXES: [&str; 6] = [
     "landbridge/shared/",
 ];
 
-/// Capacity of the reconciler's store event queue. When the queue is full, the feeds wait.
+/// The capacity of the reconciler's store event queue. When it is full, the store watches pause.
 pub(crate) const EVENT_QUEUE_LEN: usize = 4096;
 
-/// A feed uses the saved records if its first list makes no progress for this long.
+/// How long the initial listing of a store prefix may stall before the agent falls back to the
+/// records that the previous agent saved.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A change of the records that the agent uses.
+/// An event for the reconciler: a changed store record, or progress in reading the store.
 #[derive(Debug)]
 pub(crate) enum StoreEvent {
-    /// An event from the local store, with the index of its feed in [`PREFIXES`].
+    /// An event from the local store, with the index of the watched key prefix in [`PREFIXES`].
     Feed(usize, FeedEvent),
-    /// A change read directly from a peer's store, under the key of the apiserver's copy.
+    /// A change read directly from a connected cluster's store. It uses the key under which the
+    /// local apiserver caches the same record.
     Direct(Write),
-    /// A record that the previous agent has saved.
+    /// A store record that the previous agent saved, and that is used until the store responds.
     Saved { key: String, value: Vec<u8> },
-    /// The feed with this index has sent all its saved records.
+    /// All records that the previous agent saved for the key prefix with this index have been sent.
     Restored(usize),
 }
 
@@ -58,7 +61,7 @@ pub(crate) struct Change<'a> {
 
 /// The task that lists and then watches one key prefix of the store.
 struct FeedTask {
-    /// The index of the feed in [`PREFIXES`].
+    /// The index in [`PREFIXES`] of the store key prefix that this task watches.
     number: usize,
     feed: Feed,
     kept: KeptRecords,
@@ -83,7 +86,8 @@ impl StoreEvent {
         }
     }
 
-    /// Returns the index of the feed if this event says that it has sent all its records, from the store or from the journal.
+    /// If this event completes the initial listing of a store key prefix, returns the index of that
+    /// prefix. The listing may come from the store or from the records saved by the previous agent.
     pub(crate) const fn completed_feed(&self) -> Option<usize> {
         match self {
             Self::Feed(feed, FeedEvent::Synced { .. }) | Self::Restored(feed) => Some(*feed),
@@ -92,7 +96,8 @@ impl StoreEvent {
     }
 }
 
-/// Sends the events of feed `number` to the reconciler.
+/// Lists and then watches the store key prefix `PREFIXES[number]`, and sends the resulting events
+/// to the reconciler.
 pub(crate) async fn run(
     client: KvClient,
     number: usize,
@@ -113,6 +118,11 @@ pub(crate) async fn run(
 }
 
 impl FeedTask {
+    /// Forwards the initial listing of the key prefix to the reconciler.
+    ///
+    /// If the store sends no record for [`SILENCE_TIMEOUT`], the records that the previous agent
+    /// saved in `journal` are sent once. When the listing completes, saved records that the store
+    /// no longer has are deleted.
     async fn read_first_list(&mut self, journal: &Journal) {
         let mut list = FirstList::default();
         let mut deadline = Instant::now() + SILENCE_TIMEOUT;

@@ -6,12 +6,13 @@
 //!   └── if the store is silent ─┴─ the journal
 //! ```
 //!
-//! - A change is in the journal before the reconciler gets it. So the journal is never older than the BPF maps, and a restart cannot
-//!   bring back an earlier policy. For the same reason, a journal that cannot be written is deleted.
-//! - The journal is always complete. The first list goes to a draft, which replaces the previous agent's journal when all feeds
-//!   have their records. The maps do not change before that.
-//! - The journal is beside the agent's socket, which is normally in memory, because records include the TLS keys of Gateways. Like the
-//!   maps, it is valid until the node reboots.
+//! - A change is written to the journal file before the reconciler receives it. The journal is thus
+//!   never older than the BPF maps, and a restart cannot bring back an earlier policy. For the same
+//!   reason, a journal that cannot be written is deleted.
+//! - The journal is always complete. The initial listing goes to a temporary file, which replaces
+//!   the previous journal once all key prefixes are read. The BPF maps do not change before that.
+//! - The journal is stored next to the agent's socket, normally on a tmpfs, because the records
+//!   include the TLS keys of Gateways. Like the BPF maps, it is valid until the node reboots.
 
 mod file;
 
@@ -29,7 +30,7 @@ pub(crate) use self::file::Journal;
 use self::file::OpenJournal;
 use super::feeds::{EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
 
-/// The task that writes the journal. It is the last one before the reconciler.
+/// The task that saves each store change to the journal file before passing it to the reconciler.
 pub(crate) struct JournalWriter {
     journal: Journal,
     events: mpsc::Receiver<StoreEvent>,
@@ -38,7 +39,7 @@ pub(crate) struct JournalWriter {
 }
 
 impl JournalWriter {
-    /// Takes over the queue of the reconciler, and replaces `queue` by the queue of this task.
+    /// Inserts this task in front of the reconciler, by replacing `queue` with the task's own queue.
     pub(crate) fn insert(queue: &mut mpsc::Sender<StoreEvent>, journal: Journal) -> Self {
         let (sender, events) = mpsc::channel(EVENT_QUEUE_LEN);
 
@@ -50,12 +51,13 @@ impl JournalWriter {
         }
     }
 
-    /// Returns a receiver of the reason why the node has no journal.
+    /// Returns a receiver for the problem that is reported if the journal file cannot be written.
     pub(crate) fn problem(&self) -> watch::Receiver<Option<Problem>> {
         self.problem.subscribe()
     }
 
-    /// Saves and forwards events until the future is dropped.
+    /// Saves store events to the journal file and forwards them to the reconciler, until the future
+    /// is dropped.
     pub(crate) async fn run(mut self) -> anyhow::Result<()> {
         let mut file = block_in_place(|| self.journal.create_draft());
         let mut complete_feeds = BTreeSet::new();
@@ -67,7 +69,8 @@ impl JournalWriter {
 
             file = file.and_then(|file| block_in_place(|| save(file, &batch, is_complete)));
 
-            // Until all feeds are complete, the previous journal is still valid, and feeds may need it.
+            // After a write error, delete the journal only once all store prefixes are read. Until
+            // then, the previous agent's journal is still valid and may be needed as a fallback.
             if is_complete && let Err(error) = &file {
                 self.give_up(error);
             }
@@ -83,7 +86,8 @@ impl JournalWriter {
         pending().await
     }
 
-    /// Deletes the journal, which would become outdated, and reports the reason once.
+    /// Deletes the journal file after a write error, because it would become outdated, and reports
+    /// the error once.
     fn give_up(&self, error: &io::Error) {
         if self.problem.borrow().is_some() {
             return;

@@ -13,10 +13,12 @@ use tracing::debug;
 
 use crate::node::plan::EpochReport;
 
-/// How often the record is compared with the store, which may have lost its data.
+/// How often the agent checks that the store still has the node's confirmations of withdrawn pod
+/// IPs, in case the store has lost its data.
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
-/// Publishes the node's epochs to the store, until the future is dropped.
+/// Keeps the node's epochs up to date in the store, until the future is dropped. Epochs are the
+/// counters by which the node confirms that it has seen the withdrawal of old pod IPs.
 pub(crate) async fn publish(
     store: KvClient,
     node: ObjectName,
@@ -30,7 +32,7 @@ pub(crate) async fn publish(
         if !report.record.applied.is_empty()
             && let Err(error) = write(&store, &key, &report.record).await
         {
-            // The node report already logs a warning when the store is unavailable.
+            // Debug level is enough: the node report task already warns about an unavailable store.
             debug!(error = chain(&error), "epochs not written, retrying");
             sleep(backoff.failed()).await;
             continue;

@@ -11,9 +11,11 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-/// How often the record is compared with the store, which may have lost its data.
+/// How often the agent checks that the store still has the node's Gateway addresses, in case the
+/// store has lost its data.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Time from the death of the agent until another node stands by. A lease that expires too early only causes ARP requests.
+/// How long after this agent dies another node prepares to take over its Gateway addresses. The
+/// lease can be short, because expiring too early only causes extra ARP requests.
 const LEASE_TTL: Duration = Duration::from_secs(4);
 
 /// Publishes the addresses of the node's Gateways to the store, until the future is dropped.
@@ -40,8 +42,11 @@ pub(crate) async fn publish(
             is_failing = written.is_err();
         }
 
-        let is_checked = is_failing || record.is_some_and(|record| !record.addresses.is_empty());
-        let wait_time = if is_checked {
+        // Wake up periodically only to retry a failed write, or to restore Gateway addresses that
+        // the store may lose.
+        let needs_periodic_check =
+            is_failing || record.is_some_and(|record| !record.addresses.is_empty());
+        let wait_time = if needs_periodic_check {
             CHECK_INTERVAL
         } else {
             Duration::MAX
@@ -75,7 +80,7 @@ pub(crate) async fn keep_lease(
         tokio::select! {
             held = hold_lease(&store, &key) => match held {
                 Ok(()) => backoff = Backoff::default(),
-                // `publish` already logs a warning when the store is unavailable.
+                // Debug level is enough: `publish` already warns about an unavailable store.
                 Err(error) => debug!(error = chain(&error), "Gateway lease not written, retrying"),
             },
             // When the node stops serving Gateways, the lease is left to expire.
@@ -85,7 +90,7 @@ pub(crate) async fn keep_lease(
     }
 }
 
-/// Writes the key with a new lease, and returns when that lease is lost.
+/// Writes `key` to the store with a new lease, and keeps the lease alive until it is lost.
 async fn hold_lease(store: &KvClient, key: &str) -> Result<(), ClientError> {
     let mut lease = store.keep_lease(LEASE_TTL).await?;
     store.put(key, Vec::new(), Some(lease.id())).await?;

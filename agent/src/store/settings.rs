@@ -151,7 +151,8 @@ impl StoreArgs {
     fn tls_files(&self, state_dir: &Path) -> Option<TlsFiles> {
         let ca = self.tls_ca.clone()?;
 
-        // With a token, an apiserver issues the certificate, and the agent stores it.
+        // With a service account token, the agent obtains its certificate from an apiserver, so use
+        // files in the state directory.
         if self.token.is_some() {
             return Some(TlsFiles {
                 ca,

@@ -22,7 +22,7 @@ pub(super) struct ClientCertificate {
 }
 
 impl ClientCertificate {
-    /// Reads the certificate in `files`.
+    /// Reads and parses the client certificate and the CA certificates from the paths in `files`.
     pub(super) fn read(files: &TlsFiles) -> anyhow::Result<Self> {
         Self::parse(&read(&files.certificate)?, &read(&files.ca)?)
     }
@@ -62,7 +62,7 @@ fn certificates(text: &str) -> impl Iterator<Item = Pem> {
         .filter(|block| block.label == "CERTIFICATE")
 }
 
-/// What the node reports of its certificate.
+/// Caches the validity period and the issuing CA of the client certificate for the node report.
 #[derive(Debug)]
 pub(crate) struct CertificateState {
     files: TlsFiles,
@@ -77,7 +77,9 @@ impl CertificateState {
         }
     }
 
-    /// Returns the validity and [`ClientCertificate::used_ca`], at most some seconds old. `None` if there is no valid file.
+    /// Returns the client certificate's validity period and the serial number of its CA, which is
+    /// empty unless the current CA signed it. The result is cached for a few seconds, and is `None`
+    /// if the certificate cannot be read.
     pub(crate) fn get(&mut self) -> Option<(Validity, String)> {
         if self
             .latest

@@ -23,11 +23,12 @@ use super::{read, request_for, write_private};
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 /// The pause between checks while the apiserver has not answered a certificate signing request.
 const ANSWER_INTERVAL: Duration = Duration::from_secs(10);
-/// The first warning comes after five minutes without an answer, and one each day after that.
+/// How many polls for a renewed certificate may go unanswered before a warning (five minutes).
 const ANSWERS_BEFORE_WARNING: u32 = 30;
+/// How many unanswered polls for a renewed certificate lie between two warnings (one day).
 const ANSWERS_PER_WARNING: u32 = 8_640;
 
-/// Renews the certificate in `files`.
+/// The task that renews a manually issued client certificate through the store.
 pub(crate) struct CertificateRenewal {
     client: KvClient,
     answer_key: String,
@@ -84,7 +85,10 @@ impl CertificateRenewal {
         }
     }
 
-    /// Advances the renewal by one step. Returns whether the agent is waiting for the apiserver.
+    /// If the client certificate is due for renewal, publishes a signing request in the node report,
+    /// and installs the new certificate once the apiserver has written it to the store.
+    ///
+    /// Returns whether the agent is still waiting for the apiserver.
     async fn renew(&self, now: SystemTime) -> anyhow::Result<bool> {
         self.update_cas().await?;
         let current = ClientCertificate::read(&self.files)?;
@@ -104,11 +108,16 @@ impl CertificateRenewal {
         let renewed = std::str::from_utf8(&answer.value)?;
         let now = unix_seconds(now);
         let candidate = ClientCertificate::parse(renewed, &read(&self.files.ca)?)?;
-        let is_later =
-            candidate.validity.until > current.validity.until || !current.validity.contains(now);
-        let is_usable =
-            candidate.public_key == current.public_key && candidate.validity.contains(now);
-        if !is_usable || candidate.used_ca.is_none() || !(is_later || current.used_ca.is_none()) {
+
+        // The store may still hold the result of an earlier renewal, so keep waiting unless the
+        // certificate is usable and better than the current certificate.
+        let is_usable = candidate.public_key == current.public_key
+            && candidate.validity.contains(now)
+            && candidate.used_ca.is_some();
+        let is_improvement = candidate.validity.until > current.validity.until
+            || !current.validity.contains(now)
+            || current.used_ca.is_none();
+        if !is_usable || !is_improvement {
             return Ok(true);
         }
 
@@ -118,14 +127,14 @@ impl CertificateRenewal {
         Ok(false)
     }
 
-    /// Trusts the CAs that the cluster uses now.
+    /// Updates the local CA file with the CA certificates that the cluster publishes in the store.
     async fn update_cas(&self) -> anyhow::Result<()> {
         let key = StoreEndpoints::key().to_string();
         let Some(published) = self.client.get(&key).await? else {
             return Ok(());
         };
         let cas = StoreEndpoints::decode(&key, &published.value)?.ca_certificates;
-        // Older apiservers do not publish CA certificates.
+        // Older apiservers do not publish CA certificates. Keep the local CA file in that case.
         if cas.is_empty() || cas == read(&self.files.ca)? {
             return Ok(());
         }

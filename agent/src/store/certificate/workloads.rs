@@ -1,11 +1,12 @@
-//! Keeps a certificate for each identity of this node's pods that has connections with mTLS.
+//! Obtains and renews a certificate for each security identity whose local pods use mTLS.
 //!
 //! ```text
 //! reconciler ─► identities ─► new keys ─► requests ─► apiserver ─► certificates ─► certificates.json ─► proxy
 //! ```
 //!
 //! - Keys are generated on the node and never leave it. Each renewal uses a new key.
-//! - The file outlives the agent. So a restart needs no apiserver, and the proxy needs no agent.
+//! - The certificate file outlives the agent, so the agent can restart without an apiserver, and
+//!   the proxy keeps working without the agent.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -33,11 +34,14 @@ use super::request_for;
 use crate::node::NodeContext;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The first pause after a failure. It doubles up to [`CHECK_INTERVAL`].
+/// The base of the backoff after a failed certificate update. It doubles up to [`CHECK_INTERVAL`].
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a request stays in the store.
+/// The lifetime of the lease that keeps the node's certificate signing requests in the store.
 const REQUEST_TTL: Duration = Duration::from_secs(30);
+
+/// For each security identity, its new certificate and key, or why the apiserver refused to sign.
+type SigningResults = BTreeMap<u32, Result<Svid, String>>;
 
 /// The state of the workload certificates, for the node report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -93,7 +97,8 @@ impl WorkloadCertificateKeeper {
 
             let problem = updated.err().map(|error| format!("{error:#}"));
             let is_failing = problem.is_some();
-            // A change of labels can make one request fail, so only a second failure is reported.
+            // A certificate request can fail once when a pod's labels change, so report only
+            // repeated failures.
             let has_failed_before = pause > FIRST_PAUSE;
             self.report(if has_failed_before { problem } else { None });
 
@@ -143,7 +148,7 @@ impl WorkloadCertificateKeeper {
         svids.retain(|identity, _| wanted.pods.contains_key(identity));
 
         let due_pods = due(&svids, wanted, SystemTime::now());
-        let mut answers = if due_pods.is_empty() {
+        let answers = if due_pods.is_empty() {
             Ok(BTreeMap::new())
         } else {
             self.request(&due_pods).await
@@ -154,6 +159,13 @@ impl WorkloadCertificateKeeper {
             }
         }
 
+        // Save even if the request failed, to remove the certificates that are no longer needed.
+        self.save(svids)?;
+        self.ensure_none_due(wanted, answers)
+    }
+
+    /// Writes the certificates and keys to the proxy's file if they have changed.
+    fn save(&mut self, svids: Svids) -> anyhow::Result<()> {
         if svids != self.held {
             files::replace(&self.file, &serde_json::to_vec(&svids)?, 0o600).with_context(|| {
                 format!(
@@ -167,17 +179,26 @@ impl WorkloadCertificateKeeper {
             );
             self.held = svids;
         }
+        Ok(())
+    }
 
+    /// Fails if a pod's certificate is still missing or due for renewal. The error names the first
+    /// such pod, and takes the reason from `answers`, the outcome of the last signing request.
+    fn ensure_none_due(
+        &self,
+        wanted: &WantedCertificates,
+        answers: anyhow::Result<SigningResults>,
+    ) -> anyhow::Result<()> {
         let Some((identity, pod)) = due(&self.held, wanted, SystemTime::now()).pop_first() else {
             return Ok(());
         };
-        let reason = match answers.as_mut().map(|answers| answers.remove(&identity)) {
+        let reason = match answers.map(|mut answers| answers.remove(&identity)) {
             Err(error) => format!("{error:#}"),
             Ok(Some(Err(refusal))) => refusal,
             Ok(Some(Ok(_))) => {
                 "the new one is not valid here; compare the clocks of node and apiserver".to_owned()
             }
-            Ok(None) => "it waits for its turn".to_owned(),
+            Ok(None) => "the request is still queued".to_owned(),
         };
         let effect = if self.held.contains_key(&identity) {
             "cannot renew its"
@@ -187,11 +208,12 @@ impl WorkloadCertificateKeeper {
         Err(anyhow!("pod {pod} {effect} certificate for mTLS: {reason}"))
     }
 
-    /// Returns for each identity its new certificate and key, or why the apiserver has refused it.
+    /// Generates a key for each security identity in `pods`, writes signing requests to the store,
+    /// and waits for the apiserver's response. Identities beyond the batch limit are left out.
     async fn request(
         &self,
         pods: &BTreeMap<u32, &NamespacedName>,
-    ) -> anyhow::Result<BTreeMap<u32, Result<Svid, String>>> {
+    ) -> anyhow::Result<SigningResults> {
         let mut keys = BTreeMap::new();
         let mut record = WorkloadRequests::default();
         for (&identity, &pod) in pods.iter().take(WorkloadRequests::MAX_REQUESTS) {
@@ -219,6 +241,8 @@ impl WorkloadCertificateKeeper {
             )
             .await?;
 
+        // The response names the store revision of the requests that it answers. Skip responses to
+        // earlier requests, whose certificates are for other keys.
         let answered = async {
             loop {
                 if let FeedEvent::Upsert(entry) = feed.next().await?
@@ -246,7 +270,8 @@ impl WorkloadCertificateKeeper {
     }
 }
 
-/// Returns the identities that need a new certificate: it is missing, expires soon, or is of a former CA.
+/// Returns the security identities whose certificate is missing, expires soon, or was signed by a
+/// previous CA.
 fn due<'a>(
     held: &Svids,
     wanted: &'a WantedCertificates,

@@ -1,4 +1,5 @@
-//! Decides whether the records of a peer come from its store or from the apiserver's copy. Pure.
+//! Decides whether the records of a connected cluster (peer) come directly from its store, or from
+//! the local apiserver's cached copy. This module does no I/O.
 //!
 //! ```text
 //!        ── a complete list from the peer ──►
@@ -19,13 +20,13 @@ use crate::store::feeds::{Change, StoreEvent};
 
 const CACHE_PREFIX: &str = "cilium/cache/";
 
-/// What the node has read from the store of a peer, after admission.
+/// An update that was read directly from a connected cluster's store and has passed validation.
 #[derive(Debug)]
 pub(super) enum Update {
     /// The complete list of records that were read from a connected cluster's store.
     List(Vec<Write>),
     Changes(Vec<Write>),
-    /// The peer's drain record, or `None` if the peer drains nothing.
+    /// The record of the connected cluster's drained backends, or `None` if nothing is drained.
     Drains(Option<Vec<u8>>),
 }
 
@@ -34,13 +35,13 @@ pub(super) struct Copies(BTreeMap<ClusterName, PeerCopy>);
 
 #[derive(Debug, Default)]
 struct PeerCopy {
-    /// Whether the local store has a config of this cluster.
+    /// Whether the local store has a cluster config for this cluster, which marks it as connected.
     is_peer: bool,
     is_direct: bool,
-    /// The records that the reconciler has.
+    /// The connected cluster's records as they were last sent to the reconciler, by store key.
     applied: BTreeMap<String, Vec<u8>>,
-    /// Changes to the apiserver's copy that are held back because they differed from the applied
-    /// records when they arrived. `None` is a deletion.
+    /// Changes to the local apiserver's cache that are held back while the cluster's store is read
+    /// directly. Only changes that differ from the applied records are kept. `None` is a deletion.
     held: BTreeMap<String, Option<Vec<u8>>>,
 }
 
@@ -54,7 +55,10 @@ impl Copies {
             .collect()
     }
 
-    /// Returns the events to apply in place of an event from the local store.
+    /// Handles an event from the local store, and returns the events to pass to the reconciler.
+    ///
+    /// Most events pass through unchanged. A change to the cached records of a cluster whose store
+    /// is read directly is held back, in case the node has to fall back to the cache.
     pub(super) fn filter(&mut self, event: StoreEvent) -> Vec<StoreEvent> {
         let Some(Change { key, value }) = event.change() else {
             return vec![event];
@@ -66,29 +70,16 @@ impl Copies {
                 return vec![event];
             }
 
-            // The peer was removed. Delete all applied records, because the apiserver's copy may
-            // lack some records that the node has read directly.
-            let keys = self
-                .0
-                .remove(&cluster)
-                .into_iter()
-                .flat_map(|copy| copy.applied.into_keys().rev());
-            let keys = keys.chain([Drains::copy_key(&cluster).to_string()]);
-            return [event]
-                .into_iter()
-                .chain(keys.map(|key| StoreEvent::Direct(Write::Delete { key })))
-                .collect();
+            return self.remove_peer(&cluster, event);
         }
 
-        // cilium/cache/<kind>/v1/<cluster>/…
-        let cluster = key
-            .strip_prefix(CACHE_PREFIX)
-            .and_then(|path| ClusterName::new(path.split('/').nth(2)?).ok());
-        let Some(cluster) =
-            cluster.filter(|cluster| value.is_some() || self.0.contains_key(cluster))
-        else {
+        let Some(cluster) = cluster_of_cache_key(key) else {
             return vec![event];
         };
+        // A deletion must not create state for a cluster that is unknown or already removed.
+        if value.is_none() && !self.0.contains_key(&cluster) {
+            return vec![event];
+        }
 
         let copy = self.0.entry(cluster).or_default();
         if !copy.is_direct {
@@ -102,7 +93,8 @@ impl Copies {
             copy.held.insert(key.to_owned(), value.map(<[u8]>::to_vec));
         }
 
-        // The reconciler still has to learn how far the feed has come.
+        // Replace the withheld change with a progress event, so that the reconciler still learns
+        // the current store revision.
         let progress =
             |feed, revision| vec![StoreEvent::Feed(feed, FeedEvent::Progress { revision })];
         match event {
@@ -114,7 +106,29 @@ impl Copies {
         }
     }
 
-    /// Returns the events for what the node has read itself.
+    /// Forgets a disconnected cluster, and returns `config_deletion` followed by deletions of all
+    /// the cluster's applied records. The apiserver's own deletions are not enough, because its
+    /// cache may lack records that the node has read directly.
+    fn remove_peer(
+        &mut self,
+        cluster: &ClusterName,
+        config_deletion: StoreEvent,
+    ) -> Vec<StoreEvent> {
+        let keys = self
+            .0
+            .remove(cluster)
+            .into_iter()
+            .flat_map(|copy| copy.applied.into_keys().rev());
+        let keys = keys.chain([Drains::copy_key(cluster).to_string()]);
+        [config_deletion]
+            .into_iter()
+            .chain(keys.map(|key| StoreEvent::Direct(Write::Delete { key })))
+            .collect()
+    }
+
+    /// Handles an update that was read directly from a connected cluster's store, and returns the
+    /// events to pass to the reconciler. A complete list replaces all of the cluster's records, and
+    /// switches the cluster from the apiserver's cache to direct reads.
     pub(super) fn update(&mut self, peer: &ClusterName, update: Update) -> Vec<StoreEvent> {
         let Some(copy) = self.0.get_mut(peer).filter(|copy| copy.is_peer) else {
             return Vec::new();
@@ -128,12 +142,14 @@ impl Copies {
                 ))]
             }
             Update::Changes(writes) if copy.is_direct => copy.apply(writes),
-            // The changes can be dropped, because a complete list will follow.
+            // Drop incremental changes while the apiserver's cache is in use. Direct reads always
+            // resume with a complete list of records.
             Update::Changes(_) => Vec::new(),
             Update::List(mut writes) => {
                 copy.is_direct = true;
                 let listed: BTreeSet<_> = writes.iter().map(|write| parts(write).0).collect();
-                // The reverse order deletes each address before its identity.
+                // Delete unlisted records in reverse key order, so that each IP is removed before
+                // the security identity that it refers to.
                 let stale = copy
                     .applied
                     .keys()
@@ -145,7 +161,8 @@ impl Copies {
                         .collect::<Vec<_>>(),
                 );
 
-                // The epoch goes last, because it confirms all changes, including the deletions.
+                // Apply the epoch record last. It is a counter that confirms that all earlier
+                // changes, including the deletions, have been applied.
                 writes.sort_by_key(|write| Epoch::peer_of(parts(write).0).is_some());
                 copy.held.clear();
                 copy.apply(writes)
@@ -153,7 +170,8 @@ impl Copies {
         }
     }
 
-    /// Switches `peer` back to the apiserver's copy, and returns the changes that were held back.
+    /// Switches a connected cluster from direct reads back to the local apiserver's cache, and
+    /// returns the cache changes that were held back in the meantime.
     pub(super) fn fall_back(&mut self, peer: &ClusterName) -> Vec<StoreEvent> {
         let Some(copy) = self.0.get_mut(peer) else {
             return Vec::new();
@@ -169,7 +187,7 @@ impl Copies {
 }
 
 impl PeerCopy {
-    /// Returns whether the record has changed.
+    /// Stores a record as applied, or deletes it if `value` is `None`. Returns whether it changed.
     fn set(&mut self, key: &str, value: Option<&[u8]>) -> bool {
         let old_value = match value {
             Some(value) => self.applied.insert(key.to_owned(), value.to_vec()),
@@ -187,6 +205,12 @@ impl PeerCopy {
         });
         changes.map(StoreEvent::Direct).collect()
     }
+}
+
+/// Returns the cluster name in a key of the form `cilium/cache/<kind>/v1/<cluster>/…`.
+fn cluster_of_cache_key(key: &str) -> Option<ClusterName> {
+    let path = key.strip_prefix(CACHE_PREFIX)?;
+    ClusterName::new(path.split('/').nth(2)?).ok()
 }
 
 fn write(key: String, value: Option<Vec<u8>>) -> Write {

@@ -1,7 +1,8 @@
-//! Combines the first list of a feed with the records that the previous agent has saved. Pure.
+//! Merges the initial listing of a store prefix with the records that the previous agent saved.
+//! This module does no I/O.
 //!
-//! The result is the same as if the agent had not restarted. Saved records apply until the store replaces them, and those that the
-//! complete list lacks are deleted.
+//! The result is the same as if the agent had not restarted. Saved records apply until the store
+//! replaces them, and are deleted if they are missing from the complete listing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +12,13 @@ use landbridge_kvstore_client::FeedEvent;
 pub(super) struct FirstList {
     /// The keys that the store has sent so far.
     listed_keys: BTreeSet<String>,
-    /// The keys of restored records that the store has not sent yet.
+    /// The keys of the records saved by the previous agent that the store has not listed yet.
     unconfirmed_keys: BTreeSet<String>,
 }
 
 impl FirstList {
-    /// Notes an event of the store. Returns the deletions that have to be applied before it.
+    /// Tracks an event of the store's initial listing. At the end of the listing, returns deletions
+    /// for the saved records that the store no longer has. They must be applied before the event.
     pub(super) fn observe(&mut self, event: &FeedEvent) -> Vec<FeedEvent> {
         match event {
             FeedEvent::Upsert(record) => {
@@ -25,7 +27,7 @@ impl FirstList {
                 Vec::new()
             }
             &FeedEvent::Synced { revision } => {
-                // In reverse order, an address is deleted before its identity.
+                // Delete in reverse key order, so that each IP goes before its security identity.
                 let stale_keys = std::mem::take(&mut self.unconfirmed_keys).into_iter().rev();
                 stale_keys
                     .map(|key| FeedEvent::Delete { key, revision })

@@ -1,54 +1,61 @@
-//! Keeps the records of a connected cluster that the store has lost, until it has copied them again. Pure.
+//! Keeps using a connected cluster's records after the local store has lost its cached copy, until
+//! the cache is rebuilt. This module does no I/O.
 //!
-//! The apiserver of that cluster may be down while its pods serve. A list has its deletions at the end, so they come after the
-//! [key](landbridge_kvstore_schema::lost_cache_key) that says that the records are lost.
+//! Rebuilding can take long, because the remote apiserver may be down while its pods still serve.
+//! A [marker key](landbridge_kvstore_schema::lost_cache_key) announces the loss. The marker arrives
+//! before the deletions, because a new listing of the store sends its deletions last.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_kvstore_client::FeedEvent;
 use landbridge_kvstore_schema::cluster_of_lost_cache_key;
 
-/// Holds back deletions. It maps the name of a cluster to the keys that the store has lost and the agent still uses.
+/// The keys that the local store has lost but the agent still uses, by connected cluster. Their
+/// deletions are held back until the store has cached the cluster's records again.
 #[derive(Debug, Default)]
 pub(super) struct KeptRecords(BTreeMap<String, BTreeSet<String>>);
 
 impl KeptRecords {
-    /// Returns the events to apply instead of `event`.
+    /// Handles a store event, and returns the events to pass to the reconciler.
+    ///
+    /// While a cluster has a marker key for a lost cache, deletions of its records are held back,
+    /// and are cancelled if the record reappears. Deleting the marker releases the remaining ones.
     pub(super) fn filter(&mut self, event: FeedEvent) -> impl Iterator<Item = FeedEvent> + use<> {
-        let mut released = Vec::new();
-        let mut is_kept = false;
+        let mut released_deletions = Vec::new();
+        let mut is_held_back = false;
 
         match &event {
             FeedEvent::Upsert(record) => {
                 if let Some(cluster) = cluster_of_lost_cache_key(&record.key) {
                     self.0.entry(cluster.to_owned()).or_default();
-                } else if let Some(deleted) = self.held_deletions(&record.key) {
-                    deleted.remove(&record.key);
+                } else if let Some(held_keys) = self.held_deletions(&record.key) {
+                    held_keys.remove(&record.key);
                 }
             }
             FeedEvent::Delete { key, revision } => {
                 if let Some(cluster) = cluster_of_lost_cache_key(key) {
-                    let deleted = self.0.remove(cluster).into_iter().flatten();
-                    // The reverse order deletes each address before its identity.
-                    released.extend(deleted.rev().map(|key| FeedEvent::Delete {
+                    let held_keys = self.0.remove(cluster).into_iter().flatten();
+                    // Delete in reverse key order, so that each IP goes before its security identity.
+                    released_deletions.extend(held_keys.rev().map(|key| FeedEvent::Delete {
                         key,
                         revision: *revision,
                     }));
-                } else if let Some(deleted) = self.held_deletions(key) {
-                    deleted.insert(key.clone());
-                    is_kept = true;
+                } else if let Some(held_keys) = self.held_deletions(key) {
+                    held_keys.insert(key.clone());
+                    is_held_back = true;
                 }
             }
             _ => {}
         }
 
-        let forwarded_event = if is_kept { None } else { Some(event) };
-        released.into_iter().chain(forwarded_event)
+        let forwarded_event = if is_held_back { None } else { Some(event) };
+        released_deletions.into_iter().chain(forwarded_event)
     }
 
-    /// Returns the deletions that are held back for the cluster of `key`. `None` unless the store has lost its records.
+    /// Returns the keys whose deletion is held back for the connected cluster that `key` belongs
+    /// to. Returns `None` unless the local store has lost its cache of that cluster.
     fn held_deletions(&mut self, key: &str) -> Option<&mut BTreeSet<String>> {
-        // cilium/cache/<kind>/v1/<cluster>/…
+        // Take the cluster name from a key of the form `cilium/cache/<kind>/v1/<cluster>/…`.
         self.0
             .get_mut(key.strip_prefix("cilium/cache/")?.split('/').nth(2)?)
     }

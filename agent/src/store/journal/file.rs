@@ -1,12 +1,12 @@
-//! The file of the journal.
+//! Reads and writes the journal file, an append-only log of the store records that the agent uses.
 //!
 //! ```text
 //! file:   header line, entry, entry, …
 //! entry:  key length, value length, key, value      lengths are 32-bit big-endian numbers
 //! ```
 //!
-//! The last entry of a key counts. The file is never synced, because it only has to outlive the process. If the process is killed
-//! during a write, the last entry is incomplete and is ignored.
+//! The last entry for a key wins. The file is never synced, because it only has to outlive the
+//! process. If the process is killed during a write, the incomplete last entry is ignored.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -14,22 +14,23 @@ use std::io::{self, BufReader, BufWriter, Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-/// The value length of an entry that deletes its key.
+/// The special value length that marks a journal entry as the deletion of its key.
 const DELETED: u32 = u32::MAX;
-/// Longer keys or values mean that the file is damaged. The store accepts records of up to 1.5 MiB.
+/// The maximum length of a key or value in the journal file. The store limits records to 1.5 MiB,
+/// so a longer field means that the file is corrupt.
 const MAX_FIELD_BYTES: u32 = 16 << 20;
-/// The file is compacted when it has grown by half, and by at least this much.
+/// The journal file is compacted when it has grown by half, and by at least this many bytes.
 const MIN_GROWTH_BYTES: u64 = 1 << 20;
 /// The journal leaves this much of its file system free, because the container runtime also needs `/run`.
 const RESERVED_BYTES: u64 = 32 << 20;
-/// The free space is checked whenever the file has grown by this much.
+/// Free disk space is checked each time the journal file has grown by this many bytes.
 const SPACE_CHECK_BYTES: u64 = 1 << 20;
 
-/// The location of a node's journal. All methods block.
+/// The file in which the agent saves store records for its next start. All methods do blocking I/O.
 #[derive(Clone, Debug)]
 pub(crate) struct Journal {
     path: PathBuf,
-    /// The expected first line of the file. A file with another header is ignored.
+    /// The expected first line of the journal file. A file with another header is ignored.
     header: String,
 }
 
@@ -51,11 +52,12 @@ struct Entry {
     value: Option<Vec<u8>>,
 }
 
-/// The entries of a file, oldest first.
+/// An iterator over the writes and deletions in a journal file, oldest first.
 struct Entries(BufReader<File>);
 
 impl Journal {
-    /// `owner` names the cluster and the node. The journal of another owner, or of an earlier boot, is never read.
+    /// Creates a handle for the journal file in `folder`. `owner` identifies the cluster and the
+    /// node. A file from another owner or from an earlier boot is never read.
     pub(crate) fn new(folder: &Path, owner: &str) -> Self {
         let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
 
@@ -152,7 +154,7 @@ impl Journal {
 }
 
 impl OpenJournal {
-    /// Adds a record, or its deletion if `value` is `None`.
+    /// Appends a store record to the journal file, or the record's deletion if `value` is `None`.
     pub(super) fn append(&mut self, key: &str, value: Option<&[u8]>) -> io::Result<()> {
         if self.len_bytes >= self.next_space_check_bytes {
             self.check_free_space()?;
