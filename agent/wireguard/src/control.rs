@@ -1,6 +1,8 @@
-//! How the agent controls the process: one request as JSON on each connection to a Unix socket, which only root can open.
+//! The protocol by which the agent controls the userspace WireGuard process. Each connection to a
+//! root-only Unix socket carries one JSON request.
 //!
-//! A single leading byte carries the file descriptors. The two sides may run different versions.
+//! File descriptors are attached to a single byte that precedes the request. The agent and the
+//! WireGuard process may run different versions.
 
 use std::io::{self, BufReader, Write as _};
 use std::net::Shutdown;
@@ -23,7 +25,8 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Request {
-    /// Replaces the device. The request carries a TUN interface and a UDP socket, both non-blocking.
+    /// Creates or replaces the WireGuard device. The request carries the file descriptors of a TUN
+    /// interface and a UDP socket, both non-blocking.
     Start {
         /// The index of the TUN interface that is passed with the request.
         interface: u32,
@@ -32,7 +35,7 @@ pub enum Request {
     },
     SetKey(PrivateKey),
     Change(Vec<PeerChange>),
-    /// Reads the device's peers. Replies to other requests do not include the peers.
+    /// Lists the WireGuard device's peers. Replies to other requests do not include the peers.
     Read,
 }
 
@@ -40,12 +43,12 @@ pub enum Request {
 #[serde(rename_all = "camelCase", default)]
 pub struct Reply {
     pub version: String,
-    /// Whether Kubernetes or systemd has started the process, and will upgrade it.
+    /// Whether Kubernetes or systemd started the WireGuard process, and is responsible for upgrades.
     pub is_supervised: bool,
-    /// The index of the device's interface, or `None` if the process has no device.
+    /// The index of the TUN interface, or `None` if no WireGuard device is running.
     pub interface: Option<u32>,
     pub peers: Vec<DevicePeer>,
-    /// Why the request has failed.
+    /// The error message if the WireGuard process could not carry out the request.
     pub error: Option<String>,
 }
 
@@ -56,7 +59,7 @@ pub fn socket(folder: &Path) -> PathBuf {
 }
 
 impl Request {
-    /// Sends the request, and waits for the reply. It blocks for some seconds at most.
+    /// Sends the request to the WireGuard process, and blocks until it replies or a timeout expires.
     ///
     /// # Errors
     /// If no process answers, or it reports an error.

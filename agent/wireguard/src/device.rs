@@ -48,6 +48,7 @@ impl Device {
             .map_err(io::Error::other)
     }
 
+    /// Adds, updates and removes WireGuard peers, and then starts the requested handshakes.
     pub(crate) async fn change(&self, changes: &[PeerChange]) -> io::Result<()> {
         let written = self.inner.write(async |device| {
             for change in changes {
@@ -62,7 +63,10 @@ impl Device {
                         peer.endpoint = endpoint;
                         peer.keepalive = Some(KEEPALIVE_SECONDS);
 
-                        if !device.add_peer(peer) {
+                        let is_new_peer = device.add_peer(peer);
+                        if !is_new_peer {
+                            // Update the existing peer in place, and keep its current endpoint unless
+                            // the change specifies one.
                             let modified = device
                                 .modify_peer(&key.0.into(), |peer| {
                                     peer.clear_allowed_ips();
@@ -82,6 +86,12 @@ impl Device {
         });
         written.await.map_err(io::Error::other)?;
 
+        self.start_handshakes(changes).await;
+        Ok(())
+    }
+
+    /// Starts the WireGuard handshakes that `changes` request, without waiting for the responses.
+    async fn start_handshakes(&self, changes: &[PeerChange]) {
         for change in changes {
             if let PeerChange::Handshake(key) = change {
                 // `force_handshake` also waits for the response, which the zero timeout skips. If
@@ -91,7 +101,6 @@ impl Device {
                 let _ = timeout(Duration::ZERO, started).await;
             }
         }
-        Ok(())
     }
 
     pub(crate) async fn peers(&self) -> Vec<DevicePeer> {

@@ -1,4 +1,4 @@
-//! The private key of a node.
+//! A node's WireGuard private key.
 
 use std::{fmt, io};
 
@@ -12,11 +12,13 @@ use serde::{Deserialize, Serialize};
 pub struct PrivateKey([u8; 32]);
 
 impl PrivateKey {
+    /// Generates a random WireGuard private key.
+    ///
     /// # Errors
-    /// If the kernel has no random numbers.
+    /// If the kernel's random number generator fails.
     pub fn generate() -> io::Result<Self> {
         let random = generate(&SystemRandom::new())
-            .map_err(|_| io::Error::other("the kernel has no random numbers"))?;
+            .map_err(|_| io::Error::other("cannot get random numbers from the kernel"))?;
 
         // Clamp the key (RFC 7748, section 5), as the kernel does when it stores a key. Otherwise
         // the kernel would mistake the same key for a new key.

@@ -1,10 +1,12 @@
-//! WireGuard in user space, for nodes whose kernel has none. The protocol and its cryptography are those of `gotatun`.
+//! Userspace WireGuard, for nodes without kernel support. The `gotatun` crate implements the
+//! protocol and its cryptography.
 //!
 //! ```text
 //! agent ── control: key, peers, a TUN interface and a UDP socket ──► process ─► device ─► transport
 //! ```
 //!
-//! The process needs no privilege, and works on while the agent is down. Its interface ends with it.
+//! The process needs no privileges, and keeps working while the agent is down. Its TUN interface is
+//! removed when the process exits.
 
 pub mod control;
 mod device;

@@ -1,4 +1,4 @@
-//! WireGuard in user space.
+//! The entry point of `landbridge-wireguard`, which runs WireGuard in user space.
 
 use std::process::ExitCode;
 

@@ -18,10 +18,11 @@ use tracing::info;
 use crate::control::{self, Reply, Request, TIMEOUT};
 use crate::device::Device;
 
-/// How long a process without a device waits for a request.
+/// How long the process waits for a request while it has no WireGuard device. After that, it exits
+/// unless Kubernetes or systemd supervises it.
 const IDLE_TIME: Duration = Duration::from_secs(10);
-/// The process gets priority over other programs, as packet processing does in the kernel.
-/// Otherwise a busy node would delay health probes until it is considered dead.
+/// The nice value that gives WireGuard priority over other programs, like packet processing in the
+/// kernel. Otherwise a busy node would delay health probes until it is considered dead.
 const NICE: i32 = -15;
 
 /// Run WireGuard in user space, on nodes without kernel support
@@ -58,13 +59,14 @@ pub struct Args {
 /// Runs the WireGuard process until a signal stops it or its TUN interface is deleted.
 ///
 /// # Errors
-/// If it cannot listen in its directory.
+/// If the control socket cannot be created.
 pub fn run(args: &Args) -> anyhow::Result<()> {
     if args.liveness_probe {
         return CrashLog::new(&args.dir).check_liveness();
     }
 
-    // This fails without `CAP_SYS_NICE`, in which case the container's CPU weight applies.
+    // Raising the priority fails without `CAP_SYS_NICE`. Ignore that, and rely on the container's
+    // CPU weight.
     let _ = rustix::process::setpriority_process(None, NICE);
 
     let no_capabilities = CapabilitySet::empty();
@@ -84,6 +86,10 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         .block_on(serve(args))
 }
 
+/// Serves the agent's control requests, one at a time, until a shutdown signal arrives.
+///
+/// An unsupervised process also exits when its interface is deleted or it stays without a device.
+/// A supervised process keeps waiting for the agent to start a new device.
 async fn serve(args: &Args) -> anyhow::Result<()> {
     let mut signal = pin!(shutdown_signal().context("cannot listen for signals")?);
     let path = control::socket(&args.dir);
@@ -93,8 +99,8 @@ async fn serve(args: &Args) -> anyhow::Result<()> {
 
     let mut device: Option<Device> = None;
     let crash_log = CrashLog::new(&args.dir);
-    // Only a process with a device carries traffic, so the end of an idle process is not a crash.
-    let mut run: Option<ActiveRun> = None;
+    // Track crashes only while a WireGuard device exists, because an idle process carries no traffic.
+    let mut active_run: Option<ActiveRun> = None;
 
     loop {
         let is_idle = device.is_none();
@@ -104,16 +110,10 @@ async fn serve(args: &Args) -> anyhow::Result<()> {
                 let Ok(request) = timeout(TIMEOUT, Request::receive(&mut stream)).await else {
                     continue;
                 };
-                let mut reply = handle(request, &mut device).await.unwrap_or_else(|error| Reply {
-                    error: Some(chain(&error)),
-                    ..Reply::default()
-                });
+                let reply = reply_to(request, &mut device, args).await;
                 if device.is_some() {
-                    run.get_or_insert_with(|| crash_log.start_run());
+                    active_run.get_or_insert_with(|| crash_log.start_run());
                 }
-                reply.interface = device.as_ref().map(|device| device.interface);
-                env!("CARGO_PKG_VERSION").clone_into(&mut reply.version);
-                reply.is_supervised = args.supervised;
 
                 // Write errors are ignored: an agent that has disconnected repeats its request.
                 let _ = timeout(TIMEOUT, stream.write_all(&serde_json::to_vec(&reply)?)).await;
@@ -124,25 +124,45 @@ async fn serve(args: &Args) -> anyhow::Result<()> {
                     break;
                 }
                 device = None;
-                if let Some(run) = run.take() {
-                    run.finish();
+                if let Some(active_run) = active_run.take() {
+                    active_run.finish();
                 }
             }
-            () = sleep(IDLE_TIME), if is_idle => match args.supervised {
-                false => break,
-                // The process that took over the control socket has exited, so listen again.
-                true if UnixStream::connect(&path).is_err() => listener = listen()?,
-                true => {}
-            },
+            () = sleep(IDLE_TIME), if is_idle => {
+                if !args.supervised {
+                    break;
+                }
+                // Listen again if another process took over the control socket and then exited.
+                if UnixStream::connect(&path).is_err() {
+                    listener = listen()?;
+                }
+            }
         }
     }
 
-    if let Some(run) = run {
-        run.finish();
+    if let Some(active_run) = active_run {
+        active_run.finish();
     }
     Ok(())
 }
 
+/// Executes a control request, and returns a reply with the outcome and the state of this process.
+async fn reply_to(
+    request: io::Result<(Request, Vec<OwnedFd>)>,
+    device: &mut Option<Device>,
+    args: &Args,
+) -> Reply {
+    let mut reply = handle(request, device).await.unwrap_or_else(|error| Reply {
+        error: Some(chain(&error)),
+        ..Reply::default()
+    });
+    reply.interface = device.as_ref().map(|device| device.interface);
+    env!("CARGO_PKG_VERSION").clone_into(&mut reply.version);
+    reply.is_supervised = args.supervised;
+    reply
+}
+
+/// Starts, changes or reads the WireGuard device, as the control request demands.
 async fn handle(
     request: io::Result<(Request, Vec<OwnedFd>)>,
     device: &mut Option<Device>,
@@ -168,7 +188,8 @@ async fn handle(
         (Request::SetKey(key), Some(device)) => device.set_key(&key).await?,
         (Request::Change(changes), Some(device)) => device.change(&changes).await?,
         (Request::Read, Some(device)) => reply.peers = device.peers().await,
-        // A reply without an interface tells the agent that there is no device.
+        // Ignore other requests while there is no WireGuard device. The agent notices this,
+        // because the reply names no interface.
         (_, None) => {}
     }
     Ok(reply)

@@ -1,6 +1,7 @@
-//! The TUN interface and the UDP socket of a device. The agent has opened both.
+//! Packet I/O on the WireGuard device's TUN interface and UDP socket, which the agent has opened.
 //!
-//! Datagrams of the same size go through the network stack as one (`UDP_SEGMENT`, `UDP_GRO`), which halves its work.
+//! Datagrams of the same size pass through the kernel's network stack as one batch (`UDP_SEGMENT`,
+//! `UDP_GRO`), which halves the kernel's work.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::SocketAddr;
@@ -42,7 +43,8 @@ impl Tun {
 
 impl IpSend for Tun {
     async fn send(&mut self, packet: Packet<Ip>) -> io::Result<()> {
-        // Writing to a TUN interface never blocks. While the interface is down, packets are lost.
+        // Writing to a TUN interface never blocks. Ignore errors, which drops the packet if the
+        // interface is down.
         let _ = rustix::io::write(&*self.file, &packet.into_bytes());
         Ok(())
     }
@@ -145,8 +147,8 @@ impl UdpSend for Udp {
                     .map(|(packet, destination)| (packet.len(), *destination)),
             ));
 
-            // The kernel cannot fragment UDP segments, so sending a batch fails if its segments
-            // exceed the path MTU.
+            // Fall back to sending packets one by one if the batch fails. That happens when its UDP
+            // segments exceed the path MTU, because the kernel cannot fragment them.
             if batch.len() == 1 || self.send_segments(batch).await.is_err() {
                 for (packet, destination) in batch {
                     let _ = self.0.send_to(packet, destination).await;
@@ -181,11 +183,13 @@ fn segments(mut packets: impl Iterator<Item = (usize, SocketAddr)>) -> usize {
 impl UdpRecv for Udp {
     type RecvManyBuf = Vec<u8>;
 
-    /// Unsupported, because `gotatun` only calls `recv_many_from`.
+    /// Always fails. Receiving single packets is not needed, as `gotatun` only receives batches.
     async fn recv_from(&mut self, _: &mut PacketBufPool) -> io::Result<(Packet, SocketAddr)> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    /// Receives one datagram, and appends its packets to `packets`. With `UDP_GRO`, the kernel may
+    /// have merged several packets from one sender, and reports their size in a control message.
     async fn recv_many_from(
         &mut self,
         buffer: &mut Vec<u8>,
@@ -203,21 +207,25 @@ impl UdpRecv for Udp {
                 Some(&mut control),
                 MsgFlags::empty(),
             )?;
-            let size = message.cmsgs()?.find_map(|part| match part {
-                ControlMessageOwned::UdpGroSegments(size) => usize::try_from(size).ok(),
+            let segment_size = message.cmsgs()?.find_map(|part| match part {
+                ControlMessageOwned::UdpGroSegments(segment_size) => {
+                    usize::try_from(segment_size).ok()
+                }
                 _ => None,
             });
             Ok((
                 message.bytes,
-                size.unwrap_or(message.bytes).max(1),
+                segment_size.unwrap_or(message.bytes).max(1),
                 message.address.and_then(address_of),
             ))
         };
-        let (len, size, Some(source)) = self.0.async_io(Interest::READABLE, receive).await? else {
+        let (len, segment_size, Some(source)) =
+            self.0.async_io(Interest::READABLE, receive).await?
+        else {
             return Ok(());
         };
 
-        packets.extend(buffer[..len].chunks(size).map(|segment| {
+        packets.extend(buffer[..len].chunks(segment_size).map(|segment| {
             let mut packet = pool.get();
             packet.buf_mut().clear();
             packet.buf_mut().extend_from_slice(segment);
