@@ -4,7 +4,7 @@ use std::error::Error;
 use std::path::PathBuf;
 
 const HUBBLE: [&str; 4] = ["flow", "observer", "peer", "relay"];
-/// `clusterctl -o json` prints the messages of these packages.
+/// The protobuf packages whose messages derive `Serialize`, so `clusterctl -o json` can print them.
 const PRINTED: [&str; 8] = [
     "admin", "faults", "invites", "load", "maps", "policies", "trace", "traffic",
 ];
@@ -21,17 +21,21 @@ fn main() -> Result<(), Box<dyn Error>> {
         compiler.encode_file_descriptor_set(),
     )?;
 
-    let own = PRINTED
+    let landbridge_files = PRINTED
         .iter()
         .chain(&OTHERS)
         .map(|name| format!("landbridge/{name}/v1/{name}.proto"));
-    compiler.include_source_info(true).open_files(own)?;
+    compiler
+        .include_source_info(true)
+        .open_files(landbridge_files)?;
+
     let mut builder = tonic_prost_build::configure().include_file("all.rs");
     let derive = "#[derive(serde::Serialize)] #[serde(rename_all = \"camelCase\")]";
     for name in PRINTED {
         builder = builder.type_attribute(format!(".landbridge.{name}"), derive);
     }
     builder.compile_fds(compiler.file_descriptor_set())?;
+
     println!("cargo::rerun-if-changed=proto");
     Ok(())
 }

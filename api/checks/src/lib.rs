@@ -38,11 +38,11 @@ pub struct Check {
     pub part: Part,
     /// A sentence that describes the state of the cluster when the check passes.
     pub healthy: &'static str,
-    /// What a failure means for traffic, its usual causes, and what to do.
+    /// The help text for a failed check: the effect on traffic, the usual causes, and what to do.
     pub explanation: &'static str,
 }
 
-/// One reason why a check fails.
+/// A problem that a diagnostic check has found in a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
     /// The code of the failed check. A newer component may report a code that [`find`] does not
@@ -60,7 +60,8 @@ impl Problem {
         }
     }
 
-    /// Whether the problem names its check. Apiservers that predate check codes send only a text.
+    /// Returns whether the problem has the code of a diagnostic check. Older apiservers send only
+    /// the text.
     pub fn has_code(&self) -> bool {
         !self.code.is_empty()
     }
@@ -70,7 +71,7 @@ macro_rules! checks {
     ($($name:ident $code:literal $part:ident $healthy:literal $explanation:literal)*) => {
         $(#[doc = $healthy] pub const $name: Check =
             Check { code: $code, part: Part::$part, healthy: $healthy, explanation: $explanation };)*
-        /// All checks, sorted by code.
+        /// All diagnostic checks, sorted by code.
         pub const ALL: &[Check] = &[$($name),*];
     };
 }
@@ -401,7 +402,7 @@ Add an egress rule for the DNS server, with port 53, protocol ANY, and rules: {d
 [{matchPattern: '*'}]}."
 }
 
-/// Finds a check by its code, in upper or lower case.
+/// Finds a diagnostic check by its code, such as `M0102`, ignoring case.
 pub fn find(code: &str) -> Option<&'static Check> {
     ALL.iter()
         .find(|check| check.code.eq_ignore_ascii_case(code))

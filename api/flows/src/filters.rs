@@ -1,4 +1,4 @@
-//! The filters of `hubble observe`, with the same names.
+//! Parses the command-line flags that filter flows. They have the same names as in `hubble observe`.
 //!
 //! Flags such as `--pod` match the source or the destination. They need one `FlowFilter` message
 //! per side, and both messages carry all other conditions. `--not` negates the next filter, so the
@@ -20,7 +20,7 @@ use self::namespaces::Namespaces;
 const HEADING: &str = "Filters";
 const NOT: &str = "not";
 
-/// The flags that select flows, for a command line.
+/// The flow filters that were given on the command line.
 #[derive(Clone, Debug, Default)]
 pub struct Filters {
     shown: Sides,
@@ -28,18 +28,31 @@ pub struct Filters {
     hidden: Vec<Sides>,
 }
 
-/// A single filter, or two filters if a flag has to match either the source or the destination.
+/// A flow filter. It needs two `FlowFilter` messages if a flag such as `--pod` has to match either
+/// the source or the destination.
 #[derive(Clone, Debug, Default)]
 struct Sides {
     primary: FlowFilter,
-    /// A copy of `primary` in which either-side flags match the destination instead of the source.
+    /// A copy of the primary filter in which flags that match either side of a flow, such as
+    /// `--pod`, apply to the destination instead of the source.
     mirrored: Option<FlowFilter>,
     /// The values of the namespace flags, indexed by [`FlagSide`].
     namespaces: [Namespaces; 3],
 }
 
+/// One occurrence of a flow filter flag, or of `--not`, on the command line.
+enum FilterArgument<'a> {
+    Not,
+    Filter {
+        condition: &'a Condition,
+        side: FlagSide,
+        name: &'a str,
+        value: String,
+    },
+}
+
 impl Filters {
-    /// Encodes the filters that select flows, for a request.
+    /// Returns the protobuf-encoded filters that select which flows the server sends.
     pub fn allow_list(&self) -> Vec<Vec<u8>> {
         self.shown
             .encode()
@@ -47,34 +60,58 @@ impl Filters {
             .collect()
     }
 
-    /// Encodes the filters that hide flows, for a request.
+    /// Returns the protobuf-encoded filters for the flows that the server must leave out.
     pub fn deny_list(&self) -> Vec<Vec<u8>> {
         self.hidden.iter().flat_map(Sides::encode).collect()
     }
 
+    /// Builds the flow filters from the parsed command line. Each flag after a `--not` becomes a
+    /// separate filter that hides flows. All other flags combine into one filter that shows flows.
     fn read(matches: &ArgMatches) -> Result<Self, Error> {
         let flags = flags();
-        let given_flags = flags.iter().flat_map(|flag| {
-            flag.names().flat_map(move |(name, flag_side)| {
-                let values = occurrences(matches, name);
-                values
-                    .into_iter()
-                    .map(move |(position, value)| (position, Some((flag, flag_side, name, value))))
-            })
-        });
-        let negations = occurrences(matches, NOT)
-            .into_iter()
-            .map(|(position, _)| (position, None));
-        let mut given_flags: Vec<_> = given_flags.chain(negations).collect();
-        given_flags.sort_by_key(|(position, _)| *position);
 
+        // clap groups values by flag. Restore the command-line order, on which `--not` depends.
+        let mut arguments = Vec::new();
+        for flag in &flags {
+            for (name, side) in flag.names() {
+                for (position, value) in occurrences(matches, name) {
+                    let filter = FilterArgument::Filter {
+                        condition: &flag.condition,
+                        side,
+                        name,
+                        value,
+                    };
+                    arguments.push((position, filter));
+                }
+            }
+        }
+        for (position, _) in occurrences(matches, NOT) {
+            arguments.push((position, FilterArgument::Not));
+        }
+        arguments.sort_by_key(|(position, _)| *position);
+
+        Self::from_arguments(arguments.into_iter().map(|(_, argument)| argument))
+    }
+
+    /// Builds the flow filters from flags in command-line order. Fails if a value is invalid, or if
+    /// a `--not` is not directly followed by a filter.
+    fn from_arguments<'a>(
+        arguments: impl Iterator<Item = FilterArgument<'a>>,
+    ) -> Result<Self, Error> {
         let mut filters = Self::default();
         let mut is_negated = false;
-        for (_, filter) in given_flags {
-            let Some((flag, flag_side, name, value)) = filter else {
-                if std::mem::replace(&mut is_negated, true) {
+        for argument in arguments {
+            let FilterArgument::Filter {
+                condition,
+                side,
+                name,
+                value,
+            } = argument
+            else {
+                if is_negated {
                     return Err(invalid("--not: add a filter between two of them"));
                 }
+                is_negated = true;
                 continue;
             };
 
@@ -84,7 +121,7 @@ impl Filters {
             } else {
                 &mut filters.shown
             };
-            let applied = sides.apply(&flag.condition, flag_side, &value);
+            let applied = sides.apply(condition, side, &value);
             applied.map_err(|reason| {
                 invalid(format_args!("--{name}: invalid value {value:?}, {reason}"))
             })?;
@@ -101,6 +138,11 @@ impl Filters {
 }
 
 impl Sides {
+    /// Adds the condition of one flag to this flow filter.
+    ///
+    /// A flag that matches either side of a flow restricts the source in the primary message and
+    /// the destination in the mirrored message. Other flags restrict both messages in the same way.
+    /// Namespace flags are only collected here, and take effect in [`Self::apply_namespaces`].
     fn apply(&mut self, condition: &Condition, flag_side: FlagSide, value: &str) -> Outcome {
         match (condition, flag_side) {
             (Condition::Namespace, _) => {
@@ -166,6 +208,7 @@ impl Sides {
 }
 
 impl Args for Filters {
+    /// Adds all flow filter flags, with their source and destination variants, and `--not`.
     fn augment_args(mut command: Command) -> Command {
         let not = Arg::new(NOT)
             .long(NOT)
@@ -185,6 +228,7 @@ impl Args for Filters {
                     .help(flag.help(flag_side))
                     .action(ArgAction::Append)
                     .help_heading(HEADING);
+                // A flag takes no value, a required value, or an optional value with a default.
                 arg = match (flag.value, flag.implied) {
                     ("", implied) => arg.num_args(0).default_missing_value(implied),
                     (value, None) => arg.value_name(value),
