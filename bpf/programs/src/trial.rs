@@ -1,27 +1,28 @@
-//! Parts of the object for tests only: simulated tunnel keys, and bugs that tests must find.
+//! Test-only parts of the BPF programs: simulated tunnel keys, and injected bugs for tests to find.
 
 use aya_ebpf::{Global, btf_maps::HashMap, macros::btf_map, programs::TcContext};
 use landbridge_bpf_maps::{Address, InjectedFault, ServiceEntry, ServiceKey};
 
-/// The injected bug, 0 for none. Frozen, so that the verifier removes the others.
+/// Selects the bug to inject, or 0 for none. The value is read-only after loading, so the verifier
+/// removes the code of all other bugs.
 #[unsafe(no_mangle)]
 static INJECTED_FAULT: Global<u32> = Global::new(0);
 
-/// `linux/bpf.h`
+/// The map update flag from `linux/bpf.h` that inserts an entry only if its key is absent.
 const BPF_NOEXIST: u64 = 1;
 
-/// Each service as it was at its first lookup.
+/// A copy of each service from its first lookup, used to simulate a stale service map.
 #[btf_map]
 static STALE_SERVICES: HashMap<ServiceKey, ServiceEntry, { 1 << 10 }> = HashMap::new();
 
-/// Whether a bug is injected.
+/// Whether the test has asked for the given bug to be injected.
 #[inline(always)]
-pub fn has_fault(what: InjectedFault) -> bool {
-    INJECTED_FAULT.load() == what as u32
+pub fn has_fault(fault: InjectedFault) -> bool {
+    INJECTED_FAULT.load() == fault as u32
 }
 
-/// Reads the tunnel key that a test has stored in the control block: the identity with its highest bit set,
-/// and the address.
+/// Returns the sender identity and the tunnel address that a test has stored in the packet's
+/// control block. The highest bit of the identity word shows that these values are present.
 #[inline(always)]
 pub fn read_tunnel_key(ctx: &TcContext) -> Option<(u32, Address)> {
     // SAFETY: the kernel passes a valid context.

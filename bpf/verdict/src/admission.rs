@@ -60,7 +60,11 @@ pub fn admit<T: Rules + Ipcache + Connections + Fragments>(
     Ok(status)
 }
 
-/// Implements [`admit`] for a packet whose ports are known.
+/// Applies connection tracking and policy to a packet whose ports are known. See [`admit`] for the
+/// parameters and errors.
+///
+/// Replies and ICMP errors of a tracked connection pass immediately. Any other packet must be
+/// allowed by the endpoint's policy, and then updates or creates its tracked connection.
 #[inline(always)]
 fn check<T: Rules + Ipcache + Connections>(
     tables: &T,
@@ -71,6 +75,7 @@ fn check<T: Rules + Ipcache + Connections>(
     now: u64,
     shift: u32,
 ) -> Result<ConntrackStatus, Reason> {
+    // A pod is not a router, so it may send ICMP errors only about packets addressed to itself.
     let is_from_pod = matches!(direction, Direction::Egress) || is_allocated(peer);
     if is_from_pod && flow.is_error() && flow.origin != flow.source {
         return Err(Reason::INVALID_PACKET);
@@ -78,12 +83,12 @@ fn check<T: Rules + Ipcache + Connections>(
 
     // Replies on a tracked connection pass without a policy check.
     if !is_syn(flow) && !flow.is_request() {
-        let replied = reloaded(flow).replied_connection(direction, endpoint.tag());
+        let reply_key = reloaded(flow).replied_connection(direction, endpoint.tag());
         if flow.is_error() {
-            if let Some(flags) = tables.connection_flags(&replied, now) {
+            if let Some(flags) = tables.connection_flags(&reply_key, now) {
                 return Ok(ConntrackStatus::REPLY.union(ConntrackStatus::from_flags(flags)));
             }
-        } else if let Some(status) = tables.update_connection(&replied, reply_flags(flow), now) {
+        } else if let Some(status) = tables.update_connection(&reply_key, reply_flags(flow), now) {
             return Ok(ConntrackStatus::REPLY.union(status));
         }
     }
@@ -92,12 +97,13 @@ fn check<T: Rules + Ipcache + Connections>(
         && let Some(flags) =
             tables.connection_flags(&reloaded(flow).connection(direction, endpoint.tag()), now)
     {
-        // The error is about a reply of the endpoint.
+        // The ICMP error is about a reply on a tracked connection, so it needs no policy check.
         return Ok(ConntrackStatus::from_flags(
             flags & ConnectionEntry::PROXIED,
         ));
     }
 
+    // Check the packet against the endpoint's policy for this direction.
     let (set, unused_forms) = match direction {
         Direction::Ingress => (endpoint.ingress, endpoint.ingress_unused_forms),
         Direction::Egress => (endpoint.egress, endpoint.egress_unused_forms),
@@ -120,6 +126,7 @@ fn check<T: Rules + Ipcache + Connections>(
             Decision::Allow if !lacks_authentication(verdicts, flow, direction, peer) => {}
             // A pod may always reach itself, so it may do so through a service, too.
             _ if flow.is_hairpin() => {}
+            // In audit mode, a denied packet passes and is only flagged.
             _ if endpoint.flags & audit_flags(direction, peer) != 0 => {
                 audited = ConntrackStatus::AUDITED;
             }
@@ -129,16 +136,19 @@ fn check<T: Rules + Ipcache + Connections>(
         }
     }
 
+    // An ICMP error never creates a tracked connection.
     if flow.is_error() {
         return Ok(ConntrackStatus::default());
     }
 
-    // The key is built again here, so that it can share its stack space with the policy query.
+    // Track the allowed packet. The connection key is rebuilt here, so that it can share its stack
+    // space with the policy query.
     let connection = reloaded(flow).connection(direction, endpoint.tag());
     let flags =
         closed_flags(flow, ConnectionEntry::CLOSED_BY_SOURCE) | translated_flag(flow, direction);
 
-    // A SYN starts a new connection, even on the ports of an old one.
+    // Update the existing entry, except for a SYN, which starts a new connection even if it reuses
+    // the ports of an old connection.
     if !is_syn(flow) {
         if let Some(status) = tables.update_connection(&connection, flags, now) {
             let kept_flags = ConntrackStatus::UPDATED.union(ConntrackStatus::PROXIED);
@@ -149,9 +159,12 @@ fn check<T: Rules + Ipcache + Connections>(
         }
     }
 
+    // The connection is new. It must not overwrite a service connection with the same addresses
+    // and ports.
     if may_need_alias(reloaded(flow), direction) && tables.needs_alias(&connection, now) {
         return Err(Reason::CONNECTION_CONFLICT);
     }
+    // A RST of an unknown connection passes without being tracked.
     if !is_syn(flow) && flow.tcp_flags & tcp::RST != 0 {
         return Ok(ConntrackStatus::default());
     }
@@ -165,16 +178,17 @@ fn check<T: Rules + Ipcache + Connections>(
     }
 }
 
-/// The flags of an endpoint that let a denied packet pass.
+/// Returns the endpoint's audit mode flags that would let a denied packet from or to `peer` pass.
 #[inline(always)]
 fn audit_flags(direction: Direction, peer: u32) -> u32 {
     let is_from_world = matches!(direction, Direction::Ingress) && peer == identity::WORLD;
     Endpoint::AUDIT | (Endpoint::AUDIT_WORLD * u32::from(is_from_world))
 }
 
-/// Whether a packet must not replace the entry of a translated connection. Only packets from a pod
-/// can get a port alias. Among the packets to a pod, a SYN has to wait, and a datagram takes over
-/// the replies.
+/// Whether a packet must be checked for a collision with a translated service connection.
+///
+/// On a collision, a packet from a pod gets a different source port. That is impossible for packets
+/// to a pod: a SYN is dropped, and a datagram is not checked and replaces the tracked connection.
 #[inline(always)]
 fn may_need_alias(flow: &Flow, direction: Direction) -> bool {
     let is_from_pod = matches!(direction, Direction::Egress)
@@ -182,7 +196,8 @@ fn may_need_alias(flow: &Flow, direction: Direction) -> bool {
     flow.translated == Translated::NOT && (is_from_pod || is_syn(flow))
 }
 
-/// [`ConnectionEntry::TRANSLATED`] if replies get the address of a service at this endpoint, otherwise 0.
+/// Returns [`ConnectionEntry::TRANSLATED`] if this endpoint must rewrite the source of replies to
+/// the service address, otherwise 0.
 #[inline(always)]
 const fn translated_flag(flow: &Flow, direction: Direction) -> u32 {
     ConnectionEntry::TRANSLATED * flow.translated.applies_to(direction)

@@ -10,7 +10,8 @@ use landbridge_bpf_maps::{ConnectionEntry, Direction, identity};
 use crate::conntrack::{Connections, closed_flags, is_syn, to_nanoseconds};
 use crate::packet::Flow;
 
-/// Whether the pod with this tag has a connection to the proxy with the addresses and ports of a packet.
+/// Whether a packet belongs to a tracked connection from a pod to the proxy. `tag` identifies the
+/// pod's endpoint.
 #[inline(always)]
 pub fn is_with_proxy(tables: &impl Connections, flow: &Flow, tag: u16) -> bool {
     let flags = tables.connection_flags(

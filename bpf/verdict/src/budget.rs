@@ -1,23 +1,24 @@
-//! Limits the events of a CPU: a token bucket whose tokens are nanoseconds.
+//! Rate-limits datapath events per CPU, using a token bucket whose tokens are nanoseconds.
 
 use landbridge_bpf_maps::EventBudget;
 
 /// The capacity of the token bucket, which allows a burst of one second's worth of events.
 pub const LARGEST_SAVING: u64 = 1_000_000_000;
 
-/// Takes `cost` nanoseconds out of the bucket. If they are not there, counts the event as limited and returns
-/// false.
+/// Takes `cost` nanoseconds out of the token bucket. If the bucket has too few tokens, counts the
+/// event as rate-limited and returns false.
 #[inline(always)]
 pub fn spend(budget: &mut EventBudget, now: u64, cost: u32) -> bool {
-    let earned = now.saturating_sub(budget.refilled_at);
-    let saved = budget.tokens.saturating_add(earned).min(LARGEST_SAVING);
+    let new_tokens = now.saturating_sub(budget.refilled_at);
+    let available_tokens = budget.tokens.saturating_add(new_tokens).min(LARGEST_SAVING);
     budget.refilled_at = now;
-    let left = saved.checked_sub(u64::from(cost));
-    budget.tokens = left.unwrap_or(saved);
-    if left.is_none() {
+
+    let remaining_tokens = available_tokens.checked_sub(u64::from(cost));
+    budget.tokens = remaining_tokens.unwrap_or(available_tokens);
+    if remaining_tokens.is_none() {
         budget.limited = budget.limited.wrapping_add(1);
     }
-    left.is_some()
+    remaining_tokens.is_some()
 }
 
 #[cfg(test)]

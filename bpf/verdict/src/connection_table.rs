@@ -7,8 +7,10 @@
 //!                    └───► [ fingerprint flags expiry ] x 16 ─ same fingerprint ─► key, peer
 //! ```
 //!
-//! The entries of both pods of a connection on one node are in the same group, and so are both directions. So
-//! most lookups wait for memory once. A hash map of the kernel waits three times and takes locks.
+//! A *group* is a hash bucket of 16 slots, each of which holds one connection. A *fingerprint* is a
+//! short hash of the connection key. All entries of a connection on one node, for both pods and
+//! both directions, are in the same group, so most lookups cause one cache miss. A kernel hash map
+//! causes three cache misses and takes locks.
 //!
 //! Invariants:
 //! - A connection stays in its slot until it expires or is evicted. Its mutable state is one word, changed by
@@ -27,10 +29,10 @@ use landbridge_bpf_maps::{Address, CONNECTIONS_PER_GROUP, ConnectionEntry, Conne
 use crate::conntrack::{Lifetimes, UpdatedEntry, coarse_time, is_established, update_entry};
 use crate::hash::MULTIPLIERS;
 
-/// How many words the secret of the hash has.
+/// The length, in 64-bit words, of the secret key for the connection table's hash function.
 pub const SECRET_WORDS: usize = 3;
 
-/// Where a connection is in the table.
+/// Identifies the hash bucket of a connection, and the connection within that bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Location {
     pub group: u32,
@@ -39,42 +41,51 @@ pub struct Location {
     pub fingerprint: u32,
 }
 
-/// Returns the location of a connection in a table of `groups` groups, at least [`ADJACENT_GROUPS`]. `hash`
-/// is [`side_hash`] with the secret.
+/// Computes the hash bucket and the fingerprint of a connection. `groups` is the number of buckets,
+/// at least [`ADJACENT_GROUPS`]. `hash` is [`side_hash`] with the secret key.
 ///
-/// The hashes of both sides are added, so that both directions lead to one group. Some bits of the ports are
-/// left out of the hash and added to the group's index: clients use one port after the other, so their
-/// connections are next to each other in memory, which the processor has in its cache.
+/// The hashes of the source and the destination are added, so that both directions share a bucket.
+/// Some port bits are left out of the hash and added to the bucket index instead. Clients use
+/// consecutive ports, so their connections end up in adjacent memory that the CPU has cached.
 #[inline(always)]
 #[must_use]
 #[expect(clippy::cast_possible_truncation, reason = "words are taken apart")]
 pub fn locate(key: &ConnectionKey, groups: u32, hash: impl Fn(&Address, u32) -> u64) -> Location {
-    let [.., last] = key.words();
-    let source = hash(&key.source, last as u32 & HASHED);
-    let destination = hash(&key.destination, (last >> 16) as u32 & HASHED);
-    let both = source
+    // The last word of the key holds both ports, the protocol, the direction and the endpoint tag.
+    let [.., last_word] = key.words();
+    let source = hash(&key.source, last_word as u32 & HASHED_PORT_BITS);
+    let destination = hash(
+        &key.destination,
+        (last_word >> 16) as u32 & HASHED_PORT_BITS,
+    );
+    let hash_sum = source
         .wrapping_add(destination)
-        .wrapping_add(last >> 32 & 0xff);
-    let mixed = (both ^ both >> 32).wrapping_mul(MULTIPLIERS[0]);
-    let first = (((mixed >> 32) * u64::from(groups)) >> 32) as u32;
-    let port = (last >> PORT) as u32 & (ADJACENT_GROUPS - 1);
-    let group = first + (port ^ (last >> (16 + PORT)) as u32 & (ADJACENT_GROUPS - 1));
+        .wrapping_add(last_word >> 32 & 0xff);
+    let mixed = (hash_sum ^ hash_sum >> 32).wrapping_mul(MULTIPLIERS[0]);
+
+    let first_group = (((mixed >> 32) * u64::from(groups)) >> 32) as u32;
+    let port = (last_word >> PORT_SHIFT) as u32 & (ADJACENT_GROUPS - 1);
+    let group =
+        first_group + (port ^ (last_word >> (16 + PORT_SHIFT)) as u32 & (ADJACENT_GROUPS - 1));
+
     // Whatever is left out of the hash must be in the fingerprint: direction, endpoint, the order of the
     // sides and the port bits. These are 25 bits; multiplying by an odd number keeps them distinct.
-    let direction = (last >> 40) as u32 & 3;
-    let endpoint = (last >> 48) as u32;
-    let rest = direction | endpoint << 2 | port << 18 | u32::from(source > destination) << 24;
+    let direction = (last_word >> 40) as u32 & 3;
+    let endpoint = (last_word >> 48) as u32;
+    let unhashed_bits =
+        direction | endpoint << 2 | port << 18 | u32::from(source > destination) << 24;
     Location {
         group: if group < groups {
             group
         } else {
             group - groups
         },
-        fingerprint: (mixed as u32 ^ rest.wrapping_mul(MULTIPLIERS[0] as u32)) & FINGERPRINT,
+        fingerprint: (mixed as u32 ^ unhashed_bits.wrapping_mul(MULTIPLIERS[0] as u32))
+            & FINGERPRINT,
     }
 }
 
-/// Hashes one side of a connection with the secret.
+/// Hashes the address and port of one side of a connection with a secret key.
 ///
 /// Without the secret, a collision takes 2^32 attempts: this is a sum of products of secret halves (NH of
 /// UMAC, RFC 4418). So an attacker cannot choose ports that evict the connections of others.
@@ -93,45 +104,49 @@ pub fn side_hash(address: &Address, port: u32, secret: impl Fn(usize) -> u64) ->
     (sum ^ sum >> 32).wrapping_mul(MULTIPLIERS[0])
 }
 
-/// Over how many consecutive groups the ports of one client are spread.
+/// The number of consecutive hash buckets over which the ports of one client are spread.
 pub const ADJACENT_GROUPS: u32 = 64;
-/// Position of the port bits that select one of them. The lowest bit is skipped, because kernels give clients
-/// every second port. The BPF machine is little-endian, ports are big-endian.
-const PORT: u32 = 9;
-/// The port bits that are part of the hash.
-const HASHED: u32 = 0xffff & !((ADJACENT_GROUPS - 1) << PORT);
+/// The offset of the port bits that select one of the adjacent hash buckets. The port's lowest bit
+/// is skipped, because kernels give clients every second port. The offset includes a byte swap,
+/// because ports are big-endian and BPF is little-endian.
+const PORT_SHIFT: u32 = 9;
+/// The mask of the port bits that are included in the hash of a connection.
+const HASHED_PORT_BITS: u32 = 0xffff & !((ADJACENT_GROUPS - 1) << PORT_SHIFT);
 
 /// The mask of the fingerprint (a short hash of the connection key) in a packed connection state.
-pub const FINGERPRINT: u32 = (1 << FLAGS) - 1;
-/// Position of the flags in a state.
-const FLAGS: u32 = 28;
-/// State of a slot that a CPU is writing. It is larger than all others, so that no other CPU reuses the slot.
+pub const FINGERPRINT: u32 = (1 << FLAGS_SHIFT) - 1;
+/// The bit offset of the connection flags in a packed connection state.
+const FLAGS_SHIFT: u32 = 28;
+/// Marks a connection table entry that a CPU is writing. The value is larger than any packed
+/// connection state, so no other CPU selects the entry for eviction.
 const LOCKED: u64 = (i32::MAX as u64) << 32;
 
-/// The slots of one group, numbered from 0 to [`CONNECTIONS_PER_GROUP`] - 1.
+/// One hash bucket of the connection table. It has [`CONNECTIONS_PER_GROUP`] slots, numbered from
+/// 0, each of which holds one connection.
 pub trait Group {
     fn state(&self, slot: usize) -> u64;
     fn set_state(&self, slot: usize, state: u64);
-    /// Writes a state if the slot still has the state `old`; returns whether it did.
+    /// Atomically replaces a connection's packed state if it still equals `old`. Returns whether the
+    /// state was replaced.
     fn compare_exchange(&self, slot: usize, old: u64, new: u64) -> bool;
     fn has_key(&self, slot: usize, key: &ConnectionKey) -> bool;
     fn write_key(&self, slot: usize, key: &ConnectionKey, peer: u32);
 
-    /// The next slot. The kernel side hides the addition from the compiler, which would unroll each loop 16
-    /// times.
+    /// Returns `slot + 1`. The BPF implementation hides the addition from the compiler, which would
+    /// otherwise unroll each loop over the bucket 16 times.
     #[inline(always)]
     fn next_slot(&self, slot: usize) -> usize {
         slot + 1
     }
 
-    /// The smaller of two numbers below 2^63. The kernel side has no branch here, because the verifier would
-    /// follow both ways.
+    /// Returns the smaller of two numbers below 2^63. The BPF implementation avoids a branch, because
+    /// the verifier would have to explore both paths.
     #[inline(always)]
     fn smaller(&self, one: u64, other: u64) -> u64 {
         one.min(other)
     }
 
-    /// See [`slot_to_reuse`].
+    /// Selects the entry of this bucket that a new connection overwrites. See [`slot_to_reuse`].
     #[inline(always)]
     fn slot_to_reuse(&self, now: u64) -> usize {
         slot_to_reuse(self, now)
@@ -141,7 +156,7 @@ pub trait Group {
 #[inline(always)]
 #[must_use]
 pub const fn pack_state(fingerprint: u32, entry: &ConnectionEntry) -> u64 {
-    (fingerprint | entry.flags << FLAGS) as u64 | (entry.expires_at as u64) << 32
+    (fingerprint | entry.flags << FLAGS_SHIFT) as u64 | (entry.expires_at as u64) << 32
 }
 
 /// Unpacks a connection state. The packed state does not include the peer identity, so that field
@@ -153,18 +168,19 @@ pub const fn unpack_state(state: u64) -> ConnectionEntry {
     ConnectionEntry {
         expires_at: (state >> 32) as u32,
         peer: 0,
-        flags: state as u32 >> FLAGS,
+        flags: state as u32 >> FLAGS_SHIFT,
     }
 }
 
-/// Whether a slot holds a connection, and no CPU is writing it.
+/// Whether a connection table entry is in use and is not being written by any CPU.
 #[inline(always)]
 #[must_use]
 pub const fn is_occupied(state: u64) -> bool {
     state != 0 && state < LOCKED
 }
 
-/// Finds the slot with a fingerprint, whatever its key.
+/// Returns the index of the bucket entry with the given fingerprint (short key hash), without
+/// comparing the full connection key.
 #[inline(always)]
 pub fn find_fingerprint<G: Group>(group: &G, fingerprint: u32) -> Option<usize> {
     let mut slot = 0;
@@ -177,7 +193,7 @@ pub fn find_fingerprint<G: Group>(group: &G, fingerprint: u32) -> Option<usize> 
     None
 }
 
-/// Finds the slot of a connection, expired or not.
+/// Returns the index of a connection within its hash bucket, even if the connection has expired.
 #[inline(always)]
 pub fn find<G: Group>(group: &G, key: &ConnectionKey, fingerprint: u32) -> Option<usize> {
     find_fingerprint(group, fingerprint).filter(|slot| group.has_key(*slot, key))
@@ -192,7 +208,8 @@ const fn has_fingerprint(state: u64, fingerprint: u32) -> bool {
     (state as u32 ^ fingerprint) & FINGERPRINT == 0
 }
 
-/// Reads the slot where a connection was found; `None` if another connection has taken it since.
+/// Reads a connection from the bucket index that a lookup returned. Returns `None` if another
+/// connection has replaced it since the lookup.
 #[inline(always)]
 pub fn read_slot<G: Group>(group: &G, slot: usize, fingerprint: u32) -> Option<ConnectionEntry> {
     let state = group.state(slot);
@@ -203,7 +220,8 @@ pub fn read_slot<G: Group>(group: &G, slot: usize, fingerprint: u32) -> Option<C
     }
 }
 
-/// Applies a packet to the connection that was found in a slot, see [`update_entry`].
+/// Updates the flags and the expiry time of the connection at index `slot` of a hash bucket.
+/// Returns `None` if the packet needs a new entry; see [`update_entry`].
 #[inline(always)]
 pub fn update<G: Group>(
     group: &G,
@@ -220,12 +238,13 @@ pub fn update<G: Group>(
             None
         }
     };
+
     let state = group.state(slot);
     let updated = apply_to(state)?;
     if updated.is_changed
         && !group.compare_exchange(slot, state, pack_state(fingerprint, &updated.entry))
     {
-        // Another CPU updated the connection at the same time. One more attempt is enough: that is rare.
+        // Another CPU updated the connection at the same time. This is rare, so retry only once.
         let state = group.state(slot);
         if let Some(updated) = apply_to(state) {
             group.compare_exchange(slot, state, pack_state(fingerprint, &updated.entry));
@@ -234,37 +253,41 @@ pub fn update<G: Group>(
     Some(updated)
 }
 
-/// Stores a connection in the slot with its fingerprint, or in the [slot to reuse](slot_to_reuse).
+/// Stores a connection in a hash bucket. It overwrites `existing_slot`, the entry with the same
+/// fingerprint, or else the entry that [`slot_to_reuse`] selects.
 ///
-/// Returns the state that the slot had; `None` if another CPU was faster, or all slots are being written.
+/// Returns the overwritten state, or `None` if other CPUs are writing the same entry or all entries.
 #[inline(always)]
 pub fn insert<G: Group>(
     group: &G,
-    find_fingerprint: Option<usize>,
+    existing_slot: Option<usize>,
     key: &ConnectionKey,
     fingerprint: u32,
     entry: &ConnectionEntry,
     now: u64,
 ) -> Option<u64> {
-    let slot = find_fingerprint.unwrap_or_else(|| group.slot_to_reuse(now));
+    let slot = existing_slot.unwrap_or_else(|| group.slot_to_reuse(now));
     let state = group.state(slot);
     if state >= LOCKED || !group.compare_exchange(slot, state, LOCKED) {
         return None;
     }
+
     group.write_key(slot, key, entry.peer);
     group.set_state(slot, pack_state(fingerprint, entry));
     Some(state)
 }
 
-/// Whether a connection with this fingerprint has evicted an [established](is_established) one. `before` is the result of
-/// [`insert`].
+/// Whether inserting a connection evicted a different, [established](is_established) connection.
+/// `previous_state` is the result of [`insert`].
 #[inline(always)]
 #[must_use]
-pub const fn has_evicted(before: u64, fingerprint: u32, now: u64) -> bool {
-    is_established(&unpack_state(before), now) && !has_fingerprint(before, fingerprint)
+pub const fn has_evicted(previous_state: u64, fingerprint: u32, now: u64) -> bool {
+    is_established(&unpack_state(previous_state), now)
+        && !has_fingerprint(previous_state, fingerprint)
 }
 
-/// Returns the first slot that is free or expired at `now`, otherwise the one that expires first.
+/// Returns the index of the bucket entry that a new connection overwrites: the first free or
+/// expired entry, or else the entry that expires first.
 #[inline(always)]
 pub fn slot_to_reuse<G: Group + ?Sized>(group: &G, now: u64) -> usize {
     let now = u64::from(coarse_time(now)) << 32;
@@ -275,15 +298,15 @@ pub fn slot_to_reuse<G: Group + ?Sized>(group: &G, now: u64) -> usize {
         if state < now {
             return slot;
         }
-        // The slot's number replaces the lowest bits of the fingerprint, so that the minimum also tells the
-        // slot.
-        earliest = group.smaller(earliest, state & !NUMBER | slot as u64);
+        // Put the entry's index into the lowest bits of its state, so that the minimum also identifies
+        // the entry that expires first.
+        earliest = group.smaller(earliest, state & !SLOT_MASK | slot as u64);
         slot = group.next_slot(slot);
     }
-    (earliest & NUMBER) as usize
+    (earliest & SLOT_MASK) as usize
 }
 
-const NUMBER: u64 = CONNECTIONS_PER_GROUP as u64 - 1;
+const SLOT_MASK: u64 = CONNECTIONS_PER_GROUP as u64 - 1;
 
 #[cfg(test)]
 mod tests;

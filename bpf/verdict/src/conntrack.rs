@@ -1,4 +1,4 @@
-//! Connection tracking: the life of a connection's entry, and what a packet is to its connection.
+//! Connection tracking: the states and timeouts of connections, and how packets change them.
 //!
 //! ```text
 //!                first packet        reply, and one more packet          FIN or RST of both sides
@@ -18,12 +18,13 @@ use landbridge_bpf_maps::{ConnectionEntry, ConnectionKey};
 
 use crate::packet::{Flow, protocol, tcp};
 
-/// The map of connections.
+/// Access to the connection tracking table.
 pub trait Connections {
     /// Returns the [flags](visible_flags) of a connection that is [alive](is_alive) at `now`.
     fn connection_flags(&self, key: &ConnectionKey, now: u64) -> Option<u32>;
 
-    /// Applies a packet to its connection, see [`update_entry`]. `None` if there is no such connection.
+    /// Updates a tracked connection's flags and expiry time for a packet; see [`update_entry`].
+    /// Returns `None` if the connection is not tracked.
     #[inline(always)]
     fn update_connection(
         &self,
@@ -34,8 +35,8 @@ pub trait Connections {
         self.update_connection_as(key, key.protocol, flags, now)
     }
 
-    /// Applies a packet to its connection, using the [`Lifetimes`] of `protocol` instead of the
-    /// key's protocol.
+    /// Updates a tracked connection for a packet, using the idle timeouts of `protocol` instead of
+    /// the key's protocol.
     fn update_connection_as(
         &self,
         key: &ConnectionKey,
@@ -44,10 +45,11 @@ pub trait Connections {
         now: u64,
     ) -> Option<ConntrackStatus>;
 
-    /// Inserts a [new entry](new_entry); false if the map has no room.
+    /// Starts tracking a connection. Returns false if the table has no room.
     fn create_connection(&self, key: &ConnectionKey, peer: u32, flags: u32, now: u64) -> bool;
 
-    /// See [`needs_alias`](crate::service_nat::needs_alias).
+    /// Whether a direct connection needs a different source port to avoid colliding with a service
+    /// connection. See [`needs_alias`](crate::service_nat::needs_alias).
     fn needs_alias(&self, key: &ConnectionKey, now: u64) -> bool;
 
     #[inline(always)]
@@ -57,9 +59,10 @@ pub trait Connections {
 }
 
 const SECOND: u64 = 1_000_000_000;
-/// While only the expiry changes, an entry is written at most this often.
+/// The minimum interval between writes to a tracked connection when only its expiry time changes.
 const REFRESH_INTERVAL: u32 = coarse_seconds(1);
-/// Lifetimes after the last packet: Cilium's defaults.
+/// The idle timeout of an established TCP connection. This and the next two timeouts are Cilium's
+/// defaults.
 const LIFETIME_TCP: u32 = coarse_seconds(8_000);
 pub(crate) const LIFETIME_TCP_CLOSED: u32 = coarse_seconds(10);
 const LIFETIME_OTHER: u32 = coarse_seconds(60);
@@ -76,21 +79,21 @@ pub(crate) const ONE_WAY_TCP: u8 = 255;
 /// The lifetime of a connection that is not established yet, as in Linux
 /// (`nf_conntrack_udp_timeout`).
 pub(crate) const LIFETIME_OPENING: u32 = coarse_seconds(30);
-/// How long a connection that is not established surely keeps its masquerading port.
+/// How long a connection that is not yet established is guaranteed to keep its masquerading port.
 const PORT_LIFETIME: u32 = coarse_seconds(2);
 
-/// Flag of a packet that belongs to a TCP handshake. An entry does not store it.
+/// Marks a packet as part of a TCP handshake. The flag is not stored in the connection table.
 const HANDSHAKE: u32 = 1 << 4;
-/// Flag in the result of [`Connections::connection_flags`]: if masquerading ports run short, another connection may
-/// take the port of this one. An entry does not store it.
+/// Marks a connection whose masquerading port may be given to a new connection if ports run short.
 ///
-/// The connection is closed, has waited for a reply for two seconds, or will expire soon.
+/// The flag is not stored. [`Connections::connection_flags`] reports it if the connection is closed,
+/// has waited two seconds for a reply, or will expire soon.
 pub const REPLACEABLE: u32 = 1 << 6;
 
 /// Converts nanoseconds of the monotonic clock to the unit of [`ConnectionEntry::expires_at`].
 ///
-/// The unit is 2^27 ns, an eighth of a second. It lasts for nine years of uptime, since the largest values
-/// have a meaning of their own.
+/// The unit is 2^27 ns, about an eighth of a second. The largest values are reserved, which leaves
+/// enough range for nine years of uptime.
 #[inline(always)]
 #[must_use]
 #[expect(
@@ -108,7 +111,7 @@ pub const fn to_nanoseconds(coarse_time: u32) -> u64 {
     (coarse_time as u64) << 27
 }
 
-/// Seconds in the unit of [`coarse_time`], rounded up.
+/// Converts seconds to [`coarse_time`] ticks of 2^27 ns, rounding up.
 pub(crate) const fn coarse_seconds(seconds: u64) -> u32 {
     coarse_time(seconds * SECOND) + 1
 }
@@ -123,7 +126,7 @@ impl ConntrackStatus {
     pub const NEW: Self = Self(1);
     /// The packet goes to the side that opened the connection.
     pub const REPLY: Self = Self(2);
-    /// The entry changed or was refreshed, so the packet is worth a trace event.
+    /// The packet changed or refreshed the tracked connection, so it is worth a trace event.
     pub const UPDATED: Self = Self(4);
     /// The connection went to a service: a reply has to get the service's address as its source.
     pub const TRANSLATED: Self = Self(8);
@@ -132,16 +135,17 @@ impl ConntrackStatus {
     /// The connection goes through the proxy, or the proxy has opened it.
     pub const PROXIED: Self = Self(32);
 
-    /// Whether a packet to a pod needs more than its delivery.
+    /// Whether a packet to a pod needs reverse service NAT or proxy handling before it is delivered.
     #[inline(always)]
     #[must_use]
     pub const fn needs_reply_step(self) -> bool {
         self.0 & (Self::TRANSLATED.0 | Self::PROXIED.0) != 0
     }
 
-    /// Returns [`ConntrackStatus::TRANSLATED`] and [`ConntrackStatus::PROXIED`] if the connection's flags say so.
+    /// Extracts [`ConntrackStatus::TRANSLATED`] and [`ConntrackStatus::PROXIED`] from the flags of a
+    /// tracked connection.
     ///
-    /// Without a branch, because the verifier would follow both ways.
+    /// The code avoids branches, because the verifier would have to explore both paths.
     #[inline(always)]
     #[must_use]
     pub const fn from_flags(flags: u32) -> Self {
@@ -161,11 +165,11 @@ impl ConntrackStatus {
     }
 }
 
-/// The flags that a reply adds to its connection.
+/// Returns the flags that a reply packet adds to its tracked connection.
 #[inline(always)]
 #[must_use]
 pub fn reply_flags(flow: &Flow) -> u32 {
-    // A reply with a SYN is a SYN-ACK.
+    // A reply with the SYN bit is a SYN-ACK, so shift that bit into the `HANDSHAKE` flag.
     const _: () = assert!((tcp::SYN as u32) << 3 == HANDSHAKE);
     let handshake = u32::from(flow.tcp_flags & tcp::SYN) << 3;
     ConnectionEntry::REPLIED
@@ -173,7 +177,8 @@ pub fn reply_flags(flow: &Flow) -> u32 {
         | handshake
 }
 
-/// The flags for the end of a connection: `half` for a FIN, both halves for a RST.
+/// Returns the flags that record which sides of a TCP connection a packet closes. A FIN closes only
+/// the sender's side, whose flag is `half`. A RST closes both sides.
 #[inline(always)]
 pub(crate) fn closed_flags(flow: &Flow, half: u32) -> u32 {
     if flow.tcp_flags & tcp::RST != 0 {
@@ -204,8 +209,8 @@ pub(crate) fn is_syn_ack(flow: &Flow) -> bool {
     flow.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN | tcp::ACK
 }
 
-/// Returns the entry of a connection after a packet at `now`. With [`ConnectionEntry::REPLIED`], the connection is
-/// established.
+/// Builds the tracking entry for a connection whose first packet arrives at `now`. If `flags`
+/// includes [`ConnectionEntry::REPLIED`], the connection starts out established.
 #[inline(always)]
 #[must_use]
 pub fn new_entry(protocol: u8, peer: u32, flags: u32, now: u64) -> ConnectionEntry {
@@ -216,14 +221,16 @@ pub fn new_entry(protocol: u8, peer: u32, flags: u32, now: u64) -> ConnectionEnt
     }
 }
 
-/// The lifetimes of the connections of a protocol.
+/// The idle timeouts for the connections of one protocol, as a row of a lookup table.
 ///
-/// A table, because the verifier would follow each branch. Get it before the search for a connection: the verifier follows
-/// everything behind that once for each slot.
+/// A table avoids branches that the verifier would have to explore. Create this value before
+/// searching for a connection, because the verifier checks all code after the search once per
+/// bucket entry.
 #[derive(Clone, Copy)]
 pub struct Lifetimes(usize);
 
-/// Lifetimes of other protocols, of TCP, of SCTP and of [`ONE_WAY_TCP`], by the flags of an entry with [`HANDSHAKE`].
+/// The idle timeouts of connections. The rows are for other protocols, TCP, SCTP and
+/// [`ONE_WAY_TCP`]. The column is the connection's flags, including [`HANDSHAKE`].
 static LIFETIMES: [[u32; 32]; 4] = {
     let mut lifetimes = [[0; 32]; 4];
     let mut flags = 0;
@@ -246,7 +253,8 @@ static LIFETIMES: [[u32; 32]; 4] = {
         } else {
             LIFETIME_OPENING
         };
-        // The server may still send after the client's FIN.
+        // With direct server return, the server may still send after the client's FIN, so a closed
+        // connection gets more time than usual.
         lifetimes[3][flags as usize] = if is_established && !is_closed {
             LIFETIME_ONE_WAY
         } else {
@@ -257,7 +265,7 @@ static LIFETIMES: [[u32; 32]; 4] = {
     lifetimes
 };
 
-/// Which of the [`LIFETIMES`] apply to a protocol.
+/// Maps an IP protocol number to its row in the [`LIFETIMES`] table of idle timeouts.
 static ROWS: [u8; 256] = {
     let mut rows = [0; 256];
     rows[protocol::TCP as usize] = 1;
@@ -275,22 +283,23 @@ impl Lifetimes {
 
     #[inline(always)]
     const fn get(self, flags: u32) -> u32 {
-        // The compiler would mask the parts of `flags` before it combines them, and Linux 6.1 loses their bounds at an OR.
+        // `black_box` forces the mask to be applied last. Otherwise the compiler masks the parts of
+        // `flags` first, and the Linux 6.1 verifier loses the index bounds when they are combined.
         LIFETIMES[self.0 & 3][black_box(flags) as usize & 31]
     }
 }
 
-/// The flags of a connection for [`Connections::connection_flags`].
+/// Returns the stored flags of a connection, plus [`REPLACEABLE`] if the connection expires soon.
 #[inline(always)]
 #[must_use]
 pub const fn visible_flags(entry: &ConnectionEntry, now: u64) -> u32 {
-    let rest = entry.expires_at.wrapping_sub(coarse_time(now));
-    // The sign bit of the difference compares the two lifetimes without a branch.
-    let is_replaceable = rest.wrapping_sub(LIFETIME_OPENING - PORT_LIFETIME) >> 31;
+    let remaining_lifetime = entry.expires_at.wrapping_sub(coarse_time(now));
+    // Compare the remaining lifetime with the threshold by taking the sign bit, to avoid a branch.
+    let is_replaceable = remaining_lifetime.wrapping_sub(LIFETIME_OPENING - PORT_LIFETIME) >> 31;
     entry.flags | (is_replaceable * REPLACEABLE)
 }
 
-/// Whether the lifetime of a connection is not over at `now`.
+/// Whether a tracked connection has not yet expired at `now`.
 #[inline(always)]
 #[must_use]
 pub const fn is_alive(entry: &ConnectionEntry, now: u64) -> bool {
@@ -305,9 +314,10 @@ pub const fn is_established(entry: &ConnectionEntry, now: u64) -> bool {
     entry.expires_at > coarse_time(now) + LIFETIME_OPENING + REFRESH_INTERVAL
 }
 
-/// Whether a TCP connection occupies its server.
+/// Whether a TCP connection still counts as open at its server.
 ///
-/// One that only the client has closed counts while it has packets. A client that has given up sends no RST.
+/// A connection that only the client has closed counts only while it carries traffic, because a
+/// client that has given up sends no RST.
 #[must_use]
 pub const fn is_open(entry: &ConnectionEntry, now: u64) -> bool {
     match entry.flags & ConnectionEntry::CLOSED {
@@ -319,11 +329,12 @@ pub const fn is_open(entry: &ConnectionEntry, now: u64) -> bool {
     }
 }
 
-/// A connection's entry after a packet.
+/// The result of updating a tracked connection for a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UpdatedEntry {
     pub entry: ConnectionEntry,
-    /// Whether the entry has to be written back: flags changed, or the expiry by `REFRESH_INTERVAL`.
+    /// Whether the connection must be written back to the table, because its flags changed or its
+    /// expiry time advanced by at least `REFRESH_INTERVAL`.
     pub is_changed: bool,
 }
 
@@ -340,10 +351,11 @@ impl UpdatedEntry {
     }
 }
 
-/// Applies a packet that adds `flags` at `now` to a connection's entry.
+/// Computes the new flags and expiry time of a tracked connection, for a packet that adds `flags`
+/// at `now`.
 ///
-/// `None` if the packet needs a new entry: the old one has expired, or its initiator now reaches the other
-/// side by a service address instead of directly (or the reverse).
+/// Returns `None` if the packet needs a new entry: the connection has expired, or its initiator now
+/// reaches the other side through a service address instead of directly (or the reverse).
 #[inline(always)]
 #[must_use]
 pub fn update_entry(
@@ -352,27 +364,32 @@ pub fn update_entry(
     flags: u32,
     now: u64,
 ) -> Option<UpdatedEntry> {
+    // Only the initiator's packets show whether a service address was used, so replies always match.
     let is_same_connection = flags & ConnectionEntry::REPLIED != 0
         || (entry.flags ^ flags) & ConnectionEntry::TRANSLATED == 0;
     if !is_alive(entry, now) || !is_same_connection {
         return None;
     }
-    // The first reply does not establish the connection.
-    let state = entry.flags | flags & !ConnectionEntry::REPLIED;
-    let expires_at = coarse_time(now) + lifetimes.get(state);
+
+    // The first reply does not establish the connection, so ignore this packet's `REPLIED` flag when
+    // choosing the timeout.
+    let lifetime_flags = entry.flags | flags & !ConnectionEntry::REPLIED;
+    let expires_at = coarse_time(now) + lifetimes.get(lifetime_flags);
     let flags = (entry.flags | flags) & !HANDSHAKE;
     let updated = ConnectionEntry {
         expires_at,
         peer: entry.peer,
         flags,
     };
+
     // The difference is signed, because another CPU may have written a later expiry after this CPU
     // read the clock.
-    let later = updated
+    let expiry_increase = updated
         .expires_at
         .wrapping_sub(entry.expires_at)
         .cast_signed();
-    let is_changed = updated.flags != entry.flags || later >= REFRESH_INTERVAL.cast_signed();
+    let is_changed =
+        updated.flags != entry.flags || expiry_increase >= REFRESH_INTERVAL.cast_signed();
     Some(UpdatedEntry {
         entry: updated,
         is_changed,

@@ -23,8 +23,8 @@ use landbridge_bpf_maps::{Address, IpcacheEntry, NodeNumber, ServiceFlow, identi
 /// The first byte of a MAC address that is neither multicast nor assigned by a vendor.
 const LOCAL_MAC: u8 = 2;
 
-/// Whether an address with this entry belongs to no cluster. Only such clients get direct replies: the others have tunnels
-/// and identities.
+/// Whether a client is external to all clusters. Only external clients get direct server return,
+/// because clients in the mesh use tunnels and have identities.
 #[inline(always)]
 #[must_use]
 pub fn is_outsider(client: IpcacheEntry) -> bool {
@@ -32,7 +32,7 @@ pub fn is_outsider(client: IpcacheEntry) -> bool {
         && (client.identity == identity::WORLD || client.identity >= identity::FIRST_LOCAL)
 }
 
-/// Returns the first 12 bytes of a frame for a backend.
+/// Encodes a backend's address and port as the two MAC addresses (12 bytes) of a tunnelled frame.
 #[inline(always)]
 #[must_use]
 #[expect(
@@ -73,21 +73,24 @@ pub const fn decode(macs: [u32; 3], gateway: &Address) -> (Address, [u8; 2]) {
     (Address::from_words(words), [i, j])
 }
 
-/// Returns a TCP option with a smaller maximum segment size, if `option` announces one that does not fit into `mtu`.
+/// Clamps a TCP maximum segment size (MSS) option to fit `mtu`. Returns `None` if `option` is not an
+/// MSS option or already fits.
 ///
-/// With direct routing, pods have the MTU of the network, but the requests of these clients take a tunnel. Many firewalls would
-/// drop the ICMP error that says so.
+/// With direct routing, pods use the full network MTU, but requests for direct server return are
+/// tunnelled. Path MTU discovery is not enough, because many firewalls drop ICMP errors.
 #[inline(always)]
 #[must_use]
 pub fn clamp_segment_size(option: u32, mtu: u32, version: u8) -> Option<u32> {
     const TCP_LEN: u32 = 20;
+
+    // The MSS option has kind 2 and length 4.
     let [2, 4, high, low] = option.to_ne_bytes() else {
         return None;
     };
     let ip_len = if version == 4 { 20 } else { 40 };
-    let largest = u16::try_from(mtu.checked_sub(ip_len + TCP_LEN)?).ok()?;
-    let [a, b] = largest.to_be_bytes();
-    (u16::from_be_bytes([high, low]) > largest).then_some(u32::from_ne_bytes([2, 4, a, b]))
+    let max_segment_size = u16::try_from(mtu.checked_sub(ip_len + TCP_LEN)?).ok()?;
+    let [a, b] = max_segment_size.to_be_bytes();
+    (u16::from_be_bytes([high, low]) > max_segment_size).then_some(u32::from_ne_bytes([2, 4, a, b]))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Recognises tunnel packets around WireGuard, whose interface has no link layer.
+//! Recognises tunnel packets that enter or leave WireGuard, whose interface has no link layer.
 //!
 //! The functions read a packet from its IP header on: `load` returns the 8 bytes at an offset.
 
@@ -8,19 +8,21 @@ const FRAGMENT_HEADER: u8 = 44;
 const IPV6_LEN: u32 = 40;
 const ICMP_LEN: u32 = 8;
 
-/// The protocol of an IP packet, and the offset of its header. A later fragment has no such header.
+/// Returns the transport protocol of the IP packet at `start`, and the offset of its transport
+/// header. The offset is `None` for fragments other than the first.
 #[inline(always)]
 fn transport(load: &impl Fn(u32) -> Option<[u8; 8]>, start: u32) -> Option<(u8, Option<u32>)> {
-    let first = load(start)?;
-    if first[0] >> 4 == 4 {
-        let is_first = u16::from_be_bytes([first[6], first[7]]).trailing_zeros() >= 13;
+    let ip_header = load(start)?;
+    if ip_header[0] >> 4 == 4 {
+        let is_first = u16::from_be_bytes([ip_header[6], ip_header[7]]).trailing_zeros() >= 13;
         return Some((
             load(start + 8)?[1],
-            is_first.then_some(start + u32::from(first[0] & 0xf) * 4),
+            is_first.then_some(start + u32::from(ip_header[0] & 0xf) * 4),
         ));
     }
-    if first[6] != FRAGMENT_HEADER {
-        return Some((first[6], Some(start + IPV6_LEN)));
+
+    if ip_header[6] != FRAGMENT_HEADER {
+        return Some((ip_header[6], Some(start + IPV6_LEN)));
     }
     let fragment = load(start + IPV6_LEN)?;
     let is_first = u16::from_be_bytes([fragment[2], fragment[3]]) >> 3 == 0;
@@ -38,20 +40,24 @@ pub fn may_be_tunnel_packet(load: &impl Fn(u32) -> Option<[u8; 8]>, port: u32) -
     matches!(transport(load, 0), Some((UDP, udp)) if udp.is_none_or(|udp| goes_to_port(load, udp, port)))
 }
 
-/// Whether a packet shows the content of a tunnel: it is a tunnel packet, or an ICMP error that quotes one.
+/// Whether a packet would expose tunnelled data, because it is a tunnel packet or an ICMP error that
+/// quotes a tunnel packet.
 #[inline(always)]
 pub fn reveals_tunnel(load: &impl Fn(u32) -> Option<[u8; 8]>, port: u32) -> bool {
-    let is_error = |protocol, at| {
+    let is_error = |protocol, offset| {
         matches!(
-            (protocol, load(at)),
+            (protocol, load(offset)),
             (ICMP, Some([3 | 11 | 12, ..])) | (ICMP6, Some([1..=4, ..]))
         )
     };
-    let found = match transport(load, 0) {
-        Some((protocol, Some(at))) if is_error(protocol, at) => transport(load, at + ICMP_LEN),
-        found => found,
+
+    let transport_header = match transport(load, 0) {
+        Some((protocol, Some(offset))) if is_error(protocol, offset) => {
+            transport(load, offset + ICMP_LEN)
+        }
+        transport_header => transport_header,
     };
-    matches!(found, Some((UDP, Some(udp))) if goes_to_port(load, udp, port))
+    matches!(transport_header, Some((UDP, Some(udp))) if goes_to_port(load, udp, port))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Decides what the faults of drills do to a packet between nodes.
+//! Decides how the faults that a failure drill injects affect a packet between nodes.
 //!
 //! ```text
 //! peer of the packet ─► its cluster, its node, its port ─► faults ─ direction, deadline, random number ─► Effect
@@ -9,31 +9,31 @@ use landbridge_bpf_maps::{Direction, FAULTS_LEN, Fault, FaultTarget, NodeEntry};
 use crate::Flow;
 use crate::packet::tcp;
 
-/// The `FAULTS` and `FAULT_TARGETS` maps.
+/// Access to the injected network faults in the `FAULTS` and `FAULT_TARGETS` maps.
 pub trait Faults {
-    /// Returns the numbers of the target's faults, as a bit set.
+    /// Returns the faults that apply to a cluster, node or backend, as a bit set of fault numbers.
     fn of_target(&self, target: &FaultTarget) -> u32;
 
     fn fault(&self, number: u32) -> Option<Fault>;
 }
 
-/// What happens to a packet.
+/// The effect of the injected faults on one packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     None,
     Lost,
-    /// The sender gets an answer as from a port without a listener.
+    /// The connection is refused, as if nothing were listening on the destination port.
     Refused,
     /// The packet is sent to the agent, which holds it for the injected delay.
     Delayed {
         millis: u32,
-        /// Index of the interface to the agent.
+        /// The index of the network interface through which the packet is sent to the agent.
         through: u32,
     },
 }
 
-/// Returns the effect of all faults on a packet. `node` is the node of the packet's peer, with zeros if it has none, and
-/// `now` is the time since the machine was started, in nanoseconds.
+/// Returns the combined effect of all injected faults on a packet. `node` is the node of the
+/// packet's peer, or all zeros if there is none. `now` is the time since boot in nanoseconds.
 ///
 /// If several faults drop packets, the highest loss rate applies, because the faults share one
 /// random number. Delays add up. A delay for packets from the target is applied to the packets
@@ -52,23 +52,27 @@ pub fn effect(
         Direction::Egress => flow.destination_port,
         Direction::Ingress => flow.source_port,
     };
-    // Each map key is built in its own statement, so that the keys can reuse the same stack space.
-    let mut of_peer = faults.of_target(&FaultTarget::node(node.underlay));
-    of_peer |= faults.of_target(&FaultTarget::cluster(node.cluster));
-    of_peer |= faults.of_target(&FaultTarget::backend(
+
+    // Collect the faults that target the peer's node, its cluster, or the peer as a backend. Each map
+    // key is built in its own statement, so that the keys can reuse the same stack space.
+    let mut fault_bits = faults.of_target(&FaultTarget::node(node.underlay));
+    fault_bits |= faults.of_target(&FaultTarget::cluster(node.cluster));
+    fault_bits |= faults.of_target(&FaultTarget::backend(
         *flow.peer_address(direction),
         port,
         flow.protocol,
     ));
-    if of_peer == 0 {
+    if fault_bits == 0 {
         return Effect::None;
     }
+
+    // Apply each unexpired fault. A loss or a refusal ends the search, while delays accumulate.
     let chance = random % Fault::ALL;
     let is_egress = matches!(direction, Direction::Egress);
     let mut millis = 0;
     let mut through = 0;
     for number in 0..FAULTS_LEN {
-        if of_peer & 1 << number == 0 {
+        if fault_bits & 1 << number == 0 {
             continue;
         }
         let Some(fault) = faults.fault(number) else {
@@ -77,6 +81,7 @@ pub fn effect(
         if now >= fault.deadline {
             continue;
         }
+
         if fault.acts_on(direction) && chance < fault.loss {
             return Effect::Lost;
         }
@@ -86,11 +91,15 @@ pub fn effect(
             {
                 return Effect::Refused;
             }
-            let ways = (fault.flags & Fault::TO) + (fault.flags & Fault::FROM) / Fault::FROM;
-            millis += fault.delay_millis * ways;
+
+            // A fault that applies both to and from the target adds its delay twice.
+            let direction_count =
+                (fault.flags & Fault::TO) + (fault.flags & Fault::FROM) / Fault::FROM;
+            millis += fault.delay_millis * direction_count;
             through |= fault.hold_interface;
         }
     }
+
     if millis == 0 {
         Effect::None
     } else {

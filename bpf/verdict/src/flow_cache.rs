@@ -1,4 +1,4 @@
-//! The flow cache: packets that are handled like the one before them, without policy and connection tracking.
+//! The flow cache lets later packets of an allowed flow skip policy checks and connection tracking.
 //!
 //! ```text
 //!  packet ─► TCP or UDP, whole, no SYN, FIN or RST? ─ yes ─► valid entry? ─ yes ─► forwarded (fast path)
@@ -28,12 +28,16 @@ use crate::packet::{
 };
 use crate::service_nat::is_hairpin_reply;
 
-/// Lifetime of an entry in ticks of the kernel (jiffies): 0.1 to 1 second, as kernels have 100 to 1,000 ticks
-/// a second.
+/// The lifetime of a flow cache entry in kernel ticks (jiffies). This is 0.1 to 1 second, because
+/// kernels have 100 to 1,000 ticks per second.
 pub const LIFETIME: u64 = 100;
 
 /// Length of an IPv4 header without options.
 const IPV4_LEN: usize = 20;
+/// The first byte of an IPv4 header without options: version 4, and a length of five words.
+const IPV4_WITHOUT_OPTIONS: u8 = 0x45;
+/// The "more fragments" flag and the upper bits of the fragment offset in an IPv4 header.
+const IPV4_FRAGMENT_BITS: u8 = 0x3f;
 const UDP_LEN: u16 = 8;
 
 /// The header information that the fast path needs in addition to the flow key.
@@ -45,68 +49,81 @@ pub struct Headers {
     pub len: u16,
 }
 
-/// Reads the key of a packet, except for interface and hook. `None` if the packet has to take the slow path.
+/// Parses a packet's headers into its flow cache key, except for the interface and hook fields.
 ///
-/// That is every packet that is fragmented, has IP options, opens or closes a TCP connection, expires here,
-/// or is neither TCP nor UDP.
+/// Returns `None` if the packet must take the slow path, because it is fragmented, has IP options,
+/// opens or closes a TCP connection, has an expiring TTL, or is neither TCP nor UDP.
 #[inline(always)]
 #[expect(
     clippy::cast_possible_truncation,
     reason = "the headers before the transport have 54 bytes at most"
 )]
 pub fn read_flow_key<P: Packet + ?Sized>(packet: &P, key: &mut FlowKey) -> Option<Headers> {
-    // From the end of the Ethernet header on: as much as every packet has.
-    let [link, first, fragment, third]: [u32; 4] = packet.words(ETHERNET_LEN - 4)?;
-    let [_, _, kind @ ..] = link.to_ne_bytes();
-    let (version, ttl) = match kind {
+    // Read the last word of the Ethernet header and the first three words of the IP header.
+    let [link, first_word, second_word, third_word]: [u32; 4] = packet.words(ETHERNET_LEN - 4)?;
+    let [_, _, ether_type @ ..] = link.to_ne_bytes();
+
+    let (version, ttl) = match ether_type {
         TYPE_IPV4 => {
             let [source, destination]: [u32; 2] = packet.words(ETHERNET_LEN + 12)?;
-            let [version_and_len, ..] = first.to_ne_bytes();
-            let [_, _, flags, offset] = fragment.to_ne_bytes();
-            if version_and_len != 0x45 || flags & 0x3f != 0 || offset != 0 {
+            let [version_and_len, ..] = first_word.to_ne_bytes();
+            let [_, _, flags, offset] = second_word.to_ne_bytes();
+            if version_and_len != IPV4_WITHOUT_OPTIONS
+                || flags & IPV4_FRAGMENT_BITS != 0
+                || offset != 0
+            {
                 return None;
             }
+
+            // The key stores IPv4 addresses in their IPv4-mapped IPv6 form.
             let [a, b, c] = Address::IPV4_PREFIX;
             key.source = Address::from_words([a, b, c, source]);
             key.destination = Address::from_words([a, b, c, destination]);
-            let [ttl, protocol, ..] = third.to_ne_bytes();
+            let [ttl, protocol, ..] = third_word.to_ne_bytes();
             key.protocol = protocol;
             (4, ttl)
         }
         TYPE_IPV6 => {
             let source: [u32; 4] = packet.words(ETHERNET_LEN + 8)?;
             let destination: [u32; 4] = packet.words(ETHERNET_LEN + 24)?;
-            let [version, ..] = first.to_ne_bytes();
+            let [version, ..] = first_word.to_ne_bytes();
             if version >> 4 != 6 {
                 return None;
             }
+
             key.source = Address::from_words(source);
             key.destination = Address::from_words(destination);
-            let [_, _, next_header, hop_limit] = fragment.to_ne_bytes();
+            let [_, _, next_header, hop_limit] = second_word.to_ne_bytes();
             key.protocol = next_header;
             (6, hop_limit)
         }
         _ => return None,
     };
     key.version = version;
-    let at = ETHERNET_LEN + if version == 4 { IPV4_LEN } else { IPV6_LEN };
-    let transport = read_transport(packet, at, key)?;
+
+    let transport_offset = ETHERNET_LEN + if version == 4 { IPV4_LEN } else { IPV6_LEN };
+    let transport_len = read_transport(packet, transport_offset, key)?;
     if ttl > 1 {
         Some(Headers {
             version,
-            len: at as u16 + transport,
+            len: transport_offset as u16 + transport_len,
         })
     } else {
         None
     }
 }
 
-/// Reads the ports. Returns the length of the TCP or UDP header.
+/// Reads a packet's ports into `key`, and returns the length of its TCP or UDP header. Returns
+/// `None` if the packet must take the slow path.
 #[inline(always)]
-fn read_transport<P: Packet + ?Sized>(packet: &P, at: usize, key: &mut FlowKey) -> Option<u16> {
+fn read_transport<P: Packet + ?Sized>(
+    packet: &P,
+    transport_offset: usize,
+    key: &mut FlowKey,
+) -> Option<u16> {
     let (ports, len) = match key.protocol {
         protocol::TCP => {
-            let [ports, _, _, flags]: [u32; 4] = packet.words(at)?;
+            let [ports, _, _, flags]: [u32; 4] = packet.words(transport_offset)?;
             let [offset, flags, ..] = flags.to_ne_bytes();
             if !is_mid_connection(flags) {
                 return None;
@@ -114,11 +131,12 @@ fn read_transport<P: Packet + ?Sized>(packet: &P, at: usize, key: &mut FlowKey) 
             (ports, u16::from(offset >> 4) * 4)
         }
         protocol::UDP => {
-            let [ports, _]: [u32; 2] = packet.words(at)?;
+            let [ports, _]: [u32; 2] = packet.words(transport_offset)?;
             (ports, UDP_LEN)
         }
         _ => return None,
     };
+
     let [a, b, c, d] = ports.to_ne_bytes();
     key.source_port = [a, b];
     key.destination_port = [c, d];
@@ -131,15 +149,16 @@ const fn is_mid_connection(flags: u8) -> bool {
     flags & (tcp::FIN | tcp::SYN | tcp::RST | tcp::ACK) == tcp::ACK
 }
 
-/// Whether an entry belongs to this flow and is valid at `now` (in ticks) with this generation of the maps.
+/// Whether a flow cache entry matches `key` and is still valid. `now` is in kernel ticks, and
+/// `generation` is the counter that the agent increments whenever it changes the maps.
 #[inline(always)]
 #[must_use]
-pub fn is_valid(known: &CachedFlow, key: &FlowKey, generation: u32, now: u64) -> bool {
-    known.generation == generation && now < known.expires_at && known.key == *key
+pub fn is_valid(entry: &CachedFlow, key: &FlowKey, generation: u32, now: u64) -> bool {
+    entry.generation == generation && now < entry.expires_at && entry.key == *key
 }
 
-/// Makes one flow of all packets of the tunnel on UDP port `port`, which has a source port for each inner
-/// connection. Returns whether the packet belongs to the tunnel.
+/// Clears the source port in the flow key of a tunnel packet, so that all inner connections share
+/// one cache entry. Returns whether the packet goes to the tunnel's UDP port `port`.
 #[inline(always)]
 pub fn merge_tunnel_flows(key: &mut FlowKey, port: u16) -> bool {
     let is_tunnel =
@@ -150,10 +169,10 @@ pub fn merge_tunnel_flows(key: &mut FlowKey, port: u16) -> bool {
     is_tunnel
 }
 
-/// Returns the slot of a flow among those of its CPU, below [`KNOWN_FLOWS_LEN`].
+/// Returns the index of a flow in its CPU's flow cache, below [`KNOWN_FLOWS_LEN`].
 ///
-/// Both directions of a connection are next to each other, and so are connections with consecutive ports, as
-/// clients use them: the processor has that memory in its cache.
+/// Both directions of a connection get adjacent indices, and so do connections with consecutive
+/// client ports. This makes it likely that the CPU has already cached the memory.
 #[inline(always)]
 #[must_use]
 pub const fn slot_index(key: &FlowKey) -> u32 {
@@ -164,14 +183,14 @@ pub const fn slot_index(key: &FlowKey) -> u32 {
     let mixed = both ^ ((ports & !ADJACENT_PORTS) as u64).wrapping_mul(MULTIPLIERS[1]);
     // Use the highest bits of the product, because they depend on all input bits.
     let hash = (mixed.wrapping_mul(MULTIPLIERS[0]) >> 32) as u32;
-    // A packet may pass two hooks, which have an entry each.
+    // A packet may pass two hooks, so offset the index to give each hook its own cache entry.
     let hook = (key.hook as u32) << (ADJACENT_PORTS.count_ones() + 1);
     let connection = hash.wrapping_add((ports & ADJACENT_PORTS) as u32 + hook);
     (connection & !1 | (source > destination) as u32) % KNOWN_FLOWS_LEN
 }
 
-/// Port bits that select adjacent slots. The lowest is skipped, because kernels give clients every second
-/// port.
+/// The port bits that select among adjacent flow cache entries. The lowest bit is skipped, because
+/// kernels give clients every second port.
 const ADJACENT_PORTS: u16 = 0x7e;
 
 /// Whether to cache the flow of a packet that was allowed: whether more packets like this one are expected.
@@ -179,14 +198,14 @@ const ADJACENT_PORTS: u16 = 0x7e;
 #[must_use]
 pub fn is_cacheable(flow: &Flow, status: ConntrackStatus, generation: u32) -> bool {
     let is_expected = match flow.policy_protocol {
-        // A RST passes without a tracked connection.
+        // Do not cache closing segments. A RST is allowed even without a tracked connection.
         protocol::TCP => flow.tcp_flags & (tcp::FIN | tcp::RST | tcp::ACK) == tcp::ACK,
         protocol::UDP => !status.contains(ConntrackStatus::UPDATED),
         _ => false,
     };
-    // A cache entry for the proxy's packets would let the pod's packets bypass the proxy.
+    // Do not cache proxied flows, because the entry would let the pod's packets bypass the proxy.
     let is_expected = is_expected && !status.contains(ConntrackStatus::PROXIED);
-    // Replies to the hairpin address are rewritten one by one.
+    // Do not cache replies to the hairpin address, because the slow path must rewrite each packet.
     is_expected
         && flow.fragment == Fragment::WHOLE
         && !is_hairpin_reply(flow)

@@ -1,4 +1,4 @@
-//! Ports of fragmented datagrams: only the first fragment has them.
+//! Tracks the ports of fragmented datagrams, because only the first fragment contains them.
 //!
 //! ```text
 //!  first fragment ─► ports stored ─► held fragments follow it
@@ -14,16 +14,17 @@ use landbridge_bpf_maps::{FragmentKey, FragmentPorts, Reason};
 use crate::conntrack::coarse_time;
 use crate::packet::{Flow, Fragment, IcmpKind};
 
-/// How long a fragment waits for the first one: 30 s, as in Linux (`ipfrag_time`).
+/// How long an out-of-order fragment waits for the first fragment of its datagram: 30 s, as in Linux
+/// (`ipfrag_time`).
 const HOLD_TIME: u32 = coarse_time(30_000_000_000);
 
-/// The map of fragmented datagrams.
+/// Access to the map that stores the ports of fragmented datagrams.
 pub trait Fragments {
     fn fragment_ports(&self, key: &FragmentKey) -> Option<FragmentPorts>;
-    /// Inserts an entry. If that fails, later fragments are dropped.
+    /// Stores the ports of a fragmented datagram. If that fails, its later fragments are dropped.
     fn insert_fragment_ports(&self, key: &FragmentKey, ports: &FragmentPorts);
 
-    /// Calls [`fill_in_ports`] with this map.
+    /// Copies the stored ports of a datagram into the `flow` of a later fragment.
     ///
     /// # Errors
     /// [`Reason::FRAGMENT_NOT_FOUND`] if the first fragment has not been seen.
@@ -32,7 +33,7 @@ pub trait Fragments {
         fill_in_ports(self, flow)
     }
 
-    /// Calls [`remember_ports`] with this map.
+    /// Stores the ports of a first fragment, for use by the datagram's later fragments.
     #[inline(always)]
     fn remember_ports(&self, flow: &Flow) {
         remember_ports(self, flow);
@@ -92,7 +93,8 @@ pub fn must_wait<F: Fragments + ?Sized>(fragments: &F, flow: &Flow) -> bool {
     flow.fragment == Fragment::LATER && fragments.fragment_ports(&key(flow)).is_none()
 }
 
-/// The [state](landbridge_bpf_maps::HeldSlots::states) of the slot that holds a fragment.
+/// Returns the [state](landbridge_bpf_maps::HeldSlots::states) that labels a buffered fragment: a
+/// non-zero hash of its datagram in the upper 32 bits, and its arrival time in the lower 32 bits.
 #[inline(always)]
 pub fn held_state(flow: &Flow) -> u64 {
     let mix = |hash: u32, word: u32| (hash ^ word).wrapping_mul(0x9e37_79b1).rotate_left(15);
@@ -105,17 +107,19 @@ pub fn held_state(flow: &Flow) -> u64 {
     u64::from(hash | 1) << 32 | u64::from(flow.time)
 }
 
-/// Whether a slot holds a fragment of the same datagram as the one with the state `own`, and not for too long.
+/// Whether the buffered fragment with `state` belongs to the same datagram as the current packet,
+/// and has not timed out. Both arguments are results of [`held_state`].
 #[inline(always)]
 #[expect(
     clippy::cast_possible_truncation,
     reason = "the lower half is the time"
 )]
-pub const fn is_held_for(state: u64, own: u64) -> bool {
-    (state ^ own) >> 32 == 0 && is_recent(state as u32, own as u32)
+pub const fn is_held_for(state: u64, packet_state: u64) -> bool {
+    (state ^ packet_state) >> 32 == 0 && is_recent(state as u32, packet_state as u32)
 }
 
-/// Whether a fragment that arrived at `time` may still wait. Another CPU may have read the clock later than `now`.
+/// Whether a fragment that was buffered at `time` has not yet timed out. `time` may be after `now`,
+/// because another CPU may have read the clock later.
 #[inline(always)]
 pub const fn is_recent(time: u32, now: u32) -> bool {
     now.wrapping_sub(time).wrapping_add(HOLD_TIME) < 2 * HOLD_TIME

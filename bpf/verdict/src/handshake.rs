@@ -24,7 +24,7 @@ use landbridge_bpf_maps::{ConnectResult, MAX_TRIES, TriedBackend};
 use crate::conntrack::{is_syn, is_syn_ack};
 use crate::packet::{ETHERNET_LEN, Flow, Fragment, IPV6_LEN, Packet, protocol, tcp};
 
-/// Converts nanoseconds to the unit of the times in handshakes and calls: about a millisecond.
+/// Converts nanoseconds to approximate milliseconds (2^20 ns), the unit of handshake timestamps.
 #[inline(always)]
 #[must_use]
 #[expect(clippy::cast_possible_truncation, reason = "only differences are used")]
@@ -39,7 +39,8 @@ pub const MIN_TIMEOUT: u32 = 30;
 /// is a little less than half a second.
 pub const MIN_PATIENCE: u32 = 450;
 
-/// The state of a handshake, in one word.
+/// The retry state of a TCP handshake, packed into 64 bits: the current attempt, the last allowed
+/// attempt, some flags, and the results of each attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct State(pub u64);
 
@@ -57,7 +58,7 @@ const DENIED: u64 = 1 << 6;
 /// The client retransmitted its SYN before the current backend accepted the connection.
 const OVERDUE: u64 = 1 << 7;
 /// The current backend has refused the SYN more than once. The bits between `OVERDUE` and this flag
-/// hold the results.
+/// hold the results of the connection attempts.
 const REFUSED_AGAIN: u64 = 1 << 40;
 
 /// Returns the state bit for a result of an attempt. Each result has four bits, one per attempt.
@@ -133,7 +134,7 @@ impl State {
         self.present() < self.last()
     }
 
-    /// Whether no other backend can still accept the connection, after the present one has refused it.
+    /// Whether no other backend can still accept the connection after the current backend refused it.
     #[inline(always)]
     const fn is_hopeless(self) -> bool {
         let may_be_late = self.has(bits_of_all_attempts(ConnectResult::Unanswered));
@@ -147,32 +148,38 @@ impl State {
         !self.is_accepted() && (self.is_skipped() || self.has(OVERDUE) && self.has_tries_left())
     }
 
-    /// Whether the results of an attempt differ between the state `before` and this state.
+    /// Whether the recorded results of a connection attempt differ between `previous_state` and this
+    /// state.
     #[inline(always)]
     #[must_use]
-    pub const fn differs(self, before: Self, attempt: u32) -> bool {
+    pub const fn differs(self, previous_state: Self, attempt: u32) -> bool {
         // The mask selects every fourth bit, which is this attempt's bit of each result.
-        (self.0 ^ before.0) >> (8 + (attempt & 3)) & 0x11_1111 != 0
+        (self.0 ^ previous_state.0) >> (8 + (attempt & 3)) & 0x11_1111 != 0
     }
 
-    /// Returns how the count of a result changes for the backend of an attempt, from `before` to
+    /// Returns how the count of a result changes for the backend of an attempt, from `previous_state` to
     /// this state: -1, 0 or 1.
     #[inline(always)]
     #[must_use]
-    pub const fn change(self, before: Self, result: ConnectResult, attempt: u32) -> i64 {
+    pub const fn change(self, previous_state: Self, result: ConnectResult, attempt: u32) -> i64 {
         let shift = 8 + 4 * result as u32 + (attempt & 3);
-        (self.0 >> shift & 1).cast_signed() - (before.0 >> shift & 1).cast_signed()
+        (self.0 >> shift & 1).cast_signed() - (previous_state.0 >> shift & 1).cast_signed()
     }
 
-    /// Returns the state after an event.
+    /// Returns the next state of the handshake's retry state machine.
+    ///
+    /// A backend's answer is recorded for the attempt that it belongs to, which may be an earlier
+    /// attempt. All other events concern the current attempt, and are ignored once a backend has
+    /// accepted the connection.
     #[inline(always)]
     #[must_use]
     pub const fn after(self, event: Event) -> Self {
-        let present = self.present();
-        let failed = if self.has_tries_left() {
+        let current_attempt = self.present();
+        // The connection as a whole counts as failed only when its last attempt fails.
+        let failed_if_last = if self.has_tries_left() {
             0
         } else {
-            bit(ConnectResult::Failed, present)
+            bit(ConnectResult::Failed, current_attempt)
         };
 
         Self(match event {
@@ -181,35 +188,47 @@ impl State {
                 if self.is_accepted() {
                     answered
                 } else {
-                    let rest = answered & !TRY_MASK & !bits_of_all_attempts(ConnectResult::Failed);
-                    rest | bit(ConnectResult::Accepted, attempt) | attempt as u64 & TRY_MASK
+                    // The first SYN-ACK wins: make its attempt the current attempt, and clear any
+                    // recorded failure.
+                    let kept_bits =
+                        answered & !TRY_MASK & !bits_of_all_attempts(ConnectResult::Failed);
+                    kept_bits | bit(ConnectResult::Accepted, attempt) | attempt as u64 & TRY_MASK
                 }
             }
-            // The connection is open, so a RST ends it.
-            Event::Refused(attempt) if self.is_accepted() && attempt == present => self.0,
+            // A RST on an open connection is not a refusal, so the state does not change.
+            Event::Refused(attempt) if self.is_accepted() && attempt == current_attempt => self.0,
             Event::Refused(attempt) => {
                 let refused = self.0 & !bit(ConnectResult::Unanswered, attempt)
                     | bit(ConnectResult::Refused, attempt);
-                if attempt != present {
+                if attempt != current_attempt {
                     refused
                 } else if self.has(bit(ConnectResult::Refused, attempt)) {
-                    refused | failed | REFUSED_AGAIN
+                    refused | failed_if_last | REFUSED_AGAIN
                 } else {
-                    refused | failed
+                    refused | failed_if_last
                 }
             }
             _ if self.is_accepted() => self.0,
-            Event::Repeated if self.has(DENIED | bit(ConnectResult::Refused, present)) => {
+            // A retransmitted SYN makes the attempt overdue. The attempt counts as unanswered only
+            // if neither a policy drop nor a refusal explains the retransmission.
+            Event::Repeated if self.has(DENIED | bit(ConnectResult::Refused, current_attempt)) => {
                 self.0 | OVERDUE
             }
-            Event::Repeated => self.0 | OVERDUE | bit(ConnectResult::Unanswered, present) | failed,
+            Event::Repeated => {
+                self.0 | OVERDUE | bit(ConnectResult::Unanswered, current_attempt) | failed_if_last
+            }
             Event::Denied => self.0 | DENIED,
             Event::Skipped => self.0 | SKIPPED,
+            // Leaving a backend that never received the SYN does not use up an attempt.
             Event::Moved if self.is_skipped() => self.0 & !SKIPPED | REDIRECTED,
+            // Increment the attempt number in the lowest bits, and reset the per-attempt flags.
             Event::Moved => (self.0 + 1) & !(DENIED | OVERDUE | REFUSED_AGAIN) | REDIRECTED,
-            // `REDIRECTED` is set because the packet is already on the path for translated packets.
+            // No other backend exists, so make the current attempt the last. `REDIRECTED` is set
+            // because the packet is already on the path for translated packets.
             Event::Stayed => {
-                self.0 & !(TRY_MASK << LAST_SHIFT) | (present as u64) << LAST_SHIFT | REDIRECTED
+                self.0 & !(TRY_MASK << LAST_SHIFT)
+                    | (current_attempt as u64) << LAST_SHIFT
+                    | REDIRECTED
             }
         })
     }
@@ -241,12 +260,12 @@ pub enum Event {
     Skipped,
     /// The SYN goes to another backend.
     Moved,
-    /// There is no other backend.
+    /// The SYN stays with the current backend, because no other backend is available.
     Stayed,
 }
 
 impl Event {
-    /// The event as a number, for the argument of a global function.
+    /// Encodes the event as an integer, so that it can be passed to a global BPF function.
     #[inline(always)]
     #[must_use]
     pub const fn pack(self) -> u32 {
@@ -261,7 +280,7 @@ impl Event {
         }
     }
 
-    /// The reverse of [`Event::pack`].
+    /// Decodes a handshake event from the integer that [`Event::pack`] returned.
     #[inline(always)]
     #[must_use]
     pub const fn unpack(packed: u32) -> Self {
@@ -285,7 +304,7 @@ pub fn is_control_packet(flow: &Flow) -> bool {
         && (flow.tcp_flags & (tcp::SYN | tcp::FIN | tcp::RST) != 0 || flow.is_error())
 }
 
-/// Whether a packet is a whole TCP SYN.
+/// Whether a packet is an unfragmented TCP SYN.
 #[inline(always)]
 #[must_use]
 pub fn is_whole_syn(flow: &Flow) -> bool {
@@ -305,6 +324,7 @@ pub fn syn_sequence<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> Option<u32> 
     // number. In an ICMP error, they are the ICMP header and the start of the quoted IP header.
     let [first, second, third]: [u32; 3] = packet.words(transport)?;
     if !flow.is_error() {
+        // A SYN-ACK or a RST-ACK acknowledges the SYN's sequence number plus 1.
         let is_answer =
             is_syn_ack(flow) || flow.tcp_flags & (tcp::RST | tcp::ACK) == tcp::RST | tcp::ACK;
         let acknowledged = is_answer.then_some(u32::from_be(third).wrapping_sub(1));
@@ -315,11 +335,12 @@ pub fn syn_sequence<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> Option<u32> 
         };
     }
 
+    // An ICMP "destination unreachable" error refuses the SYN, and quotes its TCP header.
     if !is_unreachable(flow.version, first) {
         return None;
     }
     let [version_and_len, ..] = third.to_ne_bytes();
-    let quoted_header = if flow.version == 4 {
+    let quoted_header_len = if flow.version == 4 {
         usize::from(version_and_len & 0xf) * 4
     } else {
         IPV6_LEN
@@ -327,7 +348,7 @@ pub fn syn_sequence<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> Option<u32> 
 
     // Skip the ICMP header (8 bytes), the quoted IP header and the quoted TCP ports (4 bytes).
     packet
-        .words(transport + 8 + quoted_header + 4)
+        .words(transport + 8 + quoted_header_len + 4)
         .map(|[sequence]: [u32; 1]| u32::from_be(sequence))
 }
 
@@ -363,7 +384,7 @@ pub fn has_data<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> bool {
     let [c, d, ..] = second.to_ne_bytes();
     let [offset, ..] = offset.to_ne_bytes();
 
-    // The frame may have padding behind the packet.
+    // Take the length from the IP header, because the frame may have padding after the packet.
     let len = match flow.version {
         4 => usize::from(u16::from_be_bytes([a, b])),
         _ => usize::from(u16::from_be_bytes([c, d])) + IPV6_LEN,
@@ -396,7 +417,8 @@ impl Rank {
         Self(Self::BEST.0 - ejected - (is_standby && !is_last_try) as u32 * Self::PREFERRED)
     }
 
-    /// The rank of `backend` after `failed` has not accepted the connection.
+    /// Lowers the retry rank of `backend` if it shares a cluster or a node with the `failed` backend.
+    /// The failed backend itself becomes unusable.
     #[inline(always)]
     #[must_use]
     pub fn after(self, failed: &TriedBackend, backend: &TriedBackend) -> Self {

@@ -33,12 +33,12 @@ impl Hash {
         self.word(high).word(low)
     }
 
-    /// Adds two ports in network byte order.
+    /// Mixes two ports, given in network byte order, into the hash.
     #[inline(always)]
     #[must_use]
-    pub const fn ports(self, one: [u8; 2], other: [u8; 2]) -> Self {
-        let [a, b] = one;
-        let [c, d] = other;
+    pub const fn ports(self, first_port: [u8; 2], second_port: [u8; 2]) -> Self {
+        let [a, b] = first_port;
+        let [c, d] = second_port;
         self.word(u32::from_be_bytes([a, b, c, d]) as u64)
     }
 

@@ -1,6 +1,6 @@
-//! Host policies: which packets of the node no rule may drop, and how pods reach a node that has rules.
+//! Host firewall: which node traffic is exempt from all rules, and how pods reach a protected node.
 //!
-//! Without this traffic, the node could not learn that a wrong policy was deleted.
+//! Without the exempt traffic, a node could not learn that a faulty policy was deleted.
 
 use landbridge_bpf_maps::{
     Direction, Exemption, KEY_CHECK_PORT, NodeAddress, WIREGUARD_PORT, identity,
@@ -10,14 +10,15 @@ use crate::conntrack::is_syn;
 use crate::masquerade::{MasqueradeMappings, forget_mapping, has_mapping};
 use crate::packet::{Flow, protocol};
 
-/// Membership in multicast groups (RFC 3376).
+/// The IP protocol number of IGMP, which manages multicast group membership (RFC 3376).
 const IGMP: u8 = 2;
 
-/// Whether a packet passes in any case, and needs no tracked connection. `peer` is the identity of the other side.
+/// Whether a packet bypasses the host firewall and connection tracking. `peer` is the identity of
+/// the other side. The following traffic always passes:
 ///
-/// - ICMP errors, which path MTU discovery needs. The kernel compares them with its sockets.
-/// - Between nodes: tunnels, ICMP for probes, and the check of keys.
-/// - WireGuard, with any address because of NAT. It answers only nodes that it knows.
+/// - ICMP errors, which path MTU discovery needs. The kernel validates them against its sockets.
+/// - Tunnel packets, ICMP health probes and encryption key checks between nodes.
+/// - WireGuard, with any address because of NAT. WireGuard answers only known peers.
 /// - DHCP (RFC 2131, RFC 8415) and IGMP, or the node would lose its address.
 #[inline(always)]
 pub fn always_passes(flow: &Flow, direction: Direction, peer: u32, tunnel_port: u32) -> bool {
@@ -38,7 +39,8 @@ pub fn always_passes(flow: &Flow, direction: Direction, peer: u32, tunnel_port: 
     }
 }
 
-/// Whether a packet goes to an exempt port. `contains` asks the `EXEMPTIONS` map.
+/// Whether a packet goes to a port that the host firewall never blocks. `contains` looks up a key in
+/// the `EXEMPTIONS` map.
 #[inline(always)]
 pub fn is_exempt(
     flow: &Flow,
@@ -70,7 +72,7 @@ pub fn takes_tunnel<T: MasqueradeMappings>(
         return !has_mapping(tables, flow);
     }
     if node.has_policy != 0 {
-        // Delete any mapping that an earlier connection with the same ports has left.
+        // Delete any masquerade mapping left by an earlier connection with the same ports.
         forget_mapping(tables, &flow.connection(Direction::Egress, endpoint_tag));
     }
     node.has_policy != 0

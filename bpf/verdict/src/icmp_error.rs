@@ -16,24 +16,24 @@ pub enum IcmpError {
     PortUnreachable,
 }
 
-/// The first 8 bytes of an error without the checksum. With values for one IP version, so that the verifier follows the
-/// code behind it once for all errors.
+/// The header fields of an ICMP or ICMPv6 error, except for the checksum. Passing plain values lets
+/// the verifier check the code that builds the message once for all kinds of errors.
 #[derive(Clone, Copy, Debug)]
 pub struct IcmpHeader {
     pub kind: u8,
     pub code: u8,
-    /// The last 4 bytes, as a word in the byte order of the packet.
+    /// The last 4 bytes of the ICMP header, in network byte order.
     pub rest: u32,
 }
 
 impl IcmpError {
-    /// The header for this IP version.
+    /// Returns the ICMP header of this error for IP version 4 or 6.
     #[inline(always)]
     #[must_use]
     pub const fn header(self, version: u8) -> IcmpHeader {
         let is_v4 = version == 4;
         let (kind, code, rest) = match self {
-            // Both versions have the MTU in the last two bytes.
+            // ICMP and ICMPv6 both carry the MTU in the last two bytes of the header.
             Self::PacketTooBig(mtu) => (
                 if is_v4 { 3 } else { 2 },
                 if is_v4 { 4 } else { 0 },
@@ -53,30 +53,32 @@ impl IcmpError {
 /// Number of 32-bit words that an ICMP error quotes from an IPv4 packet: the header without
 /// options, and 8 more bytes.
 pub const QUOTED4: usize = 7;
-/// Words of the quoted IPv6 packet: the header and 16 bytes, so that the ports of a fragment are included.
-/// The sender needs them to find the socket whose packets are too big.
+/// Number of 32-bit words that an ICMP error quotes from an IPv6 packet: the header and 16 more
+/// bytes. This includes the ports of a fragment, which the sender needs to find its socket.
 pub const QUOTED6: usize = 14;
 pub const ERROR4: usize = 7 + QUOTED4;
 pub const ERROR6: usize = 12 + QUOTED6;
 
 /// Number of 32-bit words in an IPv6 header.
 pub(crate) const HEADER6: usize = 10;
-/// Time to live of the messages.
+/// The TTL or hop limit of the ICMP errors that the datapath generates.
 const HOPS: u8 = 64;
 
-/// Makes the error that `router` sends about an IPv4 packet.
+/// Builds an ICMP error, including its IP header, from `router` to the sender of the `quoted` packet.
 #[inline(always)]
 #[must_use]
 pub fn error4(router: [u8; 4], header: IcmpHeader, quoted: &[u32; QUOTED4]) -> [u32; ERROR4] {
     let IcmpHeader { kind, code, rest } = header;
     const LEN: u8 = len_of(ERROR4);
     let [_, _, _, sender, ..] = *quoted;
+
     let mut words = [0; ERROR4];
     words[0] = u32::from_ne_bytes([0x45, 0, 0, LEN]);
     words[2] = u32::from_ne_bytes([HOPS, protocol::ICMP, 0, 0]);
     words[3] = u32::from_ne_bytes(router);
     words[4] = sender;
     words[2] = u32::from_ne_bytes(with_checksum([HOPS, protocol::ICMP], sum(&words[..5])));
+
     words[6] = rest;
     words[7..].copy_from_slice(quoted);
     words[5] = u32::from_ne_bytes([kind, code, 0, 0]);
@@ -84,7 +86,8 @@ pub fn error4(router: [u8; 4], header: IcmpHeader, quoted: &[u32; QUOTED4]) -> [
     words
 }
 
-/// Makes the error that `router` sends about an IPv6 packet.
+/// Builds an ICMPv6 error, including its IP header, from `router` to the sender of the `quoted`
+/// packet.
 #[inline(always)]
 #[must_use]
 pub fn error6(router: &Address, header: IcmpHeader, quoted: &[u32; QUOTED6]) -> [u32; ERROR6] {
@@ -112,7 +115,7 @@ pub(crate) fn header6<const N: usize>(
     words[6..10].copy_from_slice(&destination);
 }
 
-/// Length of a number of words in bytes.
+/// Converts a length in 32-bit words to a length in bytes.
 const fn len_of(words: usize) -> u8 {
     let len = words * 4;
     assert!(len <= u8::MAX as usize);
@@ -122,20 +125,20 @@ const fn len_of(words: usize) -> u8 {
     }
 }
 
-/// The ones' complement sum (RFC 1071) over words, not folded.
+/// Adds up 32-bit words for an Internet checksum (RFC 1071), without folding the sum to 16 bits.
 #[inline(always)]
 pub(crate) fn sum(words: &[u32]) -> u64 {
     words.iter().map(|word| u64::from(*word)).sum()
 }
 
-/// The sum over an ICMPv6 message, including the pseudo-header.
+/// Returns the unfolded checksum sum of an ICMPv6 message, including its pseudo-header.
 #[inline(always)]
 pub(crate) fn sum6<const N: usize>(words: &[u32; N]) -> u64 {
     let pseudo = u32::from(const { len_of(N - HEADER6) }).to_be();
     sum(&words[2..]) + u64::from(pseudo) + u64::from(u32::from(protocol::ICMP6).to_be())
 }
 
-/// Returns two bytes and the checksum that follows them.
+/// Folds `sum` into a 16-bit Internet checksum, and appends the checksum to the two given bytes.
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "it is folded")]
 pub(crate) fn with_checksum([a, b]: [u8; 2], sum: u64) -> [u8; 4] {
@@ -156,17 +159,18 @@ pub fn tunnel_mtu(node: &NodeEntry, overlay_mtu: u32, version: u8) -> u32 {
     const LONGER_HEADER: u32 = 20;
     /// The minimum IPv6 MTU. Senders ignore smaller values (RFC 8201, section 4).
     const SMALLEST6: u32 = 1280;
-    let of_interfaces = if node.underlay.is_ipv4() {
+
+    let interface_mtu = if node.underlay.is_ipv4() {
         overlay_mtu
     } else {
         overlay_mtu.saturating_sub(LONGER_HEADER)
     };
     match node.mtu {
-        0 => of_interfaces,
-        of_path => of_interfaces.min(if version == 4 {
-            of_path
+        0 => interface_mtu,
+        path_mtu => interface_mtu.min(if version == 4 {
+            path_mtu
         } else {
-            of_path.max(SMALLEST6)
+            path_mtu.max(SMALLEST6)
         }),
     }
 }

@@ -7,25 +7,27 @@ use landbridge_bpf_maps::{
 
 use crate::packet::Flow;
 
-/// The maps that know addresses: the ipcache and the nodes.
+/// Access to the maps that resolve an IP address to its security identity and its node.
 pub trait Ipcache {
-    /// The entry of exactly this address.
+    /// Returns the ipcache entry for exactly this address, ignoring CIDRs.
     fn exact_entry(&self, address: &Address) -> Option<IpcacheEntry>;
-    /// The entry of the longest prefix that contains the address.
+    /// Returns the ipcache entry of the longest prefix that contains the address.
     fn prefix_entry(&self, address: &Address) -> Option<IpcacheEntry>;
     fn node(&self, number: NodeNumber) -> Option<NodeEntry>;
-    /// The entry of the smallest CIDR of a set around the other side of an endpoint, or zeros.
+    /// Returns the entry of the most specific CIDR in a policy set that contains the packet's peer
+    /// address, or all zeros if no CIDR matches.
     ///
-    /// An address in `ROUTERS` counts as the address of its node.
+    /// A node's router address, as listed in `ROUTERS`, is matched as if it were the node IP.
     fn block_around_peer(&self, set: PolicySet, flow: &Flow, direction: Direction) -> BlockEntry;
 
-    /// The entry of `NODE_ADDRESSES`, which is empty without host policies.
+    /// Looks up a node IP in the `NODE_ADDRESSES` map, which is empty without host firewall policies.
     #[inline(always)]
     fn node_address(&self, _: &Address) -> Option<NodeAddress> {
         None
     }
 
-    /// Calls [`ipcache_entry`] with these maps. The kernel side returns the world for an unknown address.
+    /// Returns the identity and the node of an address. The BPF implementation returns the `world`
+    /// identity for an unknown address.
     #[inline(always)]
     fn ipcache_entry(&self, address: &Address) -> Option<IpcacheEntry> {
         ipcache_entry(self, address)
@@ -47,13 +49,15 @@ pub const fn is_allocated(identity: u32) -> bool {
     identity >= identity::FIRST_ALLOCATED && identity <= identity::MAX
 }
 
-/// The cluster ID of an allocated identity. `shift` is the number of bits below it.
+/// Returns the cluster ID of an allocated identity. `shift` is the number of identity bits below the
+/// cluster ID.
 #[inline(always)]
 pub const fn cluster_of(identity: u32, shift: u32) -> u32 {
     identity.wrapping_shr(shift)
 }
 
-/// Whether an identity stands for a whole cluster, because the record of the address has not arrived.
+/// Whether an identity names only a cluster. An address has such a placeholder until its pod's
+/// identity has been synced.
 #[inline(always)]
 pub const fn is_cluster_only(identity: u32, shift: u32) -> bool {
     is_allocated(identity) && cluster_of(identity, shift).wrapping_shl(shift) == identity

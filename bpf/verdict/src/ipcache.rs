@@ -6,6 +6,8 @@
 //!                          └─ not found, and `overflow` is not 0 ─► IPCACHE_REST, a hash map of the kernel
 //! ```
 //!
+//! A *line* is a hash bucket with the size of a CPU cache line. Each of its slots holds one address.
+//!
 //! One process writes while programs read, without locks. Both access words of 8 bytes, in program order. A
 //! lookup reads several words, and anything may be written between two of them.
 //!
@@ -24,8 +26,9 @@ use crate::hash::MULTIPLIERS;
 
 /// The number of 8-byte words in an ipcache bucket, which is one CPU cache line.
 const LINE: usize = 8;
-/// Words of a slot. The first word has the last bytes of the address, the sequence counter and `overflow`;
-/// the second one is the entry. For IPv6 the first bytes of the address follow.
+/// The number of 8-byte words that an IPv4 address occupies in an ipcache bucket. The first word
+/// holds the last four address bytes, a sequence counter and the overflow count. The second word
+/// holds the identity and the node. IPv6 uses two more words for the rest of the address.
 const IPV4_SLOT: usize = 2;
 const IPV6_SLOT: usize = 4;
 const ENTRY: usize = 1;
@@ -42,17 +45,18 @@ const OVERFLOW: u64 = 0xffff << 48;
 pub enum Lookup {
     Found(IpcacheEntry),
     NotFound,
-    /// The entry may be in `IPCACHE_REST`.
+    /// The address is not in the bucket, but may be in the `IPCACHE_REST` overflow map.
     Overflow,
 }
 
-/// Returns the index of an address's line in a map of `len` lines, an even number. IPv4 uses the first half
-/// of the map, IPv6 the second.
+/// Returns the index of the ipcache bucket for an address. `len` is the number of buckets and must
+/// be even. IPv4 uses the first half of the map, and IPv6 the second half.
 #[inline(always)]
 #[must_use]
 #[expect(clippy::cast_possible_truncation, reason = "it is below `len`")]
 pub fn index_of(address: &Address, len: u32) -> u32 {
-    // Addresses differ in the last bytes of their halves. A product spreads these differences to higher bits.
+    // Addresses mostly differ in the last bytes of each 64-bit half, so multiply to spread these
+    // differences to the higher bits.
     let [a, b, c, d] = address.words();
     let mixed = joined(b.to_be(), a.to_be()).wrapping_mul(MULTIPLIERS[0])
         ^ joined(d.to_be(), c.to_be()).wrapping_mul(MULTIPLIERS[1]);
@@ -61,15 +65,19 @@ pub fn index_of(address: &Address, len: u32) -> u32 {
     (((hash * half) >> 32) + (half & if_ipv6(address))) as u32
 }
 
-/// Looks up an address in its line; `read` reads one word of the line.
+/// Looks up an address in its ipcache bucket, while user space may be writing the bucket. `read`
+/// returns one of the bucket's eight words.
+///
+/// Each slot of the bucket starts with a state word, which holds the last four bytes of an address
+/// and a sequence counter that is odd while the slot is occupied.
 ///
 /// All slots are compared without a branch, because the branch would be unpredictable, and a
 /// misprediction costs more than the comparison.
 #[inline(always)]
 pub fn find(address: &Address, read: impl Fn(usize) -> u64) -> Lookup {
     let expected_state = taken_by(address);
-    let [a, b] = first_bytes(address);
-    let is_ipv6 = if_ipv6(address);
+    let [prefix_start, prefix_end] = first_bytes(address);
+    let ipv6_mask = if_ipv6(address);
 
     let mut entry = 0;
     let mut found_mask = 0;
@@ -77,16 +85,21 @@ pub fn find(address: &Address, read: impl Fn(usize) -> u64) -> Lookup {
     while slot < LINE {
         let state = read(slot);
         let slot_entry = read(slot + ENTRY);
+
+        // `differing_bits` stays 0 only if the slot is occupied and holds the requested address.
         let mut differing_bits = (state ^ expected_state) & (ADDRESS_SUFFIX | ONE_SEQUENCE);
         // An IPv6 slot spans two IPv4 slots. The second half holds the first bytes of the address,
         // and must never match by itself.
-        differing_bits |= is_ipv6
+        differing_bits |= ipv6_mask
             & if slot.is_multiple_of(IPV6_SLOT) {
-                folded((read(slot + FIRST_BYTES) ^ a) | (read(slot + FIRST_BYTES + 1) ^ b))
+                folded(
+                    (read(slot + FIRST_BYTES) ^ prefix_start)
+                        | (read(slot + FIRST_BYTES + 1) ^ prefix_end),
+                )
             } else {
                 1
             };
-        // The slot may have been reused between the two reads; then the address is not there any more.
+        // Read the sequence counter again, and reject the entry if a writer has changed it meanwhile.
         differing_bits |= (read(slot) ^ state) & SEQUENCE;
 
         // Each mask has all bits set or none, so only the first matching slot contributes its
@@ -97,6 +110,7 @@ pub fn find(address: &Address, read: impl Fn(usize) -> u64) -> Lookup {
         slot += IPV4_SLOT;
     }
 
+    // On a miss, the bucket's first word tells whether addresses have spilled into the overflow map.
     if found_mask != 0 {
         Lookup::Found(entry_of(entry))
     } else if read(0) & OVERFLOW == 0 {
@@ -106,7 +120,7 @@ pub fn find(address: &Address, read: impl Fn(usize) -> u64) -> Lookup {
     }
 }
 
-/// All bits set for an IPv6 address, none for an IPv4 address.
+/// Returns a mask with all bits set for an IPv6 address, and 0 for an IPv4 address.
 #[inline(always)]
 fn if_ipv6(address: &Address) -> u64 {
     let [a, b, c] = Address::IPV4_PREFIX;
@@ -114,7 +128,7 @@ fn if_ipv6(address: &Address) -> u64 {
     !all_if_zero(folded((first ^ joined(a, b)) | (second ^ joined(c, 0))))
 }
 
-/// All bits set if the number is 0, otherwise none. The highest bit must not be set.
+/// Returns a mask with all bits set if `number` is 0, and 0 otherwise. `number` must be below 2^63.
 #[inline(always)]
 fn all_if_zero(number: u64) -> u64 {
     // Only 0 becomes negative when decremented, and the shift spreads the sign bit. `black_box`
@@ -134,9 +148,9 @@ const fn folded(word: u64) -> u64 {
 pub trait Storage {
     type Error;
     fn line(&self) -> IpcacheLine;
-    /// Writes one of the 8 words, after everything that was written before.
+    /// Writes one of the bucket's eight words. The write is ordered after all earlier writes.
     fn write(&mut self, word: usize, value: u64);
-    /// Whether `IPCACHE_REST` has the address.
+    /// Whether the `IPCACHE_REST` overflow map contains the address.
     ///
     /// # Errors
     /// Fails if the hash map cannot be read.
@@ -153,7 +167,7 @@ pub trait Storage {
     fn remove_from_rest(&mut self, address: &Address) -> Result<bool, Self::Error>;
 }
 
-/// Replaces the entry of an address; returns false if the address has none.
+/// Replaces the ipcache entry of an address. Returns false if the address is not in the ipcache.
 ///
 /// # Errors
 /// Fails if an operation on the hash map fails. Nothing has changed in that case.
@@ -175,7 +189,7 @@ pub fn replace<S: Storage>(
     Ok(is_in_rest)
 }
 
-/// Adds an address that has no entry.
+/// Adds a new address to its ipcache bucket, or to the overflow map if the bucket is full.
 ///
 /// # Errors
 /// Fails if an operation on the `IPCACHE_REST` hash map fails.
@@ -199,7 +213,8 @@ pub fn add<S: Storage>(
         return Ok(());
     }
 
-    // `overflow` is incremented first, and decremented last, so that lookups never miss the entry.
+    // Increment the bucket's overflow count before writing to the overflow map, so that lookups never
+    // miss the entry. Removal uses the opposite order.
     if words[0] & OVERFLOW != OVERFLOW {
         storage.write(0, words[0] + ONE_OVERFLOW);
     }
@@ -208,7 +223,7 @@ pub fn add<S: Storage>(
         .inspect_err(|_| storage.write(0, words[0]))
 }
 
-/// Removes an address; returns whether it had an entry.
+/// Removes an address from the ipcache, and returns whether the address was present.
 ///
 /// # Errors
 /// Fails if an operation on the `IPCACHE_REST` hash map fails.
@@ -226,7 +241,8 @@ pub fn remove<S: Storage>(storage: &mut S, address: &Address) -> Result<bool, S:
     Ok(was_in_rest)
 }
 
-/// Lists the entries of the line with this index in a map of `len` lines.
+/// Lists the addresses and entries in one ipcache bucket. `index` is the bucket's index among `len`
+/// buckets, which determines its IP version.
 pub fn entries(
     line: &IpcacheLine,
     index: u32,
@@ -253,7 +269,7 @@ pub fn entries(
     })
 }
 
-/// Indices of the first words of the slots that an address may use.
+/// Returns the word offsets within an ipcache bucket at which an address may be stored.
 fn slots(address: &Address) -> impl Iterator<Item = usize> {
     (0..LINE).step_by(if address.is_ipv4() {
         IPV4_SLOT
@@ -267,12 +283,14 @@ fn is_at(words: &[u64; LINE], slot: usize, address: &Address) -> bool {
         && (address.is_ipv4() || words[slot + FIRST_BYTES..][..2] == first_bytes(address))
 }
 
-/// Increments the sequence counter in a slot's first word: odd means occupied.
+/// Increments the sequence counter of an ipcache slot, which toggles the slot between free (even)
+/// and occupied (odd).
 const fn changed(state: u64) -> u64 {
     state & !SEQUENCE | ((state & SEQUENCE) + ONE_SEQUENCE) & SEQUENCE
 }
 
-/// The first word of an occupied slot with this address, except for the bits that do not depend on it.
+/// Returns the bits that mark an ipcache slot as holding this address: the last four address bytes,
+/// and an odd sequence counter.
 #[inline(always)]
 const fn taken_by(address: &Address) -> u64 {
     let [.., last] = address.words();
@@ -298,7 +316,7 @@ const fn entry_of(word: u64) -> IpcacheEntry {
     }
 }
 
-/// Two 32-bit words as one of 64 bits, the first one at the lower address: the BPF machine is little-endian.
+/// Joins two 32-bit words into a 64-bit word. BPF is little-endian, so `first` comes first in memory.
 #[inline(always)]
 const fn joined(first: u32, second: u32) -> u64 {
     first as u64 | (second as u64) << 32

@@ -13,17 +13,19 @@ use landbridge_bpf_maps::Backend;
 
 use crate::hash::Hash;
 
-/// Table lengths. Primes, so that every permutation reaches every slot.
+/// The possible lengths of a Maglev table. They are prime, so that every step size visits the whole
+/// table.
 const LENGTHS: [u32; 9] = [251, 509, 1021, 2039, 4093, 8191, 16_381, 32_749, 65_521];
 /// The minimum average number of Maglev table slots per backend. It keeps each backend's share of
 /// traffic accurate to within a percent.
 const SLOTS_PER_BACKEND: u64 = 100;
 /// The minimum number of Maglev table slots for the backend with the smallest weight.
 const SLOTS_OF_SMALLEST: u64 = 10;
-/// A slot without a backend.
+/// Marks a Maglev table slot that has not been assigned to a backend yet.
 const FREE: u16 = u16::MAX;
 
-/// Returns the table length for backends of these weights; `None` if there are too many for any table.
+/// Returns the Maglev table length for backends with these weights. Returns `None` if there are no
+/// backends, or too many for the largest table.
 pub fn table_len(weights: impl Iterator<Item = u16> + Clone) -> Option<u32> {
     let weights = weights.map(|weight| u64::from(weight.max(1)));
     let (count, sum) = weights
@@ -34,32 +36,34 @@ pub fn table_len(weights: impl Iterator<Item = u16> + Clone) -> Option<u32> {
     if count > u64::from(largest_table) {
         return None;
     }
-    let wanted = (SLOTS_PER_BACKEND * count).max(SLOTS_OF_SMALLEST * sum.div_ceil(smallest));
+
+    let min_len = (SLOTS_PER_BACKEND * count).max(SLOTS_OF_SMALLEST * sum.div_ceil(smallest));
     Some(
         LENGTHS
             .into_iter()
-            .find(|len| u64::from(*len) >= wanted)
+            .find(|len| u64::from(*len) >= min_len)
             .unwrap_or(largest_table),
     )
 }
 
-/// The order in which a backend takes slots.
+/// The order in which one backend claims the slots of a Maglev table.
 #[derive(Clone, Copy, Debug)]
 pub struct Permutation {
-    /// Sorts the backends, so that their order does not matter.
+    /// The backend's address and port. Sorting by them makes the table independent of the input order.
     name: ([u8; 16], [u8; 2]),
     /// Index of the backend within its service.
     place: u16,
-    /// The next slot.
+    /// The index of the Maglev table slot that the backend tries to claim next.
     next: u32,
     step: u32,
     weight: u32,
-    /// Weight collected since the last turn; a turn costs the largest weight of all backends.
+    /// The weight that the backend has accumulated. Claiming a table slot costs as much as the largest
+    /// weight of all backends.
     credit: u32,
 }
 
 impl Permutation {
-    /// The permutation of the backend with index `place`, for a table of `len` slots.
+    /// Creates the Maglev permutation of the backend with index `place`, for a table of `len` slots.
     pub fn new(backend: &Backend, place: u16, len: u32) -> Self {
         let hash = Hash::new()
             .address(&backend.address)
@@ -78,17 +82,20 @@ impl Permutation {
     }
 }
 
-/// Scales a 32-bit number to one below `bound`.
+/// Scales a 32-bit number to the range `0..bound`.
 fn scaled(number: u64, bound: u32) -> u32 {
     u32::try_from((number * u64::from(bound)) >> 32).unwrap_or_default()
 }
 
-/// Fills a table of [`table_len`] slots with the indices of the backends. Uses up and reorders the
-/// permutations.
+/// Fills a Maglev table of [`table_len`] slots with backend indices, in proportion to the weights.
+///
+/// In each round, every backend earns its weight as credit. A backend whose credit reaches the
+/// largest weight spends that amount to claim the next free slot of its permutation. The
+/// permutations are sorted and advanced, so they cannot be reused.
 pub fn fill(table: &mut [u16], permutations: &mut [Permutation]) {
     table.fill(FREE);
     permutations.sort_unstable_by_key(|permutation| permutation.name);
-    let Some(largest) = permutations
+    let Some(max_weight) = permutations
         .iter()
         .map(|permutation| permutation.weight)
         .max()
@@ -98,24 +105,28 @@ pub fn fill(table: &mut [u16], permutations: &mut [Permutation]) {
     let Ok(len) = u32::try_from(table.len()) else {
         return;
     };
-    // Start with half a turn, so that rounding does not favour the largest weight.
+
+    // Give each backend half the cost of a table slot, so that rounding does not favour the largest
+    // weight.
     for permutation in &mut *permutations {
-        permutation.credit = largest / 2;
+        permutation.credit = max_weight / 2;
     }
-    let mut left = len;
-    while left > 0 {
+
+    let mut free_slots = len;
+    while free_slots > 0 {
         for permutation in &mut *permutations {
             permutation.credit += permutation.weight;
-            if permutation.credit < largest || left == 0 {
+            if permutation.credit < max_weight || free_slots == 0 {
                 continue;
             }
-            permutation.credit -= largest;
-            // The length is a prime, so every slot comes up.
+            permutation.credit -= max_weight;
+
+            // Claim the next free table slot. The table length is prime, so the search visits every slot.
             while let Some(slot) = table.get_mut(permutation.next as usize) {
                 permutation.next = (permutation.next + permutation.step) % len;
                 if *slot == FREE {
                     *slot = permutation.place;
-                    left -= 1;
+                    free_slots -= 1;
                     break;
                 }
             }

@@ -29,14 +29,14 @@ use crate::stack::reloaded;
 /// The map of masqueraded connections.
 pub trait MasqueradeMappings {
     fn mapping(&self, key: &MasqueradeKey) -> Option<MasqueradeEntry>;
-    /// Inserts an entry; false if the key exists, or the map is full.
+    /// Inserts a masquerade mapping. Returns false if the key exists or the map is full.
     fn claim_mapping(&self, key: &MasqueradeKey, entry: &MasqueradeEntry) -> bool;
-    /// Inserts or replaces an entry; false if the map is full.
+    /// Inserts or replaces a masquerade mapping. Returns false if the map is full.
     fn replace_mapping(&self, key: &MasqueradeKey, entry: &MasqueradeEntry) -> bool;
 
     fn remove_mapping(&self, key: &MasqueradeKey);
 
-    /// Calls [`take_port`] with this map.
+    /// Tries to reserve a masquerade port for a packet's connection. See [`take_port`].
     #[inline(always)]
     fn take_port(&self, flow: &Flow, source: &MasqueradeEntry, now: u64, replaces: bool) -> bool
     where
@@ -45,19 +45,19 @@ pub trait MasqueradeMappings {
         take_port(self, flow, source, now, replaces)
     }
 
-    /// Calls [`store_mapping`] with this map.
+    /// Stores the masquerade mapping for outgoing packets. Returns false if the map is full.
     #[inline(always)]
     fn store_mapping(&self, flow: &Flow, source: &MasqueradeEntry) -> bool {
         store_mapping(self, flow, source)
     }
 }
 
-/// Where the search for a free port begins, and between which bounds.
+/// The port range and the starting point of the search for a free masquerade port.
 #[derive(Clone, Copy, Debug)]
 pub struct PortSearch {
-    /// First and last port.
+    /// The first and the last port of the masquerade port range.
     pub ports: [u16; 2],
-    /// A random number that selects the first candidate.
+    /// A random number that selects the first port to try.
     pub choice: u32,
 }
 
@@ -65,16 +65,19 @@ pub struct PortSearch {
 /// new connection may also take the port of a replaceable connection. The remote host lets a new
 /// connection replace a closed connection (RFC 6191).
 const TRIES: u32 = 32;
-/// The golden ratio as a fraction of 2^32: its multiples are evenly spread, however many there are.
+/// The step between the ports that are tried. It is the golden ratio as a fraction of 2^32, whose
+/// multiples spread evenly over the range.
 const STRIDE: u32 = 0x9e37_79b9;
 
-/// An ICMP echo has one identifier for both sides, so the far port is not part of its key.
+/// Returns the remote port for a masquerade key. It is 0 for an ICMP echo, which has a single
+/// identifier instead of two ports.
 #[inline(always)]
 const fn remote_port(protocol: u8, port: [u8; 2]) -> [u8; 2] {
     if has_ports(protocol) { port } else { [0; 2] }
 }
 
-/// The key of a packet from a pod. With the node's address and port, it is the key for the replies.
+/// Returns the masquerade key for a pod's outgoing packet. Replacing the local address and port with
+/// the node's gives the key for replies.
 #[inline(always)]
 const fn key_of(flow: &Flow) -> MasqueradeKey {
     MasqueradeKey {
@@ -87,7 +90,7 @@ const fn key_of(flow: &Flow) -> MasqueradeKey {
     }
 }
 
-/// The entry for replies if the sender of this packet owns the port.
+/// Returns the masquerade entry that maps replies back to the sender of this packet.
 #[inline(always)]
 const fn port_holder(flow: &Flow, endpoint_tag: u16) -> MasqueradeEntry {
     MasqueradeEntry {
@@ -133,9 +136,10 @@ pub fn keeps_source<T: Connections>(tables: &T, flow: &Flow, endpoint_tag: u16, 
         )
 }
 
-/// Masquerades a new connection: finds a free port and stores both entries.
+/// Masquerades a new connection: finds a free port, and stores the mappings for both directions.
 ///
-/// `source` has the node's address and the endpoint tag of the pod, and gets the port.
+/// The caller sets the node IP and the pod's endpoint tag in `source`. This function fills in the
+/// selected port.
 ///
 /// # Errors
 /// [`Reason::NO_MASQUERADE_PORT`]; [`Reason::CONNECTION_NOT_TRACKED`] if the map is full; or
@@ -149,19 +153,21 @@ pub fn create_mapping<T: MasqueradeMappings + Connections>(
     now: u64,
 ) -> Result<(), Reason> {
     if !matches!(flow.protocol, protocol::TCP | protocol::UDP) && !flow.is_request() {
-        // Replies could not be mapped back: that needs a port or an identifier that can be replaced.
+        // Reject the packet, because mapping replies back needs a rewritable port or ICMP identifier.
         return Err(Reason::MASQUERADE_UNSUPPORTED);
     }
 
-    let [first, last] = search.ports.map(u64::from);
+    let [first_port, last_port] = search.ports.map(u64::from);
     let mut number = search.choice;
-    let mut tries = 0;
-    while tries < TRIES {
+    let mut attempt = 0;
+    while attempt < TRIES {
         // Multiplying and shifting scales the number to the port range without a division.
-        let port_offset = (u64::from(number) * (last + 1 - first)) >> 32;
-        let [.., a, b] = (first + port_offset).to_be_bytes();
+        let port_offset = (u64::from(number) * (last_port + 1 - first_port)) >> 32;
+        let [.., a, b] = (first_port + port_offset).to_be_bytes();
         source.port = [a, b];
-        if tables.take_port(flow, source, now, tries >= TRIES / 2) {
+
+        // The second half of the attempts may also take a port from a half-open or closed connection.
+        if tables.take_port(flow, source, now, attempt >= TRIES / 2) {
             return tables
                 .store_mapping(flow, source)
                 .then_some(())
@@ -169,15 +175,16 @@ pub fn create_mapping<T: MasqueradeMappings + Connections>(
         }
 
         number = number.wrapping_add(STRIDE);
-        tries += 1;
+        attempt += 1;
     }
     Err(Reason::NO_MASQUERADE_PORT)
 }
 
-/// Takes the port of `source` for the sender of a packet, unless it belongs to a connection that is alive at `now`.
+/// Tries to reserve the masquerade port in `source` for a packet's connection. Returns false if a
+/// live connection owns the port, or if the map is full.
 ///
-/// With `replaces`, a new connection also takes the port of a [replaceable](REPLACEABLE) one. A TCP connection that
-/// exists already, but has lost its port, never does.
+/// If `replaces` is true, a new connection may take the port of a [replaceable](REPLACEABLE)
+/// connection. An existing TCP connection that has lost its port may not.
 #[inline(always)]
 pub fn take_port<T: MasqueradeMappings + Connections + ?Sized>(
     tables: &T,
@@ -207,7 +214,8 @@ pub fn take_port<T: MasqueradeMappings + Connections + ?Sized>(
     tables.replace_mapping(reply_key, &port_holder(reloaded(flow), source.endpoint_tag))
 }
 
-/// The connection that has a port of the node. `reply_key` is the key for its replies.
+/// Returns the tracking key of the connection that owns a masquerade port. `reply_key` and `holder`
+/// are the key and the value of the port's reply mapping.
 #[inline(always)]
 const fn connection_of(holder: &MasqueradeEntry, reply_key: &MasqueradeKey) -> ConnectionKey {
     ConnectionKey {
@@ -225,7 +233,7 @@ const fn connection_of(holder: &MasqueradeEntry, reply_key: &MasqueradeKey) -> C
     }
 }
 
-/// Stores the entry for packets of the pod; false if the map is full.
+/// Stores the masquerade mapping for a pod's outgoing packets. Returns false if the map is full.
 #[inline(always)]
 pub fn store_mapping<T: MasqueradeMappings + ?Sized>(
     tables: &T,
@@ -247,6 +255,7 @@ pub fn forget_mapping<T: MasqueradeMappings>(tables: &T, connection: &Connection
         reserved: [0; 3],
     };
 
+    // Delete the outgoing mapping, unless it belongs to another pod that has reused the address.
     let Some(entry) = tables
         .mapping(&key)
         .filter(|entry| entry.endpoint_tag == connection.endpoint_tag)
@@ -255,6 +264,7 @@ pub fn forget_mapping<T: MasqueradeMappings>(tables: &T, connection: &Connection
     };
     tables.remove_mapping(&key);
 
+    // Delete the reply mapping of the masquerade port, if it still points to this connection.
     key.local = entry.address;
     key.local_port = entry.port;
     let ConnectionKey {
@@ -297,8 +307,8 @@ pub fn reverse_mapping<T: MasqueradeMappings + Connections>(
     let reply_key = reloaded(&reply_key);
     let holder = tables.mapping(reply_key)?;
     if is_syn_ack(flow) && !tables.has_connection(&connection_of(&holder, reply_key), now) {
-        // The network stack opened this connection. With kube-proxy, the stack may masquerade to
-        // any port.
+        // The node's network stack opened this connection, so delete the stale mapping. With
+        // kube-proxy, the stack may masquerade to any port.
         tables.remove_mapping(reply_key);
         return None;
     }

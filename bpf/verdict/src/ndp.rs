@@ -1,4 +1,5 @@
-//! Neighbour discovery (RFC 4861) and ARP of a pod: what it may send, and the answer to "where is my gateway?".
+//! Validates the ARP and neighbour discovery (RFC 4861) messages of pods, and answers solicitations
+//! for their gateway.
 //!
 //! The node is the pod's only neighbour. The node's kernel may receive what a pod says about itself, but
 //! neither router messages nor claims about other addresses. The program answers solicitations for the
@@ -27,12 +28,13 @@ const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 const LISTENER_REPORT_2: u8 = 143;
 
-/// Words of a neighbour advertisement: IPv6 header, message, and the option with the link-layer address.
+/// The length of a neighbour advertisement in 32-bit words, including the IPv6 header and the
+/// link-layer address option.
 pub const ADVERTISEMENT_WORDS: usize = HEADER6 + 8;
-/// Receivers accept only messages with this hop limit, since a router would have decremented it.
+/// The hop limit that neighbour discovery requires. It proves that no router forwarded the message.
 const HOP_LIMIT: u8 = 255;
 
-/// What to do with a message of a pod.
+/// How to handle an ARP or neighbour discovery message from a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NdpAction {
     /// Pass the message to the node's kernel.
@@ -40,12 +42,15 @@ pub enum NdpAction {
     /// Drop the message without counting a drop, because pods send such messages automatically and
     /// nothing replies.
     Ignore,
-    /// Answer this address with the gateway's link-layer address.
+    /// Send a neighbour advertisement with the gateway's MAC address to this IP address.
     Advertise(Address),
 }
 
-/// Checks a frame for which [`parse`](crate::parse) returned [`Scope::Link`](crate::Scope::Link). `is_own`
-/// says whether an address belongs to the pod.
+/// Validates an ARP, neighbour discovery or multicast listener message from a pod, and decides how
+/// to handle it.
+///
+/// [`parse`](crate::parse) must have returned [`Scope::Link`](crate::Scope::Link) for the frame.
+/// `is_pod_address` says whether an address belongs to the pod.
 ///
 /// # Errors
 /// [`Reason::INVALID_SOURCE`] for a message from or about a foreign address, [`Reason::FORBIDDEN_ICMP6`] for
@@ -54,50 +59,59 @@ pub enum NdpAction {
 pub fn check<P: Packet + ?Sized>(
     packet: &P,
     gateway: &Address,
-    is_own: impl Fn(&Address) -> bool,
+    is_pod_address: impl Fn(&Address) -> bool,
 ) -> Result<NdpAction, Reason> {
-    let cut_off = Reason::INVALID_PACKET;
-    let [kind] = packet.words(ETHERNET_LEN - 4).ok_or(cut_off)?;
-    let [_, _, kind @ ..] = kind.to_ne_bytes();
-    if kind != TYPE_IPV6 {
-        // ARP (RFC 826). The kernel remembers the sender of a request, so that a pod could fill the neighbour
-        // table of the node with invented addresses. Duplicate address detection has no sender.
-        let [sender] = packet.words(ETHERNET_LEN + ARP_SENDER).ok_or(cut_off)?;
-        let is_own = sender == 0 || is_own(&Address::from_ipv4(sender.to_ne_bytes()));
-        return if is_own {
+    let truncated = Reason::INVALID_PACKET;
+    let [ether_type] = packet.words(ETHERNET_LEN - 4).ok_or(truncated)?;
+    let [_, _, ether_type @ ..] = ether_type.to_ne_bytes();
+    if ether_type != TYPE_IPV6 {
+        // This is ARP (RFC 826). Reject foreign sender addresses, with which a pod could fill the
+        // node's neighbour table. Duplicate address detection uses the sender address 0.
+        let [sender] = packet.words(ETHERNET_LEN + ARP_SENDER).ok_or(truncated)?;
+        let is_valid_sender =
+            sender == 0 || is_pod_address(&Address::from_ipv4(sender.to_ne_bytes()));
+        return if is_valid_sender {
             Ok(NdpAction::Pass)
         } else {
             Err(Reason::INVALID_SOURCE)
         };
     }
-    let header: [u32; 6] = packet.words(ETHERNET_LEN).ok_or(cut_off)?;
-    let [_, next, source @ ..] = header;
-    let [_, _, next, _] = next.to_ne_bytes();
+
+    // The IPv6 source must be unspecified, link-local, or the pod's address.
+    let header: [u32; 6] = packet.words(ETHERNET_LEN).ok_or(truncated)?;
+    let [_, next_header, source @ ..] = header;
+    let [_, _, next_header, _] = next_header.to_ne_bytes();
     let source = Address::from_words(source);
-    let is_self = |address: &Address| is_link_local(address) || is_own(address);
-    if !source.is_none() && !is_self(&source) {
+    let may_use_address = |address: &Address| is_link_local(address) || is_pod_address(address);
+    if !source.is_none() && !may_use_address(&source) {
         return Err(Reason::INVALID_SOURCE);
     }
-    let begin = if next == HOP_BY_HOP {
+
+    // Read the ICMPv6 type. Multicast listener messages follow a hop-by-hop header.
+    let message_offset = if next_header == HOP_BY_HOP {
         MESSAGE + HOP_BY_HOP_LEN
     } else {
         MESSAGE
     };
-    let [message] = packet.words(begin).ok_or(cut_off)?;
+    let [message] = packet.words(message_offset).ok_or(truncated)?;
     let [message, _, _, _] = message.to_ne_bytes();
-    match (next, message) {
-        // The kernel would remember its sender, and a pod can invent any number of link-local addresses.
+
+    match (next_header, message) {
+        // Ignore router solicitations. The kernel would add the sender to its neighbour table, and a
+        // pod can invent any number of link-local addresses.
         (protocol::ICMP6, ROUTER_SOLICITATION) => Ok(NdpAction::Ignore),
         (HOP_BY_HOP | protocol::ICMP6, LISTENER_REPORT_2) => Ok(NdpAction::Pass),
         (HOP_BY_HOP | protocol::ICMP6, kind) if LISTENERS.contains(&kind) => Ok(NdpAction::Pass),
         (protocol::ICMP6, SOLICITATION | ADVERTISEMENT) => {
-            let target = Address::from_words(packet.words(MESSAGE + 8).ok_or(cut_off)?);
+            let target = Address::from_words(packet.words(MESSAGE + 8).ok_or(truncated)?);
             match message {
-                // Duplicate address detection has no source address.
+                // A solicitation without a source is duplicate address detection, which the kernel
+                // handles.
                 SOLICITATION if source.is_none() => Ok(NdpAction::Pass),
                 SOLICITATION if target == *gateway => Ok(NdpAction::Advertise(source)),
                 SOLICITATION => Ok(NdpAction::Pass),
-                _ if is_self(&target) => Ok(NdpAction::Pass),
+                // A pod may advertise only its own addresses.
+                _ if may_use_address(&target) => Ok(NdpAction::Pass),
                 _ => Err(Reason::INVALID_SOURCE),
             }
         }
@@ -113,9 +127,9 @@ pub fn check<P: Packet + ?Sized>(
 /// entry (see `findings/proxy-neighbour-entry-answers-gratuitous-arp.sh`).
 #[inline(always)]
 pub fn solicited_address<P: Packet + ?Sized>(packet: &P) -> Option<Address> {
-    let [kind] = packet.words(ETHERNET_LEN - 4)?;
-    let [_, _, kind @ ..] = kind.to_ne_bytes();
-    if kind == TYPE_IPV6 {
+    let [ether_type] = packet.words(ETHERNET_LEN - 4)?;
+    let [_, _, ether_type @ ..] = ether_type.to_ne_bytes();
+    if ether_type == TYPE_IPV6 {
         let [next_header] = packet.words(ETHERNET_LEN + 4)?;
         let [_, _, next_header, _] = next_header.to_ne_bytes();
         let [message, _, target @ ..]: [u32; 6] = packet.words(MESSAGE)?;
@@ -136,9 +150,9 @@ const fn is_link_local(address: &Address) -> bool {
     *a == 0xfe && *b & 0xc0 == 0x80
 }
 
-/// Makes the answer to a solicitation for the gateway: its link-layer address is `mac`.
+/// Builds the neighbour advertisement which tells `solicitor` that `gateway` has the address `mac`.
 ///
-/// It is everything behind the Ethernet header, as words in the byte order of the packet.
+/// The result is the packet without its Ethernet header, as words in network byte order.
 #[inline(always)]
 #[must_use]
 pub fn advertisement(
@@ -149,8 +163,9 @@ pub fn advertisement(
     const KIND: [u8; 2] = [ADVERTISEMENT, 0];
     /// The Router, Solicited and Override flags of a neighbour advertisement.
     const FLAGS: u8 = 0xe0;
-    /// Target link-layer address, and its length in units of 8 bytes.
+    /// The type of the "target link-layer address" option, and its length in units of 8 bytes.
     const OPTION: [u8; 2] = [2, 1];
+
     let [first, second, rest @ ..] = mac;
     let [kind, code] = KIND;
     let mut words = [0; ADVERTISEMENT_WORDS];

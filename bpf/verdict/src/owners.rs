@@ -1,4 +1,5 @@
-//! Makes room for a new translation, so that `MASQUERADE` and `SERVICE_FLOWS` never evict one that is in use.
+//! Makes room for new NAT entries, so that `MASQUERADE` and `SERVICE_FLOWS` never evict an entry that
+//! is in use.
 //!
 //! These maps evict the least recently used entry, which belongs to an idle connection rather than
 //! a closed connection. The maps must therefore never fill up. Each translation takes a slot in an
@@ -24,10 +25,11 @@ use landbridge_bpf_maps::Owner;
 use crate::conntrack::{LIFETIME_OPENING, LIFETIME_TCP_CLOSED, coarse_seconds, coarse_time};
 use crate::hash::MULTIPLIERS;
 
-/// The number of probed slots after which a connection that is not established may also be evicted.
+/// After this many NAT entries have been examined for eviction, the entry of a connection that is
+/// not established may also be evicted.
 const PROBES_FOR_ENDED: u32 = 8;
-/// The number of probed slots after which the new connection is refused. About 1 % of new
-/// connections are refused if 87 % of the slots hold established connections.
+/// After this many NAT entries have been examined for eviction in vain, the new connection is
+/// refused. About 1 % of new connections are refused if 87 % of the entries are established.
 const PROBES: u32 = 32;
 /// A connection with at most this lifetime left has been closed for a second, so its last packets have passed.
 const ENDED: u32 = LIFETIME_TCP_CLOSED - coarse_seconds(1);
@@ -35,10 +37,11 @@ const ENDED: u32 = LIFETIME_TCP_CLOSED - coarse_seconds(1);
 /// the connection may briefly be missing.
 const GRACE: u32 = 2;
 
-/// Returns the slot for a new translation, below `slots`; `None` if all probed ones are in use.
+/// Selects the slot of the NAT owner array that a new translation overwrites. `slots` is the array
+/// length. Returns `None` if all examined slots are still in use.
 ///
-/// `turn` is the number of translations before this one, and `random` any number. `remaining` returns the
-/// [`remaining_lifetime`] of a slot.
+/// `turn` counts the earlier translations, and so points to the oldest slot, which is examined
+/// first. `random` selects the other slots. `remaining` returns a slot's [`remaining_lifetime`].
 #[inline(always)]
 pub fn slot_to_reuse(
     slots: u32,
@@ -55,22 +58,24 @@ pub fn slot_to_reuse(
     while probes < PROBES {
         earliest = smaller(earliest, u64::from(remaining(slot)) << 31 | u64::from(slot));
         probes += 1;
-        let enough = if probes < PROBES_FOR_ENDED {
+
+        let max_evictable_lifetime = if probes < PROBES_FOR_ENDED {
             ENDED
         } else {
             LIFETIME_OPENING
         };
-        if earliest >> 31 <= u64::from(enough) {
+        if earliest >> 31 <= u64::from(max_evictable_lifetime) {
             return u32::try_from(earliest & ((1 << 31) - 1)).ok();
         }
+
         number = number.wrapping_mul(MULTIPLIERS[0]).wrapping_add(1);
         slot = (((number >> 32) * u64::from(slots)) >> 32) as u32;
     }
     None
 }
 
-/// The smaller of two numbers, of which `other` is below 2^63. Without a branch, because the verifier would follow both
-/// ways in each round of a loop.
+/// Returns the smaller of two numbers. `other` must be below 2^63. The code avoids a branch, because
+/// the verifier would explore both paths in each iteration of the caller's loop.
 #[inline(always)]
 const fn smaller(one: u64, other: u64) -> u64 {
     let one = one & (u64::MAX >> 1);
@@ -78,15 +83,20 @@ const fn smaller(one: u64, other: u64) -> u64 {
     other ^ (one ^ other) & mask
 }
 
-/// Returns how long a slot stays in use without further packets, in the unit of [`coarse_time`].
+/// Returns how long a NAT entry stays in use without further packets, in [`coarse_time`] ticks.
 ///
-/// `of_connection` returns the same for the owner's connection, or 0 if there is none.
+/// `connection_lifetime` returns the remaining lifetime of the entry's tracked connection, or 0 if
+/// there is no such connection.
 #[inline(always)]
-pub fn remaining_lifetime(owner: &Owner, now: u64, of_connection: impl FnOnce() -> u32) -> u32 {
+pub fn remaining_lifetime(
+    owner: &Owner,
+    now: u64,
+    connection_lifetime: impl FnOnce() -> u32,
+) -> u32 {
     if owner.created_at == 0 {
         return 0;
     }
-    match of_connection() {
+    match connection_lifetime() {
         0 if coarse_time(now) < owner.created_at.wrapping_add(GRACE) => LIFETIME_OPENING,
         remaining => remaining,
     }

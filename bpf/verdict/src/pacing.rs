@@ -17,17 +17,19 @@ pub struct Departure {
     pub next: u64,
 }
 
-/// Schedules a packet of `len` bytes. `None` if it has to be dropped.
+/// Computes the departure time of a packet of `len` bytes. Returns `None` if the packet must be
+/// dropped.
 ///
-/// `next` is from the last departure. `wanted` is the time that the packet has from its socket, or 0. It delays this packet
-/// alone, so that a socket with a slow pace does not hold up the others.
+/// `next` is [`Departure::next`] of the pod's previous packet. `socket_time` is the departure time
+/// that the socket has requested, or 0. It delays only this packet, so that a slowly paced socket
+/// does not hold up the pod's other sockets.
 #[inline(always)]
 #[must_use]
 pub fn schedule(
     bits_per_second: u64,
     next: u64,
     len: u32,
-    wanted: u64,
+    socket_time: u64,
     now: u64,
 ) -> Option<Departure> {
     let start = next.max(now);
@@ -35,7 +37,7 @@ pub fn schedule(
         .wrapping_mul(BIT_NANOSECONDS)
         .checked_div(bits_per_second)?;
     (start - now <= HORIZON).then_some(Departure {
-        at: start.max(wanted),
+        at: start.max(socket_time),
         next: start.wrapping_add(duration),
     })
 }

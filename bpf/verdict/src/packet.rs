@@ -44,7 +44,8 @@ pub mod tcp {
     pub const URG: u8 = 32;
 }
 
-/// In [`Flow::tcp_flags`] of an SCTP packet: it opens an association. No rule for TCP reads this bit.
+/// The bit in [`Flow::tcp_flags`] that marks an SCTP INIT packet, which opens an association. The
+/// TCP logic never reads this bit.
 pub const SCTP_INIT: u8 = 0x80;
 
 /// EtherType of IPv4, in network byte order.
@@ -53,10 +54,10 @@ pub const TYPE_IPV4: [u8; 2] = [0x08, 0x00];
 pub const TYPE_IPV6: [u8; 2] = [0x86, 0xdd];
 const TYPE_ARP: [u8; 2] = [0x08, 0x06];
 
-/// A frame that the parser reads.
+/// Read access to the bytes of an Ethernet frame.
 pub trait Packet {
-    /// Reads `N` words of 4 bytes from `offset` on, without changing their byte order. `None` if the frame
-    /// ends before.
+    /// Reads `N` 32-bit words starting at `offset`, without changing their byte order. Returns `None`
+    /// if the frame is too short.
     ///
     /// Reading words avoids one BPF instruction per byte.
     fn words<const N: usize>(&self, offset: usize) -> Option<[u32; N]>;
@@ -68,8 +69,8 @@ pub trait Packet {
         self.words(offset)
     }
 
-    /// Returns 0. The kernel side hides the value from the verifier: a constant combined with it is an
-    /// unknown number, so the verifier checks the code behind it once instead of once per constant.
+    /// Returns 0. The BPF implementation hides the value from the verifier. A constant combined with
+    /// this zero becomes unknown, so subsequent code is verified once instead of once per constant.
     #[inline(always)]
     fn zero(&self) -> u32 {
         0
@@ -79,18 +80,18 @@ pub trait Packet {
 /// Whether a frame is routed or stays on the local link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// A packet that is routed.
+    /// The frame contains an IP packet that can be routed.
     Network,
-    /// ARP, neighbour discovery and the like: for the neighbour only.
+    /// The frame stays on the local link, as ARP and neighbour discovery messages do.
     Link,
 }
 
 /// Parses a frame into `flow`, which is complete only for [`Scope::Network`].
 ///
-/// An out parameter, because BPF programs have a stack of 512 bytes.
+/// `flow` is an output parameter, because BPF programs have only 512 bytes of stack.
 ///
 /// # Errors
-/// The reason to drop the frame.
+/// Returns the drop reason if the frame is malformed or uses an unsupported protocol.
 #[inline(always)]
 pub fn parse<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> Result<Scope, Reason> {
     // Read the last word of the Ethernet header and a minimal IPv4 header. No packet is shorter.
@@ -103,15 +104,19 @@ pub fn parse<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> Result<Scope, R
         TYPE_ARP => return Ok(Scope::Link),
         _ => return Err(Reason::UNSUPPORTED_PROTOCOL),
     }
-    let none = half(packet.zero());
+
+    // Reset the transport fields, using a zero whose value the verifier does not track.
+    let zero = half(packet.zero());
     flow.origin = flow.source;
-    flow.source_port = none;
-    flow.destination_port = none;
-    flow.policy_port = none;
-    let [none, _] = none;
-    flow.tcp_flags = none;
+    flow.source_port = zero;
+    flow.destination_port = zero;
+    flow.policy_port = zero;
+    let [zero, _] = zero;
+    flow.tcp_flags = zero;
     flow.policy_protocol = flow.protocol;
     flow.icmp_kind = IcmpKind::OTHER;
+
+    // Only the first fragment has a transport header, so parsing ends here for later fragments.
     if flow.fragment == Fragment::LATER {
         return if is_supported(flow) {
             Ok(Scope::Network)
@@ -122,16 +127,16 @@ pub fn parse<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> Result<Scope, R
     read_transport(packet, flow)
 }
 
-/// Parses what follows the IP headers.
+/// Parses the TCP, UDP, SCTP or ICMP header of a packet into `flow`.
 #[inline(always)]
 fn read_transport<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> Result<Scope, Reason> {
-    let cut_off = Reason::INVALID_PACKET;
-    let at = usize::from(flow.transport);
+    let truncated = Reason::INVALID_PACKET;
+    let offset = usize::from(flow.transport);
     match flow.protocol {
         protocol::TCP => {
             // A first fragment must include the TCP flags, so that no later one can overwrite them (RFC
             // 1858).
-            let [ports, _, _, flags]: [u32; 4] = packet.words(at).ok_or(cut_off)?;
+            let [ports, _, _, flags]: [u32; 4] = packet.words(offset).ok_or(truncated)?;
             set_ports(flow, ports);
             [_, flow.tcp_flags] = first(flags);
             if has_valid_flags(flow.tcp_flags) {
@@ -141,14 +146,15 @@ fn read_transport<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> Result<Sco
             }
         }
         protocol::UDP | protocol::SCTP => {
-            let [ports, tag] = packet.words(at).ok_or(cut_off)?;
+            let [ports, tag] = packet.words(offset).ok_or(truncated)?;
             set_ports(flow, ports);
-            // Only an INIT has the verification tag 0 (RFC 9260, section 8.5.1). Without a branch, for the verifier.
+            // Set `SCTP_INIT` for an SCTP packet with verification tag 0, which only an INIT has (RFC
+            // 9260, section 8.5.1). The subtraction underflows only then, which avoids a branch.
             let differences = u64::from(tag | u32::from(flow.protocol ^ protocol::SCTP));
             flow.tcp_flags = differences.wrapping_sub(1).to_be_bytes()[0] & SCTP_INIT;
             Ok(Scope::Network)
         }
-        protocol::ICMP | protocol::ICMP6 if is_supported(flow) => icmp::read(packet, at, flow),
+        protocol::ICMP | protocol::ICMP6 if is_supported(flow) => icmp::read(packet, offset, flow),
         _ => Err(Reason::UNKNOWN_TRANSPORT),
     }
 }
@@ -170,7 +176,7 @@ fn set_ports(flow: &mut Flow, ports: u32) {
 /// URG.
 #[inline(always)]
 const fn has_valid_flags(flags: u8) -> bool {
-    const POSSIBLE: u64 = 1 << tcp::SYN
+    const VALID_COMBINATIONS: u64 = 1 << tcp::SYN
         | 1 << (tcp::SYN | tcp::URG)
         | 1 << (tcp::SYN | tcp::ACK)
         | 1 << tcp::RST
@@ -179,8 +185,8 @@ const fn has_valid_flags(flags: u8) -> bool {
         | 1 << (tcp::ACK | tcp::URG)
         | 1 << (tcp::FIN | tcp::ACK)
         | 1 << (tcp::FIN | tcp::ACK | tcp::URG);
-    const SEEN: u8 = tcp::FIN | tcp::SYN | tcp::RST | tcp::ACK | tcp::URG;
-    POSSIBLE >> (flags & SEEN) & 1 == 1
+    const CHECKED_FLAGS: u8 = tcp::FIN | tcp::SYN | tcp::RST | tcp::ACK | tcp::URG;
+    VALID_COMBINATIONS >> (flags & CHECKED_FLAGS) & 1 == 1
 }
 
 /// Whether the transport header starts with a source and a destination port.
@@ -189,7 +195,7 @@ pub const fn has_ports(protocol: u8) -> bool {
     protocol == protocol::TCP || protocol == protocol::UDP || protocol == protocol::SCTP
 }
 
-/// Two zero bytes.
+/// Converts the result of [`Packet::zero`] to two zero bytes that stay hidden from the verifier.
 #[inline(always)]
 const fn half(zero: u32) -> [u8; 2] {
     first(zero)

@@ -5,9 +5,9 @@
 //! the protocol, everything): at most 12 lookups, and only for the forms that the set uses. Port ranges take
 //! four more for each of their sizes, 72 at most.
 //!
-//! If the set has rules with CIDRs, there is a second round with the number that `IP_BLOCKS` has for the
-//! address. If it denies pods by their labels, there is another one for an identity whose labels are unknown: they
-//! might be the denied ones.
+//! If the set has CIDR rules, the lookups are repeated with the identity that `IP_BLOCKS` assigns to
+//! the peer's address. If the set denies pods by label, they are also repeated for a peer whose
+//! labels are unknown, because those labels might be denied.
 
 use landbridge_bpf_maps::{
     BlockEntry, Direction, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict,
@@ -17,19 +17,20 @@ use landbridge_bpf_maps::{
 use crate::identity::{Ipcache, cluster_of, is_allocated};
 use crate::packet::Flow;
 
-/// The map of rules.
+/// Access to the policy rules in the `POLICY` map.
 pub trait Rules {
     /// Returns the [`PolicyVerdict`] of the rule with exactly this key, or 0.
     fn verdict(&self, key: &PolicyKey) -> u8;
 
-    /// Returns 0. The kernel side hides the value from the verifier, so that it checks the code behind it
-    /// once and not once per combination of results.
+    /// Returns 0. The BPF implementation hides the value from the verifier, which then checks the
+    /// subsequent code once instead of once per combination of lookup results.
     #[inline(always)]
     fn opaque_zero(&self) -> u8 {
         0
     }
 
-    /// Calls [`Rules::verdict`], unless the set has no key of this form.
+    /// Looks up the verdict for a policy key. Returns 0 without a lookup if the policy set has no rule
+    /// of this `form`, that is, with this combination of peer and port wildcards.
     #[inline(always)]
     fn form_verdict(&self, key: &PolicyKey, form: KeyForms, unused_forms: KeyForms) -> u8 {
         if unused_forms.has(form) {
@@ -39,43 +40,44 @@ pub trait Rules {
         }
     }
 
-    /// Calls [`range_verdict`] with these rules.
+    /// Returns the verdict of the policy rule for one port range. See [`range_verdict`].
     #[inline(always)]
     fn range_verdict(&self, key: &PolicyKey, bits: u8) -> u8 {
         range_verdict(self, key, bits)
     }
 
-    /// Calls [`range_verdicts`] with these rules.
+    /// Combines the verdicts of the matching port range rules for one [`PeerKind`].
     #[inline(always)]
-    fn range_verdicts(&self, question: &PolicyQuery, kind: u8) -> u8 {
-        range_verdicts(self, question, kind)
+    fn range_verdicts(&self, query: &PolicyQuery, kind: u8) -> u8 {
+        range_verdicts(self, query, kind)
     }
 
-    /// Calls [`matching`] with these rules and `IP_BLOCKS`, for a packet that an endpoint sees in `direction`.
+    /// Combines the verdicts of all rules, including CIDR rules, that match a packet which an endpoint
+    /// sees in `direction`. See [`matching`].
     #[inline(always)]
-    fn matching_for(&self, question: &mut PolicyQuery, flow: &Flow, direction: Direction) -> u8
+    fn matching_for(&self, query: &mut PolicyQuery, flow: &Flow, direction: Direction) -> u8
     where
         Self: Ipcache,
     {
-        matching(self, question, |set| {
+        matching(self, query, |set| {
             self.block_around_peer(set, flow, direction)
         })
     }
 
-    /// Calls [`verdicts`] with these rules.
+    /// Combines the verdicts of the matching policy rules that have no port range.
     #[inline(always)]
-    fn verdicts(&self, question: &PolicyQuery) -> u8 {
-        verdicts(self, question)
+    fn verdicts(&self, query: &PolicyQuery) -> u8 {
+        verdicts(self, query)
     }
 }
 
-/// The verdict of a policy set.
+/// The result of checking a packet against a set of policy rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// A rule allows the packet and none denies it, or the set is not enforced.
     Allow,
     Deny,
-    /// No rule matches.
+    /// No policy rule matches the packet, so it is denied by default.
     NoMatch,
 }
 
@@ -84,7 +86,7 @@ pub enum Decision {
 #[derive(Clone, Copy, Debug)]
 pub struct PolicyQuery {
     pub set: PolicySet,
-    /// Identity of the other side.
+    /// The security identity of the connection's other side.
     pub peer: u32,
     /// Number of identity bits below the cluster ID.
     pub shift: u32,
@@ -95,12 +97,13 @@ pub struct PolicyQuery {
     ///
     /// [`Endpoint::port_prefixes`]: landbridge_bpf_maps::Endpoint::port_prefixes
     pub port_prefixes: u16,
-    /// The forms of keys that this set does not use.
+    /// The combinations of peer and port wildcards that no rule uses. Their lookups are skipped.
     pub unused_forms: KeyForms,
 }
 
 impl PolicyQuery {
-    /// The key of the rule for the port itself and this [`PeerKind`]; `None` if the kind does not cover the peer.
+    /// Returns the policy map key for the exact port and the given [`PeerKind`]. Returns `None` if
+    /// rules of that kind cannot match the peer, such as cluster rules for an external address.
     #[inline(always)]
     const fn key(&self, kind: u8) -> Option<PolicyKey> {
         let Self {
@@ -133,54 +136,63 @@ impl PolicyQuery {
 
 /// Returns the verdict of a policy set. Deny wins over allow, however precise the rules are.
 ///
-/// `block` returns the entry of `IP_BLOCKS` for the peer's address. It does not count for the identity of the world: a
-/// client outside of the mesh can have the address of a node that masqueraded it, but no rule for the node applies to
-/// the client.
+/// `block` looks up the peer's address among the policy's CIDRs. CIDR rules are skipped for a peer
+/// with the `world` identity: an external client can have the address of a node that masqueraded it,
+/// but rules for that node must not apply to the client.
 #[inline(always)]
 pub fn decide<R: Rules + ?Sized>(
     rules: &R,
-    question: &mut PolicyQuery,
+    query: &mut PolicyQuery,
     block: impl FnOnce(PolicySet) -> BlockEntry,
 ) -> Decision {
-    Decision::of(matching(rules, question, block))
+    Decision::of(matching(rules, query, block))
 }
 
-/// Returns the combined [`PolicyEntry::verdict`] of all rules that match. See [`decide`].
+/// Returns the combined [`PolicyEntry::verdict`] bits of all policy rules that match a query.
+///
+/// The peer is looked up under up to three identities, each of which overwrites `query.peer`.
+/// `block` looks up the peer's address among the policy's CIDRs; see [`decide`].
 #[inline(always)]
 pub fn matching<R: Rules + ?Sized>(
     rules: &R,
-    question: &mut PolicyQuery,
+    query: &mut PolicyQuery,
     block: impl FnOnce(PolicySet) -> BlockEntry,
 ) -> u8 {
-    let is_name = question.peer >= identity::FIRST_NAME;
-    let peer = if is_name {
-        question.peer
+    // Look up the peer's own identity. All node-local CIDR identities are treated as `FIRST_LOCAL`.
+    let is_dns_selector = query.peer >= identity::FIRST_NAME;
+    let peer = if is_dns_selector {
+        query.peer
     } else {
-        question.peer.min(identity::FIRST_LOCAL)
+        query.peer.min(identity::FIRST_LOCAL)
     };
-    question.peer = peer;
-    let mut seen = all_verdicts(rules, question);
-    if !question.unused_forms.has(KeyForms::UNKNOWN_PODS)
+    query.peer = peer;
+    let mut verdict_bits = all_verdicts(rules, query);
+
+    // A pod whose labels are not known yet might match a deny rule, so also apply the rules for
+    // unknown pods of its cluster.
+    if !query.unused_forms.has(KeyForms::UNKNOWN_PODS)
         && is_allocated(peer)
         && rules.verdict(&PolicyKey::known(peer)) == 0
     {
-        question.peer = identity::FIRST_UNKNOWN_POD + cluster_of(peer, question.shift);
-        seen |= all_verdicts(rules, question);
+        query.peer = identity::FIRST_UNKNOWN_POD + cluster_of(peer, query.shift);
+        verdict_bits |= all_verdicts(rules, query);
     }
-    if !question.unused_forms.has(KeyForms::BLOCKS) && peer != identity::WORLD {
-        let BlockEntry { outside, mesh } = block(question.set);
-        question.peer = if peer == identity::FIRST_LOCAL {
+
+    // Apply CIDR rules. A CIDR has one identity for external peers and another for peers in the mesh.
+    if !query.unused_forms.has(KeyForms::BLOCKS) && peer != identity::WORLD {
+        let BlockEntry { outside, mesh } = block(query.set);
+        query.peer = if peer == identity::FIRST_LOCAL {
             outside
         } else {
             mesh
         };
-        seen |= all_verdicts(rules, question);
+        verdict_bits |= all_verdicts(rules, query);
     }
-    seen
+    verdict_bits
 }
 
 impl Decision {
-    /// The decision for the result of [`matching`]. A verdict that this version does not know denies.
+    /// Converts the verdict bits from [`matching`] to a decision. An unknown verdict denies the packet.
     #[inline(always)]
     #[must_use]
     pub const fn of(verdicts: u8) -> Self {
@@ -197,10 +209,10 @@ impl Decision {
     }
 }
 
-/// Whether a packet with the result of [`matching`] goes to the proxy, although its connection does not yet.
+/// Whether the policy verdicts redirect a packet to the proxy, if its connection is not yet proxied.
 ///
-/// If the proxy would allow everything, it only watches, and must not break connections: it gets a packet only if it
-/// `may_join`, because it runs and the packet opens a connection.
+/// If the proxy would allow everything, it only observes and must not break connections. It then
+/// gets the packet only if `may_join` is true: the proxy is running and the connection is new.
 #[inline(always)]
 #[must_use]
 pub const fn takes_proxy(verdicts: u8, is_audited: bool, may_join: bool) -> bool {
@@ -210,7 +222,8 @@ pub const fn takes_proxy(verdicts: u8, is_audited: bool, may_join: bool) -> bool
             && (!is_optional || may_join)
 }
 
-/// Whether a connection cannot have mTLS: the peer is no pod, or it is a client that does not use the ports of a proxy.
+/// Whether a connection cannot be using mTLS, because the peer is not a pod, or is a client whose
+/// source port is outside the range that proxies use.
 ///
 /// The port check only rejects most plaintext connections early. The proxy requires a certificate
 /// on all remaining connections.
@@ -221,7 +234,7 @@ pub const fn is_plain(direction: Direction, peer: u32, client_port: u16) -> bool
         || matches!(direction, Direction::Ingress) && client_port < Proxy::FIRST_PORT
 }
 
-/// Whether the result of [`matching`] requires mTLS of a packet that cannot have it.
+/// Whether the policy verdicts require mTLS for a packet whose connection cannot be using mTLS.
 #[inline(always)]
 #[must_use]
 pub const fn lacks_authentication(
@@ -236,60 +249,61 @@ pub const fn lacks_authentication(
 
 /// Combines the verdicts of all rules that match.
 #[inline(always)]
-fn all_verdicts<R: Rules + ?Sized>(rules: &R, question: &PolicyQuery) -> u8 {
-    if question.set == PolicySet::NOT_ENFORCED {
+fn all_verdicts<R: Rules + ?Sized>(rules: &R, query: &PolicyQuery) -> u8 {
+    if query.set == PolicySet::NOT_ENFORCED {
         return ALLOW;
     }
-    let mut seen = rules.verdicts(question);
-    if question.port_prefixes != 0 {
+    let mut verdict_bits = rules.verdicts(query);
+    if query.port_prefixes != 0 {
         let mut kind = IDENTITY;
         while kind <= ANY {
-            seen |= rules.range_verdicts(question, kind);
+            verdict_bits |= rules.range_verdicts(query, kind);
             kind += 1;
         }
     }
-    seen
+    verdict_bits
 }
 
 /// Combines the verdicts of the rules that match, except those with a port range.
 #[inline(always)]
-pub fn verdicts<R: Rules + ?Sized>(rules: &R, question: &PolicyQuery) -> u8 {
-    let unused_forms = question.unused_forms;
-    let mut seen = 0;
+pub fn verdicts<R: Rules + ?Sized>(rules: &R, query: &PolicyQuery) -> u8 {
+    let unused_forms = query.unused_forms;
+    let mut verdict_bits = 0;
     let mut kind = IDENTITY;
     while kind <= ANY {
-        if let Some(mut key) = question.key(kind) {
-            seen |= rules.form_verdict(&key, KeyForms::of_port(kind), unused_forms);
+        if let Some(mut key) = query.key(kind) {
+            verdict_bits |= rules.form_verdict(&key, KeyForms::of_port(kind), unused_forms);
             key.port = [0, 0];
             key.port_prefix_len = 0;
-            seen |= rules.form_verdict(&key, KeyForms::of_protocol(kind), unused_forms);
+            verdict_bits |= rules.form_verdict(&key, KeyForms::of_protocol(kind), unused_forms);
             key.protocol = 0;
-            seen |= rules.form_verdict(&key, KeyForms::of_all(kind), unused_forms);
+            verdict_bits |= rules.form_verdict(&key, KeyForms::of_all(kind), unused_forms);
         }
         kind += 1;
     }
-    seen
+    verdict_bits
 }
 
 /// Combines the verdicts of the rules with a port range that match, for one [`PeerKind`].
 #[inline(always)]
-pub fn range_verdicts<R: Rules + ?Sized>(rules: &R, question: &PolicyQuery, kind: u8) -> u8 {
-    let Some(key) = question.key(kind) else {
+pub fn range_verdicts<R: Rules + ?Sized>(rules: &R, query: &PolicyQuery, kind: u8) -> u8 {
+    let Some(key) = query.key(kind) else {
         return 0;
     };
-    let prefixes = question.port_prefixes;
-    let mut seen = rules.opaque_zero();
+    let prefixes = query.port_prefixes;
+    let mut verdict_bits = rules.opaque_zero();
     let mut bits = 1;
     while bits < PolicyKey::ONE_PORT {
         if prefixes & (1 << bits) != 0 {
-            seen |= rules.range_verdict(&key, bits);
+            verdict_bits |= rules.range_verdict(&key, bits);
         }
         bits += 1;
     }
-    seen
+    verdict_bits
 }
 
-/// Returns the verdict of the rule for the range around the port of `key`, with a prefix of 1 to 15 bits.
+/// Returns the verdict of the rule for the port range that shares its first `bits` bits (1 to 15)
+/// with the port in `key`.
 #[inline(always)]
 pub fn range_verdict<R: Rules + ?Sized>(rules: &R, key: &PolicyKey, bits: u8) -> u8 {
     let port = u16::from_be_bytes(key.port) & !u16::MAX.wrapping_shr(bits.into());
@@ -304,7 +318,7 @@ const IDENTITY: u8 = PeerKind::Identity as u8;
 const CLUSTER: u8 = PeerKind::Cluster as u8;
 const ANY: u8 = PeerKind::Any as u8;
 const ALLOW: u8 = PolicyVerdict::Allow as u8;
-// Verdicts are combined as bits.
+// Verdicts are combined with a bitwise OR, so allow and deny must use different bits.
 const _: () = assert!(ALLOW.is_power_of_two() && PolicyVerdict::Deny as u8 & ALLOW == 0);
 
 #[cfg(test)]

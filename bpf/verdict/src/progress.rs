@@ -1,4 +1,5 @@
-//! Finds out from the packets of an external client whether its backend answers and responds.
+//! Infers from an external client's packets whether its backend accepts the connection and sends
+//! data.
 //!
 //! ```text
 //!  SYN ─► opening ── ACK ─► established ─┬─ acknowledges data ───────────────────────────► responded
@@ -28,7 +29,8 @@ impl SequenceNumbers {
         Self((acknowledgement as u64) << 32 | sequence as u64)
     }
 
-    /// Reads the numbers of a TCP segment. The parser has checked that the header is complete.
+    /// Reads the sequence and acknowledgement numbers of a TCP segment. The parser has checked that
+    /// the header is complete.
     #[inline(always)]
     pub fn read<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> Self {
         let words = packet.words(usize::from(flow.transport) + 4);
@@ -53,15 +55,15 @@ impl SequenceNumbers {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Finding {
     Nothing,
-    /// The client has got a SYN-ACK.
+    /// The client has received the backend's SYN-ACK.
     Answered,
-    /// The client has received data.
+    /// The client has received data from the backend.
     Responded,
-    /// See [`ConnectResult::Stalled`](landbridge_bpf_maps::ConnectResult::Stalled).
+    /// The client sent data, waited, and closed the connection without receiving a response.
     Stalled,
 }
 
-/// Returns the progress of a connection to the service with this ID after its SYN.
+/// Starts observing a connection to the service with this ID, given the client's SYN.
 #[inline(always)]
 #[must_use]
 pub const fn begin(service: u32, syn: SequenceNumbers) -> Progress {
@@ -73,7 +75,8 @@ pub const fn begin(service: u32, syn: SequenceNumbers) -> Progress {
     }
 }
 
-/// Applies a later segment of the client to an observed connection. `now` is in [`millis`](crate::handshake::millis).
+/// Updates an observed connection with a client segment, and returns what the segment reveals about
+/// the backend. `now` is in [`millis`](crate::handshake::millis).
 ///
 /// The caller must pass the first segment after the SYN and the segment that closes the connection.
 /// Other segments may be skipped.
@@ -84,12 +87,14 @@ pub fn advance(
     numbers: SequenceNumbers,
     now: u32,
 ) -> Finding {
+    // Setting the service ID to 0 ends the observation of the connection.
     let service = progress.service;
     let is_closing = tcp_flags & (tcp::FIN | tcp::RST) != 0;
     progress.service = if is_closing { 0 } else { service };
 
     if progress.established_at == 0 {
-        // A health checker may answer the SYN-ACK with a RST.
+        // Any segment after the SYN shows that the backend answered, even a health checker's RST. The
+        // lowest bit keeps the timestamp from being 0, which means "not established".
         progress.established_at = now | 1;
         progress.first_acknowledgement = numbers.acknowledgement();
         return Finding::Answered;
@@ -98,17 +103,19 @@ pub fn advance(
         return Finding::Nothing;
     }
 
-    let received = numbers
+    // If the client acknowledges more than a FIN accounts for, the backend has sent data.
+    let received_bytes = numbers
         .acknowledgement()
         .wrapping_sub(progress.first_acknowledgement);
-    if received > FIN_LEN {
+    if received_bytes > FIN_LEN {
         progress.service = 0;
         return Finding::Responded;
     }
 
+    // The backend has stalled if the client sent a request, waited, and gave up without a response.
     let has_sent_data = numbers.sequence() != progress.first_sequence;
     let has_waited = (now | 1).wrapping_sub(progress.established_at) >= MIN_PATIENCE;
-    if is_closing && received == 0 && has_sent_data && has_waited {
+    if is_closing && received_bytes == 0 && has_sent_data && has_waited {
         Finding::Stalled
     } else {
         Finding::Nothing

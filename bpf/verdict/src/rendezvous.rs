@@ -14,14 +14,16 @@ use crate::hash::Hash;
 use crate::selection::Services;
 use crate::stack::reloaded;
 
-/// The search consists of two loops of this length, because the verifier follows every iteration.
+/// The length of each of the two nested loops that score the backends. The search is split because
+/// the verifier follows every iteration of a loop.
 const ROW_LEN: u32 = 64;
-/// The largest number of backends for which the programs compute scores.
+/// The largest number of backends for which a service uses rendezvous hashing.
 pub const MAX_BACKENDS: u32 = ROW_LEN * ROW_LEN;
 
-/// A rank is a score, followed by the position of its backend in this many bits.
+/// The number of low bits in a backend's rank that hold its index within the service. The higher
+/// bits hold its rendezvous hashing score.
 const POSITION_BITS: u32 = MAX_BACKENDS.ilog2();
-/// The rank of a position that gets no new connections.
+/// The worst possible rank, which means that no eligible backend has been found.
 const UNRANKED: u64 = u64::MAX;
 
 /// The number 1 with 32 fractional bits.
@@ -29,15 +31,16 @@ const ONE: u64 = 1 << 32;
 /// The natural logarithm of 2 with 32 fractional bits.
 const LN_2: u64 = 0xb172_17f8;
 
-/// Whether a service needs a lookup table for consistent hashing, because it has too many backends for scores.
+/// Whether a service needs a Maglev table, because it has too many backends for rendezvous hashing.
 #[must_use]
 pub const fn needs_table(algorithm: Algorithm, backends: usize) -> bool {
     matches!(algorithm, Algorithm::Maglev) && backends > MAX_BACKENDS as usize
 }
 
-/// Returns the position of the backend with the best score for the connection with this hash.
+/// Selects a backend by rendezvous hashing, and returns its index within the service. `connection`
+/// is the hash of the connection.
 ///
-/// `None` if the service has no backend with a weight, or more than [`MAX_BACKENDS`].
+/// Returns `None` if no backend has a weight, or if there are more than [`MAX_BACKENDS`].
 #[inline(always)]
 pub fn best_position<S: Services>(
     maps: &S,
@@ -50,7 +53,8 @@ pub fn best_position<S: Services>(
 
     let mut best = UNRANKED;
     for row in 0..ROW_LEN {
-        // The count is read each time. Otherwise the compiler removes the constant bound, which the verifier needs.
+        // Reload the backend count in each iteration. Otherwise the compiler removes the constant loop
+        // bound, which the verifier needs.
         let first = row * ROW_LEN;
         if first >= reloaded(service).backend_count {
             break;
@@ -64,7 +68,8 @@ pub fn best_position<S: Services>(
     u32::try_from(best % u64::from(MAX_BACKENDS)).ok()
 }
 
-/// Returns the lowest of `best` and the ranks of the 64 positions from `first` on.
+/// Scores up to 64 backends of a service, starting at index `first`. Returns the lowest rank (score
+/// and index) among these backends and `best`.
 #[inline(always)]
 pub fn rank_row<S: Services + ?Sized>(
     maps: &S,
@@ -83,7 +88,8 @@ pub fn rank_row<S: Services + ?Sized>(
     best
 }
 
-/// Returns the lower of `best` and the rank of the backend at `position`.
+/// Scores the backend at index `position` of a service for a connection. Returns its rank (score and
+/// index) if that is lower than `best`, and `best` otherwise.
 #[inline(always)]
 pub fn rank_backend<S: Services + ?Sized>(
     maps: &S,
@@ -102,7 +108,8 @@ pub fn rank_backend<S: Services + ?Sized>(
         .end();
     let fraction = (hash >> 32) | 1;
 
-    // A service without a lookup table has equal weights. The logarithm would not change the order of its scores.
+    // A service without a lookup table has equal weights, so skip the logarithm, which would not
+    // change the order of the scores.
     let score = if service.maglev_len == 0 {
         Some(ONE - fraction)
     } else {
@@ -125,7 +132,7 @@ fn negative_logarithm(fraction: u64) -> u64 {
         doublings += is_small * bits;
     }
 
-    // -ln(m) = 2 (z + z³ / 3 + …), where z = (1 - m) / (1 + m).
+    // Use the first two terms of the series -ln(m) = 2 (z + z³ / 3 + …), where z = (1 - m) / (1 + m).
     let ratio = (ONE.wrapping_sub(mantissa) << 32) / (ONE | mantissa);
     let cube = (((ratio * ratio) >> 32) * ratio) >> 32;
     doublings * LN_2 + 2 * (ratio + cube / 3)

@@ -15,40 +15,42 @@ use crate::hash::Hash;
 use crate::rendezvous::{rank_backend, rank_row};
 use crate::service_nat::{is_in_row, search_step};
 
-/// The maps of services. They return references, because the stack is too small for copies.
+/// Access to the maps for backend selection. Lookups return references, because the BPF stack is too
+/// small for copies.
 pub trait Services {
-    /// The backend with an index in the `BACKENDS` array.
+    /// Returns the backend at `index` in the `BACKENDS` array.
     fn backend(&self, index: u32) -> Option<&Backend>;
-    /// A slot of the group with an index in the `MAGLEV` array.
+    /// Reads one Maglev table slot. `group` is the index of a block of slots in the `MAGLEV` array.
     fn slot(&self, group: u32, slot: u32) -> Option<u16>;
-    /// The backend of a client's last connection.
+    /// Returns a client's session affinity entry, which names the backend of its last connection.
     fn affinity(&self, key: &AffinityKey) -> Option<&AffinityEntry>;
-    /// Stores a client's backend. If that fails, its next connection may get another one.
+    /// Stores a client's backend for session affinity. If that fails, the client's next connection may
+    /// go to a different backend.
     fn store_affinity(&self, key: &AffinityKey, entry: &AffinityEntry);
 
     /// Replaces the IP of a local pod by its network namespace, which is all that socket programs know about a client.
     #[inline(always)]
     fn identify_pod(&self, _service: &ServiceEntry, _client: &mut AffinityKey) {}
 
-    /// Calls [`search_step`] with these maps.
+    /// Runs one step of the binary search for a backend. See [`search_step`].
     #[inline(always)]
     fn search_step(
         &self,
         service: &ServiceEntry,
-        wanted: &ServiceFlow,
+        target: &ServiceFlow,
         index: u32,
         step: u32,
     ) -> u32 {
-        search_step(self, service, wanted, index, step)
+        search_step(self, service, target, index, step)
     }
 
-    /// Calls [`rank_row`] with these maps.
+    /// Scores up to 64 consecutive backends for rendezvous hashing. See [`rank_row`].
     #[inline(always)]
     fn rank_row(&self, service: &ServiceEntry, connection: u32, first: u32, best: u64) -> u64 {
         rank_row(self, service, connection, first, best)
     }
 
-    /// Calls [`rank_backend`] with these maps.
+    /// Scores one backend for rendezvous hashing. See [`rank_backend`].
     #[inline(always)]
     fn rank_backend(
         &self,
@@ -60,10 +62,10 @@ pub trait Services {
         rank_backend(self, service, connection, position, best)
     }
 
-    /// Calls [`is_in_row`] with these maps.
+    /// Whether `target` is among the 32 backends of a service that start at index `first`.
     #[inline(always)]
-    fn is_in_row(&self, service: &ServiceEntry, wanted: &ServiceFlow, first: u32) -> bool {
-        is_in_row(self, service, wanted, first)
+    fn is_in_row(&self, service: &ServiceEntry, target: &ServiceFlow, first: u32) -> bool {
+        is_in_row(self, service, target, first)
     }
 }
 
@@ -74,7 +76,8 @@ pub struct Request {
     pub number: u32,
     /// How many connections round robin has assigned before.
     pub turn: u32,
-    /// The position that [consistent hashing](crate::rendezvous) has selected. It takes the place of `number`.
+    /// The backend index within the service that [consistent hashing](crate::rendezvous) selected.
+    /// If set, it overrides `number`.
     pub position: Option<u32>,
     /// The monotonic clock in nanoseconds.
     pub now: u64,
@@ -83,10 +86,10 @@ pub struct Request {
 /// The backend of a new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Selected {
-    /// Index in the `BACKENDS` array.
+    /// The index of the selected backend in the `BACKENDS` array.
     pub index: u32,
-    /// Whether the backend was newly selected, not taken from session affinity. Round robin counts only
-    /// these.
+    /// Whether the backend was newly selected, rather than taken from session affinity. Only new
+    /// selections advance the round robin counter.
     pub is_new: bool,
 }
 
@@ -109,6 +112,8 @@ pub fn select<S: Services>(
         });
     }
 
+    // Reuse the client's previous backend if the affinity has not expired and the backend is still at
+    // the same index.
     if let Some(affinity) = maps.affinity(client)
         && request.now.saturating_sub(affinity.last_used) < nanoseconds(service.affinity_seconds)
         && affinity.position < service.backend_count
@@ -128,6 +133,7 @@ pub fn select<S: Services>(
         }
     }
 
+    // Select a new backend, and remember it for the client's next connection.
     let index = choose_for(maps, service, request)?;
     let backend = maps.backend(index)?;
     let entry = AffinityEntry {
@@ -157,7 +163,8 @@ fn nanoseconds(seconds: u32) -> u64 {
     u64::from(seconds).wrapping_mul(SECOND)
 }
 
-/// Returns the index of the backend that `number` or `turn` selects.
+/// Selects a backend, and returns its index in the `BACKENDS` array. Round robin uses the counter
+/// `turn`. The other algorithms use `number`, which is a hash or a random number.
 #[inline(always)]
 pub fn choose<S: Services>(
     maps: &S,
@@ -186,15 +193,16 @@ pub fn choose<S: Services>(
     (position < service.backend_count).then_some(service.first_backend.wrapping_add(position))
 }
 
-/// The search for a substitute first draws `DRAWN` backends by weight, then examines `IN_A_ROW`
-/// consecutive backends, and finally the standby backends.
+/// The search for a replacement backend first samples `DRAWN` backends by weight, then examines
+/// `IN_A_ROW` consecutive backends, and finally the standby backends.
 const DRAWN: u32 = 8;
 const IN_A_ROW: u32 = 16;
-/// Number of steps in the search for a substitute.
+/// The number of candidates that the search for a replacement backend examines.
 #[expect(clippy::cast_possible_truncation, reason = "there are a few")]
 pub const SUBSTITUTE_STEPS: u32 = DRAWN + IN_A_ROW + Backend::MAX_STANDBY as u32;
 
-/// Returns the index of the backend that a step of the search for a substitute looks at. `seed` is the same for all steps.
+/// Returns the `BACKENDS` index of candidate number `step` in the search for a replacement backend.
+/// `seed` must be the same for all steps of a search.
 #[inline(always)]
 #[expect(
     clippy::cast_possible_truncation,
@@ -266,11 +274,11 @@ pub fn tuple_hash(
     (hash.word(key.protocol as u64).end() >> 32) as u32
 }
 
-/// Backends of a service with session affinity keep their positions when other backends leave. If
-/// the number of positions per backend exceeds this limit, all positions are reassigned.
+/// Limits the array entries per backend of a service with session affinity. Such backends keep their
+/// indices when other backends leave. Above this limit, all indices are reassigned.
 pub const MAX_POSITIONS_PER_BACKEND: usize = 4;
 
-/// How many [`SlotGroup`]s a table of this length needs.
+/// Returns how many blocks ([`SlotGroup`]s) are needed to store a Maglev table of this length.
 #[must_use]
 pub const fn groups_of(table_len: u32) -> u32 {
     table_len.div_ceil(SLOTS_PER_GROUP)

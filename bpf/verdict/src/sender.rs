@@ -23,8 +23,10 @@ pub const fn is_reserved_by_cilium(claimed: u32) -> bool {
     matches!(claimed, 3..=5 | 8)
 }
 
-/// Checks a packet from `source` with the identity `claimed` (the VNI), in a tunnel from the underlay address
-/// `tunnel_source`. `shift` is the number of identity bits below the cluster ID.
+/// Checks that the node which sent a tunnel packet may use its inner source address and identity.
+///
+/// `source` is the inner source address, `tunnel_source` the outer source address, and `claimed` the
+/// identity in the VNI. `shift` is the number of identity bits below the cluster ID.
 ///
 /// # Errors
 /// [`Reason::UNKNOWN_SENDER`] if the source is no address of the node at `tunnel_source`, or
@@ -40,32 +42,40 @@ pub fn check<O: Ipcache>(
     let Some(entry) = ipcache.ipcache_entry(source) else {
         return Err(Reason::UNKNOWN_SENDER);
     };
+
     if entry.node == NodeNumber::NONE {
         // Outside of its pod CIDR, a node may only use the address where the tunnel starts.
-        let itself = entry.identity == identity::REMOTE_NODE && source == tunnel_source;
-        return match (itself, claimed) {
+        let is_sending_node = entry.identity == identity::REMOTE_NODE && source == tunnel_source;
+        return match (is_sending_node, claimed) {
             (false, _) => Err(Reason::UNKNOWN_SENDER),
             (true, identity::REMOTE_NODE) => Ok(()),
             (true, _) => Err(Reason::INVALID_IDENTITY),
         };
     }
+
+    // The packet must come from the node that owns the inner source address.
     let Some(node) = ipcache.node(entry.node) else {
         return Err(Reason::UNKNOWN_SENDER);
     };
     if node.underlay != *tunnel_source || node.underlay.is_none() {
         return Err(Reason::UNKNOWN_SENDER);
     }
-    // The node itself, or a client outside of the mesh that calls a service through this node.
-    let is_of_node = entry.identity == identity::REMOTE_NODE;
-    if is_of_node && (claimed == identity::REMOTE_NODE || claimed == identity::WORLD) {
+
+    // A node uses its own address for its own traffic and for external clients that it forwards to a
+    // service, so accept both identities.
+    let is_node_address = entry.identity == identity::REMOTE_NODE;
+    if is_node_address && (claimed == identity::REMOTE_NODE || claimed == identity::WORLD) {
         return Ok(());
     }
+
+    // Any other sender must be a pod. Both its claimed identity and its ipcache identity must belong
+    // to the sending node's cluster.
     if !is_allocated(claimed) || cluster_of(claimed, shift) != node.cluster {
         return Err(Reason::INVALID_IDENTITY);
     }
-    let is_of_pod =
+    let is_pod_address =
         is_allocated(entry.identity) && cluster_of(entry.identity, shift) == node.cluster;
-    if is_of_pod {
+    if is_pod_address {
         Ok(())
     } else {
         Err(Reason::INVALID_IDENTITY)

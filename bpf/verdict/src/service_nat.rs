@@ -37,18 +37,20 @@ use crate::rendezvous::best_position;
 use crate::selection::{Request, Selected, Services, client_key, select, tuple_hash};
 use crate::stack::reloaded;
 
-/// The map of connections that are translated by packet.
+/// Access to the NAT entries of service connections whose packets the datapath translates.
 pub trait ServiceFlows {
     fn service_flow(&self, key: &ServiceFlowKey) -> Option<ServiceFlow>;
-    /// Inserts or replaces an entry; false if the map is full.
+    /// Inserts or replaces a service NAT entry. Returns false if the map is full.
     fn insert_service_flow(&self, key: &ServiceFlowKey, entry: &ServiceFlow) -> bool;
 
     fn remove_service_flow(&self, key: &ServiceFlowKey);
 
-    /// The [tag](landbridge_bpf_maps::Endpoint::tag) of the pod of this node that has an address.
+    /// Returns the [tag](landbridge_bpf_maps::Endpoint::tag) that identifies the local pod with this
+    /// address.
     fn endpoint_tag(&self, address: &Address) -> Option<u16>;
 
-    /// Whether the backend could not confuse this connection with another one of the client.
+    /// Whether a connection can use a backend without having the same addresses and ports as another
+    /// open connection of the client.
     #[inline(always)]
     fn is_backend_free(&self, flow_key: &ServiceFlowKey, entry: &ServiceFlow, now: u64) -> bool
     where
@@ -57,25 +59,26 @@ pub trait ServiceFlows {
         is_backend_free(self, flow_key, entry, now)
     }
 
-    /// Calls [`has_alias`] with this map.
+    /// Whether a pod's direct connection to a server has a NAT entry. See [`has_alias`].
     #[inline(always)]
     fn has_alias(&self, connection: &ConnectionKey) -> bool {
         has_alias(self, connection)
     }
 
-    /// Calls [`alias`].
+    /// Returns the source port to try when a connection collides with another. See [`alias`].
     #[inline(always)]
     fn alias(&self, flow_key: &ServiceFlowKey, attempt: u32) -> [u8; 2] {
         alias(flow_key, attempt)
     }
 
-    /// Whether the reply entry of a backend is missing, or belongs to this connection.
+    /// Whether the NAT entry for a backend's replies is missing, or belongs to this connection.
     #[inline(always)]
     fn is_reply_entry_free(&self, flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> bool {
         is_reply_entry_free(self, flow_key, entry)
     }
 
-    /// Whether the backend's replies belong to this service. Restores a missing reply entry.
+    /// Whether the backend's replies are still translated to this connection's service address.
+    /// Restores the NAT entry for replies if it is missing.
     #[inline(always)]
     fn has_reply_entry(&self, flow_key: &ServiceFlowKey, known: &ServiceFlow) -> bool {
         has_reply_entry(self, flow_key, known)
@@ -84,21 +87,22 @@ pub trait ServiceFlows {
 
 /// The backends that a service offers to one connection.
 pub trait Candidates {
-    /// Selects a backend; other values of `attempt` select others, if there are any.
+    /// Selects a backend. Different values of `attempt` select different backends where possible.
     fn candidate(&self, attempt: u32) -> Option<Candidate>;
-    /// Whether the service still has a backend.
+    /// Whether the backend in a NAT entry still belongs to the service.
     fn has(&self, entry: &ServiceFlow) -> bool;
 }
 
-/// A backend for a connection.
+/// A backend that has been selected for a connection, with the NAT entry that leads to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
     pub entry: ServiceFlow,
-    /// See [`Selected::is_new`].
+    /// Whether load balancing newly selected the backend. See [`Selected::is_new`].
     pub is_new: bool,
 }
 
-/// The destination of a connection that goes to no service, as its only backend.
+/// The candidate set for a connection that does not go to a service. Its only backend is the
+/// connection's original destination.
 #[derive(Clone, Copy, Debug)]
 pub struct Direct<'a>(pub &'a ServiceFlowKey);
 
@@ -153,11 +157,11 @@ impl Candidates for Redirected<'_> {
 /// The number of source ports or backends to try when a new connection collides with other
 /// connections of the same client.
 const ATTEMPTS: u32 = 4;
-/// The first alias port and the number of alias ports. The range is below the ephemeral ports of
-/// Linux and Windows.
+/// The first port and the size of the range for replacement source ports (aliases). The range is
+/// below the ephemeral ports of Linux and Windows.
 const ALIASES: (u16, u64) = (10_000, 20_000);
-/// The range of the binary search, a power of two. A backend at a larger position is found only if
-/// its position has not changed.
+/// The number of backends that the binary search covers, a power of two. A backend beyond this limit
+/// is found only if its index within the service has not changed.
 const MOST_BACKENDS: u32 = 1 << 16;
 
 /// The length of each of the two nested loops of a linear search. The search is split because the
@@ -176,8 +180,8 @@ pub const fn hairpin_address(client: &Address) -> Address {
     if client.is_ipv4() { HAIRPIN } else { HAIRPIN6 }
 }
 
-/// Whether a packet is sent to the hairpin address. It is a reply of the pod to itself if its [`reply_key`]
-/// has an entry.
+/// Whether a packet is sent to the hairpin address, which a pod sees as the client when it is its own
+/// backend. The packet is a genuine reply only if a NAT entry exists for its [`reply_key`].
 #[inline(always)]
 #[must_use]
 pub fn is_hairpin_reply(flow: &Flow) -> bool {
@@ -200,7 +204,7 @@ pub const fn request_key(flow: &Flow, endpoint_tag: u16) -> ServiceFlowKey {
     }
 }
 
-/// The key of the reply entry that would apply if the client called the packet's destination as a backend.
+/// Returns the NAT key that replies would have if the packet's destination were a service backend.
 #[inline(always)]
 #[must_use]
 pub const fn direct_reply_key(flow: &Flow, endpoint_tag: u16) -> ServiceFlowKey {
@@ -210,7 +214,8 @@ pub const fn direct_reply_key(flow: &Flow, endpoint_tag: u16) -> ServiceFlowKey 
     }
 }
 
-/// The key for replies of a backend. For replies to the hairpin address, `client` is the backend's address.
+/// Returns the NAT key for a backend's reply packet. For replies to the hairpin address, `client` is
+/// the backend's address.
 #[inline(always)]
 #[must_use]
 pub const fn reply_key(flow: &Flow, client: Address, endpoint_tag: u16) -> ServiceFlowKey {
@@ -225,7 +230,8 @@ pub const fn reply_key(flow: &Flow, client: Address, endpoint_tag: u16) -> Servi
     }
 }
 
-/// The key of the service that a connection goes to. For `scope` see [`ServiceKey::scope`].
+/// Returns the service map key for a connection's destination. For `scope`, see
+/// [`ServiceKey::scope`].
 #[inline(always)]
 #[must_use]
 pub const fn service_key(flow_key: &ServiceFlowKey, scope: u8) -> ServiceKey {
@@ -237,7 +243,8 @@ pub const fn service_key(flow_key: &ServiceFlowKey, scope: u8) -> ServiceKey {
     }
 }
 
-/// Returns [`Request::position`] for a connection. `None` unless the service has consistent hashing.
+/// Selects a connection's backend by consistent hashing, and returns its index within the service.
+/// Returns `None` if the service uses another algorithm.
 #[inline(always)]
 pub fn consistent_position<S: Services>(
     maps: &S,
@@ -283,7 +290,7 @@ pub fn select_candidate<S: Services>(
     select(maps, service, &client, &request)
 }
 
-/// The entry for a connection to the backend with this index.
+/// Builds the NAT entry for a connection to `backend`, which is at `index` in the `BACKENDS` array.
 #[inline(always)]
 #[must_use]
 pub const fn entry_of(service: &ServiceEntry, index: u32, backend: &Backend) -> ServiceFlow {
@@ -297,10 +304,11 @@ pub const fn entry_of(service: &ServiceEntry, index: u32, backend: &Backend) -> 
     }
 }
 
-/// Whether a service has a backend: first at its old index, then by binary search.
+/// Whether the backend in a NAT entry still belongs to a service. Checks the backend's recorded index
+/// first, and then falls back to a binary search.
 ///
-/// A standby backend counts only for the flows that have selected it as such, and only at its old index. Other flows leave a backend
-/// when it becomes a standby backend.
+/// A standby backend counts only for flows that selected it as a standby, and only at its recorded
+/// index. Other flows leave a backend when it becomes a standby.
 #[inline(always)]
 pub fn has_backend<S: Services>(maps: &S, service: &ServiceEntry, entry: &ServiceFlow) -> bool {
     if entry.is_standby() {
@@ -323,9 +331,9 @@ pub fn has_backend<S: Services>(maps: &S, service: &ServiceEntry, entry: &Servic
     ) || is_at(maps, service, entry, index_in_order(maps, service, entry))
 }
 
-/// Like [`has_backend`], for a backend whose position is unknown.
+/// Whether a backend belongs to a service, when the backend's index is unknown.
 ///
-/// With session affinity, backends keep their positions and are not in order. Then it searches the first 1,024.
+/// With session affinity, backends are not sorted, so the first 1,024 are searched linearly.
 #[inline(always)]
 pub fn has_backend_anywhere<S: Services>(
     maps: &S,
@@ -346,7 +354,7 @@ pub fn has_backend_anywhere<S: Services>(
     false
 }
 
-/// Whether a backend is at one of 32 positions, from `first` on.
+/// Whether `target` is among the 32 backends of a service that start at index `first`.
 #[inline(always)]
 pub fn is_in_row<S: Services + ?Sized>(
     maps: &S,
@@ -416,15 +424,16 @@ pub fn search_step<S: Services + ?Sized>(
     };
 
     let [high, low] = target.address.halves();
-    let [found_high, found_low] = backend.address.halves();
+    let [backend_high, backend_low] = backend.address.halves();
     let port = u16::from_be_bytes(target.port);
-    let found_port = u16::from_be_bytes(backend.port);
-    let is_not_greater = found_high < high
-        || found_high == high && (found_low < low || found_low == low && found_port <= port);
+    let backend_port = u16::from_be_bytes(backend.port);
+    let is_not_greater = backend_high < high
+        || backend_high == high
+            && (backend_low < low || backend_low == low && backend_port <= port);
     if is_not_greater { next } else { index }
 }
 
-/// Writes the backend of an existing connection to `known`. Returns false if the connection needs a
+/// Writes the backend of an existing connection to `known_backend`. Returns false if the connection needs a
 /// new backend.
 #[inline(always)]
 pub fn existing_backend<T: ServiceFlows + Connections, O: Candidates>(
@@ -433,32 +442,37 @@ pub fn existing_backend<T: ServiceFlows + Connections, O: Candidates>(
     flow: &Flow,
     flow_key: &ServiceFlowKey,
     now: u64,
-    known: &mut ServiceFlow,
+    known_backend: &mut ServiceFlow,
 ) -> bool {
     let Some(entry) = tables.service_flow(flow_key) else {
         return false;
     };
-    *known = entry;
-    let Some(flags) = tables.connection_flags(&connection_key(flow_key, reloaded(known)), now)
+    *known_backend = entry;
+    let Some(flags) =
+        tables.connection_flags(&connection_key(flow_key, reloaded(known_backend)), now)
     else {
         return false;
     };
 
     let is_new_syn = is_syn(flow);
-    // SCTP clients often use a fixed port, so a new association finds the previous association's
-    // entry.
+    // Treat an SCTP INIT like a SYN. SCTP clients often use a fixed port, so a new association finds
+    // the NAT entry of the previous association.
     let is_init = flow.policy_protocol == protocol::SCTP && flow.tcp_flags == SCTP_INIT;
     let may_change_backend = is_new_syn || is_init || flow.policy_protocol == protocol::UDP;
+
+    // Select a new backend if a SYN reuses the ports of a closed connection, or if the backend has
+    // left the service and the flow can move without breaking.
     if is_new_syn && flags & ConnectionEntry::CLOSED != 0
-        || may_change_backend && !candidates.has(known)
+        || may_change_backend && !candidates.has(known_backend)
     {
         return false;
     }
 
-    tables.has_reply_entry(flow_key, known)
+    tables.has_reply_entry(flow_key, known_backend)
 }
 
-/// Chooses the backend for a new connection, and writes it to `entry`. Returns [`Candidate::is_new`].
+/// Chooses a backend and a source port that do not collide with the client's other connections, and
+/// writes them to `entry`. Returns whether load balancing newly selected the backend.
 ///
 /// # Errors
 /// [`Reason::NO_SERVICE_BACKEND`]; [`Reason::CONNECTION_CONFLICT`] if other connections of the client block each port that was tried.
@@ -487,7 +501,8 @@ pub fn assign_backend<T: ServiceFlows + Connections, O: Candidates>(
         entry.client_port = tables.alias(flow_key, attempt);
         attempt += 1;
 
-        // An association with the same ports restarts the old one anyway (RFC 9260, 5.2.2).
+        // Accept a collision on the last SCTP attempt, because an association with the same ports
+        // restarts the old association anyway (RFC 9260, section 5.2.2).
         let is_last = attempt == ATTEMPTS && flow_key.protocol == protocol::SCTP;
         if is_last || tables.is_backend_free(flow_key, entry, now) {
             return Ok(candidate.is_new);
@@ -496,7 +511,8 @@ pub fn assign_backend<T: ServiceFlows + Connections, O: Candidates>(
     Err(Reason::CONNECTION_CONFLICT)
 }
 
-/// Does the same as [`assign_backend`] if the backend in `entry` is the only candidate, with a quarter of the instructions.
+/// Chooses a collision-free source port for a connection to the backend in `entry`. This equals
+/// [`assign_backend`] with a single candidate, but needs a quarter of the instructions.
 ///
 /// # Errors
 /// Returns the same errors as [`assign_backend`].
@@ -518,7 +534,8 @@ pub fn assign_client_port<T: ServiceFlows + Connections>(
         }
     }
 
-    // An association with the same ports restarts the old one anyway (RFC 9260, 5.2.2).
+    // Accept a collision for SCTP, because an association with the same ports restarts the old
+    // association anyway (RFC 9260, section 5.2.2).
     if flow_key.protocol == protocol::SCTP {
         Ok(())
     } else {
@@ -526,8 +543,8 @@ pub fn assign_client_port<T: ServiceFlows + Connections>(
     }
 }
 
-/// Returns [`ServiceFlow::client_port`] for an attempt to assign a backend. The first attempt keeps
-/// the client's port.
+/// Returns the source port to try in an attempt to avoid a collision between connections. The first
+/// attempt, and every SCTP attempt, keeps the client's port ([`ServiceFlow::SAME_PORT`]).
 #[inline(always)]
 #[must_use]
 #[expect(
@@ -548,7 +565,7 @@ pub const fn alias(flow_key: &ServiceFlowKey, attempt: u32) -> [u8; 2] {
 }
 
 /// Whether a direct connection would collide with a translated service connection, or already has a
-/// port alias for that reason.
+/// replacement source port (alias) for that reason.
 #[inline(always)]
 pub fn needs_alias<T: ServiceFlows + Connections + ?Sized>(
     tables: &T,
@@ -564,7 +581,8 @@ pub fn needs_alias<T: ServiceFlows + Connections + ?Sized>(
     connection.direction == Direction::Egress as u8 && tables.has_alias(connection)
 }
 
-/// Whether a direct connection of a pod has an entry.
+/// Whether a pod's direct connection to a server has a NAT entry, because its source port was
+/// replaced or a connection retry redirected it.
 #[inline(always)]
 pub fn has_alias<T: ServiceFlows + ?Sized>(tables: &T, connection: &ConnectionKey) -> bool {
     let key = flow_key_of(connection, ServiceFlowKey::TO_SERVICE);
@@ -618,10 +636,12 @@ pub fn backend_for<T: ServiceFlows + Connections, O: Candidates>(
     }
 }
 
-/// Tracks a request of an external client, after its destination has become the backend with the identity `backend`.
+/// Updates or creates the tracked connection for an external client's packet, after the destination
+/// has been translated. `backend` is the identity of the backend.
 ///
-/// No endpoint sees the packet on this node, unless the backend is here. With `has_dsr`, no reply will come, so the client's
-/// packets alone establish and close the connection.
+/// No endpoint on this node tracks the packet unless the backend is local. With direct server return
+/// (`has_dsr`), this node sees no replies, so the client's packets alone establish and close the
+/// connection.
 ///
 /// # Errors
 /// [`Reason::INVALID_CONNECTION`] for a SYN-ACK without a connection; [`Reason::CONNECTION_NOT_TRACKED`] if the map is full.
@@ -641,20 +661,24 @@ pub fn track_request<T: Connections>(
     // Multiply by 0 or 1 instead of branching, because the verifier would follow both branches.
     // `black_box` keeps the compiler from reintroducing the branch.
     let dsr = black_box(u32::from(has_dsr));
-    let closing =
+    let fin_flags =
         ConnectionEntry::CLOSED_BY_SOURCE | (dsr * ConnectionEntry::CLOSED_BY_DESTINATION);
-    let flags = black_box(closed_flags(flow, closing)) | ConnectionEntry::TRANSLATED;
+    let flags = black_box(closed_flags(flow, fin_flags)) | ConnectionEntry::TRANSLATED;
 
+    // Any packet other than a SYN first tries to update an existing connection.
     if !is_syn(flow) {
-        let lifetimes = if dsr != 0 && flow.protocol == protocol::TCP {
+        let timeout_protocol = if dsr != 0 && flow.protocol == protocol::TCP {
             ONE_WAY_TCP
         } else {
             flow.protocol
         };
         let flags = flags | (dsr * ConnectionEntry::REPLIED);
-        if let Some(status) = tables.update_connection_as(&connection, lifetimes, flags, now) {
+        if let Some(status) = tables.update_connection_as(&connection, timeout_protocol, flags, now)
+        {
             return Ok(ConntrackStatus(status.0 & ConntrackStatus::UPDATED.0));
         }
+
+        // The connection is unknown. Neither a SYN-ACK nor a RST may create it.
         if is_syn_ack(flow) {
             return Err(Reason::INVALID_CONNECTION);
         }
@@ -670,7 +694,7 @@ pub fn track_request<T: Connections>(
     }
 }
 
-/// Changes a parsed packet as the translation to `backend` would.
+/// Rewrites the destination and ports in `flow` for `backend`, without changing the packet itself.
 #[inline(always)]
 pub fn set_backend(flow: &mut Flow, backend: &ServiceFlow) {
     flow.destination = backend.address;
@@ -681,7 +705,10 @@ pub fn set_backend(flow: &mut Flow, backend: &ServiceFlow) {
     }
 }
 
-/// See [`ServiceFlows::is_backend_free`].
+/// Whether a new service connection can use the backend and source port in `entry`.
+///
+/// After translation, the connection must not have the same addresses and ports as another open
+/// connection between the client and the backend, whichever side opened that connection.
 #[inline(always)]
 pub fn is_backend_free<T: ServiceFlows + Connections + ?Sized>(
     tables: &T,
@@ -694,14 +721,16 @@ pub fn is_backend_free<T: ServiceFlows + Connections + ?Sized>(
         .connection_flags(&connection, now)
         .filter(|flags| is_open(*flags))
     {
-        // Without the flag, the client connected to the backend directly.
+        // An open connection with these ports is a collision, unless it is this same service
+        // connection. An untranslated connection goes to the backend directly.
         return is_translated(flags) && tables.is_reply_entry_free(flow_key, entry);
     }
 
-    // The direction in which the pod of this node sees a connection that the backend has opened.
+    // If the client is a local pod, it tracks connections opened by the backend as ingress.
     let mut opposite_direction = Direction::Ingress;
     if reloaded(flow_key).endpoint_tag == 0 {
-        // A direct connection of an external client is known at the backend only.
+        // The client is external, so its direct connections are tracked only at the backend. Look
+        // there if the backend is a local pod.
         let Some(backend) = tables.endpoint_tag(&connection.destination) else {
             return true;
         };
@@ -715,8 +744,8 @@ pub fn is_backend_free<T: ServiceFlows + Connections + ?Sized>(
         opposite_direction = Direction::Egress;
     }
 
-    // Peers that listen and send at one port may have a connection in the opposite direction. The packets of the new connection
-    // would count as its replies.
+    // Check for a connection from the backend to the client, which peers that listen and send on one
+    // port may have. The packets of the new connection would be mistaken for its replies.
     connection.source = reloaded(entry).address;
     connection.destination = reloaded(flow_key).client;
     core::mem::swap(
@@ -729,7 +758,7 @@ pub fn is_backend_free<T: ServiceFlows + Connections + ?Sized>(
         .is_some_and(is_open)
 }
 
-/// See [`ServiceFlows::is_reply_entry_free`].
+/// Whether the NAT entry for a backend's replies is missing, or belongs to this connection.
 #[inline(always)]
 pub fn is_reply_entry_free<T: ServiceFlows + ?Sized>(
     tables: &T,
@@ -741,7 +770,8 @@ pub fn is_reply_entry_free<T: ServiceFlows + ?Sized>(
         .is_none_or(|stored_entry| stored_entry == reply_entry(reloaded(flow_key), reloaded(entry)))
 }
 
-/// See [`ServiceFlows::has_reply_entry`].
+/// Whether the backend's replies are still translated to this connection's service address. Restores
+/// the NAT entry for replies if it is missing.
 #[inline(always)]
 pub fn has_reply_entry<T: ServiceFlows + ?Sized>(
     tables: &T,
@@ -776,7 +806,8 @@ pub fn store_service_flow<T: ServiceFlows + ?Sized>(
     tables.insert_service_flow(&key, &value)
 }
 
-/// Deletes the entries of a connection between client and backend. Returns whether it had any.
+/// Deletes the service NAT entries of a connection between a client and a backend. Returns whether
+/// there were any.
 #[inline(always)]
 pub fn forget_service_flow<T: ServiceFlows>(tables: &T, connection: &ConnectionKey) -> bool {
     let mut key = flow_key_of(connection, ServiceFlowKey::FROM_BACKEND);
@@ -790,7 +821,7 @@ pub fn forget_service_flow<T: ServiceFlows>(tables: &T, connection: &ConnectionK
     key.direction = ServiceFlowKey::TO_SERVICE;
     key.client_port = service.client_port_or(key.client_port);
 
-    // The client may have another backend or alias by now.
+    // Keep the request's NAT entry if it has moved to another backend or source port in the meantime.
     let belongs_to_connection = |entry: ServiceFlow| {
         let connection = reloaded(connection);
         let original_port = reloaded(&key).client_port;
@@ -804,7 +835,7 @@ pub fn forget_service_flow<T: ServiceFlows>(tables: &T, connection: &ConnectionK
     true
 }
 
-/// The tracked connection between client and backend.
+/// Returns the connection tracking key of a service connection after translation to its backend.
 #[inline(always)]
 #[must_use]
 pub const fn connection_key(flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> ConnectionKey {
@@ -819,7 +850,7 @@ pub const fn connection_key(flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> C
     }
 }
 
-/// The key for replies of the backend.
+/// Returns the key of the NAT entry that translates the backend's replies.
 #[inline(always)]
 const fn reply_key_of(flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> ServiceFlowKey {
     ServiceFlowKey {
@@ -848,7 +879,7 @@ const fn reply_entry(flow_key: &ServiceFlowKey, entry: &ServiceFlow) -> ServiceF
     }
 }
 
-/// The key with the addresses and ports of a connection.
+/// Builds a service NAT key from the addresses and ports of a tracked connection.
 #[inline(always)]
 const fn flow_key_of(connection: &ConnectionKey, direction: u8) -> ServiceFlowKey {
     ServiceFlowKey {

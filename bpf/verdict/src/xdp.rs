@@ -1,6 +1,7 @@
-//! Headers for packets that XDP forwards. There, the kernel has neither helpers for checksums nor tunnel interfaces.
+//! Rewrites and encapsulates packets for XDP, which has no checksum helpers or tunnel interfaces.
 //!
-//! XDP takes only [plain](plain_len) packets: their fields have fixed offsets. All others go on to tc.
+//! XDP handles only [plain](plain_len) packets, whose header fields are at fixed offsets. All other
+//! packets are passed on to the tc programs.
 
 #![expect(clippy::cast_possible_truncation, reason = "headers have a few bytes")]
 
@@ -16,14 +17,20 @@ const UDP_LEN: usize = 8;
 /// The length in bytes of a VXLAN header (RFC 7348), and of a Geneve header without options (RFC
 /// 8926).
 const TUNNEL_LEN: usize = 8;
-/// Time to live of the outer packet.
+/// The TTL or hop limit in the outer IP header of a tunnel packet.
 pub const TUNNEL_TTL: u8 = 64;
-/// The first source port of a tunnel packet, and a mask for the rest (RFC 7348, section 5).
-const SOURCE_PORTS: (u16, u16) = (49_152, 0x3fff);
+/// The lowest UDP source port of tunnel packets (RFC 7348, section 5).
+const FIRST_SOURCE_PORT: u16 = 49_152;
+/// The bits of the flow hash that select the UDP source port of a tunnel packet.
+const SOURCE_PORT_MASK: u16 = 0x3fff;
+/// The first four bytes of a Geneve header that has no options and carries an Ethernet frame.
+const GENEVE_START: [u8; 4] = [0, 0, 0x65, 0x58];
+/// The first four bytes of a VXLAN header, with the flag that marks the VNI as valid.
+const VXLAN_START: [u8; 4] = [8, 0, 0, 0];
 
-/// A frame that can be changed.
+/// Write access to the bytes of an Ethernet frame.
 pub trait PacketMut: Packet {
-    /// Writes `N` words of 4 bytes from `offset` on. `None` if the frame ends before.
+    /// Writes `N` 32-bit words starting at `offset`. Returns `None` if the frame is too short.
     fn set_words<const N: usize>(&mut self, offset: usize, words: [u32; N]) -> Option<()>;
 }
 
@@ -40,6 +47,7 @@ pub fn plain_len<P: Packet>(packet: &P, flow: &Flow) -> Option<u16> {
     {
         return None;
     }
+
     let [start, next] = packet.words(ETHERNET_LEN)?;
     let (header, len) = match flow.version {
         4 => (IPV4_LEN, usize::from(u16::from_be_bytes(second(start)))),
@@ -48,6 +56,7 @@ pub fn plain_len<P: Packet>(packet: &P, flow: &Flow) -> Option<u16> {
             usize::from(u16::from_be_bytes(first(next))) + IPV6_LEN,
         ),
     };
+
     let [word] = packet.words(ETHERNET_LEN + header + checksum_word(is_tcp))?;
     let is_plain = usize::from(flow.transport) == ETHERNET_LEN + header
         && len >= header + checksum_word(is_tcp) + 4
@@ -55,31 +64,34 @@ pub fn plain_len<P: Packet>(packet: &P, flow: &Flow) -> Option<u16> {
     u16::try_from(len).ok().filter(|_| is_plain)
 }
 
-/// Where the word that ends with the checksum is in the transport header.
+/// Returns the offset, within a TCP or UDP header, of the four bytes that end with the checksum.
 #[inline(always)]
 const fn checksum_word(is_tcp: bool) -> usize {
     if is_tcp { 14 } else { 4 }
 }
 
-/// Gives a plain packet the addresses and ports of `flow`, and decrements its time to live.
+/// Rewrites a packet's addresses and ports to match `flow`, updates its checksums and decrements its
+/// TTL. The packet must have passed [`plain_len`].
 #[inline(always)]
 pub fn translate<P: PacketMut>(packet: &mut P, flow: &Flow) -> Option<()> {
     let [a, b] = flow.source_port;
     let [c, d] = flow.destination_port;
     let ports = u32::from_ne_bytes([a, b, c, d]);
-    let from = flow.source.words();
-    let to = flow.destination.words();
+    let source = flow.source.words();
+    let destination = flow.destination.words();
+
     let (transport, change) = if flow.version == 4 {
-        let of_addresses = replace(packet, ETHERNET_LEN + 12, [from[3], to[3]])?;
-        add_to_checksum(packet, ETHERNET_LEN + 8, of_addresses)?;
-        (ETHERNET_LEN + IPV4_LEN, of_addresses)
+        let address_change = replace(packet, ETHERNET_LEN + 12, [source[3], destination[3]])?;
+        add_to_checksum(packet, ETHERNET_LEN + 8, address_change)?;
+        (ETHERNET_LEN + IPV4_LEN, address_change)
     } else {
-        let of_source = replace(packet, ETHERNET_LEN + 8, from)?;
+        let source_change = replace(packet, ETHERNET_LEN + 8, source)?;
         (
             ETHERNET_LEN + IPV6_LEN,
-            of_source + replace(packet, ETHERNET_LEN + 24, to)?,
+            source_change + replace(packet, ETHERNET_LEN + 24, destination)?,
         )
     };
+
     let change = change + replace(packet, transport, [ports])?;
     add_to_checksum(
         packet,
@@ -89,7 +101,7 @@ pub fn translate<P: PacketMut>(packet: &mut P, flow: &Flow) -> Option<()> {
     decrement_ttl(packet, flow.version)
 }
 
-/// Decrements the time to live of a plain packet.
+/// Decrements the IPv4 TTL or the IPv6 hop limit of a packet.
 #[inline(always)]
 pub fn decrement_ttl<P: PacketMut>(packet: &mut P, version: u8) -> Option<()> {
     if version == 4 {
@@ -109,7 +121,7 @@ pub fn decrement_ttl<P: PacketMut>(packet: &mut P, version: u8) -> Option<()> {
     )
 }
 
-/// Writes words, and returns what that adds to a checksum (RFC 1624).
+/// Overwrites words of a packet, and returns the difference to add to its checksum (RFC 1624).
 #[inline(always)]
 fn replace<P: PacketMut, const N: usize>(
     packet: &mut P,
@@ -127,34 +139,36 @@ const fn negated(sum: u64) -> u64 {
     ((u32::MAX as u64) << 8).wrapping_sub(sum)
 }
 
-/// Updates the checksum in the second half of a word.
+/// Adds `change` to the checksum that is stored in the last two of the four bytes at `offset`.
 #[inline(always)]
 fn add_to_checksum<P: PacketMut>(packet: &mut P, offset: usize, change: u64) -> Option<()> {
     let [word] = packet.words(offset)?;
-    let before = u64::from(!u16::from_ne_bytes(second(word)));
-    packet.set_words(offset, [checked(first(word), before + change)])
+    let old_sum = u64::from(!u16::from_ne_bytes(second(word)));
+    packet.set_words(offset, [checked(first(word), old_sum + change)])
 }
 
-/// Returns two bytes and the checksum for a sum. It is never 0, which would mean "none" for UDP (RFC 768).
+/// Returns a header word that consists of `leading_bytes` and the checksum for `sum`. The checksum is
+/// never 0, which means "no checksum" in UDP (RFC 768).
 #[inline(always)]
-fn checked(before: [u8; 2], sum: u64) -> u32 {
-    let [a, b, c, d] = with_checksum(before, sum);
+fn checked(leading_bytes: [u8; 2], sum: u64) -> u32 {
+    let [a, b, c, d] = with_checksum(leading_bytes, sum);
     // `if_zero` is 0xff only for a checksum of 0. This avoids a branch that the verifier would have
     // to follow.
     let [.., if_zero] = u32::from(c | d).wrapping_sub(1).to_le_bytes();
     u32::from_ne_bytes([a, b, c | if_zero, d | if_zero])
 }
 
-/// A tunnel for one packet.
+/// The values needed to encapsulate one packet in VXLAN or Geneve.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tunnel {
     pub source: Address,
     pub destination: Address,
-    /// The first 12 bytes of the inner frame.
+    /// The destination and source MAC addresses of the inner frame.
     pub inner_macs: [u32; 3],
     pub vni: u32,
-    /// Selects the source port, so that networks spread the connections over their paths.
+    /// The flow hash that selects the outer source port, so that networks spread connections over
+    /// their paths.
     pub hash: u16,
     /// The identification field of the outer IPv4 header, needed because routers may fragment the
     /// packet.
@@ -165,7 +179,7 @@ pub struct Tunnel {
 }
 
 impl Tunnel {
-    /// How many bytes the frame grows at its start.
+    /// Returns the number of bytes that encapsulation adds in front of the frame.
     #[inline(always)]
     #[must_use]
     pub const fn overhead(&self) -> usize {
@@ -179,7 +193,10 @@ impl Tunnel {
             + TUNNEL_LEN
     }
 
-    /// Writes all outer headers except for the MAC addresses. The plain frame begins after [`Tunnel::overhead`] bytes.
+    /// Encapsulates a frame by writing the outer IP, UDP and VXLAN or Geneve headers.
+    ///
+    /// The caller must have added [`Tunnel::overhead`] bytes in front of the frame, and must write the
+    /// outer MAC addresses afterwards. Returns `None` if the frame is too short.
     #[inline(always)]
     pub fn write<P: PacketMut>(&self, packet: &mut P, is_geneve: bool) -> Option<()> {
         let source = self.source.words();
@@ -188,41 +205,40 @@ impl Tunnel {
             .inner_len
             .wrapping_add(const { (UDP_LEN + TUNNEL_LEN + ETHERNET_LEN) as u16 });
         let [len_high, len_low] = udp_len.to_be_bytes();
-        let [a, b] = (SOURCE_PORTS.0 | self.hash & SOURCE_PORTS.1).to_be_bytes();
+        let [a, b] = (FIRST_SOURCE_PORT | self.hash & SOURCE_PORT_MASK).to_be_bytes();
         let [c, d] = self.port.to_be_bytes();
 
         // These words are the UDP header, the Geneve or VXLAN header, and the inner MAC addresses.
         let mut tunnel_headers = [
             u32::from_ne_bytes([a, b, c, d]),
             u32::from_ne_bytes([len_high, len_low, 0, 0]),
-            u32::from_ne_bytes(if is_geneve {
-                [0, 0, 0x65, 0x58]
-            } else {
-                [8, 0, 0, 0]
-            }),
+            u32::from_ne_bytes(if is_geneve { GENEVE_START } else { VXLAN_START }),
             (self.vni << 8).to_be(),
             self.inner_macs[0],
             self.inner_macs[1],
             self.inner_macs[2],
         ];
 
+        // Over IPv4, only the IP header needs a checksum. The optional UDP checksum stays 0.
         if self.destination.is_ipv4() {
             let inner = Inner::read(packet, ETHERNET_LEN + IPV4_LEN + UDP_LEN + TUNNEL_LEN)?;
-            let [a, b] = udp_len.wrapping_add(IPV4_LEN as u16).to_be_bytes();
-            let [c, d] = self.identification.to_ne_bytes();
-            let mut ip = [
-                u32::from_ne_bytes([0x45, inner.ecn, a, b]),
-                u32::from_ne_bytes([c, d, 0, 0]),
+            let [total_len_high, total_len_low] =
+                udp_len.wrapping_add(IPV4_LEN as u16).to_be_bytes();
+            let [id_first, id_second] = self.identification.to_ne_bytes();
+            let mut ipv4_header = [
+                u32::from_ne_bytes([0x45, inner.ecn, total_len_high, total_len_low]),
+                u32::from_ne_bytes([id_first, id_second, 0, 0]),
                 u32::from_ne_bytes([TUNNEL_TTL, protocol::UDP, 0, 0]),
                 source[3],
                 destination[3],
             ];
-            ip[2] = checked(first(ip[2]), sum(&ip));
+            ipv4_header[2] = checked(first(ipv4_header[2]), sum(&ipv4_header));
             set_type(packet, TYPE_IPV4)?;
-            packet.set_words(ETHERNET_LEN, ip)?;
+            packet.set_words(ETHERNET_LEN, ipv4_header)?;
             return packet.set_words(ETHERNET_LEN + IPV4_LEN, tunnel_headers);
         }
 
+        // IPv6 requires a UDP checksum over the pseudo-header, the tunnel headers and the inner frame.
         let inner = Inner::read(packet, ETHERNET_LEN + IPV6_LEN + UDP_LEN + TUNNEL_LEN)?;
         let pseudo_header_sum = sum(&source)
             + sum(&destination)
@@ -231,13 +247,13 @@ impl Tunnel {
             first(tunnel_headers[1]),
             pseudo_header_sum + sum(&tunnel_headers) + inner.sum,
         );
-        let start = [
+        let ipv6_header_start = [
             u32::from_ne_bytes([0x60, inner.ecn << 4, 0, 0]),
             u32::from_ne_bytes([len_high, len_low, protocol::UDP, TUNNEL_TTL]),
         ];
 
         set_type(packet, TYPE_IPV6)?;
-        packet.set_words(ETHERNET_LEN, start)?;
+        packet.set_words(ETHERNET_LEN, ipv6_header_start)?;
         packet.set_words(ETHERNET_LEN + 8, source)?;
         packet.set_words(ETHERNET_LEN + 24, destination)?;
         packet.set_words(ETHERNET_LEN + IPV6_LEN, tunnel_headers)
@@ -254,24 +270,35 @@ fn set_type<P: PacketMut>(packet: &mut P, [a, b]: [u8; 2]) -> Option<()> {
 struct Inner {
     /// The ECN bits for the outer header (RFC 3168, section 9.1.1).
     ecn: u8,
-    /// The ones' complement sum from the EtherType to the end.
+    /// The ones' complement sum of the inner frame, from its EtherType to its end.
     sum: u64,
 }
 
 impl Inner {
-    /// The payload need not be read: with a correct checksum, it adds up to the negated pseudo-header. Linux calls this local
-    /// checksum offload. `frame` is where the inner frame begins.
+    /// Reads the ECN bits of the inner frame at offset `frame`, and computes the frame's contribution
+    /// to the outer UDP checksum.
+    ///
+    /// The payload is not read, because a TCP or UDP segment with a correct checksum adds up to its
+    /// negated pseudo-header. Linux calls this local checksum offload.
     #[inline(always)]
     fn read<P: Packet>(packet: &P, frame: usize) -> Option<Self> {
         const CONGESTED: u8 = 3;
-        let [link, start, next, third, source, destination] =
-            packet.words(frame + ETHERNET_LEN - 4)?;
-        let [_, class] = first(start);
+
+        let [
+            link,
+            first_word,
+            second_word,
+            third_word,
+            source,
+            destination,
+        ] = packet.words(frame + ETHERNET_LEN - 4)?;
+        let [_, class] = first(first_word);
         let ether_type = second(link);
 
-        let (ecn, header, pseudo_header_sum) = if ether_type == TYPE_IPV4 {
-            // The ones' complement sum of an IPv4 header with a correct checksum is 0.
-            let [high, low] = u16::from_be_bytes(second(start))
+        let (ecn, ip_header_sum, pseudo_header_sum) = if ether_type == TYPE_IPV4 {
+            // An IPv4 header with a correct checksum adds up to 0, so only the pseudo-header is summed:
+            // the addresses, the transport length and the protocol.
+            let [high, low] = u16::from_be_bytes(second(first_word))
                 .wrapping_sub(IPV4_LEN as u16)
                 .to_be_bytes();
             (
@@ -280,21 +307,23 @@ impl Inner {
                 sum(&[
                     source,
                     destination,
-                    u32::from_ne_bytes([high, low, 0, first(third)[1]]),
+                    u32::from_ne_bytes([high, low, 0, first(third_word)[1]]),
                 ]),
             )
         } else {
             // The addresses are in both the IPv6 header and the pseudo-header, so they cancel out.
-            let [high, low, next_header, _] = next.to_ne_bytes();
+            let [high, low, next_header, _] = second_word.to_ne_bytes();
             (
                 class >> 4 & 3,
-                sum(&[start, next]),
+                sum(&[first_word, second_word]),
                 u32::from_ne_bytes([high, low, 0, next_header]).into(),
             )
         };
 
-        let sum = u64::from(u16::from_ne_bytes(ether_type)) + header + negated(pseudo_header_sum);
+        let sum =
+            u64::from(u16::from_ne_bytes(ether_type)) + ip_header_sum + negated(pseudo_header_sum);
         Some(Self {
+            // "Congestion experienced" (3) becomes ECT(0) (2) in the outer header.
             ecn: ecn - u8::from(ecn == CONGESTED),
             sum,
         })

@@ -1,9 +1,11 @@
-//! The maps that the proxy writes, and what they mean for the rules of a pod.
+//! The maps that the node's proxy writes, and the checks for DNS policies and L7 policies.
 //!
-//! - The DNS name selectors of an address apply only if no other rule matches, so that deny rules
+//! A DNS name selector is a name or pattern in a DNS policy. Each selector has its own identity.
+//!
+//! - The selectors that match an address apply only if no other rule matches, so that deny rules
 //!   take precedence.
-//! - A connection remembers its selector. The connection outlives the DNS TTL of its address, but
-//!   not the removal of the rule.
+//! - A tracked connection stores the selector that allowed it. The connection outlives the DNS TTL
+//!   of its address, but not the removal of the rule.
 
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
@@ -39,9 +41,9 @@ static NAMED_ADDRESSES: HashMap<
     { BPF_F_NO_PREALLOC as usize },
 > = HashMap::new();
 
-const OUT: u32 = Direction::Egress as u32;
+const EGRESS: u32 = Direction::Egress as u32;
 
-/// Returns the index of the interface to the proxy, or 0.
+/// Returns the index of the network interface that leads to the proxy, or 0 if there is no proxy.
 #[inline(always)]
 pub fn proxy_interface() -> u32 {
     PROXY.get(0).map_or(0, |proxy| proxy.interface)
@@ -61,8 +63,8 @@ pub fn take_from_budget(sender: &Endpoint, flow: &Flow) -> bool {
     take(budget, ProxyBudget::DATAGRAMS, flow)
 }
 
-/// Counts a packet that is about to be held. Returns false if the client with this index exceeds
-/// its rate limit.
+/// Counts a packet that the proxy is about to buffer against the rate limit of its client. `index`
+/// selects the client's counter. Returns false if the client exceeds the limit.
 #[inline(always)]
 pub fn take_from_held_budget(index: u32, flow: &Flow) -> bool {
     take(
@@ -72,8 +74,8 @@ pub fn take_from_held_budget(index: u32, flow: &Flow) -> bool {
     )
 }
 
-/// Counts a packet against a budget, and returns whether the budget is within `limit`. The update
-/// is not atomic, so two simultaneous packets may count as one.
+/// Counts a packet in a rate limiter, and returns whether the current time interval has seen at
+/// most `limit` packets. The update is not atomic, so two simultaneous packets may count as one.
 #[inline(always)]
 fn take(budget: Option<*mut ProxyBudget>, limit: u32, flow: &Flow) -> bool {
     let Some(budget) = budget else {
@@ -92,8 +94,10 @@ fn take(budget: Option<*mut ProxyBudget>, limit: u32, flow: &Flow) -> bool {
     budget.datagrams <= limit
 }
 
-/// Returns the peer for the policy check of a packet that a pod sends: the selector that allows it, or else `peer`, the identity
-/// of its destination.
+/// Returns the peer identity to use in the egress policy check of a pod's packet.
+///
+/// If only a DNS policy allows the packet, this is the identity of the matching DNS name selector.
+/// Otherwise it is `peer`, the identity of the destination address.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn named_peer(sender: *const Endpoint, flow: *mut Flow, peer: u32) -> u64 {
@@ -103,13 +107,13 @@ pub extern "C" fn named_peer(sender: *const Endpoint, flow: *mut Flow, peer: u32
         return peer.into();
     };
 
-    let has_names = sender.egress != PolicySet::NOT_ENFORCED
+    let has_dns_rules = sender.egress != PolicySet::NOT_ENFORCED
         && !sender.egress_unused_forms.has(KeyForms::NAMES);
-    let is_outside = peer == identity::WORLD || peer >= identity::FIRST_LOCAL;
-    if !has_names
-        || !is_outside
+    let is_external = peer == identity::WORLD || peer >= identity::FIRST_LOCAL;
+    if !has_dns_rules
+        || !is_external
         || Maps.fill_in_ports(flow).is_err()
-        || verdicts_of(sender, flow, peer, OUT) != 0
+        || verdicts_of(sender, flow, peer, EGRESS) != 0
     {
         return peer.into();
     }
@@ -120,7 +124,8 @@ pub extern "C" fn named_peer(sender: *const Endpoint, flow: *mut Flow, peer: u32
     }
 }
 
-/// Returns the verdicts of a pod's rules for a packet. `direction` is a [`Direction`].
+/// Looks up a packet in a pod's policy, and returns the verdict bits of all matching rules.
+/// `direction` is a [`Direction`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn verdicts_of(
@@ -149,14 +154,14 @@ pub extern "C" fn verdicts_of(
 
 #[inline(always)]
 fn rules_of(pod: &Endpoint, direction: u32) -> (PolicySet, KeyForms) {
-    if direction == OUT {
+    if direction == EGRESS {
         (pod.egress, pod.egress_unused_forms)
     } else {
         (pod.ingress, pod.ingress_unused_forms)
     }
 }
 
-/// Whether a pod has rules for layer 7 in a direction.
+/// Whether a pod has L7 policy rules in the given direction.
 #[inline(always)]
 pub fn has_proxy_rules(pod: &Endpoint, direction: u32) -> bool {
     let (set, unused_forms) = rules_of(pod, direction);
@@ -167,10 +172,11 @@ pub fn has_proxy_rules(pod: &Endpoint, direction: u32) -> bool {
 #[inline(always)]
 fn allows(sender: &Endpoint, flow: &Flow, selector: u32) -> bool {
     selector >= identity::FIRST_NAME
-        && Decision::of(verdicts_of(sender, flow, selector, OUT) as u8) == Decision::Allow
+        && Decision::of(verdicts_of(sender, flow, selector, EGRESS) as u8) == Decision::Allow
 }
 
-/// Returns the selector that allows a packet to an address outside, or 0.
+/// Returns the identity of the DNS name selector that allows a pod's packet to an external address,
+/// or 0 if no DNS policy allows the packet.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn allowing_selector(sender: *const Endpoint, flow: *const Flow) -> u64 {
@@ -179,11 +185,14 @@ pub extern "C" fn allowing_selector(sender: *const Endpoint, flow: *const Flow) 
         return 0;
     };
 
+    // The proxy records each address that the pod has resolved, with the selectors that matched the
+    // DNS name. Using an address extends the lifetime of its record.
     let key = NameKey {
         address: flow.destination,
         endpoint_tag: sender.tag().into(),
     };
-    // SAFETY: the kernel keeps the entry while the program runs. Other CPUs only extend its time.
+    // SAFETY: the kernel keeps the map entry valid while the program runs. Other CPUs only extend its
+    // expiry time.
     let entry = NAMED_ADDRESSES
         .get_ptr_mut(key)
         .map(|entry| unsafe { &mut *entry });
@@ -196,7 +205,8 @@ pub extern "C" fn allowing_selector(sender: *const Endpoint, flow: *const Flow) 
         }
     }
 
-    // An existing connection may still use the selector that allowed it when it was opened.
+    // The DNS record may have expired, so fall back to the DNS name selector that allowed the
+    // connection when it was opened. A SYN opens a new connection and has no such fallback.
     let selector = if is_syn(flow) {
         0
     } else {
@@ -209,8 +219,11 @@ pub extern "C" fn allowing_selector(sender: *const Endpoint, flow: *const Flow) 
     }
 }
 
-/// Adds [`ConntrackStatus::PROXIED`] to the result of the check of a packet at a pod, if its rules need the proxy. `checked` is a
-/// drop reason, or has the status in its second byte.
+/// Decides whether a pod's policy requires a packet to go through the proxy.
+///
+/// `check_result` is the result of the pod's policy check: a drop reason in the first byte, or a
+/// [`ConntrackStatus`] in the second byte. Returns that result, with [`ConntrackStatus::PROXIED`]
+/// added if the proxy is needed.
 ///
 /// A proxied TCP connection stays with the proxy even if the rules change. A connection that has
 /// bypassed the proxy so far is reset by the proxy.
@@ -221,33 +234,37 @@ pub extern "C" fn apply_proxy_rules(
     flow: *const Flow,
     peer: u32,
     direction: u32,
-    checked: u64,
+    check_result: u64,
 ) -> u64 {
+    /// The result bits which show that a packet is dropped, is a reply, or is already proxied.
     const DECIDED: u64 =
         0xff | (ConntrackStatus::REPLY.union(ConntrackStatus::PROXIED).0 as u64) << 8;
 
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(pod), Some(flow)) = (unsafe { (pod.as_ref(), flow.as_ref()) }) else {
-        return checked;
+        return check_result;
     };
 
+    // ICMP errors and packets that a pod sends to itself through a service are not redirected.
     if !has_proxy_rules(pod, direction)
-        || checked & DECIDED != 0
+        || check_result & DECIDED != 0
         || flow.is_error()
         || flow.is_hairpin()
     {
-        return checked;
+        return check_result;
     }
-    if direction != OUT && peer == identity::HOST {
-        return checked;
+    // The node may always reach its own pods, so its packets bypass the proxy.
+    if direction != EGRESS && peer == identity::HOST {
+        return check_result;
     }
 
     let mut verdicts = verdicts_of(pod, flow, peer, direction) as u8;
-    // A packet that lacks authentication gets this far only in audit mode.
+    // A packet that cannot use the required mTLS gets this far only in audit mode, so ignore the
+    // mTLS requirement.
     if lacks_authentication(
         verdicts,
         flow,
-        if direction == OUT {
+        if direction == EGRESS {
             Direction::Egress
         } else {
             Direction::Ingress
@@ -257,17 +274,20 @@ pub extern "C" fn apply_proxy_rules(
         verdicts &= !PolicyEntry::AUTHENTICATION;
     }
 
+    // If the proxy would only observe the traffic, as in audit mode, it is used only while it is
+    // alive, and never joins a TCP connection after the SYN.
     let is_tcp = flow.protocol == protocol::TCP;
     if !takes_proxy(
         verdicts,
         pod.flags & Endpoint::AUDIT != 0,
         (!is_tcp || is_syn(flow)) && is_proxy_alive(flow),
     ) {
-        return checked;
+        return check_result;
     }
 
+    // Mark the tracked connection, so that its later packets go to the proxy, too.
     if is_tcp {
         set_proxied(flow, pod.tag().into(), direction);
     }
-    checked | u64::from(ConntrackStatus::PROXIED.0) << 8
+    check_result | u64::from(ConntrackStatus::PROXIED.0) << 8
 }

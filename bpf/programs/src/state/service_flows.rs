@@ -1,4 +1,4 @@
-//! The map of connections to services whose packets are translated.
+//! The `SERVICE_FLOWS` map, which stores the NAT entries of connections to services.
 
 use aya_ebpf::{btf_maps::LruHashMap, macros::btf_map};
 use landbridge_bpf_maps::{Address, ConnectionKey, Endpoint, LruMap, ServiceFlow, ServiceFlowKey};
@@ -7,14 +7,14 @@ use landbridge_bpf_verdict::{ServiceFlows, service_nat};
 use crate::state::metrics::is_written;
 use crate::state::tables::{Maps, endpoint};
 
-// The loader sets the size.
+// The size given here is a placeholder. The loader sets the real map size.
 #[btf_map]
 static SERVICE_FLOWS: LruHashMap<ServiceFlowKey, ServiceFlow, { 1 << 16 }> = LruHashMap::new();
 
 impl ServiceFlows for Maps {
     #[inline(always)]
     fn service_flow(&self, key: &ServiceFlowKey) -> Option<ServiceFlow> {
-        // SAFETY: entries are replaced as a whole, and copied at once.
+        // SAFETY: map entries are only replaced as a whole, and the value is copied immediately.
         unsafe { SERVICE_FLOWS.get(key) }.copied()
     }
 
@@ -61,7 +61,8 @@ impl ServiceFlows for Maps {
 
 // The verifier checks each of the following global functions separately; see `state::tables`.
 
-/// See [`ServiceFlows::has_alias`].
+/// Returns 1 if a pod's direct connection to a server has a NAT entry, otherwise 0. See
+/// [`ServiceFlows::has_alias`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn has_alias_global(connection: *const ConnectionKey) -> u64 {
@@ -72,7 +73,8 @@ pub extern "C" fn has_alias_global(connection: *const ConnectionKey) -> u64 {
     u64::from(service_nat::has_alias(&Maps, connection))
 }
 
-/// See [`ServiceFlows::alias`].
+/// Returns a replacement source port for a connection that collides with another connection. See
+/// [`ServiceFlows::alias`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn alias_global(flow_key: *const ServiceFlowKey, attempt: u32) -> u64 {
@@ -83,7 +85,8 @@ pub extern "C" fn alias_global(flow_key: *const ServiceFlowKey, attempt: u32) ->
     u16::from_ne_bytes(service_nat::alias(flow_key, attempt)).into()
 }
 
-/// See [`ServiceFlows::is_reply_entry_free`].
+/// Returns 1 if no other connection owns the NAT entry for a backend's replies, otherwise 0. See
+/// [`ServiceFlows::is_reply_entry_free`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_reply_entry_free_global(
@@ -98,7 +101,8 @@ pub extern "C" fn is_reply_entry_free_global(
     u64::from(service_nat::is_reply_entry_free(&Maps, flow_key, entry))
 }
 
-/// See [`ServiceFlows::is_backend_free`].
+/// Returns 1 if a connection can use a backend without colliding with another connection,
+/// otherwise 0. See [`ServiceFlows::is_backend_free`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_backend_free_global(
@@ -114,7 +118,8 @@ pub extern "C" fn is_backend_free_global(
     u64::from(service_nat::is_backend_free(&Maps, flow_key, entry, now))
 }
 
-/// See [`ServiceFlows::has_reply_entry`].
+/// Returns 1 if a backend's replies are still translated for this connection, otherwise 0. See
+/// [`ServiceFlows::has_reply_entry`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn has_reply_entry_global(
@@ -129,7 +134,8 @@ pub extern "C" fn has_reply_entry_global(
     u64::from(service_nat::has_reply_entry(&Maps, flow_key, known))
 }
 
-/// See [`service_nat::forget_service_flow`].
+/// Deletes the service NAT entries of a connection, and returns 1 if there were any. See
+/// [`service_nat::forget_service_flow`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn forget_service_flow_global(connection: *const ConnectionKey) -> u64 {

@@ -22,14 +22,14 @@ use landbridge_bpf_verdict::{
 
 use crate::config::{cluster_shift, is_direct};
 
-/// A [`BlockKey`] without its prefix length.
+/// The lookup key for a policy CIDR: a [`BlockKey`] without its prefix length.
 #[repr(C)]
 struct Block {
     set: PolicySet,
     address: Address,
 }
 
-// The loader sets the sizes.
+// The loader overrides the sizes of the configurable maps below.
 #[btf_map]
 static IPCACHE: Array<IpcacheLine, { 1 << 19 }, { BPF_F_MMAPABLE as usize }> = Array::new();
 #[btf_map]
@@ -60,7 +60,7 @@ static ENDPOINTS: HashMap<Address, Endpoint, { 1 << 12 }, { BPF_F_NO_PREALLOC as
 static POLICY: HashMap<PolicyKey, PolicyEntry, { 1 << 18 }, { BPF_F_NO_PREALLOC as usize }> =
     HashMap::new();
 
-/// How many lines `IPCACHE` has.
+/// The number of hash buckets in the `IPCACHE` map.
 #[unsafe(no_mangle)]
 static IPCACHE_LEN: Global<u32> = Global::new(1 << 19);
 
@@ -73,11 +73,11 @@ impl Ipcache for Maps {
         let line: *const u64 = IPCACHE
             .get_ptr(ipcache::index_of(address, IPCACHE_LEN.load()))?
             .cast();
-        // SAFETY: a line has eight words, and user space writes them one by one.
+        // SAFETY: an ipcache bucket has eight 64-bit words, and user space writes one word at a time.
         match ipcache::find(address, |word| unsafe { line.add(word).read_volatile() }) {
             Lookup::Found(entry) => Some(entry),
             Lookup::NotFound => None,
-            // SAFETY: entries are replaced as a whole, and copied at once.
+            // SAFETY: map entries are only replaced as a whole, and the value is copied immediately.
             Lookup::Overflow => unsafe { IPCACHE_REST.get(*address) }.copied(),
         }
     }
@@ -94,7 +94,7 @@ impl Ipcache for Maps {
 
     #[inline(always)]
     fn node_address(&self, address: &Address) -> Option<NodeAddress> {
-        // SAFETY: entries are replaced as a whole, and copied at once.
+        // SAFETY: map entries are only replaced as a whole, and the value is copied immediately.
         unsafe { NODE_ADDRESSES.get(*address) }.copied()
     }
 
@@ -102,7 +102,7 @@ impl Ipcache for Maps {
     fn block_around_peer(&self, set: PolicySet, flow: &Flow, direction: Direction) -> BlockEntry {
         // Copy the address, because Linux 6.1 rejects a map key that points into an argument.
         let peer = *flow.peer_address(direction);
-        // SAFETY: entries are replaced as a whole, and copied at once.
+        // SAFETY: map entries are only replaced as a whole, and the value is copied immediately.
         let address = unsafe { ROUTERS.get(peer) }.copied().unwrap_or(peer);
         let key = Key::new(BlockKey::SET_BITS + 128, Block { set, address });
         IP_BLOCKS.get(&key).copied().unwrap_or_default()
@@ -117,7 +117,7 @@ impl Ipcache for Maps {
 impl Rules for Maps {
     #[inline(always)]
     fn verdict(&self, key: &PolicyKey) -> u8 {
-        // SAFETY: entries are replaced as a whole.
+        // SAFETY: policy map entries are only replaced as a whole, never modified in place.
         unsafe { POLICY.get(key) }.map_or(0, |entry| entry.verdict)
     }
 
@@ -147,11 +147,11 @@ impl Rules for Maps {
     }
 }
 
-/// Returns the pod of this node with an address.
+/// Returns the endpoint of the local pod that has the given IP address.
 #[inline(always)]
 pub fn endpoint(address: &Address) -> Option<&'static Endpoint> {
-    // SAFETY: the kernel keeps the entry while the program runs. If it is replaced meanwhile, this one packet
-    // may see a mixture of the old and the new one.
+    // SAFETY: the kernel keeps the map entry valid while the program runs. If the entry is replaced
+    // meanwhile, this packet may see a mixture of the old and the new endpoint.
     unsafe { ENDPOINTS.get(address) }
 }
 
@@ -162,7 +162,7 @@ pub fn endpoint(address: &Address) -> Option<&'static Endpoint> {
 // pointer arguments may be null, there are five arguments at most, and the result is one number. Most return
 // a drop reason, or 0. On Linux 6.1, an argument cannot be the key or value of a map: pass a copy.
 
-/// See [`matching`].
+/// Returns the verdict bits of all policy rules that match a packet. See [`matching`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn matching_global(
@@ -187,7 +187,7 @@ pub extern "C" fn matching_global(
     .into()
 }
 
-/// See [`Rules::verdicts`].
+/// Returns the verdict bits of the matching policy rules that have no port range.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn verdicts_global(query: *const PolicyQuery) -> u64 {
@@ -195,7 +195,7 @@ pub extern "C" fn verdicts_global(query: *const PolicyQuery) -> u64 {
     unsafe { query.as_ref() }.map_or(0, |query| u64::from(verdicts(&Maps, query)))
 }
 
-/// See [`Rules::range_verdicts`].
+/// Returns the verdict bits of the matching port range rules for one kind of peer selector.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn range_verdicts_global(query: *const PolicyQuery, kind: u32) -> u64 {
@@ -205,7 +205,8 @@ pub extern "C" fn range_verdicts_global(query: *const PolicyQuery, kind: u32) ->
     })
 }
 
-/// See [`Rules::range_verdict`]. The loop over ranges has up to 15 of these calls, and the verifier checks this once.
+/// Returns the verdict of the policy rule for one port range. A policy lookup makes up to 15 of
+/// these calls in a loop, and a global function is verified only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn range_verdict_global(key: *const PolicyKey, bits: u32) -> u64 {
@@ -213,7 +214,8 @@ pub extern "C" fn range_verdict_global(key: *const PolicyKey, bits: u32) -> u64 
     unsafe { key.as_ref() }.map_or(0, |key| u64::from(range_verdict(&Maps, key, bits as u8)))
 }
 
-/// See [`check_sender`].
+/// Checks that a tunnel packet is not spoofed. Returns the drop reason, or 0 if the packet is
+/// valid.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn check_sender_global(
@@ -233,7 +235,8 @@ pub extern "C" fn check_sender_global(
     }
 }
 
-/// See [`ipcache_entry`].
+/// Looks up an address in the ipcache. Returns the node number in the upper 32 bits and the
+/// identity in the lower 32 bits.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn ipcache_entry_global(address: *const Address) -> u64 {
@@ -247,7 +250,7 @@ pub extern "C" fn ipcache_entry_global(address: *const Address) -> u64 {
     u64::from(entry.node.0) << 32 | u64::from(entry.identity)
 }
 
-/// Returns identity and node of an address. An unknown address belongs to the world.
+/// Returns the identity and the node of an address. An unknown address has the `world` identity.
 #[inline(always)]
 pub fn ipcache_entry(address: &Address) -> IpcacheEntry {
     let number = ipcache_entry_global(address);
@@ -257,7 +260,8 @@ pub fn ipcache_entry(address: &Address) -> IpcacheEntry {
     }
 }
 
-/// Returns identity and node of a sender. A host with an address of a service CIDR belongs to the world.
+/// Returns the identity and the node of a source address. A source address inside a service CIDR
+/// has the `world` identity.
 #[inline(always)]
 pub fn sender_entry(address: &Address) -> IpcacheEntry {
     let entry = ipcache_entry(address);
@@ -269,7 +273,8 @@ pub fn sender_entry(address: &Address) -> IpcacheEntry {
     IpcacheEntry { identity, ..entry }
 }
 
-/// Returns the identity of a pod that another CNI has connected to this node. Not for the addresses of endpoints.
+/// Returns the identity of a local pod that another CNI manages during a migration. The caller must
+/// already have ruled out that the address belongs to a Landbridge endpoint.
 #[inline(always)]
 pub fn unmanaged_pod(address: &Address) -> Option<u32> {
     if !crate::config::is_migrating() {
@@ -288,8 +293,10 @@ pub fn is_error_of_tunnelled(flow: &Flow) -> bool {
     flow.is_error() && ipcache_entry(&flow.origin).node != NodeNumber::NONE
 }
 
-/// Returns the node if an address is the underlay address of one whose traffic is encrypted, and [`NodeNumber::NONE`] for the
-/// pod CIDRs of their clusters.
+/// Looks up whether traffic to an address must be encrypted, and returns `None` if not.
+///
+/// Returns the node number for the underlay IP of an encrypted node, and [`NodeNumber::NONE`] for
+/// an address in the pod CIDR of such a node's cluster.
 #[inline(always)]
 pub fn encrypted(address: &Address) -> Option<NodeNumber> {
     ENCRYPTED
@@ -327,10 +334,11 @@ pub fn identity_of(address: &Address) -> u32 {
     }
 }
 
-/// Returns 0, but hides the value from the verifier, which loses track of a number that is written in halves.
+/// Returns 0 in a way that hides the value from the verifier, which loses track of a number that is
+/// written in two halves.
 ///
-/// Combined with a constant, it gives an unknown number. The verifier then follows the code behind it once,
-/// not once per constant.
+/// A constant that is combined with this zero becomes unknown to the verifier. The verifier then
+/// checks the subsequent code once, instead of once per possible constant.
 #[inline(always)]
 pub fn opaque_zero() -> u32 {
     let [a, b, c, d] = 1u32.to_ne_bytes();
@@ -345,7 +353,7 @@ pub fn opaque_zero() -> u32 {
     one ^ 1
 }
 
-/// Converts the result of a global function.
+/// Converts the return value of a global BPF function, 0 or a drop reason, into a `Result`.
 #[inline(always)]
 pub fn to_result(number: u64) -> Result<(), Reason> {
     match number {
@@ -357,13 +365,14 @@ pub fn to_result(number: u64) -> Result<(), Reason> {
 /// Checks the source and the identity of a packet from a tunnel, see [`sender::check`].
 ///
 /// # Errors
-/// The drop reason.
+/// Returns the drop reason if the source address or the claimed identity is spoofed.
 #[inline(always)]
 pub fn check_sender(source: &Address, tunnel_source: &Address, claimed: u32) -> Result<(), Reason> {
     to_result(check_sender_global(source, tunnel_source, claimed))
 }
 
-/// Whether only services may have an address: it is in a service CIDR, or announced for a load balancer.
+/// Whether an address is reserved for services, because it is in a service CIDR or is announced for
+/// a load balancer.
 #[inline(always)]
 pub fn is_unused(address: &Address) -> bool {
     ipcache_entry(address).identity == identity::UNKNOWN

@@ -13,7 +13,8 @@ pub struct Flow {
     /// The sender within the connection. It equals `source`, except for ICMP errors: those may come from a
     /// router, and `origin` is the host that the quoted packet was for.
     pub origin: Address,
-    /// Port at `origin` in network byte order; the identifier of an ICMP echo; 0 for protocols without ports.
+    /// The source port in network byte order. For an ICMP echo, this is the identifier. It is 0 for
+    /// protocols without ports.
     pub source_port: [u8; 2],
     /// Port at `destination`, with the same encoding as `source_port`.
     pub destination_port: [u8; 2],
@@ -21,13 +22,14 @@ pub struct Flow {
     pub policy_port: [u8; 2],
     /// IP protocol of the connection. For an ICMP error, this is the protocol of the quoted packet.
     pub protocol: u8,
-    /// IP protocol of the packet itself.
+    /// The IP protocol that policies match. For an ICMP error, this is ICMP, not the quoted protocol.
     pub policy_protocol: u8,
-    /// Time to live, or hop limit.
+    /// The packet's IPv4 time to live or IPv6 hop limit.
     pub ttl: u8,
     /// The IP version, 4 or 6.
     pub version: u8,
-    /// Later fragments have ports of 0 until [`fill_in_ports`](crate::fragment::fill_in_ports).
+    /// Whether the packet is unfragmented, a first fragment or a later fragment. The ports of a later
+    /// fragment are 0 until [`fill_in_ports`](crate::fragment::fill_in_ports) sets them.
     pub fragment: Fragment,
     /// Flags of the TCP header, or [`SCTP_INIT`](super::SCTP_INIT), otherwise 0.
     pub tcp_flags: u8,
@@ -39,34 +41,35 @@ pub struct Flow {
     /// Whether `destination` was a service address and was replaced by a backend, see
     /// [`service_nat`](crate::service_nat).
     pub translated: Translated,
-    /// Arrival time, see [`coarse_time`](crate::conntrack::coarse_time).
+    /// The packet's arrival time, in [`coarse_time`](crate::conntrack::coarse_time) ticks.
     pub time: u32,
 }
 
-/// Whether a packet was sent to a service, and which connection entries are marked for it.
+/// Whether a packet was sent to a service, and which of its connection tracking entries are marked
+/// as translated.
 ///
-/// Replies that match a marked entry get the service's address as their source.
+/// The source of a reply that matches a marked entry is rewritten to the service address.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Translated(pub u8);
 
 impl Translated {
     pub const NOT: Self = Self(0);
-    /// Sent by a pod of this node: the entry at the pod is marked.
+    /// A local pod sent the packet to a service. The pod's tracked connection is marked as translated.
     pub const FOR_POD: Self = Self(Direction::Egress as u8);
-    /// Sent by a client outside of the mesh, which has no endpoint here: the entry at the backend is marked,
-    /// too, because replies leave there.
+    /// An external client sent the packet to a service. The client has no endpoint on this node, so
+    /// the backend's tracked connection, which replies pass, is marked as translated too.
     pub const FOR_EXTERNAL: Self = Self(Direction::Egress as u8 | Direction::Ingress as u8);
 
-    /// Returns 1 if the entries of this direction are marked, otherwise 0.
+    /// Returns 1 if tracked connections in this direction are marked as translated, otherwise 0.
     ///
-    /// A number, because the verifier would follow both ways of a branch.
+    /// The result is a number so that callers can avoid a branch, which is costly to verify.
     #[inline(always)]
     #[must_use]
     pub const fn applies_to(self, direction: Direction) -> u32 {
         const { assert!(Direction::Ingress as u8 == 1 && Direction::Egress as u8 == 2) };
-        let noted = self.0 & direction as u8;
-        ((noted | noted >> 1) & 1) as u32
+        let direction_bit = self.0 & direction as u8;
+        ((direction_bit | direction_bit >> 1) & 1) as u32
     }
 }
 
@@ -78,9 +81,9 @@ pub struct IcmpKind(pub u8);
 impl IcmpKind {
     /// The packet is an ICMP reply, or is not an ICMP message.
     pub const OTHER: Self = Self(0);
-    /// An echo or timestamp request: it has the identifier of its replies.
+    /// An ICMP echo or timestamp request. Its replies carry the same identifier.
     pub const REQUEST: Self = Self(1);
-    /// An error about a packet of another connection.
+    /// An ICMP error, which quotes the packet that caused it.
     pub const ERROR: Self = Self(2);
 
     #[inline(always)]
@@ -142,7 +145,8 @@ impl Flow {
         self.translated != Translated::NOT && self.origin == self.destination
     }
 
-    /// The address of the other side of an endpoint that sees the packet in `direction`.
+    /// Returns the peer's address from an endpoint's point of view: the source of an ingress packet,
+    /// or the destination of an egress packet.
     #[inline(always)]
     pub const fn peer_address(&self, direction: Direction) -> &Address {
         match direction {
@@ -151,8 +155,8 @@ impl Flow {
         }
     }
 
-    /// The connection that this packet belongs to if it comes from the initiator. `endpoint` is the tag of
-    /// the endpoint that sees it in `direction`.
+    /// Returns the key of the connection that this packet belongs to if the initiator sent it.
+    /// `endpoint_tag` identifies the endpoint that sees the packet in `direction`.
     #[inline(always)]
     pub fn connection(&self, direction: Direction, endpoint_tag: u16) -> ConnectionKey {
         ConnectionKey {

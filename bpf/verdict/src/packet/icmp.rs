@@ -1,10 +1,10 @@
-//! Messages of ICMP (RFC 792) and `ICMPv6` (RFC 4443).
+//! Parses ICMP (RFC 792) and `ICMPv6` (RFC 4443) messages.
 
 use landbridge_bpf_maps::Reason;
 
 use super::{Flow, IcmpKind, Packet, Scope, first, has_ports, ipv4, ipv6, protocol};
 
-/// The ICMP protocol of an IP version.
+/// Returns the IP protocol number of ICMP for IP version 4 or 6.
 #[inline(always)]
 pub(crate) const fn icmp_protocol(version: u8) -> u8 {
     if version == 4 {
@@ -52,24 +52,26 @@ const fn is_link_message(protocol: u8, kind: u8) -> bool {
     protocol == protocol::ICMP6 && matches!(kind, 130..=137 | 143)
 }
 
+/// Parses the ICMP message at `offset` into `flow`. An echo identifier is stored as both ports.
 #[inline(always)]
 pub(super) fn read<P: Packet + ?Sized>(
     packet: &P,
-    at: usize,
+    offset: usize,
     flow: &mut Flow,
 ) -> Result<Scope, Reason> {
-    let [kind, rest] = packet.words(at).ok_or(Reason::INVALID_PACKET)?;
+    let [kind, rest] = packet.words(offset).ok_or(Reason::INVALID_PACKET)?;
     let [kind, _] = first(kind);
     if is_link_message(flow.protocol, kind) {
         return Ok(Scope::Link);
     }
+
     flow.policy_port[1] = kind;
     flow.icmp_kind = IcmpKind::of(flow.protocol, kind);
     if has_identifier(flow.protocol, kind) {
         flow.source_port = first(rest);
         flow.destination_port = first(rest);
     } else if flow.is_error() {
-        match Reason(read_quoted(packet, at + 8, flow)) {
+        match Reason(read_quoted(packet, offset + 8, flow)) {
             Reason::FORWARDED => {}
             reason => return Err(reason),
         }
@@ -77,10 +79,10 @@ pub(super) fn read<P: Packet + ?Sized>(
     Ok(Scope::Network)
 }
 
-/// Reads the packet that an error quotes at `offset`, and makes `flow` one of its connection. Returns the
-/// drop reason, or [`Reason::FORWARDED`].
+/// Parses the packet that an ICMP error quotes at `offset`, and updates `flow` to refer to the quoted
+/// packet's connection. Returns the drop reason, or [`Reason::FORWARDED`] on success.
 ///
-/// Not inlined, so that it has a stack frame of its own.
+/// The function is not inlined, so that it gets its own stack frame.
 #[inline(never)]
 fn read_quoted<P: Packet + ?Sized>(packet: &P, offset: usize, flow: &mut Flow) -> u8 {
     match try_read_quoted(packet, offset, flow) {
@@ -100,6 +102,7 @@ fn try_read_quoted<P: Packet + ?Sized>(
     } else {
         ipv6::read_quoted(packet, offset, flow)?
     };
+
     // RFC 792 and RFC 4443 guarantee that an ICMP error quotes 8 bytes of the transport header.
     let [begin, rest] = packet.words(transport).ok_or(Reason::INVALID_PACKET)?;
     if has_ports(flow.protocol) {

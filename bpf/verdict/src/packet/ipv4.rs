@@ -1,4 +1,4 @@
-//! Headers of IPv4 (RFC 791).
+//! Parses and updates IPv4 headers (RFC 791).
 
 use landbridge_bpf_maps::{Address, Reason};
 
@@ -7,7 +7,8 @@ use super::{ETHERNET_LEN, Flow, Fragment, Packet, first, protocol, second};
 /// Number of 32-bit words in an IPv4 header without options.
 pub(super) const WORDS: usize = 5;
 
-/// Parses an IPv4 header. For `zero` see [`Packet::zero`].
+/// Parses an IPv4 header into `flow`. `zero` comes from [`Packet::zero`], and hides constants from
+/// the verifier.
 #[inline(always)]
 #[expect(
     clippy::cast_possible_truncation,
@@ -17,18 +18,19 @@ pub(super) fn read(header: &[u32; WORDS], zero: u32, flow: &mut Flow) -> Result<
     let len = header_len(header).ok_or(Reason::INVALID_PACKET)?;
     (flow.source, flow.destination) = addresses(header, zero);
     [flow.ttl, flow.protocol] = first(header[2]);
-    let [none, _, _, _] = zero.to_ne_bytes();
-    flow.version = 4 | none;
-    flow.fragment = Fragment(fragment(header).0 | none);
+    let [zero_byte, _, _, _] = zero.to_ne_bytes();
+    flow.version = 4 | zero_byte;
+    flow.fragment = Fragment(fragment(header).0 | zero_byte);
     flow.transport = (ETHERNET_LEN + len) as u16;
     let [a, b] = first(header[1]);
-    flow.identification = [a, b, none, none];
+    flow.identification = [a, b, zero_byte, zero_byte];
+
     if flow.fragment == Fragment::LATER
         && flow.protocol == protocol::TCP
         && second(header[1])[1] == 1
     {
-        // The first fragment ends before the TCP flags, or this one would overwrite them (RFC 1858, RFC
-        // 3128).
+        // Reject a TCP fragment at an offset of 8 bytes. Either the first fragment ends before the TCP
+        // flags, or this fragment would overwrite them (RFC 1858, RFC 3128).
         return Err(Reason::INVALID_PACKET);
     }
     Ok(())
@@ -39,7 +41,7 @@ pub(super) fn read(header: &[u32; WORDS], zero: u32, flow: &mut Flow) -> Result<
 #[must_use]
 pub const fn decrement_ttl(word: u32) -> u32 {
     let [ttl, protocol, a, b] = word.to_ne_bytes();
-    // The time to live is the high byte of its 16-bit word of the checksum.
+    // The TTL is the high byte of a 16-bit header word, so the checksum increases by 0x0100.
     let (sum, carry) = u16::from_ne_bytes([a, b]).overflowing_add(u16::from_ne_bytes([1, 0]));
     let [a, b] = sum
         .wrapping_add((carry || sum == u16::MAX) as u16)
@@ -47,23 +49,24 @@ pub const fn decrement_ttl(word: u32) -> u32 {
     u32::from_ne_bytes([ttl.wrapping_sub(1), protocol, a, b])
 }
 
-/// Reads the IPv4 header that an error quotes. Returns the offset of the quoted transport header.
+/// Parses the IPv4 header quoted in an ICMP error. Returns the offset of the quoted transport header.
 #[inline(always)]
 pub(super) fn read_quoted<P: Packet + ?Sized>(
     packet: &P,
     offset: usize,
     flow: &mut Flow,
 ) -> Result<usize, Reason> {
-    let cut_off = Reason::INVALID_PACKET;
-    let header: [u32; WORDS] = packet.words(offset).ok_or(cut_off)?;
-    let len = header_len(&header).ok_or(cut_off)?;
+    let truncated = Reason::INVALID_PACKET;
+    let header: [u32; WORDS] = packet.words(offset).ok_or(truncated)?;
+    let len = header_len(&header).ok_or(truncated)?;
     let (source, destination) = addresses(&header, packet.zero());
     if source != flow.destination {
-        // An error goes to the sender of the packet that it quotes.
+        // Reject an ICMP error that is not addressed to the sender of the quoted packet.
         return Err(Reason::INVALID_PACKET);
     }
+
     flow.origin = destination;
-    // A later fragment has neither ports nor identifier, so it belongs to no connection.
+    // A quoted later fragment has no ports, so use protocol 0, which matches no connection.
     [_, flow.protocol] = if fragment(&header) == Fragment::LATER {
         [0; 2]
     } else {
