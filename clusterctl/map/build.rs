@@ -1,6 +1,7 @@
 //! Builds the web page of `clusterctl ui` with Node.js, and embeds its files in the crate.
 //!
-//! Without Node.js, or without a package registry, the crate has no page. Set `LANDBRIDGE_REQUIRE_MAP` to make that an error.
+//! If Node.js or the npm registry is unavailable, the crate is built without the page. Set
+//! `LANDBRIDGE_REQUIRE_MAP` to make that an error.
 
 use std::env;
 use std::fmt::Write as _;
@@ -16,6 +17,7 @@ fn main() -> Result<(), String> {
     for source in SOURCES {
         println!("cargo::rerun-if-changed={source}");
     }
+
     let out = PathBuf::from(env::var_os("OUT_DIR").ok_or("cargo sets OUT_DIR")?);
     let files = match build(&out) {
         Ok(files) => files,
@@ -25,6 +27,7 @@ fn main() -> Result<(), String> {
             Vec::new()
         }
     };
+
     let mut code = "&[\n".to_owned();
     for file in files {
         let name = file.file_stem().unwrap_or_default().to_string_lossy();
@@ -41,10 +44,13 @@ fn main() -> Result<(), String> {
 fn build(out: &Path) -> Result<Vec<PathBuf>, String> {
     let source = out.join("source");
     let page = out.join("page");
+
     // The npm packages in the output folder are reused, unless the lock file has changed.
     let lock = fs::read("package-lock.json").map_err(|error| error.to_string())?;
     let has_packages = source.join("node_modules").exists()
         && fs::read(source.join("package-lock.json")).is_ok_and(|installed| installed == lock);
+
+    // Remove the files of the previous build, then copy the current sources.
     for folder in [source.join("page"), page.clone()] {
         let _ = fs::remove_dir_all(folder);
     }
@@ -52,31 +58,38 @@ fn build(out: &Path) -> Result<Vec<PathBuf>, String> {
         copy(Path::new(path), &source.join(path))
             .map_err(|error| format!("cannot copy {path}: {error}"))?;
     }
+
     if !has_packages {
-        let options = [
-            "ci",
-            "--omit=dev",
-            "--ignore-scripts",
-            "--no-audit",
-            "--no-fund",
-            "--loglevel=error",
-        ];
-        let installed = run(Command::new("npm").args(options).current_dir(&source));
-        if installed.is_err() {
-            // Remove the copy of the lock file, so that the next build tries to install the npm
-            // packages again.
-            let _ = fs::remove_file(source.join("package-lock.json"));
-        }
-        installed?;
+        install_packages(&source)?;
     }
     run(Command::new("node")
         .arg("build.mjs")
         .arg(&page)
         .current_dir(&source))?;
+
     let entries = fs::read_dir(&page).map_err(|error| format!("the page has no files: {error}"))?;
     let mut files: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
     files.sort();
     Ok(files)
+}
+
+/// Installs the npm packages from the lock file in `source`.
+fn install_packages(source: &Path) -> Result<(), String> {
+    let options = [
+        "ci",
+        "--omit=dev",
+        "--ignore-scripts",
+        "--no-audit",
+        "--no-fund",
+        "--loglevel=error",
+    ];
+    let result = run(Command::new("npm").args(options).current_dir(source));
+    if result.is_err() {
+        // Remove the copy of the lock file, so that the next build tries to install the npm packages
+        // again.
+        let _ = fs::remove_file(source.join("package-lock.json"));
+    }
+    result
 }
 
 fn copy(from: &Path, to: &Path) -> std::io::Result<()> {

@@ -55,7 +55,7 @@ fn apply_makes_the_connections_what_the_file_says() {
         "~ a - c: encryption off, shareFlows true\n- b - c\n",
     );
     peers("a/b a/c b/a c/a");
-    expect(check, star, 0, "as in the file");
+    expect(check, star, 0, "matches the file");
 }
 
 mod full {

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::Template;
 
-/// The output format.
+/// The format in which a command prints its result, as selected with `-o`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     Table,
@@ -38,7 +38,7 @@ impl Format {
         FormatParser { has_columns: false }
     }
 
-    /// Whether hints and warnings may accompany the result.
+    /// Whether the format is meant for human readers, so that hints and warnings may be printed too.
     pub const fn is_for_people(self) -> bool {
         matches!(self, Self::Table | Self::Wide)
     }

@@ -113,7 +113,7 @@ macro_rules! eprintln {
     ($($argument:tt)+) => { $crate::print_hint(format_args!($($argument)+)) };
 }
 
-/// The function behind [`eprintln!`].
+/// Prints a line to standard error, above any progress bars. This implements [`eprintln!`].
 pub fn print_hint(line: fmt::Arguments<'_>) {
     progress::above_bars(|| anstream::eprintln!("{line}"));
 }
@@ -121,7 +121,7 @@ pub fn print_hint(line: fmt::Arguments<'_>) {
 /// Prints a fatal error, unless the cause is a closed pipe (see [`is_closed_pipe`]).
 pub fn print_error(error: &anyhow::Error) {
     if !is_closed_pipe(error) {
-        // Errors can contain untrusted text from clusters and other programs.
+        // Escape the message, because errors can contain untrusted text from clusters and programs.
         eprintln!(
             "{}: {}",
             Tone::Bad.paint("error"),
@@ -231,7 +231,8 @@ impl fmt::Display for Mark {
 
 static IS_ASCII: AtomicBool = AtomicBool::new(false);
 
-/// Whether the locale is UTF-8. The first variable that is set decides (POSIX, "Environment Variables").
+/// Whether the locale is UTF-8. As in POSIX, the first non-empty variable of `LC_ALL`, `LC_CTYPE` and
+/// `LANG` determines the locale.
 fn has_unicode() -> bool {
     let locale_variable = ["LC_ALL", "LC_CTYPE", "LANG"]
         .into_iter()

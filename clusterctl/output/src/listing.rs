@@ -94,12 +94,8 @@ impl Listing {
         }
 
         if format == Format::Name {
-            return Ok(self
-                .items
-                .iter()
-                .map(|item| item.name.as_str())
-                .collect::<Vec<_>>()
-                .join("\n"));
+            let names: Vec<_> = self.items.iter().map(|item| item.name.as_str()).collect();
+            return Ok(names.join("\n"));
         }
         if self.items.is_empty() {
             return Ok(String::new());
@@ -111,6 +107,8 @@ impl Listing {
             &[]
         };
         let header = [self.columns, wide_columns].concat();
+
+        // Every row includes the cells of the wide columns, so cut it to the length of the header.
         let rows = self.items.iter().flat_map(|item| &item.rows);
         let rows: Vec<_> = rows
             .map(|cells| &cells[..header.len().min(cells.len())])

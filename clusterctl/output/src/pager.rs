@@ -14,7 +14,7 @@ const MIN_LINES: usize = 24;
 
 static IS_DISABLED: AtomicBool = AtomicBool::new(false);
 
-/// Makes [`print_paged`] print directly, for a flag `--no-pager`.
+/// Makes [`print_paged`] bypass the pager. This implements the `--no-pager` flag.
 pub fn disable_pager() {
     IS_DISABLED.store(true, Ordering::Relaxed);
 }
@@ -51,7 +51,8 @@ fn page(text: &str) -> Option<()> {
     // screen (X) and exit on Ctrl-C (K).
     command.env("LESS", env::var_os("LESS").unwrap_or_else(|| "FRXK".into()));
     if env::var_os("SUDO_UID").is_some() {
-        // Permission to run this program with sudo must not grant a root shell through the pager.
+        // Disable shell escapes in `less`, so that sudo access to this program does not grant a root
+        // shell.
         command.env("LESSSECURE", "1");
     }
 

@@ -41,7 +41,7 @@ impl Progress {
     }
 }
 
-/// Hides all bars while `print` writes to the terminal.
+/// Hides all progress bars while `print` writes to the terminal.
 pub(crate) fn above_bars<T>(print: impl FnOnce() -> T) -> T {
     BARS.suspend(print)
 }

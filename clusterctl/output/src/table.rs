@@ -1,4 +1,4 @@
-//! Aligned columns, as in `kubectl get`.
+//! Renders tables with aligned columns, as `kubectl get` does.
 
 use anstream::adapter::strip_str;
 use unicode_width::UnicodeWidthStr;

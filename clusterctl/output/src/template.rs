@@ -17,12 +17,13 @@ enum Part {
     Text(String),
     /// Prints all values that a JSON path selects, separated by spaces.
     Values(String),
-    /// Repeats the nested parts for each value that the path selects.
+    /// Renders the body of a `{range}` block once for each value that its JSON path selects.
     Range(String, Vec<Self>),
 }
 
 impl Template {
-    /// Parses a template.
+    /// Parses a kubectl-style template, which mixes literal text with actions in braces. An action is
+    /// a quoted string, a JSON path, `range PATH` or `end`.
     ///
     /// # Errors
     /// If the syntax is invalid.
@@ -33,7 +34,8 @@ impl Template {
         );
 
         let mut parts = Vec::new();
-        // Each unclosed `{range}` keeps its path and the parts that precede it on this stack.
+        // `parts` collects the innermost template block. Each `{range}` saves its path and the
+        // enclosing block on this stack, and the matching `{end}` restores them.
         let mut open_ranges = Vec::new();
         while let Some((literal, rest)) = text.split_once('{') {
             parts.push(Part::Text(literal.to_owned()));
@@ -43,7 +45,7 @@ impl Template {
             if action.starts_with('"') {
                 let quoted = serde_json::from_str(action);
                 parts.push(Part::Text(
-                    quoted.map_err(|_| anyhow!("{action} is no valid string"))?,
+                    quoted.map_err(|_| anyhow!("{action} is not a valid string"))?,
                 ));
             } else if let Some(range) = action.strip_prefix("range ") {
                 open_ranges.push((path(range.trim())?, std::mem::take(&mut parts)));
@@ -69,7 +71,7 @@ impl Template {
     }
 }
 
-/// Splits at the first `}` outside of quotes.
+/// Splits template text at the first unquoted `}`, into the action and the remaining text.
 fn split_action(text: &str) -> Option<(&str, &str)> {
     let mut quote = None;
     let mut chars = text.char_indices();
@@ -94,7 +96,9 @@ fn path(text: &str) -> anyhow::Result<String> {
         format!("${relative}")
     };
     if Value::Null.query(&path).is_err() {
-        bail!("{text:?} is no path; use one such as .items[*].name or .backends['my-cluster']");
+        bail!(
+            "{text:?} is not a valid path; use one such as .items[*].name or .backends['my-cluster']"
+        );
     }
     Ok(path)
 }
@@ -146,10 +150,10 @@ mod tests {
         for (template, expected) in [
             (".items", "it has no path"),
             ("{.items", "has no '}'"),
-            ("{.items[}", "is no path"),
+            ("{.items[}", "is not a valid path"),
             ("{range .items[*]}", "has no {end}"),
             ("{end}", "has no {range}"),
-            (r#"{"\q"}"#, "no valid string"),
+            (r#"{"\q"}"#, "not a valid string"),
         ] {
             let error = Template::parse(template).unwrap_err().to_string();
             assert!(error.contains(expected), "{template}: {error}");

@@ -67,7 +67,7 @@ impl Cluster {
             )
         })?;
 
-        // Status responses have no upper bound on their size.
+        // Lift the gRPC message size limit, because status responses can be arbitrarily large.
         let api = AdminClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         Ok(Self {
             context,
@@ -140,7 +140,7 @@ fn endpoint() -> Endpoint {
         .connect_timeout(CONNECT_TIMEOUT)
         .timeout(CALL_TIMEOUT);
 
-    // The apiserver records the user agent in its change log.
+    // Put the user's name in the user agent, which the apiserver records in its change log.
     let user = std::env::var("SUDO_USER")
         .or_else(|_| std::env::var("USER"))
         .unwrap_or_default();
@@ -152,7 +152,7 @@ fn endpoint() -> Endpoint {
     endpoint.clone().user_agent(user_agent).unwrap_or(endpoint)
 }
 
-/// Where the admin API of a cluster is.
+/// The Unix socket or the pod that serves a cluster's admin API.
 #[derive(Clone)]
 pub(crate) enum Target {
     Socket(PathBuf),

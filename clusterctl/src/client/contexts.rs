@@ -75,6 +75,12 @@ pub(crate) struct ClusterContext {
     pub(crate) access: Access,
 }
 
+/// The result of looking up a context name in the kubeconfig.
+enum ContextLookup {
+    Found(ClusterContext),
+    Missing { available_contexts: Vec<String> },
+}
+
 /// How to reach the admin API of a cluster.
 #[derive(Clone, Debug)]
 pub(crate) enum Access {
@@ -127,8 +133,12 @@ impl Contexts {
         entries.map(|entry| entry.name).chain(contexts).collect()
     }
 
-    /// Finds a cluster by its name in the configuration or the kubeconfig. `name` may also be the address of an
-    /// admin API.
+    /// Resolves a cluster name from the command line. The first match wins, in this order: a
+    /// `unix://` address, the configuration file, the running demo, a kubeconfig context, and the
+    /// name `local` if there is no configuration file.
+    ///
+    /// # Errors
+    /// If the name is unknown, or a file cannot be read. An unknown name lists the known clusters.
     pub(crate) fn find(&self, name: &str) -> anyhow::Result<ClusterContext> {
         if let Some(path) = name.strip_prefix("unix://") {
             return Ok(ClusterContext {
@@ -153,8 +163,9 @@ impl Contexts {
         }
 
         let contexts = match self.kubernetes(name) {
-            Ok(Ok(cluster)) => return Ok(cluster),
-            Ok(Err(contexts)) => list(contexts.iter()),
+            Ok(ContextLookup::Found(cluster)) => return Ok(cluster),
+            Ok(ContextLookup::Missing { available_contexts }) => list(available_contexts.iter()),
+            // An unreadable kubeconfig is an error only if the user has passed `--kubeconfig`.
             Err(error) if self.kubeconfig.is_some() => return Err(error),
             Err(_) => "none".to_owned(),
         };
@@ -162,6 +173,7 @@ impl Contexts {
             return Ok(local());
         }
 
+        // No source knows the name, so tell the user which clusters each source has.
         let configured_names = list(entries.iter().flatten().map(|entry| &entry.name));
         let demo_hint = match &demo {
             Ok(Some((_, demo))) => {
@@ -259,10 +271,10 @@ impl Contexts {
                     .kubernetes(context)
                     .with_context(|| format!("cluster {name}"))?
                 {
-                    Ok(cluster) => Ok(cluster.access),
-                    Err(context_names) => bail!(
+                    ContextLookup::Found(cluster) => Ok(cluster.access),
+                    ContextLookup::Missing { available_contexts } => bail!(
                         "cluster {name} has the context {context:?} in {path}, but the kubeconfig has: {}",
-                        list(context_names.iter())
+                        list(available_contexts.iter())
                     ),
                 }
             }
@@ -270,28 +282,23 @@ impl Contexts {
         }
     }
 
-    /// Finds a kubeconfig context. If it does not exist, the inner error lists the available contexts.
-    fn kubernetes(&self, context: &str) -> anyhow::Result<Result<ClusterContext, Vec<String>>> {
+    /// Looks up a context in the kubeconfig. Fails only if the kubeconfig cannot be read.
+    fn kubernetes(&self, context: &str) -> anyhow::Result<ContextLookup> {
         let kubeconfig = self.kubeconfig()?;
-        if kubeconfig
-            .contexts
-            .iter()
-            .any(|entry| entry.name == context)
-        {
-            let name = context.to_owned();
-            let kubeconfig = Box::new(single_context(kubeconfig, context));
-            let access = Access::Kubernetes {
-                kubeconfig,
-                context: name.clone(),
-            };
-            Ok(Ok(ClusterContext { name, access }))
-        } else {
-            Ok(Err(kubeconfig
-                .contexts
-                .iter()
-                .map(|entry| entry.name.clone())
-                .collect()))
+        let entries = &kubeconfig.contexts;
+        if !entries.iter().any(|entry| entry.name == context) {
+            let available_contexts = entries.iter().map(|entry| entry.name.clone()).collect();
+            return Ok(ContextLookup::Missing { available_contexts });
         }
+
+        let access = Access::Kubernetes {
+            kubeconfig: Box::new(single_context(kubeconfig, context)),
+            context: context.to_owned(),
+        };
+        Ok(ContextLookup::Found(ClusterContext {
+            name: context.to_owned(),
+            access,
+        }))
     }
 
     fn kubeconfig(&self) -> anyhow::Result<&Kubeconfig> {
@@ -332,7 +339,8 @@ impl Contexts {
         sockets.any(|socket| Path::new(socket) == path)
     }
 
-    /// The clusters of `clusterctl demo up`, if they run and the user has not chosen other files.
+    /// Returns the path and content of the configuration file that `clusterctl demo up` wrote. Returns
+    /// `None` if no demo is running, or if the user has passed `--config` or `--kubeconfig`.
     fn demo(&self) -> anyhow::Result<Option<(PathBuf, Config)>> {
         if self.config.is_some() || self.kubeconfig.is_some() {
             return Ok(None);

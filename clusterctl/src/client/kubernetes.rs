@@ -33,7 +33,7 @@ pub(crate) fn is_pod_ready(pod: &Pod) -> bool {
     conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-/// A client, and the entries of the kubeconfig that it uses.
+/// A Kubernetes client, with the kubeconfig context and the server address that it uses.
 pub(crate) struct Connection {
     pub(crate) client: Client,
     pub(crate) context: String,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::ensure;
 use landbridge_api::admin::DescribeClusterRequest;
 use landbridge_output::escaped;
 use tokio::task::JoinSet;
@@ -86,7 +86,8 @@ impl Mesh {
         Self::of(clusters, timeout).await
     }
 
-    /// Connects concurrently to the given clusters only.
+    /// Connects concurrently to the given clusters only. A cluster that fails, or needs longer than
+    /// `timeout`, is recorded as unreachable.
     pub(crate) async fn of(mut clusters: Vec<ClusterContext>, timeout: Duration) -> Self {
         clusters.sort_by(|a, b| a.name.cmp(&b.name));
         clusters.dedup_by(|a, b| a.name == b.name);
@@ -97,51 +98,45 @@ impl Mesh {
                 Member::open_within(context, timeout).await,
             )
         };
-        let mut opening: JoinSet<_> = clusters.into_iter().map(open).collect();
+        let mut tasks: JoinSet<_> = clusters.into_iter().map(open).collect();
 
-        let mut members = Vec::<Member>::new();
-        let mut unreachable = Vec::new();
-        let mut own_names = BTreeMap::new();
-        while let Some(Ok((name, opened))) = opening.join_next().await {
-            let member = match opened {
-                Ok(member) => member,
-                Err(error) => {
-                    unreachable.push((name, error));
-                    continue;
-                }
-            };
-
-            own_names.insert(member.cluster.context.name.clone(), member.name.clone());
-            let same_name = members
-                .iter()
-                .find(|same_name| same_name.name == member.name);
-            match same_name {
-                None => members.push(member),
-                Some(same_name) if same_name.ca == member.ca => {}
-                Some(same_name) => unreachable.push((
-                    name,
-                    anyhow!(
-                        "{} and {} are different clusters named {}: use --config with those of one mesh",
-                        same_name.cluster,
-                        member.cluster,
-                        escaped(&member.name)
-                    ),
-                )),
+        let mut mesh = Self::default();
+        let mut failures = Vec::new();
+        while let Some(Ok((name, result))) = tasks.join_next().await {
+            if let Err(error) = result.and_then(|member| mesh.add_member(member)) {
+                failures.push((name, error));
             }
         }
-
-        members.sort_by(|a, b| a.name.cmp(&b.name));
-        let mut mesh = Self {
-            members,
-            unreachable: Vec::new(),
-            own_names,
-        };
+        mesh.members.sort_by(|a, b| a.name.cmp(&b.name));
 
         // Cilium clusters have no admin API, so they are not reported as unreachable.
-        unreachable.retain(|(name, _)| !mesh.cilium_peers().contains(name.as_str()));
+        failures.retain(|(name, _)| !mesh.cilium_peers().contains(name.as_str()));
         mesh.unreachable
-            .extend(unreachable.into_iter().map(|(_, error)| error));
+            .extend(failures.into_iter().map(|(_, error)| error));
         mesh
+    }
+
+    /// Adds a reachable cluster, unless it was already added under another configured name.
+    ///
+    /// # Errors
+    /// If a cluster with a different CA has the same name in the mesh.
+    fn add_member(&mut self, member: Member) -> anyhow::Result<()> {
+        self.own_names
+            .insert(member.cluster.context.name.clone(), member.name.clone());
+
+        let Some(existing_member) = self.members.iter().find(|other| other.name == member.name)
+        else {
+            self.members.push(member);
+            return Ok(());
+        };
+        ensure!(
+            existing_member.ca == member.ca,
+            "{} and {} are different clusters named {}: use --config to list only one mesh",
+            existing_member.cluster,
+            member.cluster,
+            escaped(&member.name)
+        );
+        Ok(())
     }
 
     /// Returns the connected clusters that run Cilium.

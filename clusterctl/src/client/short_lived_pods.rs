@@ -87,7 +87,7 @@ pub(crate) async fn wait_for_service_account(
 
         ensure!(
             Instant::now() < deadline,
-            "namespace {namespace} gets no service account: check that kube-controller-manager runs"
+            "namespace {namespace} still has no default service account: check that kube-controller-manager is running"
         );
         sleep(POLL_INTERVAL).await;
     }

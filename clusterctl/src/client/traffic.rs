@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_millis(1500);
 /// The maximum number of missing nodes that a warning lists by name.
 const MAX_NAMES: usize = 5;
 
-/// The traffic of a service.
+/// The measured connections, packet drops and latencies of one service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ServiceTraffic {
@@ -63,13 +63,13 @@ impl ServiceTraffic {
     }
 }
 
-/// Returns the traffic by service.
+/// Groups the edges of a traffic graph by service name, and adds up their connections and drops.
 pub(crate) fn by_service(traffic: &WatchResponse) -> BTreeMap<String, ServiceTraffic> {
     let mut services: BTreeMap<String, ServiceTraffic> = BTreeMap::new();
     for edge in traffic.edges.iter().filter(|edge| !edge.service.is_empty()) {
         let service = services.entry(edge.service.clone()).or_default();
-        // An address in a cluster that has since been disconnected can no longer be attributed to
-        // any cluster.
+        // Skip connections whose destination has no cluster, which happens if that cluster has since
+        // been disconnected.
         if let Some(destination) = &edge.destination
             && edge.connections > 0
             && !destination.cluster.is_empty()

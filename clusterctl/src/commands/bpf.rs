@@ -104,7 +104,9 @@ impl Bpf {
 }
 
 impl List {
-    fn run(&self, map: Map) -> anyhow::Result<ExitCode> {
+    /// Builds the request for a BPF map from the command line. Returns the name of the cluster to
+    /// query, and the request.
+    fn request(&self, map: Map) -> anyhow::Result<(String, ListRequest)> {
         let is_cluster = |name: &str| self.contexts.find(name).is_ok();
         let (context, node, pod) = match Target::parse(&self.place, is_cluster)?.name {
             Name::Node { cluster, node } => (cluster, node, String::new()),
@@ -115,7 +117,7 @@ impl List {
             _ => bail!("{}: use CLUSTER/NODE or CLUSTER/NAMESPACE/POD", self.place),
         };
         if !pod.is_empty() && self.about.is_some() {
-            bail!("name either a pod, or a node and what the entries are about");
+            bail!("specify either a pod, or a node with an optional filter");
         }
 
         let about = self.about.clone().unwrap_or_default();
@@ -126,12 +128,15 @@ impl List {
             about,
             limit: self.limit,
         };
+        Ok((context, request))
+    }
+
+    /// Fetches the entries of a BPF map from a node, and prints them.
+    fn run(&self, map: Map) -> anyhow::Result<ExitCode> {
+        let (cluster_name, request) = self.request(map)?;
         let response = runtime()?.block_on(async {
-            fetch(
-                &Cluster::open(self.contexts.find(&context)?).await?,
-                request,
-            )
-            .await
+            let cluster = Cluster::open(self.contexts.find(&cluster_name)?).await?;
+            fetch(&cluster, request).await
         })?;
 
         let list = listing(map, &response)?;
@@ -194,6 +199,7 @@ fn listing(map: Map, response: &ListResponse) -> anyhow::Result<Listing> {
 /// The maximum number of backends listed in one table row.
 const MAX_BACKENDS: usize = 4;
 
+/// Builds the listing of the service map, with one row per service address and port.
 fn services(services: &[Service]) -> anyhow::Result<Listing> {
     let mut list = Listing::new(
         "ServiceMap",
@@ -244,6 +250,10 @@ fn services(services: &[Service]) -> anyhow::Result<Listing> {
 /// Formats backends as in `a/shop/cart-1:8080, b/shop/cart-1:8080`. If the weights differ, each
 /// backend is followed by its share of the connections.
 fn backend_cell(backends: &[Backend]) -> String {
+    if backends.is_empty() {
+        return Tone::Bad.paint("none, connections are refused");
+    }
+
     let has_weights = backends
         .iter()
         .any(|backend| backend.weight != backends[0].weight);
@@ -252,34 +262,28 @@ fn backend_cell(backends: &[Backend]) -> String {
         .map(|backend| u64::from(backend.weight))
         .sum();
 
-    let format_backend = |Backend {
-                              address,
-                              port,
-                              name,
-                              weight,
-                          }: &Backend| {
-        let name = escaped(if name.is_empty() { address } else { name });
-        let share = u64::from(*weight) * 100 / total_weight.max(1);
-        if has_weights {
-            format!("{name}:{port} {share} %")
+    let mut texts = Vec::new();
+    for backend in backends.iter().take(MAX_BACKENDS) {
+        let name = escaped(if backend.name.is_empty() {
+            &backend.address
         } else {
-            format!("{name}:{port}")
+            &backend.name
+        });
+        let port = backend.port;
+        if has_weights {
+            let percent = u64::from(backend.weight) * 100 / total_weight.max(1);
+            texts.push(format!("{name}:{port} {percent} %"));
+        } else {
+            texts.push(format!("{name}:{port}"));
         }
-    };
-
-    let mut texts: Vec<_> = backends
-        .iter()
-        .take(MAX_BACKENDS)
-        .map(format_backend)
-        .collect();
-    match backends.len() {
-        0 => return Tone::Bad.paint("none, connections are refused"),
-        len if len > MAX_BACKENDS => texts.push(format!("and {} more", len - MAX_BACKENDS)),
-        _ => {}
+    }
+    if backends.len() > MAX_BACKENDS {
+        texts.push(format!("and {} more", backends.len() - MAX_BACKENDS));
     }
     texts.join(", ")
 }
 
+/// Builds the listing of the policy map, with one item per pod and direction.
 fn policies(policies: &[PodPolicy]) -> anyhow::Result<Listing> {
     let mut list = Listing::new(
         "PolicyMap",
@@ -287,61 +291,53 @@ fn policies(policies: &[PodPolicy]) -> anyhow::Result<Listing> {
         &["IDENTITY OR CLUSTER ID"],
     );
     for policy in policies {
-        let PodPolicy {
-            pod,
-            direction,
-            enforced,
-            rules,
-            audit,
-        } = policy;
-        let row = |verdict: String, peer: &str, ports: &str, id: String| {
-            vec![
-                escaped(pod),
-                escaped(direction),
-                verdict,
-                escaped(peer),
-                escaped(ports),
-                id,
-            ]
-        };
-        let dash = || "-".to_owned();
-
-        // The last row shows what happens to traffic that matches no rule.
-        let default_row = match (enforced, audit) {
-            (false, _) => row(
-                paint_verdict("allow"),
-                "everyone, because there is no policy",
-                "all",
-                dash(),
-            ),
-            (true, false) => row(paint_verdict("deny"), "everyone else", "all", dash()),
-            (true, true) => row(
-                "report".to_owned(),
-                "everyone else (audit mode)",
-                "all",
-                dash(),
-            ),
-        };
-
-        let mut rows = Vec::new();
-        for Rule {
-            verdict,
-            peer,
-            peer_id,
-            ports,
-        } in rules
-        {
-            let id = if *peer_id == 0 {
-                dash()
-            } else {
-                peer_id.to_string()
-            };
-            rows.push(row(paint_verdict(verdict), peer, ports, id));
-        }
-        rows.push(default_row);
-        list.push_rows(escaped(&format!("{pod} {direction}")), policy, rows)?;
+        let name = escaped(&format!("{} {}", policy.pod, policy.direction));
+        list.push_rows(name, policy, policy_rows(policy))?;
     }
     Ok(list)
+}
+
+/// Returns one table row per rule of a pod's policy, and a final row for unmatched traffic.
+fn policy_rows(policy: &PodPolicy) -> Vec<Vec<String>> {
+    let row = |verdict: String, peer: &str, ports: &str, id: String| {
+        vec![
+            escaped(&policy.pod),
+            escaped(&policy.direction),
+            verdict,
+            escaped(peer),
+            escaped(ports),
+            id,
+        ]
+    };
+
+    let mut rows = Vec::new();
+    for Rule {
+        verdict,
+        peer,
+        peer_id,
+        ports,
+    } in &policy.rules
+    {
+        let id = if *peer_id == 0 {
+            "-".to_owned()
+        } else {
+            peer_id.to_string()
+        };
+        rows.push(row(paint_verdict(verdict), peer, ports, id));
+    }
+
+    let (default_verdict, remaining_peers) = if !policy.enforced {
+        (
+            paint_verdict("allow"),
+            "everyone, because there is no policy",
+        )
+    } else if policy.audit {
+        ("report".to_owned(), "everyone else (audit mode)")
+    } else {
+        (paint_verdict("deny"), "everyone else")
+    };
+    rows.push(row(default_verdict, remaining_peers, "all", "-".to_owned()));
+    rows
 }
 
 fn paint_verdict(verdict: &str) -> String {
@@ -375,6 +371,7 @@ fn addresses(addresses: &[Address]) -> anyhow::Result<Listing> {
     Ok(list)
 }
 
+/// Builds the listing of the connection tracking table, with one row per connection.
 fn connections(connections: &[Connection]) -> anyhow::Result<Listing> {
     let mut list = Listing::new(
         "ConnectionMap",

@@ -104,23 +104,23 @@ fn renewal(cluster: &GetStatusResponse, certificate: &CertificateStatus, now: i6
     // Renewal is due after two thirds of the validity period.
     let is_overdue =
         expires.saturating_sub(now).saturating_mul(3) < expires.saturating_sub(*valid_from);
-    let renewal = match name.split_once(' ') {
+    if is_overdue {
+        return Tone::Bad.paint("overdue");
+    }
+
+    // Certificates for users and for Cilium peers are renewed manually, so name the command.
+    let is_cilium_peer = |peer_name: &str| {
+        cluster
+            .peers
+            .iter()
+            .any(|peer| peer.is_cilium && peer.name == peer_name)
+    };
+    let method = match name.split_once(' ') {
         Some(("user", _)) => "landbridge-apiserver certificate",
-        Some(("peer", name))
-            if cluster
-                .peers
-                .iter()
-                .any(|peer| peer.is_cilium && peer.name == name) =>
-        {
-            "clusterctl connect"
-        }
+        Some(("peer", peer_name)) if is_cilium_peer(peer_name) => "clusterctl connect",
         _ => "automatic",
     };
-    if is_overdue {
-        Tone::Bad.paint("overdue")
-    } else {
-        renewal.to_owned()
-    }
+    method.to_owned()
 }
 
 #[cfg(test)]

@@ -56,7 +56,7 @@ struct Outcome {
     problems: Vec<Finding>,
 }
 
-/// A problem as the report lists it below its check.
+/// One problem that a health check has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Finding {
@@ -108,8 +108,9 @@ pub(crate) fn report_text(answers: &Answers) -> String {
     text(&outcomes(answers))
 }
 
-/// Returns the result of each check, sorted by code.
-fn outcomes(answers: &Answers) -> Vec<Outcome> {
+/// Collects the problems that the clusters report, and the problems that only show when their
+/// statuses are compared. The result is keyed by check code.
+fn problems_by_code(answers: &Answers) -> BTreeMap<String, Vec<Finding>> {
     let mut problems: BTreeMap<String, Vec<Finding>> = BTreeMap::new();
     let mut add = |cluster: &str, problem: Problem| {
         let finding = Finding {
@@ -137,8 +138,14 @@ fn outcomes(answers: &Answers) -> Vec<Outcome> {
         let text = format!("service {service} has no healthy backend");
         add("", Problem::new(&checks::BACKENDS, text));
     }
+    problems
+}
 
-    // Policy checks belong to `clusterctl policy lint`.
+/// Returns the result of each health check, sorted by code.
+fn outcomes(answers: &Answers) -> Vec<Outcome> {
+    let mut problems = problems_by_code(answers);
+
+    // Skip the policy checks, which `clusterctl policy lint` runs instead.
     let cluster_checks = checks::ALL
         .iter()
         .filter(|check| check.part != Part::Policies);
@@ -150,7 +157,7 @@ fn outcomes(answers: &Answers) -> Vec<Outcome> {
     });
     let mut outcomes: Vec<Outcome> = known_outcomes.collect();
 
-    // The remaining codes come from an apiserver that is newer than this program.
+    // A newer apiserver may report check codes that this program does not know. List them last.
     outcomes.extend(problems.into_iter().map(|(code, problems)| Outcome {
         code,
         part: "Other".to_owned(),
@@ -181,6 +188,36 @@ fn one_way_connections(answers: &Answers) -> Vec<(&str, &str)> {
         .collect()
 }
 
+/// Renders the result of one check. Any problems follow, with the command that explains them.
+fn outcome_lines(outcome: &Outcome) -> Vec<String> {
+    let code = escaped(&outcome.code);
+    let description = &outcome.description;
+    if outcome.problems.is_empty() {
+        return vec![format!("  {} {code} {description}", Mark::Good)];
+    }
+
+    let (mark, tone) = if outcome.has_failed() {
+        (Mark::Bad, Tone::Bad)
+    } else {
+        (Mark::Warning, Tone::Warning)
+    };
+    let mut lines = vec![format!("  {mark} {code} {}", tone.paint(description))];
+    for Finding { cluster, message } in &outcome.problems {
+        let cluster = if cluster.is_empty() {
+            String::new()
+        } else {
+            format!("cluster {cluster}: ")
+        };
+        lines.push(format!("      {}", escaped(&format!("{cluster}{message}"))));
+    }
+    lines.push(format!(
+        "      {}",
+        Tone::Command.paint(format!("clusterctl explain {code}"))
+    ));
+    lines
+}
+
+/// Renders the check results under one heading per part of the system, followed by a summary.
 fn text(outcomes: &[Outcome]) -> String {
     let mut lines = Vec::new();
     let mut current_part = "";
@@ -189,32 +226,7 @@ fn text(outcomes: &[Outcome]) -> String {
             current_part = &outcome.part;
             lines.push(current_part.to_owned());
         }
-
-        let code = escaped(&outcome.code);
-        let description = &outcome.description;
-        if outcome.problems.is_empty() {
-            lines.push(format!("  {} {code} {description}", Mark::Good));
-            continue;
-        }
-
-        let (mark, tone) = if outcome.has_failed() {
-            (Mark::Bad, Tone::Bad)
-        } else {
-            (Mark::Warning, Tone::Warning)
-        };
-        lines.push(format!("  {mark} {code} {}", tone.paint(description)));
-        for Finding { cluster, message } in &outcome.problems {
-            let cluster = if cluster.is_empty() {
-                String::new()
-            } else {
-                format!("cluster {cluster}: ")
-            };
-            lines.push(format!("      {}", escaped(&format!("{cluster}{message}"))));
-        }
-        lines.push(format!(
-            "      {}",
-            Tone::Command.paint(format!("clusterctl explain {code}"))
-        ));
+        lines.extend(outcome_lines(outcome));
     }
 
     let failed_count = outcomes

@@ -134,16 +134,11 @@ Examples:
   clusterctl connect a unix:///run/landbridge/b.sock";
 
 impl Connect {
+    /// Connects every pair of the clusters that are named on the command line.
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let contexts = self
             .contexts
             .find_all(&[std::slice::from_ref(&self.near), &self.far].concat())?;
-        let Self {
-            share_flows,
-            encryption,
-            dry_run,
-            ..
-        } = self;
 
         runtime()?.block_on(async {
             // All clusters have to respond before any cluster is changed.
@@ -153,26 +148,12 @@ impl Connect {
                     .map(|context| Side::open_any(context, &self.cilium)),
             )
             .await?;
-            let timeout = self.timeout.map_or_else(
-                || sides.iter().map(Side::timeout).fold(TIMEOUT, Duration::max),
-                Into::into,
-            );
-            let options = Options {
-                timeout,
-                share_flows,
-                encryption,
-                dry_run,
-                consent: if self.yes {
-                    Consent::Given
-                } else {
-                    Consent::Ask
-                },
-                progress: Progress::Steps,
-            };
+            let options = self.options(&sides);
 
             if let [near, far] = &sides[..] {
                 return connect(near.clone(), far.clone(), options).await;
             }
+
             let mut pairs = Vec::new();
             for (index, near) in sides.iter().enumerate() {
                 for far in &sides[index + 1..] {
@@ -181,6 +162,26 @@ impl Connect {
             }
             connect_all(&pairs).await
         })
+    }
+
+    /// Converts the flags to connection options. The default timeout suits the slowest cluster.
+    fn options(&self, sides: &[Side]) -> Options {
+        let timeout = self.timeout.map_or_else(
+            || sides.iter().map(Side::timeout).fold(TIMEOUT, Duration::max),
+            Into::into,
+        );
+        Options {
+            timeout,
+            share_flows: self.share_flows,
+            encryption: self.encryption,
+            dry_run: self.dry_run,
+            consent: if self.yes {
+                Consent::Given
+            } else {
+                Consent::Ask
+            },
+            progress: Progress::Steps,
+        }
     }
 }
 
@@ -192,9 +193,17 @@ struct ClusterPair<'a> {
     options: Options,
 }
 
-/// Connects the pairs concurrently, or only checks them in a dry run. Prints each error, and
-/// returns the number of pairs that failed.
-async fn run_pairs(pairs: &[ClusterPair<'_>], dry_run: bool) -> usize {
+/// Whether a run over all cluster pairs only checks the pairs, or also connects them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Check,
+    Connect,
+}
+
+/// Checks or connects cluster pairs concurrently. Prints each error, and returns the number of pairs
+/// that failed.
+async fn run_pairs(pairs: &[ClusterPair<'_>], phase: Phase) -> usize {
+    let dry_run = phase == Phase::Check;
     let outcomes = stream::iter(pairs).map(async |&ClusterPair { near, far, options }| {
         // The dry run that precedes a real run prints only errors.
         let progress = if dry_run == options.dry_run {
@@ -233,7 +242,7 @@ async fn connect_all(pairs: &[ClusterPair<'_>]) -> anyhow::Result<()> {
     )?;
 
     let pair_count = pairs.len();
-    let refused_count = run_pairs(pairs, true).await;
+    let refused_count = run_pairs(pairs, Phase::Check).await;
     ensure!(
         refused_count == 0,
         "{refused_count} of {pair_count} pairs cannot be connected; nothing was changed"
@@ -243,11 +252,12 @@ async fn connect_all(pairs: &[ClusterPair<'_>]) -> anyhow::Result<()> {
     }
 
     let mut signals = Signals::new()?;
-    let mut running = pin!(run_pairs(pairs, false));
+    let mut running = pin!(run_pairs(pairs, Phase::Connect));
     let failed_count = tokio::select! {
         failed_count = &mut running => failed_count,
         () = signals.next() => {
-            // Keep the pairs that are still queued from starting after the interruption.
+            // On a signal, stop queued cluster pairs from starting, and wait for the running pairs
+            // to roll back.
             for pair in pairs {
                 pair.near.shared.is_interrupted.set(true);
             }
@@ -289,8 +299,8 @@ pub(crate) async fn join(
     let invite_api = Invited::new(&local_cluster, &near.description.name, token)?;
     let far = Side::describe(Api::Invited(Box::new(invite_api))).await?;
 
-    // The inviting cluster chooses its own name. If it took the name of an existing peer, it would
-    // get a certificate with that peer's permissions.
+    // Reject an inviting cluster that has the name of an existing peer. It chooses its own name, and
+    // would otherwise get a certificate with that peer's permissions.
     if near.description.peers.contains(&far.description.name) {
         bail!(
             "cluster {near} has the peer {far} already, and an invite cannot change it: use `clusterctl disconnect` first"
@@ -409,12 +419,23 @@ impl fmt::Display for Side {
     }
 }
 
-/// Connects two clusters, or renews their connection. A new connection is undone if a step fails.
-async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow::Result<()> {
-    let start = Instant::now();
-    let progress = options.progress;
-    ensure!(!near.shared.is_interrupted.get(), "interrupted");
+/// What the preflight checks have found out about two clusters.
+struct PreflightResult {
+    /// Whether the clusters already have a valid connection, which only needs to be renewed.
+    is_connected: bool,
+    /// Why an existing connection must be removed before the clusters can be connected again.
+    outdated_reason: Option<String>,
+}
 
+/// Checks that two clusters can be connected, and prints the findings. Neither cluster is changed.
+///
+/// For a new connection between Landbridge clusters, `options.encryption` defaults to on.
+async fn run_preflight(
+    near: &Side,
+    far: &Side,
+    options: &mut Options,
+) -> anyhow::Result<PreflightResult> {
+    let progress = options.progress;
     progress.step("Preflight")?;
     let are_peers = preflight::check(&near.description, &far.description)?;
     let has_cilium = near.is_cilium() || far.is_cilium();
@@ -426,10 +447,12 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
         )?;
     }
 
+    // Adding the peer as a dry run lets each cluster validate the other, and reveals an outdated
+    // connection, such as one to a cluster that has been rebuilt.
     let near_dry_run = near.add_peer(&far.description, None).await?;
     let far_dry_run = far.add_peer(&near.description, None).await?;
-    let outdated_reason = outdated::reason(&near, &far, &near_dry_run)
-        .or_else(|| outdated::reason(&far, &near, &far_dry_run));
+    let outdated_reason = outdated::reason(near, far, &near_dry_run)
+        .or_else(|| outdated::reason(far, near, &far_dry_run));
     let is_connected = are_peers && outdated_reason.is_none();
 
     if !is_connected && !has_cilium {
@@ -441,6 +464,22 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
     // Each cluster responds with the node CIDRs that it would accept for the other cluster.
     let far_node_cidrs = near_dry_run.node_cidrs;
     let near_node_cidrs = far_dry_run.node_cidrs;
+    print_preflight(near, far, &near_node_cidrs, &far_node_cidrs, progress)?;
+
+    Ok(PreflightResult {
+        is_connected,
+        outdated_reason,
+    })
+}
+
+/// Prints the preflight checks that two clusters have passed, and the node CIDRs that each may use.
+fn print_preflight(
+    near: &Side,
+    far: &Side,
+    near_node_cidrs: &[String],
+    far_node_cidrs: &[String],
+    progress: Progress,
+) -> anyhow::Result<()> {
     progress.success(format_args!(
         "clusters {near} (ID {}) and {far} (ID {}), in a mesh of up to {} clusters",
         near.description.id, far.description.id, near.description.max_clusters
@@ -450,27 +489,45 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
         near.description.pod_cidrs.join(", "),
         far.description.pod_cidrs.join(", ")
     ))?;
-    if has_cilium {
-        let (landbridge_side, cilium_side, cidrs) = if far.is_cilium() {
-            (&near, &far, &far_node_cidrs)
+
+    if near.is_cilium() || far.is_cilium() {
+        let (cilium_side, cidrs) = if far.is_cilium() {
+            (far, far_node_cidrs)
         } else {
-            (&far, &near, &near_node_cidrs)
+            (near, near_node_cidrs)
         };
-        progress.success(format_args!(
-            "{cilium_side} runs Cilium with settings that fit, and may have nodes in {}",
+        return progress.success(format_args!(
+            "{cilium_side} runs Cilium with compatible settings, and may have nodes in {}",
             listed(cidrs)
-        ))?;
-        agree_to_cilium(landbridge_side, cilium_side, options, is_connected)?;
-    } else {
-        progress.success(format_args!(
-            "{near} may have nodes in {}, and {far} in {}",
-            listed(&near_node_cidrs),
-            listed(&far_node_cidrs)
-        ))?;
-        let skew = near.clock_ahead_micros.abs_diff(far.clock_ahead_micros);
-        progress.success(format_args!("clocks differ by {}", millis(skew)))?;
+        ));
     }
 
+    progress.success(format_args!(
+        "{near} may have nodes in {}, and {far} in {}",
+        listed(near_node_cidrs),
+        listed(far_node_cidrs)
+    ))?;
+    let skew = near.clock_ahead_micros.abs_diff(far.clock_ahead_micros);
+    progress.success(format_args!("clocks differ by {}", millis(skew)))
+}
+
+/// Connects two clusters, or renews their connection. A new connection is undone if a step fails.
+async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow::Result<()> {
+    let start = Instant::now();
+    let progress = options.progress;
+    ensure!(!near.shared.is_interrupted.get(), "interrupted");
+
+    let PreflightResult {
+        is_connected,
+        outdated_reason,
+    } = run_preflight(&near, &far, &mut options).await?;
+
+    // Get the user's consent to unencrypted Cilium traffic and to replacing an old connection.
+    if far.is_cilium() {
+        agree_to_cilium(&near, &far, options, is_connected)?;
+    } else if near.is_cilium() {
+        agree_to_cilium(&far, &near, options, is_connected)?;
+    }
     if let Some(reason) = &outdated_reason {
         outdated::confirm(reason, options)?;
     }
@@ -480,14 +537,17 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
         ));
     }
 
+    // Remove an outdated connection, or switch a valid connection to the requested encryption.
     if outdated_reason.is_some() {
         disconnect(&near, &far).await?;
         progress.success(format_args!("removed the old connection"))?;
     }
+    let has_cilium = near.is_cilium() || far.is_cilium();
     if is_connected && !has_cilium {
         encryption::switch([&near, &far], options).await?;
     }
 
+    // Treat a signal like a failed step, so that an interrupted new connection is rolled back.
     let mut signals = Signals::new()?;
     let outcome = tokio::select! {
         outcome = change_both(&mut near, &mut far, options, is_connected) => outcome,
@@ -516,34 +576,30 @@ fn agree_to_cilium(
     options: Options,
     is_connected: bool,
 ) -> anyhow::Result<()> {
-    options
-        .progress
-        .step(format_args!("In cluster {cilium_side}"))?;
-    for change in cilium_side
-        .api
-        .cilium()
-        .into_iter()
-        .flat_map(|cilium| cilium.changes(&landbridge_side.description.name))
-    {
-        options
-            .progress
-            .step(format_args!("  - {}", escaped(&change)))?;
+    let progress = options.progress;
+    progress.step(format_args!("In cluster {cilium_side}"))?;
+    if let Some(cilium) = cilium_side.api.cilium() {
+        for change in cilium.changes(&landbridge_side.description.name) {
+            progress.step(format_args!("  - {}", escaped(&change)))?;
+        }
     }
 
     let urls = escaped(&landbridge_side.description.store_endpoints.join(", "));
-    options.progress.step(format_args!(
+    progress.step(format_args!(
         "  - it reads the store of {landbridge_side} at {urls}; if that moves, connect again"
     ))?;
     let warning =
         format!("the traffic between {landbridge_side} and {cilium_side} will not be encrypted");
-    options
-        .progress
-        .step(format_args!("  {} {warning}", Mark::Warning))?;
+    progress.step(format_args!("  {} {warning}", Mark::Warning))?;
 
-    let is_only_pair = options.progress == Progress::Steps;
-    if options.encryption.is_some() || is_connected || options.dry_run && is_only_pair {
+    // Steps are printed only when a single pair is connected, and only then can the user be asked.
+    // With several pairs, even the dry run fails without consent, so that no cluster is changed.
+    let is_only_pair = progress == Progress::Steps;
+    let has_consent = options.encryption.is_some() || is_connected;
+    if has_consent || (options.dry_run && is_only_pair) {
         return Ok(());
     }
+
     let answer = if is_only_pair {
         ask("Connect them?")?
     } else {
@@ -589,40 +645,39 @@ async fn change_both(
 
     progress.step("Peers")?;
     let confirm_within = timeout + CONFIRM_MARGIN;
-    let change = |certificate| {
-        Some(PeerChange {
-            certificate,
-            confirm_within,
-            encrypt: encryption == Some(Encryption::On),
-        })
+    let change = |certificate| PeerChange {
+        certificate,
+        confirm_within,
+        encrypt: encryption == Some(Encryption::On),
     };
-    let revision_near = near
-        .add_peer(&far.description, change(near_certificate))
-        .await?
-        .revision;
-    let revision_far = far
-        .add_peer(&near.description, change(far_certificate))
-        .await?
-        .revision;
-    let revision_note = |revision| {
-        if revision == 0 {
-            String::new()
-        } else {
-            format!(" (revision {revision})")
-        }
-    };
+    let near_response = near
+        .add_peer(&far.description, Some(change(near_certificate)))
+        .await?;
+    let far_response = far
+        .add_peer(&near.description, Some(change(far_certificate)))
+        .await?;
     progress.success(format_args!(
         "{near} has the peer {far}{}, {far} has the peer {near}{}",
-        revision_note(revision_near),
-        revision_note(revision_far)
+        revision_note(near_response.revision),
+        revision_note(far_response.revision)
     ))?;
 
     progress.step("Verify")?;
     let proof = wait_until_verified(near, far, Deadline::now() + timeout).await?;
     print_proof(&proof, progress)?;
 
+    // Confirm both peers last, because a cluster removes an unconfirmed peer by itself.
     near.confirm(&far.description.name, share_flows).await?;
     far.confirm(&near.description.name, share_flows).await
+}
+
+/// Formats a store revision for progress output. Revision 0, which Cilium reports, is omitted.
+fn revision_note(revision: i64) -> String {
+    if revision == 0 {
+        String::new()
+    } else {
+        format!(" (revision {revision})")
+    }
 }
 
 /// Prints the measurements that show that the connection works.
@@ -690,7 +745,7 @@ async fn wait_until_verified(
     verified.map_err(|missing| {
         let advice = if near.is_cilium() || far.is_cilium() {
 // The three-minute delay in this advice was taken from the log of Cilium's kvstoremesh 1.20.5.
-            "; Cilium replies only when it has read the store: see `cilium clustermesh status`. It takes a peer back three \
+            "; Cilium replies only when it has read the store: see `cilium clustermesh status`. It accepts a peer again three \
              minutes after its removal at the earliest"
         } else {
             ""
@@ -734,7 +789,8 @@ async fn disconnect(near: &Side, far: &Side) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes the new peers. A cluster that does not respond now removes its unconfirmed peer later.
+/// Rolls back a failed connection by removing each cluster from the other's peers. A cluster that
+/// does not respond now removes its unconfirmed peer later.
 async fn undo(near: &mut Side, far: &mut Side, had_old_connection: bool) {
     let near_name = near.description.name.clone();
     let far_name = far.description.name.clone();
@@ -768,7 +824,7 @@ impl Side {
         Self::describe(Api::Admin(Cluster::open(context).await?.into())).await
     }
 
-    /// Like [`Side::open`], but the cluster may run Cilium.
+    /// Connects to a cluster that runs either Landbridge or Cilium, and fetches its description.
     async fn open_any(context: ClusterContext, options: &CiliumOptions) -> anyhow::Result<Self> {
         Self::describe(match Cluster::open(context.clone()).await {
             Ok(cluster) => Api::Admin(cluster.into()),
@@ -793,14 +849,15 @@ impl Side {
     }
 
     async fn describe(api: Api) -> anyhow::Result<Self> {
-        // The first call through the Kubernetes API is slow, which would look like clock skew.
+        // Make a warm-up call before measuring clock skew, because the first call through the
+        // Kubernetes API is slow.
         let warm_up = api.describe_cluster(DescribeClusterRequest {}).await;
         warm_up.map_err(|status| api.error(&status))?;
 
         let sent_at = unix_micros(SystemTime::now());
         let response = api.describe_cluster(DescribeClusterRequest {}).await;
         let description = response.map_err(|status| api.error(&status))?;
-        // The cluster read its clock about halfway through the call.
+        // To estimate clock skew, assume that the cluster read its clock halfway through the call.
         let now = i64::midpoint(sent_at, unix_micros(SystemTime::now()));
         Ok(Self {
             api,
@@ -857,8 +914,8 @@ impl Side {
         added.map_err(|status| self.api.error(&status))
     }
 
-    /// Returns a status that was requested after this call began. Concurrent callers share a
-    /// request.
+    /// Returns a fresh cluster status, which was requested after this call began. Concurrent callers
+    /// share one request.
     async fn status(&self) -> anyhow::Result<Rc<GetStatusResponse>> {
         let called_at = Instant::now();
         let mut cache = self.shared.status.lock().await;

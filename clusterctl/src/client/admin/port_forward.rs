@@ -22,7 +22,7 @@ use super::Connection;
 use crate::client::kubernetes::is_pod_ready;
 use crate::client::kubernetes::{NotInstalled, api_error, namespace_of};
 
-/// The `ClusterRoleBinding` of the apiserver in the chart.
+/// The name of the apiserver's `ClusterRoleBinding` in the Helm chart.
 const BINDING: &str = "landbridge-apiserver";
 /// The shortest token lifetime that Kubernetes allows. Each token is used for a single login.
 const TOKEN_SECONDS: i64 = 600;
@@ -36,6 +36,7 @@ pub(crate) struct ApiserverPod {
 }
 
 impl ApiserverPod {
+    /// Finds a running apiserver pod. Fails with [`NotInstalled`] if the cluster has no Landbridge.
     pub(super) async fn find(client: Client) -> anyhow::Result<Self> {
         let Some(namespace) = namespace_of(&client, BINDING).await? else {
             // Errors in looking for Cilium are ignored, because the user may not be allowed to read
@@ -59,7 +60,7 @@ impl ApiserverPod {
             .into_iter()
             .filter(|pod| pod.metadata.deletion_timestamp.is_none());
         let pod = running_pods.max_by_key(is_pod_ready).context(
-            "it has no running pod of landbridge-apiserver: use `clusterctl install --wait`, or look at its deployment",
+            "no landbridge-apiserver pod is running: use `clusterctl install --wait`, or look at its deployment",
         )?;
         Ok(Self {
             client,
@@ -159,20 +160,22 @@ impl ApiserverPod {
                 .create_token_request(account, &PostParams::default(), &request)
                 .await
         };
-        let created = match create(login::ADMIN_ACCOUNT).await {
+        let response = match create(login::ADMIN_ACCOUNT).await {
             Err(kube::Error::Api(status)) if status.code == 403 => {
                 create(login::READER_ACCOUNT).await
             }
-            created => created,
+            response => response,
         };
-        let created = created.map_err(|error| match error {
+
+        let token_request = response.map_err(|error| match error {
+            // The service account is missing, so suggest an upgrade of the installation.
             kube::Error::Api(status) if status.code == 404 => {
                 anyhow!("{}: run `clusterctl upgrade`", escaped(&status.message))
             }
             error => api_error(error),
-        });
-        let status = created?.status;
-        status
+        })?;
+        token_request
+            .status
             .map(|status| status.token)
             .context("Kubernetes has returned no token")
     }

@@ -45,7 +45,7 @@ impl Invited {
             .context("this is no invite; use what `clusterctl invite` has printed")?;
         let cluster = name
             .parse()
-            .context("the name of a cluster has letters, digits and '-'")?;
+            .context("a cluster name may contain only letters, digits and '-'")?;
         Ok(Self {
             join: JoinClient::new(invited_cluster.channel.clone()),
             token,
@@ -143,7 +143,7 @@ impl Api {
                 )
             }
             Self::Invited(_) if status.code() == Code::Unimplemented => {
-                anyhow!("one of the apiservers does not know invites yet; upgrade both")
+                anyhow!("one of the apiservers does not support invites yet; upgrade both")
             }
             Self::Invited(_) => anyhow!("{}", escaped_lines(status.message())),
         }

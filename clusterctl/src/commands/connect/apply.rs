@@ -16,7 +16,7 @@ use futures_util::future::try_join_all;
 use landbridge_output::{API_VERSION, Format, Mark, eprintln, escaped, print_line};
 use serde_json::json;
 
-use self::plan::{Action, Difference, Mesh, Settings};
+use self::plan::{Action, Difference, Mesh, Pair, Settings};
 use super::{
     ClusterPair, Consent, Options, Progress, Side, connect_all, disconnect, parse_timeout,
 };
@@ -66,14 +66,9 @@ Exit codes:
   6  refused to disconnect, because services have no healthy backend elsewhere";
 
 impl Apply {
+    /// Reads the mesh file, prints how the clusters differ from it, and applies the differences.
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
-        let text = if self.file.as_os_str() == "-" {
-            io::read_to_string(io::stdin())
-        } else {
-            fs::read_to_string(&self.file)
-        };
-        let mesh = text.map_err(Into::into).and_then(|text| Mesh::parse(&text));
-        let mesh = mesh.with_context(|| format!("cannot read the mesh {}", self.file.display()))?;
+        let mesh = self.read_mesh()?;
         let contexts = self.contexts.find_all(&mesh.clusters)?;
 
         runtime()?.block_on(async {
@@ -85,22 +80,9 @@ impl Apply {
             let differences =
                 mesh.differences(&statuses.iter().map(|status| &**status).collect::<Vec<_>>());
 
-            let document = self.output.document(
-                &json!({"apiVersion": API_VERSION, "kind": "MeshDifference", "items": differences}),
-            )?;
-            let progress = if document.is_some() {
-                Progress::Nothing
-            } else {
-                Progress::Result
-            };
-            if let Some(document) = document {
-                print_line(document)?;
-            }
-            for difference in &differences {
-                progress.result(format_args!("{}", escaped(&difference.to_string())))?;
-            }
-
-            if !self.change(&mesh, &sides, &differences, progress).await? {
+            let progress = self.print_differences(&differences)?;
+            let is_complete = self.change(&mesh, &sides, &differences, progress).await?;
+            if !is_complete {
                 eprintln!(
                     "these clusters stay connected; start backends elsewhere, or use --force"
                 );
@@ -114,11 +96,38 @@ impl Apply {
             let clusters = mesh.clusters.len();
             let pairs = mesh.connections.len();
             progress.result(format_args!(
-                "{} the mesh is as in the file: {clusters} clusters, {pairs} connected pairs",
+                "{} the mesh matches the file: {clusters} clusters, {pairs} connected pairs",
                 Mark::Good
             ))?;
             Ok(ExitCode::SUCCESS)
         })
+    }
+
+    /// Reads and parses the mesh file, or standard input if the file name is `-`.
+    fn read_mesh(&self) -> anyhow::Result<Mesh> {
+        let text = if self.file.as_os_str() == "-" {
+            io::read_to_string(io::stdin())
+        } else {
+            fs::read_to_string(&self.file)
+        };
+        let mesh = text.map_err(Into::into).and_then(|text| Mesh::parse(&text));
+        mesh.with_context(|| format!("cannot read the mesh {}", self.file.display()))
+    }
+
+    /// Prints the planned changes. Returns how much progress output may follow, which is none after a
+    /// machine-readable document.
+    fn print_differences(&self, differences: &[Difference]) -> anyhow::Result<Progress> {
+        let document =
+            json!({"apiVersion": API_VERSION, "kind": "MeshDifference", "items": differences});
+        if let Some(text) = self.output.document(&document)? {
+            print_line(text)?;
+            return Ok(Progress::Nothing);
+        }
+
+        for difference in differences {
+            print_line(escaped(&difference.to_string()))?;
+        }
+        Ok(Progress::Result)
     }
 
     /// Connects and disconnects clusters to match the mesh file. Returns false if a pair stays
@@ -140,56 +149,70 @@ impl Apply {
         let mut new_connections = Vec::new();
         for action in [Action::Connect, Action::Repair, Action::Change] {
             for pair in pairs_with(action) {
-                let Settings {
-                    encryption,
-                    share_flows,
-                } = mesh.connections[&pair];
-                let progress = if self.dry_run {
-                    Progress::Nothing
-                } else {
-                    progress
-                };
-                // Repairing a one-sided connection needs no confirmation from the user, because the
-                // printed plan has announced the repair.
-                let consent = if action == Action::Repair {
-                    Consent::Given
-                } else {
-                    Consent::Ask
-                };
                 new_connections.push(ClusterPair {
                     near: &sides[pair[0]],
                     far: &sides[pair[1]],
-                    options: Options {
-                        timeout: *self.timeout,
-                        share_flows,
-                        encryption,
-                        dry_run: self.dry_run,
-                        consent,
-                        progress,
-                    },
+                    options: self.connect_options(mesh.connections[&pair], action, progress),
                 });
             }
         }
-        connect_all(&new_connections).await.map_err(|error| {
-            match pairs_with(Action::Disconnect).count() {
+        let obsolete_pairs: Vec<Pair> = pairs_with(Action::Disconnect).collect();
+
+        // Connect before disconnecting, so that services keep their backends while the peers change.
+        connect_all(&new_connections)
+            .await
+            .map_err(|error| match obsolete_pairs.len() {
                 0 => error,
                 count => anyhow!("{error:#}; so {count} pairs were not disconnected"),
-            }
-        })?;
+            })?;
+        self.disconnect_all(sides, &obsolete_pairs, progress).await
+    }
 
+    /// Returns the options for connecting one pair of clusters with the settings from the mesh file.
+    fn connect_options(&self, settings: Settings, action: Action, progress: Progress) -> Options {
+        // Repairing a one-sided connection needs no confirmation from the user, because the printed
+        // plan has announced the repair.
+        let consent = if action == Action::Repair {
+            Consent::Given
+        } else {
+            Consent::Ask
+        };
+        Options {
+            timeout: *self.timeout,
+            share_flows: settings.share_flows,
+            encryption: settings.encryption,
+            dry_run: self.dry_run,
+            consent,
+            progress: if self.dry_run {
+                Progress::Nothing
+            } else {
+                progress
+            },
+        }
+    }
+
+    /// Disconnects pairs of clusters. Returns false if a pair stays connected because services would
+    /// otherwise lose their last healthy backends.
+    async fn disconnect_all(
+        &self,
+        sides: &[Side],
+        pairs: &[Pair],
+        progress: Progress,
+    ) -> anyhow::Result<bool> {
         let mut is_complete = true;
         // Disconnect one pair at a time, because each disconnect removes backends that the check
         // for the next pair might otherwise count on.
-        for [near, far] in
-            pairs_with(Action::Disconnect).map(|pair| pair.map(|index| &sides[index]))
-        {
+        for pair in pairs {
+            let near = &sides[pair[0]];
+            let far = &sides[pair[1]];
             let needs = async |side: &Side, peer: &Side| {
                 needs_peer(side.api.cluster(), &peer.description.name).await
             };
+
             // `|` runs both checks, so that the affected services of both clusters are printed.
             if !self.force && (needs(near, far).await? | needs(far, near).await?) {
-                // This is not a failure in a dry run, which has skipped the new cluster connections
-                // that may provide other backends.
+                // A refused disconnect does not fail a dry run, which has skipped the new cluster
+                // connections that may provide other backends.
                 is_complete = self.dry_run;
             } else if !self.dry_run {
                 disconnect(near, far).await?;

@@ -109,7 +109,8 @@ impl Cilium {
             .describe(&self.options.cilium_pod_cidr, SystemTime::now())
     }
 
-    /// Returns a status that lists only the nodes. Ready nodes count as reporting.
+    /// Returns the status of the Cilium cluster, which lists only its nodes. A node that is ready in
+    /// Kubernetes counts as having a reporting agent.
     pub(super) fn status(&self) -> GetStatusResponse {
         self.installation.status()
     }
@@ -119,7 +120,7 @@ impl Cilium {
         self.options.cilium_values.is_some()
     }
 
-    /// Says what [`Cilium::add_peer`] would change.
+    /// Describes, for the user, each change that adding a peer would make to the Cilium cluster.
     pub(super) fn changes(&self, peer: &str) -> Vec<String> {
         if let Some(file) = &self.options.cilium_values {
             return vec![format!(
@@ -141,7 +142,7 @@ impl Cilium {
             "Secret {namespace}/{AGENTS} gets the cluster {peer}"
         ));
         changes.push(
-            "an upgrade of its chart then fails or undoes that; --cilium-values avoids it"
+            "a later Helm upgrade of Cilium fails or reverts these changes; --cilium-values avoids that"
                 .to_owned(),
         );
         changes
@@ -235,7 +236,7 @@ impl Cilium {
         Ok(self.installation.peers().any(|known| known == peer))
     }
 
-    /// Checks the permissions for [`Cilium::remove_peer`].
+    /// Checks with a dry run that the user is permitted to remove a peer from the Cilium cluster.
     pub(crate) async fn check_removal(&self, peer: &str) -> anyhow::Result<()> {
         self.change(peer, None, true).await
     }
@@ -313,43 +314,52 @@ async fn get<K: Namespaced>(
         .map_err(api_error)
 }
 
-/// Reads the Kubernetes objects that describe a Cilium installation.
-async fn read(client: &Client, namespace: &str) -> anyhow::Result<Installation> {
-    let config_map = async |namespace, name| {
-        anyhow::Ok(
-            get::<ConfigMap>(client, namespace, name)
-                .await?
-                .map(|object| object.data.unwrap_or_default()),
-        )
-    };
-    let secret = async |name| {
-        let data = get::<Secret>(client, namespace, name)
-            .await?
-            .map(|object| object.data.unwrap_or_default());
-        let texts = data.map(|data| {
-            data.into_iter()
-                .map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned()))
-        });
-        anyhow::Ok(texts.map(BTreeMap::from_iter))
+/// Returns the data of a `ConfigMap`, or `None` if it does not exist.
+async fn config_map_data(
+    client: &Client,
+    namespace: &str,
+    name: &str,
+) -> anyhow::Result<Option<BTreeMap<String, String>>> {
+    let config_map = get::<ConfigMap>(client, namespace, name).await?;
+    Ok(config_map.map(|config_map| config_map.data.unwrap_or_default()))
+}
+
+/// Returns the data of a Secret as text, or `None` if it does not exist.
+async fn secret_data(
+    client: &Client,
+    namespace: &str,
+    name: &str,
+) -> anyhow::Result<Option<BTreeMap<String, String>>> {
+    let Some(secret) = get::<Secret>(client, namespace, name).await? else {
+        return Ok(None);
     };
 
+    let entries = secret.data.unwrap_or_default().into_iter();
+    let texts = entries.map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned()));
+    Ok(Some(texts.collect()))
+}
+
+/// Reads the Kubernetes objects that describe a Cilium installation.
+async fn read(client: &Client, namespace: &str) -> anyhow::Result<Installation> {
     Ok(Installation {
-        config: config_map(namespace, "cilium-config")
+        config: config_map_data(client, namespace, "cilium-config")
             .await?
             .context("there is no ConfigMap cilium-config")?,
         // Errors are ignored, because the kubeadm configuration only helps to guess pod CIDRs.
-        kubeadm: config_map("kube-system", "kubeadm-config")
+        kubeadm: config_map_data(client, "kube-system", "kubeadm-config")
             .await
             .ok()
             .flatten()
             .unwrap_or_default(),
-        ca: secret("cilium-ca").await?.unwrap_or_default(),
-        store_certificate: secret(STORE_CERTIFICATE)
+        ca: secret_data(client, namespace, "cilium-ca")
+            .await?
+            .unwrap_or_default(),
+        store_certificate: secret_data(client, namespace, STORE_CERTIFICATE)
             .await?
             .and_then(|mut files| files.remove("tls.crt")),
         peer_files: get(client, namespace, AGENTS).await?,
-        has_kvstoremesh: secret(KVSTOREMESH).await?.is_some(),
-        has_users: config_map(namespace, USERS).await?.is_some(),
+        has_kvstoremesh: secret_data(client, namespace, KVSTOREMESH).await?.is_some(),
+        has_users: config_map_data(client, namespace, USERS).await?.is_some(),
         service: get::<Service>(client, namespace, "clustermesh-apiserver").await?,
         routers: routers(client).await?,
         nodes: Api::<Node>::all(client.clone())

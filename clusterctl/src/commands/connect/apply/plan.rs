@@ -97,11 +97,71 @@ fn all_pairs(count: usize) -> impl Iterator<Item = Pair> {
     (0..count).flat_map(move |first| (first + 1..count).map(move |second| [first, second]))
 }
 
+impl Group {
+    /// Expands one `connections` entry of the mesh file into pairs of cluster names. `index` is the
+    /// entry's index, for error messages.
+    fn name_pairs(&self, index: usize) -> anyhow::Result<Vec<[&String; 2]>> {
+        match (&self.between[..], &self.hub, &self.spokes[..]) {
+            (between @ [_, _, ..], None, []) => Ok(all_pairs(between.len())
+                .map(|pair| pair.map(|position| &between[position]))
+                .collect()),
+            ([], Some(hub), spokes @ [_, ..]) => {
+                Ok(spokes.iter().map(|spoke| [hub, spoke]).collect())
+            }
+            _ => bail!(
+                "connections[{index}] needs either `between` with two or more clusters, or `hub` and `spokes`"
+            ),
+        }
+    }
+}
+
+/// Resolves the `connections` entries of a mesh file to cluster pairs and their settings. A setting
+/// that an entry omits comes from `defaults`.
+///
+/// # Errors
+/// If an entry is malformed, names an unlisted cluster, or contradicts an earlier entry.
+fn resolve_connections(
+    clusters: &[String],
+    groups: &[Group],
+    defaults: Settings,
+) -> anyhow::Result<BTreeMap<Pair, Settings>> {
+    let mut connections = BTreeMap::new();
+    for (index, group) in groups.iter().enumerate() {
+        let settings = Settings {
+            encryption: group.encryption.or(defaults.encryption),
+            share_flows: group.share_flows.or(defaults.share_flows),
+        };
+        let cluster_index = |name: &str| {
+            clusters
+                .iter()
+                .position(|cluster| cluster == name)
+                .ok_or_else(|| anyhow!("connections[{index}] has {name}: add it to clusters"))
+        };
+
+        for [near, far] in group.name_pairs(index)? {
+            let near_index = cluster_index(near)?;
+            let far_index = cluster_index(far)?;
+            ensure!(
+                near_index != far_index,
+                "connections[{index}] connects {near} to itself"
+            );
+
+            let pair = [near_index.min(far_index), near_index.max(far_index)];
+            let earlier_settings = connections.insert(pair, settings);
+            ensure!(
+                earlier_settings.is_none_or(|earlier_settings| earlier_settings == settings),
+                "connections[{index}] has different settings for {near} and {far} than an earlier entry: keep one of them"
+            );
+        }
+    }
+    Ok(connections)
+}
+
 impl Mesh {
     /// Parses a mesh file in YAML.
     ///
     /// # Errors
-    /// The first mistake in the file.
+    /// Returns the first syntax or validation error in the file.
     pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
         let file: File = serde_saphyr::from_str(text).map_err(|error| anyhow!("{error}"))?;
         let File {
@@ -115,65 +175,27 @@ impl Mesh {
         ensure!(
             api_version.is_none_or(|version| version == API_VERSION)
                 && kind.is_none_or(|kind| kind == "Mesh"),
-            "this is no mesh: it needs apiVersion {API_VERSION} and kind Mesh"
+            "this is not a mesh file: it needs apiVersion {API_VERSION} and kind Mesh"
         );
 
-        let mut seen = BTreeSet::new();
-        if let Some(duplicate) = clusters.iter().find(|name| !seen.insert(*name)) {
+        let mut seen_names = BTreeSet::new();
+        if let Some(duplicate) = clusters.iter().find(|name| !seen_names.insert(*name)) {
             bail!("clusters has {duplicate} twice");
         }
         ensure!(clusters.len() >= 2, "clusters needs at least two names");
 
+        // Without a `connections` field, every cluster is connected to every other cluster.
         let groups = connections.unwrap_or_else(|| {
             vec![Group {
                 between: clusters.clone(),
                 ..Group::default()
             }]
         });
-        let mut connections = BTreeMap::new();
-        for (index, group) in groups.iter().enumerate() {
-            let names: Vec<[&String; 2]> = match (&group.between[..], &group.hub, &group.spokes[..])
-            {
-                (between @ [_, _, ..], None, []) => all_pairs(between.len())
-                    .map(|pair| pair.map(|position| &between[position]))
-                    .collect(),
-                ([], Some(hub), spokes @ [_, ..]) => {
-                    spokes.iter().map(|spoke| [hub, spoke]).collect()
-                }
-                _ => bail!(
-                    "connections[{index}] needs either `between` with two or more clusters, or `hub` and `spokes`"
-                ),
-            };
-            let settings = Settings {
-                encryption: group.encryption.or(encryption),
-                share_flows: group.share_flows.or(share_flows),
-            };
-
-            for [near, far] in names {
-                let position = |name| {
-                    clusters
-                        .iter()
-                        .position(|known| known == name)
-                        .ok_or_else(|| {
-                            anyhow!("connections[{index}] has {name}: add it to clusters")
-                        })
-                };
-                let near_index = position(near)?;
-                let far_index = position(far)?;
-                ensure!(
-                    near_index != far_index,
-                    "connections[{index}] connects {near} to itself"
-                );
-                let earlier = connections.insert(
-                    [near_index.min(far_index), near_index.max(far_index)],
-                    settings,
-                );
-                ensure!(
-                    earlier.is_none_or(|earlier| earlier == settings),
-                    "connections[{index}] has other settings for {near} and {far} than an earlier entry: keep one of them"
-                );
-            }
-        }
+        let defaults = Settings {
+            encryption,
+            share_flows,
+        };
+        let connections = resolve_connections(&clusters, &groups, defaults)?;
 
         Ok(Self {
             clusters,
@@ -184,42 +206,50 @@ impl Mesh {
     /// Returns the differences between the mesh file and the status that each of its clusters
     /// reports.
     pub(super) fn differences(&self, statuses: &[&GetStatusResponse]) -> Vec<Difference> {
+        all_pairs(self.clusters.len())
+            .filter_map(|pair| self.difference(pair, statuses))
+            .collect()
+    }
+
+    /// Returns the change that one pair of clusters needs to match the mesh file, if any. `statuses`
+    /// is in the order of [`Mesh::clusters`].
+    fn difference(&self, pair: Pair, statuses: &[&GetStatusResponse]) -> Option<Difference> {
+        let [near_index, far_index] = pair;
         let peer = |near_index: usize, far_index: usize| {
             statuses[near_index]
                 .peers
                 .iter()
                 .find(|peer| peer.name == statuses[far_index].cluster)
         };
-        let compare = |pair @ [near_index, far_index]: Pair| {
-            let peers: Vec<&PeerStatus> =
-                [peer(near_index, far_index), peer(far_index, near_index)]
-                    .into_iter()
-                    .flatten()
-                    .collect();
-            let (action, details) = match (self.connections.get(&pair), peers.len()) {
-                (None, 0) => return None,
-                (None, _) => (Action::Disconnect, Vec::new()),
-                (Some(_), 1) => (
-                    Action::Repair,
-                    vec!["only one of them has the other as its peer".to_owned()],
-                ),
-                (Some(settings), 0) => (Action::Connect, settings.changes(&[])),
-                (Some(settings), _) => {
-                    let changes = settings.changes(&peers);
-                    if changes.is_empty() {
-                        return None;
-                    }
-                    (Action::Change, changes)
+        let peers: Vec<&PeerStatus> = [peer(near_index, far_index), peer(far_index, near_index)]
+            .into_iter()
+            .flatten()
+            .collect();
+
+        // Connected clusters have two peer records, one in each cluster. A single record means that
+        // the connection is one-sided.
+        let (action, details) = match (self.connections.get(&pair), peers.len()) {
+            (None, 0) => return None,
+            (None, _) => (Action::Disconnect, Vec::new()),
+            (Some(_), 1) => (
+                Action::Repair,
+                vec!["only one of them has the other as its peer".to_owned()],
+            ),
+            (Some(settings), 0) => (Action::Connect, settings.changes(&[])),
+            (Some(settings), _) => {
+                let changes = settings.changes(&peers);
+                if changes.is_empty() {
+                    return None;
                 }
-            };
-            Some(Difference {
-                pair,
-                action,
-                clusters: pair.map(|index| self.clusters[index].clone()),
-                details,
-            })
+                (Action::Change, changes)
+            }
         };
-        all_pairs(self.clusters.len()).filter_map(compare).collect()
+        Some(Difference {
+            pair,
+            action,
+            clusters: pair.map(|index| self.clusters[index].clone()),
+            details,
+        })
     }
 }
 
@@ -320,7 +350,10 @@ mod tests {
             ),
             ("clusters: [a, b]\nconnections:\n", "write [] for none"),
             ("clusters: [a, b, a]", "has a twice"),
-            ("{kind: Service, clusters: [a, b]}", "this is no mesh"),
+            (
+                "{kind: Service, clusters: [a, b]}",
+                "this is not a mesh file",
+            ),
             (
                 "{clusters: [a, b], connections: [{hub: a}]}",
                 "connections[0] needs either",
@@ -335,7 +368,7 @@ mod tests {
             ),
             (
                 "{clusters: [a, b], connections: [{between: [a, b]}, {between: [b, a], encryption: off}]}",
-                "other settings for b and a",
+                "different settings for b and a",
             ),
         ] {
             let error = Mesh::parse(text).unwrap_err().to_string();

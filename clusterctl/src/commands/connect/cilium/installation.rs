@@ -60,7 +60,7 @@ const UNSUPPORTED: [UnsupportedSetting; 5] = [
     },
 ];
 
-/// The objects of a Cilium cluster.
+/// A snapshot of the Kubernetes objects that describe a cluster's Cilium installation.
 #[derive(Default)]
 pub(super) struct Installation {
     /// The data of the `cilium-config` ConfigMap.
@@ -100,7 +100,7 @@ impl Installation {
             .iter()
             .flat_map(|secret| &secret.data)
             .flat_map(BTreeMap::keys);
-        // Files whose name is not a cluster name hold certificates and keys.
+        // Skip the files that are not named after a cluster, which hold certificates and keys.
         files
             .map(String::as_str)
             .filter(|name| ClusterName::new(name).is_ok())
@@ -121,7 +121,7 @@ impl Installation {
 
     /// Returns the certificate of the CA, and its key.
     pub(super) fn ca(&self) -> anyhow::Result<CaPem<'_>> {
-        // cert-manager names the files `tls.crt` and `tls.key` instead of `ca.crt` and `ca.key`.
+        // Also accept `tls.crt` and `tls.key`, which is how cert-manager names the CA files.
         let pair = |name| {
             self.ca
                 .get(&format!("{name}.crt"))
@@ -164,7 +164,7 @@ impl Installation {
     /// pod CIDRs in Cilium's settings.
     ///
     /// # Errors
-    /// All reasons why the cluster cannot be a peer.
+    /// Fails with a list of all Cilium settings that prevent a connection.
     pub(super) fn describe(
         &self,
         pod_cidrs: &[IpPrefix],
@@ -180,7 +180,7 @@ impl Installation {
         let reasons = self.problems(&store_endpoints, &pod_cidrs, ca.as_ref().err());
         ensure!(
             reasons.is_empty(),
-            "Cilium's settings allow no connection:\n  - {}",
+            "Cilium's settings prevent a connection:\n  - {}",
             reasons.join("\n  - ")
         );
 
@@ -249,6 +249,7 @@ impl Installation {
             ));
         }
 
+        // Cilium must expose its store to other clusters, and accept peers with separate users.
         let has_store = self.service.is_some();
         if !has_store {
             problems.push("it publishes no records: set clustermesh.useAPIServer=true".to_owned());
@@ -302,7 +303,7 @@ impl Installation {
         };
         ensure!(
             mode == peer_mode,
-            "it has routingMode={mode}, but no agent of cluster {} reports that: check that they run, and use the same in both",
+            "it has routingMode={mode}, but no agent of cluster {} reports that: check that its agents are running, and use the same routing mode in both clusters",
             peer.name
         );
         Ok(())
@@ -363,12 +364,15 @@ impl Installation {
             .flatten()
             .flat_map(|text| text.split([' ', ',']))
             .filter_map(|cidr| cidr.parse().ok());
+
+        // Ignore the pod CIDRs of an IP family that is disabled in Cilium.
         let is_enabled = |cidr: &IpPrefix| {
-            self.setting(if cidr.network().is_ipv4() {
+            let key = if cidr.network().is_ipv4() {
                 "enable-ipv4"
             } else {
                 "enable-ipv6"
-            }) != Some("false")
+            };
+            self.setting(key) != Some("false")
         };
         cidrs.filter(is_enabled).collect()
     }
@@ -376,14 +380,6 @@ impl Installation {
     /// Returns the URLs of Cilium's store, at its load balancer or otherwise at its node port.
     fn store_urls(&self) -> Vec<String> {
         let service = serde_json::to_value(&self.service).unwrap_or_default();
-        let url = |host: &str, port: &Value| {
-            let port = u16::try_from(port.as_u64()?).ok()?;
-            Some(host.parse().map_or_else(
-                |_| format!("https://{host}:{port}"),
-                |ip| format!("https://{}", SocketAddr::new(ip, port)),
-            ))
-        };
-
         let ports = &service["spec"]["ports"][0];
         if service["spec"]["type"] == "LoadBalancer" {
             let balancers = service["status"]["loadBalancer"]["ingress"]
@@ -392,26 +388,34 @@ impl Installation {
                 .flatten();
             return balancers
                 .filter_map(|ingress| {
-                    url(
-                        ingress["ip"]
-                            .as_str()
-                            .or_else(|| ingress["hostname"].as_str())?,
-                        &ports["port"],
-                    )
+                    let host = ingress["ip"]
+                        .as_str()
+                        .or_else(|| ingress["hostname"].as_str())?;
+                    https_url(host, &ports["port"])
                 })
                 .collect();
         }
 
-        let nodes = self
+        let node_ips = self
             .nodes
             .iter()
             .filter(|node| is_ready(node))
             .filter_map(|node| internal_addresses(node).next());
-        nodes
-            .filter_map(|ip| url(&ip.to_string(), &ports["nodePort"]))
+        node_ips
+            .filter_map(|ip| https_url(&ip.to_string(), &ports["nodePort"]))
             .take(MAX_NODE_URLS)
             .collect()
     }
+}
+
+/// Builds an HTTPS URL from a host name or IP address. Returns `None` if `port` is not a port number.
+fn https_url(host: &str, port: &Value) -> Option<String> {
+    let port = u16::try_from(port.as_u64()?).ok()?;
+    // Format an IP address as a `SocketAddr`, which adds the brackets that IPv6 needs.
+    Some(host.parse().map_or_else(
+        |_| format!("https://{host}:{port}"),
+        |ip| format!("https://{}", SocketAddr::new(ip, port)),
+    ))
 }
 
 /// Whether an address is outside all CIDRs of its IP family. False if the family has no CIDR.
