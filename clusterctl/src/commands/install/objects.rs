@@ -16,10 +16,10 @@ use super::rollout::{PROXY, cut_proxy_drains_short, release_lost_pods};
 use crate::client::kubernetes::api_error;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The name with which Kubernetes records who wrote a field.
+/// The field manager name that Kubernetes records for fields written with server-side apply.
 const FIELD_MANAGER: &str = "clusterctl";
 
-/// What applying an object has changed.
+/// The effect that server-side apply had on a Kubernetes object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Created,
@@ -70,16 +70,16 @@ fn api(client: &Client, object: &DynamicObject) -> anyhow::Result<Api<DynamicObj
 /// Checks that the cluster has the Prometheus Operator CRDs if any of the objects needs them.
 ///
 /// # Errors
-/// The first object whose kind is missing.
+/// If the CRDs are missing. The error names the first object that needs them.
 pub(super) async fn check_kinds(client: &Client, objects: &[DynamicObject]) -> anyhow::Result<()> {
     const OPERATOR: &str = "monitoring.coreos.com";
-    let is_of_operator = |object: &&DynamicObject| {
+    let needs_operator = |object: &&DynamicObject| {
         object
             .types
             .as_ref()
             .is_some_and(|types| types.api_version.starts_with(OPERATOR))
     };
-    let Some(object) = objects.iter().find(is_of_operator) else {
+    let Some(object) = objects.iter().find(needs_operator) else {
         return Ok(());
     };
 
@@ -141,7 +141,7 @@ async fn patch(
         .await
 }
 
-/// Whether the cluster has an object with the same kind and name.
+/// Returns whether the cluster contains an object with the kind and name of `object`.
 ///
 /// # Errors
 /// If Kubernetes refuses the request.
@@ -153,7 +153,7 @@ pub(super) async fn exists(client: &Client, object: &DynamicObject) -> anyhow::R
         .is_some())
 }
 
-/// Returns the cluster's object with the same kind and name.
+/// Fetches the current version of `object` from the cluster, or `None` if it does not exist.
 ///
 /// # Errors
 /// If Kubernetes refuses the request.
@@ -184,12 +184,9 @@ pub(super) async fn delete(
         propagation_policy: Some(PropagationPolicy::Foreground),
         ..DeleteParams::default()
     };
-    if api
-        .delete_opt(&name, &params)
-        .await
-        .map_err(with_context)?
-        .is_none()
-    {
+
+    let deletion = api.delete_opt(&name, &params).await.map_err(with_context)?;
+    if deletion.is_none() {
         return Ok(false);
     }
 
@@ -206,17 +203,25 @@ pub(super) async fn delete(
             );
         }
         sleep(POLL_INTERVAL).await;
-        if let Some(namespace) = object.namespace() {
-            release_lost_pods(client, &namespace).await?;
-            if name == PROXY {
-                cut_proxy_drains_short(client, &namespace).await?;
-            }
-        } else if is_kind(object, "Namespace") {
-            release_lost_pods(client, &name).await?;
-            release_namespace(client, &name).await?;
-        }
+        unblock_deletion(client, object).await?;
     }
     Ok(true)
+}
+
+/// Removes what can hold up the deletion of an object: pods on unresponsive nodes, proxies that
+/// are draining connections, and the finalizer of an empty namespace.
+async fn unblock_deletion(client: &Client, object: &DynamicObject) -> anyhow::Result<()> {
+    let name = object.name_any();
+    if let Some(namespace) = object.namespace() {
+        release_lost_pods(client, &namespace).await?;
+        if name == PROXY {
+            cut_proxy_drains_short(client, &namespace).await?;
+        }
+    } else if is_kind(object, "Namespace") {
+        release_lost_pods(client, &name).await?;
+        release_namespace(client, &name).await?;
+    }
+    Ok(())
 }
 
 /// Finalizes an empty namespace whose deletion waits for an aggregated API such as metrics-server.
@@ -240,7 +245,7 @@ async fn release_namespace(client: &Client, name: &str) -> anyhow::Result<()> {
         .replace_subresource("finalize", name, &PostParams::default(), &namespace)
         .await
     {
-        // The namespace is gone, or has changed in the meantime.
+        // Ignore a namespace that was deleted or modified concurrently. The caller polls again.
         Err(Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
         outcome => outcome.map(drop).map_err(api_error),
     }

@@ -11,13 +11,13 @@ use landbridge_kvstore_schema::{IpPrefix, MIGRATED_LABEL};
 use super::facts::{AGENTS, Facts, address};
 use super::values::{IpamMode, Values};
 
-/// The oldest supported Kubernetes version. Tokens are bound to nodes since this version.
+/// The oldest supported Kubernetes version, the first to bind service account tokens to nodes.
 const OLDEST_KUBERNETES: (u32, u32) = (1, 30);
 
 /// A CNI or service proxy that does the same work as Landbridge.
 struct OtherNetwork {
     daemon_set: &'static str,
-    /// The product name to show in messages.
+    /// The product name of the CNI or service proxy, as shown in error messages.
     name: &'static str,
     removal_steps: &'static str,
 }
@@ -106,11 +106,11 @@ const OTHER_NETWORKS: [OtherNetwork; 15] = [
 /// hooks or make packets bypass the network stack.
 const EXCLUSIVE: [&str; 3] = ["anetd", "cilium", "ovnkube-node"];
 
-/// Whether a `DaemonSet` in [`OTHER_NETWORKS`] may run beside Landbridge with these values.
+/// Whether another CNI or kube-proxy may keep running beside Landbridge, given the chart values.
 fn may_stay(daemon_set: &str, values: &Values) -> bool {
     match daemon_set {
         "kube-proxy" => !values.replaces_kube_proxy(),
-        // These CNIs can be chained, because they add a route for each pod.
+        // Landbridge can be chained to these CNIs, because they add a route for each pod.
         "aws-node" | "azure-cns" | "calico-node" | "kindnet" if values.is_chained() => true,
         _ => values.migration.enabled && !EXCLUSIVE.contains(&daemon_set),
     }
@@ -140,7 +140,7 @@ pub(super) fn removable(facts: &Facts) -> Vec<RemovableDaemonSet> {
         .collect()
 }
 
-/// Checks that this program may change an existing installation.
+/// Checks that this `clusterctl` may modify the existing Landbridge installation, if any.
 ///
 /// # Errors
 /// If the installation is managed by Helm, is in another namespace, or is newer than this program.
@@ -174,10 +174,11 @@ pub(super) fn check_installed(
     Ok(())
 }
 
-/// Returns only the problems that the new values introduce. Problems that the installation already
-/// has must not prevent an upgrade.
+/// Returns only the preflight problems that new chart values introduce. Problems that the
+/// installation already has must not prevent an upgrade.
 pub(super) fn new_problems(facts: &Facts, values: &Values) -> Vec<String> {
-    // The former CNI is removed only after the migration ends, so it counts as a known problem.
+    // The previous CNI is removed only after the migration ends. Check the installed values with
+    // migration disabled, so that the presence of that CNI counts as an already known problem.
     let without_migration = serde_json::json!({"migration": {"enabled": false}});
     let known_problems = Values::new(&[facts.installed_layer(), without_migration])
         .map(|installed| problems(facts, &installed))
@@ -258,14 +259,19 @@ fn daemon_set_problems(facts: &Facts, values: &Values) -> Vec<String> {
 /// Finds conflicting components that GKE and k3s run without a `DaemonSet`.
 fn distribution_problems(facts: &Facts, values: &Values) -> Vec<String> {
     let mut problems = Vec::new();
-    let has_version = |node: &Node, distribution: &str| {
+    let runs_distribution = |node: &Node, distribution: &str| {
         let info = node
             .status
             .as_ref()
             .and_then(|status| status.node_info.as_ref());
         info.is_some_and(|info| info.kubelet_version.contains(distribution))
     };
-    if values.replaces_kube_proxy() && facts.nodes.iter().any(|node| has_version(node, "-gke.")) {
+    if values.replaces_kube_proxy()
+        && facts
+            .nodes
+            .iter()
+            .any(|node| runs_distribution(node, "-gke."))
+    {
         problems.push(
             "GKE runs kube-proxy as static pods, which cannot be removed: see docs/migration.md"
                 .to_owned(),
@@ -273,7 +279,7 @@ fn distribution_problems(facts: &Facts, values: &Values) -> Vec<String> {
     }
 
     let has_flannel = |node: &Node| {
-        has_version(node, "+k3s")
+        runs_distribution(node, "+k3s")
             && node
                 .annotations()
                 .contains_key("flannel.alpha.coreos.com/backend-type")
@@ -286,7 +292,7 @@ fn distribution_problems(facts: &Facts, values: &Values) -> Vec<String> {
         );
     }
 
-    // In k3s, kube-proxy is part of the k3s binary and does not run as a pod.
+    // In k3s, kube-proxy is built into the binary, so detect it from the server's arguments.
     let has_kube_proxy = |node: &Node| {
         let args = node.annotations().get("k3s.io/node-args");
         args.is_some_and(|args| {
@@ -333,67 +339,91 @@ fn pod_cidr_problems(facts: &Facts, values: &Values) -> Vec<String> {
         .collect();
 
     if !values.is_chained() {
-        for node in &facts.nodes {
-            if let Some(address) = address(node).and_then(|address| address.parse::<IpAddr>().ok())
-                && let Some(range) = configured_cidrs
-                    .iter()
-                    .find(|range| range.contains(address))
-            {
-                problems.push(format!(
-                    "node {} has the address {address}, which is in the range {range} for pods: use another range",
-                    node.name_any()
-                ));
-            }
-        }
+        problems.extend(node_ip_overlap_problems(facts, &configured_cidrs));
     }
-
-    let is_outside = |cidr: &&String| {
-        cidr.parse::<IpPrefix>().is_ok_and(|cidr| {
-            !configured_cidrs
-                .iter()
-                .any(|range| range.contains(cidr.network()))
-        })
-    };
     if values.migration.enabled {
-        let node_cidrs = facts
-            .nodes
-            .iter()
-            .filter_map(|node| node.spec.as_ref()?.pod_cidrs.as_ref())
-            .flatten();
-        let mut former_cidrs = facts.pod_cidrs.iter().chain(node_cidrs);
-        let is_family_missing = |cidr: &&String| {
-            if cidr.contains(':') {
-                operator.ipv6.is_empty()
-            } else {
-                operator.ipv4.is_empty()
-            }
-        };
-        if let Some(cidr) = former_cidrs.clone().find(is_family_missing) {
+        problems.extend(migration_cidr_problems(facts, values, &configured_cidrs));
+    }
+    if values.ipam.mode == IpamMode::Kubernetes {
+        problems.extend(uncovered_pod_cidr_problem(facts, &configured_cidrs));
+    }
+    problems
+}
+
+/// Finds the nodes whose node IP lies inside a configured pod CIDR.
+fn node_ip_overlap_problems(facts: &Facts, configured_cidrs: &[IpPrefix]) -> Vec<String> {
+    let mut problems = Vec::new();
+    for node in &facts.nodes {
+        if let Some(address) = address(node).and_then(|address| address.parse::<IpAddr>().ok())
+            && let Some(range) = configured_cidrs
+                .iter()
+                .find(|range| range.contains(address))
+        {
             problems.push(format!(
-                "pods have addresses in {cidr}, and moved ones would get none of this IP family: \
-                 add a range to ipam.operator"
-            ));
-        }
-        if let Some(cidr) = former_cidrs.find(|cidr| !is_outside(cidr)) {
-            problems.push(format!(
-                "the former CNI uses {cidr}: set a second range for pods in ipam.operator"
+                "node {} has the address {address}, which is in the range {range} for pods: use another range",
+                node.name_any()
             ));
         }
     }
+    problems
+}
 
-    let node_with_outside_cidr = facts.nodes.iter().find_map(|node| {
-        let cidrs = node.spec.as_ref()?.pod_cidrs.as_ref()?;
-        Some((node.name_any(), cidrs.iter().find(is_outside)?))
-    });
-    if values.ipam.mode == IpamMode::Kubernetes
-        && let Some((node, cidr)) = node_with_outside_cidr
-    {
+/// Checks the pod CIDRs for a migration from another CNI. They must cover every IP family that
+/// pods use today, and must not contain the pod CIDRs of the previous CNI.
+fn migration_cidr_problems(
+    facts: &Facts,
+    values: &Values,
+    configured_cidrs: &[IpPrefix],
+) -> Vec<String> {
+    let mut problems = Vec::new();
+    let node_cidrs = facts
+        .nodes
+        .iter()
+        .filter_map(|node| node.spec.as_ref()?.pod_cidrs.as_ref())
+        .flatten();
+    let mut former_cidrs = facts.pod_cidrs.iter().chain(node_cidrs);
+
+    let is_family_missing = |cidr: &&String| {
+        if cidr.contains(':') {
+            values.ipam.operator.ipv6.is_empty()
+        } else {
+            values.ipam.operator.ipv4.is_empty()
+        }
+    };
+    if let Some(cidr) = former_cidrs.clone().find(is_family_missing) {
         problems.push(format!(
-            "node {node} has the range {cidr} for its pods, which is not in the ranges of the cluster: add the range of \
-             this family to ipam.operator, or other clusters will refuse the node"
+            "pods have addresses in {cidr}, and moved ones would get none of this IP family: \
+             add a range to ipam.operator"
+        ));
+    }
+
+    if let Some(cidr) = former_cidrs.find(|cidr| !is_outside(cidr, configured_cidrs)) {
+        problems.push(format!(
+            "the former CNI uses {cidr}: set a second range for pods in ipam.operator"
         ));
     }
     problems
+}
+
+/// Finds the first node to which Kubernetes has assigned a pod CIDR outside the configured CIDRs.
+fn uncovered_pod_cidr_problem(facts: &Facts, configured_cidrs: &[IpPrefix]) -> Option<String> {
+    let (node, cidr) = facts.nodes.iter().find_map(|node| {
+        let cidrs = node.spec.as_ref()?.pod_cidrs.as_ref()?;
+        let cidr = cidrs
+            .iter()
+            .find(|cidr| is_outside(cidr, configured_cidrs))?;
+        Some((node.name_any(), cidr))
+    })?;
+    Some(format!(
+        "node {node} has the range {cidr} for its pods, which is not in the ranges of the cluster: add the range of \
+         this family to ipam.operator, or other clusters will refuse the node"
+    ))
+}
+
+/// Returns whether `cidr` is a valid CIDR whose network address is in none of `ranges`.
+fn is_outside(cidr: &str, ranges: &[IpPrefix]) -> bool {
+    cidr.parse::<IpPrefix>()
+        .is_ok_and(|cidr| !ranges.iter().any(|range| range.contains(cidr.network())))
 }
 
 /// Returns the numbers of a version such as `1.2.3-rc.1`, without its suffix.

@@ -13,10 +13,10 @@ use tokio::time::sleep;
 use crate::client::kubernetes::api_error;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of pods in an error message.
+/// The maximum number of unready pods that the rollout timeout error describes.
 const SHOWN_PODS: usize = 5;
 pub(super) const NAME_LABEL: &str = "app.kubernetes.io/name";
-/// Selects all pods of Landbridge.
+/// The label selector that matches all Landbridge pods.
 const OWN_PODS: &str = "app.kubernetes.io/part-of=landbridge";
 /// The name of the proxy's `DaemonSet`, and the [`NAME_LABEL`] of its pods.
 pub(super) const PROXY: &str = "landbridge-proxy";
@@ -30,7 +30,7 @@ pub(super) enum Goal {
     Running,
     /// The apiserver has stopped.
     ApiserverStopped,
-    /// The agents have removed everything from their nodes.
+    /// The agents have removed all Landbridge state from their nodes.
     CleanedUp,
 }
 
@@ -63,29 +63,50 @@ impl Observed {
         })
     }
 
-    /// Returns the responding nodes that have an agent. If `with_agent` is false, returns instead
-    /// the responding nodes that have no agent because of a taint.
-    fn responding_nodes(&self, with_agent: bool) -> impl Iterator<Item = &Node> {
-        let agents = self.pods("landbridge-agent", false);
+    /// Returns the responsive nodes that have an agent pod.
+    fn nodes_with_agent(&self) -> impl Iterator<Item = &Node> {
+        let agents = self.pods_on_responsive_nodes("landbridge-agent");
         let nodes = self.nodes.iter().filter(|node| !is_lost(node));
-        nodes.filter(move |node| agents.iter().any(|pod| is_on(pod, node)) == with_agent)
+        nodes.filter(move |node| agents.iter().any(|pod| is_on(pod, node)))
     }
 
-    /// Returns the pods of a component. `on_lost_nodes` selects either the pods on unresponsive
-    /// nodes or all other pods.
-    fn pods(&self, program: &str, on_lost_nodes: bool) -> Vec<&Pod> {
-        let is_of_program = |pod: &&Pod| {
-            pod.labels()
-                .get(NAME_LABEL)
-                .is_some_and(|name| name == program)
-        };
-        let pods = self.pods.iter().filter(is_of_program);
-        pods.filter(|pod| is_on_lost_node(pod, &self.nodes) == on_lost_nodes)
+    /// Returns the responsive nodes that have no agent pod, for example because of a taint.
+    fn nodes_without_agent(&self) -> impl Iterator<Item = &Node> {
+        let agents = self.pods_on_responsive_nodes("landbridge-agent");
+        let nodes = self.nodes.iter().filter(|node| !is_lost(node));
+        nodes.filter(move |node| !agents.iter().any(|pod| is_on(pod, node)))
+    }
+
+    fn lost_node_names(&self) -> Vec<String> {
+        self.nodes
+            .iter()
+            .filter(|node| is_lost(node))
+            .map(ResourceExt::name_any)
+            .collect()
+    }
+
+    fn pods_on_responsive_nodes(&self, component: &str) -> Vec<&Pod> {
+        self.pods
+            .iter()
+            .filter(|pod| is_component(pod, component) && !is_on_lost_node(pod, &self.nodes))
+            .collect()
+    }
+
+    fn pods_on_lost_nodes(&self, component: &str) -> Vec<&Pod> {
+        self.pods
+            .iter()
+            .filter(|pod| is_component(pod, component) && is_on_lost_node(pod, &self.nodes))
             .collect()
     }
 }
 
-/// The names of the nodes that [`wait_for`] has not waited for.
+fn is_component(pod: &Pod, component: &str) -> bool {
+    pod.labels()
+        .get(NAME_LABEL)
+        .is_some_and(|name| name == component)
+}
+
+/// The names of the nodes that were ignored while waiting for a rollout to finish.
 pub(super) struct SkippedNodes {
     /// Nodes whose kubelet has stopped reporting.
     pub(super) lost: Vec<String>,
@@ -116,15 +137,10 @@ pub(super) async fn wait_for(
             progress.set(agents.ready as u64, agents.desired as u64);
         }
 
-        let lost: Vec<_> = observed
-            .nodes
-            .iter()
-            .filter(|node| is_lost(node))
-            .map(ResourceExt::name_any)
-            .collect();
+        let lost = observed.lost_node_names();
         let Some(mut missing) = missing(goal, &observed) else {
             let without_agent = observed
-                .responding_nodes(false)
+                .nodes_without_agent()
                 .map(ResourceExt::name_any)
                 .collect();
             return Ok(SkippedNodes {
@@ -148,21 +164,27 @@ pub(super) async fn wait_for(
         }
 
         if Instant::now() >= deadline {
-            let reasons: Vec<_> = observed
-                .pods
-                .iter()
-                .filter_map(reason)
-                .take(SHOWN_PODS)
-                .collect();
-            let details = anyhow!(
-                "{missing}\n{}see the logs: kubectl logs --namespace {namespace} --selector {OWN_PODS} --prefix",
-                reasons.concat()
-            );
-            return Err(details.context(crate::TimedOut));
+            return Err(timeout_error(&observed, namespace, &missing));
         }
         last_message = Some(missing);
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Builds the error for a rollout timeout. It names the pending step, explains why pods are not
+/// ready, and shows how to get their logs.
+fn timeout_error(observed: &Observed, namespace: &str, missing: &str) -> anyhow::Error {
+    let reasons: Vec<_> = observed
+        .pods
+        .iter()
+        .filter_map(reason)
+        .take(SHOWN_PODS)
+        .collect();
+    let details = anyhow!(
+        "{missing}\n{}see the logs: kubectl logs --namespace {namespace} --selector {OWN_PODS} --prefix",
+        reasons.concat()
+    );
+    details.context(crate::TimedOut)
 }
 
 async fn own_pods(client: &Client, namespace: &str) -> anyhow::Result<Vec<Pod>> {
@@ -187,7 +209,8 @@ pub(super) async fn linux_nodes(client: &Client) -> anyhow::Result<Vec<Node>> {
         .items)
 }
 
-/// Completes the deletion of pods on nodes that do not respond. Kubernetes would wait for these nodes.
+/// Force-deletes terminating Landbridge pods on unresponsive nodes. Otherwise Kubernetes would
+/// keep the pods until their nodes come back.
 ///
 /// # Errors
 /// If the Kubernetes API does not respond, or refuses the request.
@@ -226,10 +249,7 @@ pub(super) async fn cut_proxy_drains_short(client: &Client, namespace: &str) -> 
 }
 
 fn is_proxy_in_long_drain(pod: &Pod) -> bool {
-    let is_proxy = pod
-        .labels()
-        .get(NAME_LABEL)
-        .is_some_and(|name| name == PROXY);
+    let is_proxy = is_component(pod, PROXY);
     let grace_period = pod.metadata.deletion_grace_period_seconds;
     is_proxy && grace_period.is_some_and(|seconds| seconds > REMOVED_PROXY_GRACE_SECONDS.into())
 }
@@ -288,11 +308,13 @@ pub(super) async fn delete_lost_apiservers(
     Ok(())
 }
 
-/// Describes the first step that is still needed to reach the goal, or returns `None` if it is met.
+/// Describes what a rollout is still waiting for, or returns `None` if it has reached `goal`.
 fn missing(goal: Goal, observed: &Observed) -> Option<String> {
     match goal {
         Goal::ApiserverStopped => {
-            let is_running = !observed.pods("landbridge-apiserver", false).is_empty();
+            let is_running = !observed
+                .pods_on_responsive_nodes("landbridge-apiserver")
+                .is_empty();
             is_running.then(|| "the apiserver stops".to_owned())
         }
         Goal::CleanedUp => agents_missing(observed, "everything is removed from"),
@@ -303,12 +325,12 @@ fn missing(goal: Goal, observed: &Observed) -> Option<String> {
             if let Some(message) = agents_missing(observed, "agents are ready on") {
                 return Some(message);
             }
-            if observed.responding_nodes(true).next().is_none() {
+            if observed.nodes_with_agent().next().is_none() {
                 return Some("no node has an agent: check the value tolerations".to_owned());
             }
 
             let unready_nodes: Vec<_> = observed
-                .responding_nodes(true)
+                .nodes_with_agent()
                 .filter(|node| !is_ready(node))
                 .map(ResourceExt::name_any)
                 .collect();
@@ -357,7 +379,7 @@ fn count_agents(observed: &Observed) -> Option<AgentCounts> {
         return None;
     }
 
-    let lost_agents = observed.pods("landbridge-agent", true);
+    let lost_agents = observed.pods_on_lost_nodes("landbridge-agent");
     // An agent pod on an unresponsive node is up to date unless it is terminating, because
     // Kubernetes immediately deletes outdated pods that are not ready.
     let updated_lost = lost_agents
@@ -398,7 +420,7 @@ fn is_on_lost_node(pod: &Pod, nodes: &[Node]) -> bool {
     nodes.iter().any(|node| is_on(pod, node) && is_lost(node))
 }
 
-/// Explains why a pod is not ready.
+/// Returns one line that explains why a pod is not ready, or `None` if its status gives no reason.
 fn reason(pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref()?;
     let unready_container = status
@@ -415,8 +437,8 @@ fn reason(pod: &Pod) -> Option<String> {
         current_termination.or_else(|| container.last_state.as_ref()?.terminated.clone())
     });
 
-    // The termination message holds the end of the container's log.
-    let error = termination.as_ref().and_then(|termination| {
+    // The termination message holds the end of the container's log, so use its last line.
+    let last_log_line = termination.as_ref().and_then(|termination| {
         termination
             .message
             .as_deref()?
@@ -424,13 +446,15 @@ fn reason(pod: &Pod) -> Option<String> {
             .last()
             .map(str::to_owned)
     });
-    let condition = status
+    let failed_condition = status
         .conditions
         .iter()
         .flatten()
         .find(|condition| condition.status == "False");
-    let details = match (waiting, termination, condition) {
-        _ if error.is_some() => error,
+
+    // Pick the most specific explanation that the pod status offers.
+    let details = match (waiting, termination, failed_condition) {
+        _ if last_log_line.is_some() => last_log_line,
         (Some(waiting), ..) if waiting.message.is_some() => waiting.message,
         (_, Some(termination), _) => {
             Some(format!("ended with exit code {}", termination.exit_code))

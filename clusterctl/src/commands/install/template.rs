@@ -9,7 +9,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use gotmpl::{MissingKey, Template, TemplateError};
 use serde_json::{Value, json};
 
-/// `gotmpl` has no methods, so `.Files.Get` becomes a function with this name.
+/// The template function that stands in for Helm's `.Files.Get`, as `gotmpl` has no method calls.
 const GET_FILE: &str = "getFile";
 const FUNCTIONS: [&str; 21] = [
     "add", "add1", "concat", "contains", "default", "dict", "fail", "has", "hasKey", "list",
@@ -96,20 +96,10 @@ fn call(
         ("has", [value, Array(values)]) => values.contains(value).into(),
         ("hasKey", [Object(fields), Text(name)]) => fields.contains_key(name).into(),
         ("list", values) => values.into(),
-        // Lookups find nothing, as with `helm template`. Instead, `install` sets the values that
-        // depend on the cluster.
+        // Helm's `lookup` always returns an empty list here, as with `helm template`. Instead,
+        // `clusterctl install` sets the chart values that depend on the cluster.
         ("lookup", [_, _, _, _]) => json!({"items": []}),
-        ("include", [Text(name), data]) => {
-            let parsed = parsed.upgrade();
-            let template = parsed
-                .as_ref()
-                .and_then(|parsed| parsed.get())
-                .context("the chart is not parsed")?;
-            template
-                .execute_template_to_string(name, &gotmpl::to_value(data)?)
-                .map_err(explain)?
-                .into()
-        }
+        ("include", [Text(name), data]) => render_named_template(parsed, name, data)?.into(),
         ("int", [value]) => number(value)?.into(),
         ("join", [Text(_), Text(only)]) => only.as_str().into(),
         ("join", [Text(separator), Array(values)]) => values
@@ -118,6 +108,7 @@ fn call(
             .collect::<Vec<_>>()
             .join(separator)
             .into(),
+        // Merge the dictionaries in reverse order, so that the first one wins on duplicate keys.
         ("merge", dicts) if dicts.iter().all(Value::is_object) => dicts
             .iter()
             .rev()
@@ -148,6 +139,22 @@ fn call(
     })
 }
 
+/// Implements Helm's `include`: renders a named template with `data` as its root object.
+fn render_named_template(
+    parsed: &Weak<OnceLock<Template>>,
+    name: &str,
+    data: &Value,
+) -> anyhow::Result<String> {
+    let parsed = parsed.upgrade();
+    let template = parsed
+        .as_ref()
+        .and_then(|parsed| parsed.get())
+        .context("the chart is not parsed")?;
+    template
+        .execute_template_to_string(name, &gotmpl::to_value(data)?)
+        .map_err(explain)
+}
+
 fn to_json(value: &gotmpl::Value) -> Value {
     match value {
         gotmpl::Value::Nil | gotmpl::Value::Function(_) => Value::Null,
@@ -164,7 +171,8 @@ fn to_json(value: &gotmpl::Value) -> Value {
     }
 }
 
-/// The messages of `required` and `fail` are for users, and need no prefix.
+/// Converts a template error for display. Messages from Helm's `required` and `fail` functions
+/// are written for users, so they are passed on without the template engine's prefix.
 fn explain(error: TemplateError) -> anyhow::Error {
     match error {
         TemplateError::Exec(message) => anyhow!(message),

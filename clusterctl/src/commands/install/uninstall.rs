@@ -1,4 +1,4 @@
-//! `clusterctl uninstall`.
+//! `clusterctl uninstall`: removes Landbridge from a cluster and its nodes, in three steps.
 //!
 //! ```text
 //! stop the apiserver ─► agents clean up their nodes ─► delete all objects
@@ -65,6 +65,8 @@ impl Uninstall {
         runtime()?.block_on(self.remove())
     }
 
+    /// Checks that Landbridge can be removed and asks for confirmation. Then cleans up the nodes,
+    /// and deletes the Kubernetes objects in the reverse order of their installation.
     async fn remove(&self) -> anyhow::Result<()> {
         let user_values = values::read(&[], &self.set)?;
         let Connection {
@@ -76,49 +78,24 @@ impl Uninstall {
                 "Helm has installed Landbridge as release {release}: remove it as in docs/install.md"
             );
         }
+
         let installation = installation(&client, namespace).await?;
         if installation.is_none() && !has_remains(&client, namespace).await? {
             return print_line(format_args!("{} Landbridge is not installed", Mark::Good));
         }
 
-        // An interrupted installation may lack values that the cleanup does not use.
-        let placeholders = json!({"cluster": {"name": "none"}});
-        let installed = installation
-            .as_ref()
-            .map_or(json!({}), |installation| installation.values.clone());
-        let cleanup = json!({"cleanup": true, "k8sServiceHost": "none"});
-        let values = Values::new(&[placeholders, installed, user_values, cleanup])?;
-
-        let nodes = linux_nodes(&client).await?;
-        if values.migration.enabled
-            && !self.skip_nodes
-            && let Some(moved_node) = nodes.iter().find(|node| is_moved(node))
-        {
-            bail!(
-                "the pods of node {} would lose their network: run clusterctl migrate back --all first",
-                moved_node.name_any()
-            );
-        }
-        for peer in peers(&client).await? {
-            print_line(format_args!(
-                "{} this cluster is connected with {peer}, which keeps it as a peer until: clusterctl disconnect \
-                 {context} {peer}",
-                Mark::Warning
-            ))?;
-        }
+        let values = cleanup_values(installation.as_ref(), user_values)?;
+        self.check_no_migrated_nodes(&client, &values).await?;
+        warn_about_peers(&client, &context).await?;
 
         let mut objects = all_objects(&values, &values, namespace, &[])?;
         let keeps_namespace = owner(&client, namespace).await? == Owner::User;
         if keeps_namespace {
+            // The namespace is the first object in the list. Keep it, because the user created it.
             objects.remove(0);
         }
         if self.dry_run {
-            for object in objects.iter().rev() {
-                if exists(&client, object).await? {
-                    print_line(format_args!("deleted  {}", describe(object)))?;
-                }
-            }
-            return print_line("nothing was changed (--dry-run)");
+            return print_dry_run(&client, &objects).await;
         }
         if !self.yes {
             let question =
@@ -148,6 +125,30 @@ impl Uninstall {
             }
         }
 
+        self.print_result(&lost_nodes)
+    }
+
+    /// Refuses to clean up the nodes during a CNI migration if any node already uses Landbridge.
+    async fn check_no_migrated_nodes(
+        &self,
+        client: &Client,
+        values: &Values,
+    ) -> anyhow::Result<()> {
+        let nodes = linux_nodes(client).await?;
+        if values.migration.enabled
+            && !self.skip_nodes
+            && let Some(moved_node) = nodes.iter().find(|node| is_moved(node))
+        {
+            bail!(
+                "the pods of node {} would lose their network: run clusterctl migrate back --all first",
+                moved_node.name_any()
+            );
+        }
+        Ok(())
+    }
+
+    /// Reports that Landbridge was removed, and names the nodes that could not be cleaned up.
+    fn print_result(&self, lost_nodes: &[String]) -> anyhow::Result<()> {
         if !lost_nodes.is_empty() {
             return print_line(format_args!(
                 "{} Landbridge is removed, except from nodes that do not respond: {}; if they return, clean them up as in \
@@ -156,6 +157,7 @@ impl Uninstall {
                 lost_nodes.join(", ")
             ));
         }
+
         let nodes = if self.skip_nodes {
             ", but not from its nodes"
         } else {
@@ -168,7 +170,43 @@ impl Uninstall {
     }
 }
 
-/// Lets the agents remove everything from their nodes. Returns the nodes that do not respond.
+/// Returns the chart values that make the agents clean up their nodes.
+fn cleanup_values(
+    installation: Option<&Installation>,
+    user_values: serde_json::Value,
+) -> anyhow::Result<Values> {
+    // An interrupted installation may lack chart values that are required but irrelevant to the
+    // cleanup, so fill them with placeholders.
+    let placeholders = json!({"cluster": {"name": "none"}});
+    let installed = installation.map_or(json!({}), |installation| installation.values.clone());
+    let cleanup = json!({"cleanup": true, "k8sServiceHost": "none"});
+    Values::new(&[placeholders, installed, user_values, cleanup])
+}
+
+/// Warns about each connected cluster, because uninstalling does not disconnect it.
+async fn warn_about_peers(client: &Client, context: &str) -> anyhow::Result<()> {
+    for peer in peers(client).await? {
+        print_line(format_args!(
+            "{} this cluster is connected with {peer}, which keeps it as a peer until: clusterctl disconnect \
+             {context} {peer}",
+            Mark::Warning
+        ))?;
+    }
+    Ok(())
+}
+
+/// Prints the Kubernetes objects that uninstalling would delete.
+async fn print_dry_run(client: &Client, objects: &[DynamicObject]) -> anyhow::Result<()> {
+    for object in objects.iter().rev() {
+        if exists(client, object).await? {
+            print_line(format_args!("deleted  {}", describe(object)))?;
+        }
+    }
+    print_line("nothing was changed (--dry-run)")
+}
+
+/// Stops the apiserver, then runs the agents in cleanup mode to remove all Landbridge state from
+/// the nodes. Returns the names of the unresponsive nodes, which were not cleaned up.
 async fn clean_up_nodes(
     client: &Client,
     namespace: &str,
@@ -177,6 +215,7 @@ async fn clean_up_nodes(
     deadline: Instant,
 ) -> anyhow::Result<Vec<String>> {
     if owner(client, namespace).await? == Owner::None {
+        // The namespace no longer exists. Create it again, so that the cleanup pods can run.
         apply(client, &chart::prerequisites(namespace)?[0], false).await?;
     }
     if let Some(installation) = installation {
@@ -187,7 +226,8 @@ async fn clean_up_nodes(
         apply(client, &config_map, false).await?;
     }
 
-    // The agents need their service account, and the apiserver stops before its data is deleted.
+    // Apply the service accounts first, because the agents need theirs. Applying the Deployment in
+    // cleanup mode stops the apiserver, which must happen before the agents delete its data.
     let objects = chart::objects(values, namespace)?;
     for object in objects
         .iter()
@@ -197,14 +237,16 @@ async fn clean_up_nodes(
     }
     wait_for(client, namespace, Goal::ApiserverStopped, deadline).await?;
 
-    // The missing pod CIDR annotation tells a later installation that the pods have no network.
+    // Remove the nodes' pod CIDR annotations, so that a later installation can tell that the
+    // existing pods have no network.
     remove_annotations(client).await?;
     for object in objects
         .iter()
         .rev()
         .filter(|object| is_kind(object, "DaemonSet"))
     {
-        // A running proxy would wait for the agent, and its directory could not be deleted.
+        // Delete the proxy's DaemonSet. A running proxy would keep waiting for the agent, which
+        // would prevent the removal of the proxy's directory.
         if object.name_any() == "landbridge-proxy" {
             delete(client, object, deadline).await?;
         } else {
@@ -238,8 +280,8 @@ async fn peers(client: &Client) -> anyhow::Result<Vec<String>> {
     }
 }
 
-/// Whether there is something to uninstall although the values of the installation are gone: somebody deleted the
-/// namespace, or `install` was interrupted at its start.
+/// Returns whether Landbridge's CRDs or namespace exist although the stored chart values are gone.
+/// This happens if the namespace was deleted, or if `install` was interrupted early.
 async fn has_remains(client: &Client, namespace: &str) -> anyhow::Result<bool> {
     let agents = ListParams::default().fields("metadata.name=landbridge-agent");
     let agents = Api::<DaemonSet>::all(client.clone())
@@ -293,7 +335,7 @@ async fn delete_copies(client: &Client, namespace: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes the ranges of pod addresses, and the label of a migration, from all nodes.
+/// Removes the pod CIDR annotation and the CNI migration label from all annotated nodes.
 async fn remove_annotations(client: &Client) -> anyhow::Result<()> {
     let nodes = Api::<Node>::all(client.clone());
     let patch = Patch::Merge(

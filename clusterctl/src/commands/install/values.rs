@@ -11,7 +11,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-/// All values with their defaults, as YAML.
+/// The Helm chart's `values.yaml`, which contains the default of every value.
 pub(super) const DEFAULTS: &str = include_str!("../../../../deploy/chart/values.yaml");
 /// Values from Cilium's chart and from earlier versions that are accepted but ignored, one per
 /// line.
@@ -21,7 +21,8 @@ const WITHOUT_EFFECT: &str = include_str!("../../../../deploy/chart/without-effe
 /// usual `condition` of a dependency.
 const PARENT_CHART_VALUES: [&str; 2] = ["global", "enabled"];
 
-/// The longest drain timeout is one week. A larger number was probably meant as milliseconds.
+/// The upper limit for the proxy's drain timeout: one week. A larger value was probably given in
+/// milliseconds by mistake.
 const MAX_DRAIN_TIMEOUT_SECONDS: u32 = 7 * 24 * 3600;
 
 /// Values of the Helm chart.
@@ -474,7 +475,7 @@ impl Values {
     /// Checks that required values are set, and that the apiserver would accept all values.
     ///
     /// # Errors
-    /// The first invalid value, with the flag to set it.
+    /// If a chart value is invalid. The error names the first invalid value.
     pub(super) fn check(&self) -> anyhow::Result<()> {
         let Cluster { name, id } = &self.cluster;
         if name.is_empty() || *id == 0 {
@@ -505,6 +506,13 @@ impl Values {
             "proxy.drainTimeoutSeconds: {drain_timeout} is not in 0 to {MAX_DRAIN_TIMEOUT_SECONDS} (a week)"
         );
 
+        self.check_pod_cidrs()?;
+        self.check_service_settings()?;
+        self.check_deployment_settings()
+    }
+
+    /// Checks that at least one pod CIDR is configured, and that all pod CIDRs are valid.
+    fn check_pod_cidrs(&self) -> anyhow::Result<()> {
         let IpamOperator { ipv4, ipv6 } = &self.ipam.operator;
         ensure!(
             !(ipv4.is_empty() && ipv6.is_empty()),
@@ -516,7 +524,11 @@ impl Values {
                 .parse::<IpPrefix>()
                 .with_context(|| format!("invalid range of pod addresses {range:?}"))?;
         }
+        Ok(())
+    }
 
+    /// Validates the chart values for external IPs, load balancers and node ports.
+    fn check_service_settings(&self) -> anyhow::Result<()> {
         for cidr in &self.external_ips.cidrs {
             cidr.parse::<IpPrefix>().context("externalIPs.cidrs")?;
         }
@@ -530,7 +542,11 @@ impl Values {
             .range
             .parse::<NodePortRange>()
             .map_err(|error| anyhow!("nodePort.range: {error}"))?;
+        Ok(())
+    }
 
+    /// Validates the apiserver replica count, the Kubernetes API host and the paths on the nodes.
+    fn check_deployment_settings(&self) -> anyhow::Result<()> {
         let replicas = self.apiserver.replicas;
         ensure!(
             [0, 1, 3, 5].contains(&replicas),
@@ -559,10 +575,10 @@ impl Values {
         Ok(())
     }
 
-    /// Checks that an installation can change from the `installed` values to these.
+    /// Checks that an upgrade leaves the immutable chart values, such as the cluster ID, unchanged.
     ///
     /// # Errors
-    /// The first value that cannot change.
+    /// If an immutable value differs from its `installed` value.
     pub(super) fn check_change(&self, installed: &Value) -> anyhow::Result<()> {
         let new_values = serde_json::to_value(self)?;
         for pointer in [
@@ -586,14 +602,15 @@ impl Values {
     }
 }
 
-/// Chart values after [`normalized`] has converted them.
+/// Chart values in the form that this chart expects, with the ignored values removed.
 pub(super) struct Normalized {
     pub(super) values: Value,
     /// The names of the values that were removed because they have no effect in Landbridge.
     pub(super) without_effect: Vec<&'static str>,
 }
 
-/// Converts values to the spelling that this chart expects, and removes values without effect.
+/// Converts the alternative forms of chart values that Cilium accepts, such as a list of devices
+/// or a port in quotes, to the form that this chart expects. Removes values that have no effect.
 pub(super) fn normalized(mut values: Value) -> Normalized {
     let mut remove = |path: &str| {
         let pointer = format!("/{}", path.replace('.', "/"));
@@ -606,12 +623,11 @@ pub(super) fn normalized(mut values: Value) -> Normalized {
         .collect();
 
     if let Some(values) = values.as_object_mut() {
-        // `auto` must not override the API server address that was detected in the cluster.
+        // Drop an `auto` host and an empty port, so that they do not override the Kubernetes API
+        // address that was detected in the cluster.
         values.retain(|name, value| name != "k8sServiceHost" || *value != "auto");
-        values.retain(|name, value| {
-            !PARENT_CHART_VALUES.contains(&name.as_str())
-                && (name != "k8sServicePort" || *value != "")
-        });
+        values.retain(|name, value| name != "k8sServicePort" || *value != "");
+        values.retain(|name, _| !PARENT_CHART_VALUES.contains(&name.as_str()));
 
         if let Some(Value::Array(devices)) = values.get("devices") {
             let names: Vec<_> = devices.iter().filter_map(Value::as_str).collect();
@@ -635,7 +651,7 @@ pub(super) fn normalized(mut values: Value) -> Normalized {
     }
 }
 
-/// As in Helm, `null` removes a default.
+/// Recursively removes all `null` fields. As in Helm, setting a value to `null` unsets its default.
 fn remove_nulls(values: &mut Value) {
     if let Value::Object(values) = values {
         values.retain(|_, value| !value.is_null());
@@ -643,7 +659,7 @@ fn remove_nulls(values: &mut Value) {
     }
 }
 
-/// Overwrites the fields of `values` with those of `layer`. Lists are replaced.
+/// Recursively merges the chart values in `layer` into `values`. Lists are replaced as a whole.
 ///
 /// A number that replaces a string becomes a string, as in `--set image.tag=12`.
 fn merge(values: &mut Value, layer: &Value) {
@@ -677,7 +693,7 @@ pub(super) fn read(files: &[PathBuf], assignments: &[String]) -> anyhow::Result<
 fn read_file(path: &Path) -> anyhow::Result<Value> {
     let text = fs::read_to_string(path)
         .with_context(|| format!("--values: cannot read {}", path.display()))?;
-    // By default, serde-saphyr 2.1 refuses more than 32 lines of comments before an item of a list.
+    // Lift the limit of serde-saphyr 2.1, which rejects more than 32 comment lines before a list item.
     let options = serde_saphyr::options! { budget: serde_saphyr::budget! { max_buffered_comment_events: usize::MAX } };
     let values = serde_saphyr::from_str_with_options(&text, options);
     values.map_err(|error| anyhow!("--values: {} is not valid YAML: {error}", path.display()))
@@ -708,7 +724,7 @@ fn parse(assignment: &str) -> anyhow::Result<Value> {
         None => scalar(value),
     };
 
-    // A line break can stand in for an escaped dot, because no name contains a line break.
+    // Replace escaped dots with line breaks while splitting the path. No name contains a line break.
     let path = path.replace("\\.", "\n");
     Ok(path.rsplit('.').fold(
         value,
