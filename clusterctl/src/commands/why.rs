@@ -18,7 +18,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use landbridge_api::trace::destination::Kind;
-use landbridge_api::trace::{DepartRequest, Destination, FindRequest, FindResponse, NextHop};
+use landbridge_api::trace::{DepartRequest, Destination, FindRequest, FindResponse, NextHop, Step};
 use landbridge_output::{Format, print_line};
 use serde_json::Value;
 use tokio::net::lookup_host;
@@ -156,34 +156,27 @@ impl Why {
         Ok((from, to))
     }
 
-    /// Traces a connection through the client's node, any routes, and the receiving nodes.
+    /// Traces a connection through the client's node, any Gateway API routes, and the nodes that
+    /// would receive it. Returns the steps on each node and the overall verdict.
     async fn trace(
         &self,
         from: &Target,
         to: &Target,
         clusters: &mut Clusters<'_>,
     ) -> anyhow::Result<Answer> {
-        let (context, request) = match &from.name {
+        let mut request = DepartRequest::default();
+        let context = match &from.name {
             Name::Object { cluster, name } => {
-                let context = match cluster {
+                request.pod.clone_from(name);
+                match cluster {
                     Some(cluster) => cluster.clone(),
                     None => clusters.only(&self.from)?,
-                };
-                (
-                    context,
-                    DepartRequest {
-                        pod: name.clone(),
-                        ..DepartRequest::default()
-                    },
-                )
+                }
             }
-            Name::Node { cluster, node } => (
-                cluster.clone(),
-                DepartRequest {
-                    node: node.clone(),
-                    ..DepartRequest::default()
-                },
-            ),
+            Name::Node { cluster, node } => {
+                request.node.clone_from(node);
+                cluster.clone()
+            }
             Name::Address(address) => {
                 return self.trace_external_client(*address, to, clusters).await;
             }
@@ -195,34 +188,26 @@ impl Why {
             }
         };
 
-        let client = clusters.open(&context).await?;
+        let client_cluster = clusters.open(&context).await?;
         let protocol = self.protocol.or(to.protocol).unwrap_or(Protocol::Tcp);
         let mut answer = Answer::new(&self.from, &self.to, protocol);
-        let destination = self.destination(&client, to, clusters, &mut answer).await?;
+        let destination = self
+            .destination(&client_cluster, to, clusters, &mut answer)
+            .await?;
         let Some(destination) = destination else {
             return Ok(answer);
         };
 
-        let port = match (protocol, to.port) {
-            (Protocol::Icmp, _) => ECHO_REQUEST,
-            (_, Some(port)) => port.into(),
-            (_, None) if matches!(destination.kind, Some(Kind::Service(_))) => 0,
-            (_, None) => bail!("name the port of the server, such as {}:80", self.to),
-        };
-        let destination = Some(destination);
-        let http = self.http.clone().unwrap_or_default();
-        let request = DepartRequest {
-            destination,
-            protocol: protocol.number(),
-            port,
-            http,
-            ..request
-        };
+        request.port = self.server_port(protocol, to, &destination)?;
+        request.destination = Some(destination);
+        request.protocol = protocol.number();
+        request.http = self.http.clone().unwrap_or_default();
 
         let Departure { node, next_hops } =
-            depart(clusters, &client, request.clone(), &mut answer).await?;
+            depart(clusters, &client_cluster, request.clone(), &mut answer).await?;
         if next_hops.iter().any(|hop| hop.gateway.is_empty()) {
-            // Routes choose the destination here, so the service's own backends are irrelevant.
+            // A route without a Gateway redirects the client's requests directly, so discard the
+            // trace to the service's own backends.
             answer.steps.clear();
             answer.ways.clear();
         }
@@ -230,7 +215,7 @@ impl Why {
         let hop_request = DepartRequest { node, ..request };
         for next_hop in next_hops {
             let mut hop = self
-                .trace_hop(next_hop, &hop_request, protocol, &client, clusters)
+                .trace_hop(next_hop, &hop_request, protocol, &client_cluster, clusters)
                 .await?;
             answer.unknown.append(&mut hop.unknown);
             answer.next_hops.push(hop);
@@ -239,6 +224,22 @@ impl Why {
         answer.follow_arrivals(clusters).await;
         answer.add_policy_problems(clusters).await;
         Ok(answer)
+    }
+
+    /// Returns the destination port to trace. This is the message type for ICMP, and 0 for a
+    /// service whose port the user has omitted.
+    fn server_port(
+        &self,
+        protocol: Protocol,
+        to: &Target,
+        destination: &Destination,
+    ) -> anyhow::Result<u32> {
+        match (protocol, to.port) {
+            (Protocol::Icmp, _) => Ok(ECHO_REQUEST),
+            (_, Some(port)) => Ok(port.into()),
+            (_, None) if matches!(destination.kind, Some(Kind::Service(_))) => Ok(0),
+            (_, None) => bail!("name the port of the server, such as {}:80", self.to),
+        }
     }
 
     /// Traces the path from a Gateway, or from the client itself, to one backend of a route.
@@ -293,7 +294,8 @@ impl Why {
         Ok(hop)
     }
 
-    /// Asks a node in the server's cluster whether a prefilter drops an external client's packets.
+    /// Asks a node in the server's cluster whether a prefilter (a CIDR deny list) drops an external
+    /// client's packets. Nothing else is checked, so the verdict is otherwise unknown.
     async fn trace_external_client(
         &self,
         client: IpAddr,
@@ -316,56 +318,21 @@ impl Why {
         };
 
         let name = clusters.open(&context).await?;
-        let cluster = &clusters
-            .member(&name)
-            .context("the cluster of the server is open")?
-            .cluster;
-        let status = cluster
-            .api
-            .clone()
-            .get_status(SUMMARY)
-            .await
-            .map_err(|status| cluster.error(&status))?
-            .into_inner();
-        let node = status.nodes.into_iter().find(|node| node.reporting);
-
-        let request = DepartRequest {
-            node: node
-                .with_context(|| format!("no node of cluster {name} reports"))?
-                .name,
-            destination: Some(Destination {
-                kind: Some(Kind::Address(client.to_string())),
-                ..Destination::default()
-            }),
-            protocol: Protocol::Icmp.number(),
-            port: ECHO_REQUEST,
-            ..DepartRequest::default()
-        };
-        let response = cluster
-            .trace()
-            .depart(request)
-            .await
-            .map_err(|status| cluster.error(&status))?
-            .into_inner();
+        let steps = prefilter_steps(clusters, &name, client).await?;
 
         let mut answer = Answer::new(
             &self.from,
             &self.to,
             self.protocol.or(to.protocol).unwrap_or(Protocol::Tcp),
         );
-        let steps = response
-            .ways
-            .into_iter()
-            .flat_map(|way| way.steps)
-            .filter(|step| step.name == "prefilter");
-        answer.steps.extend(steps.map(|step| NodeStep {
+        answer.steps.extend(steps.into_iter().map(|step| NodeStep {
             node: name.clone(),
             step,
         }));
         if answer.steps.is_empty() {
             answer.allowed = None;
             answer.unknown.push(format!(
-                "no prefilter drops {client}. Nothing else is examined for a client outside: clusterctl observe {name} --ip {client}"
+                "no prefilter drops {client}. Nothing else is examined for an external client: clusterctl observe {name} --ip {client}"
             ));
         }
         Ok(answer)
@@ -380,17 +347,9 @@ impl Why {
         clusters: &mut Clusters<'_>,
         answer: &mut Answer,
     ) -> anyhow::Result<Option<Destination>> {
-        let destination_in = |cluster: &str, kind| {
-            Some(Destination {
-                cluster: cluster.to_owned(),
-                kind: Some(kind),
-                host: String::new(),
-            })
-        };
-
         let (context, name) = match &to.name {
             Name::Address(address) => {
-                return Ok(destination_in("", Kind::Address(address.to_string())));
+                return Ok(Some(destination_in("", Kind::Address(address.to_string()))));
             }
             Name::Host(host) => {
                 let kind = Some(Kind::Address(resolve(host, &mut answer.notes).await?));
@@ -405,17 +364,17 @@ impl Why {
                     .open(cluster)
                     .await
                     .unwrap_or_else(|_| cluster.clone());
-                return Ok(destination_in(&cluster, Kind::Node(node.clone())));
+                return Ok(Some(destination_in(&cluster, Kind::Node(node.clone()))));
             }
             Name::Object { cluster, name } => (cluster, name),
         };
 
-        let owner = match context {
+        let server_cluster = match context {
             None => Ok(client.to_owned()),
             Some(context) => clusters.open(context).await,
         };
-        let owner = match owner {
-            Ok(owner) => owner,
+        let server_cluster = match server_cluster {
+            Ok(server_cluster) => server_cluster,
             Err(error) => {
                 answer.unknown.push(format!("{error:#}"));
                 // The server's cluster is unreachable, so ask the client's cluster, which keeps a
@@ -426,73 +385,149 @@ impl Why {
                 } else {
                     Kind::Pod(name.clone())
                 };
-                return Ok(destination_in(context.as_deref().unwrap_or_default(), kind));
+                return Ok(Some(destination_in(
+                    context.as_deref().unwrap_or_default(),
+                    kind,
+                )));
             }
         };
 
-        let FindResponse {
-            pod,
-            is_service,
-            service_ports,
-            is_node: _,
-        } = find(clusters, &owner, name).await?;
+        let lookup = find(clusters, &server_cluster, name).await?;
         // If a service and a pod have the same name, the port decides which of the two the user
         // means.
         let is_service_port = to
             .port
-            .is_none_or(|port| service_ports.contains(&port.into()));
-        if is_service && !self.pod && (is_service_port || pod.is_none()) {
-            if pod.is_some() {
+            .is_none_or(|port| lookup.service_ports.contains(&port.into()));
+        let means_service =
+            lookup.is_service && !self.pod && (is_service_port || lookup.pod.is_none());
+        if means_service {
+            if lookup.pod.is_some() {
                 answer.notes.push(format!(
                     "{name} is a service and a pod: use --pod for the pod"
                 ));
             }
-            let backend_cluster = if owner == client { "" } else { &owner };
-            return Ok(destination_in(backend_cluster, Kind::Service(name.clone())));
+            // An empty cluster name selects the service's backends in all clusters.
+            let backend_cluster = if server_cluster == client {
+                ""
+            } else {
+                &server_cluster
+            };
+            return Ok(Some(destination_in(
+                backend_cluster,
+                Kind::Service(name.clone()),
+            )));
         }
 
-        let Some(pod) = pod else {
+        Ok(self.pod_destination(lookup, &server_cluster, name, answer))
+    }
+
+    /// Converts a pod lookup to a trace destination. A host-network pod is traced as its node. If
+    /// the pod is missing, unscheduled or terminated, records that in `answer` and returns `None`.
+    fn pod_destination(
+        &self,
+        lookup: FindResponse,
+        cluster: &str,
+        name: &str,
+        answer: &mut Answer,
+    ) -> Option<Destination> {
+        let Some(pod) = lookup.pod else {
             let text = format!(
-                "cluster {owner} has no pod{} {name}",
+                "cluster {cluster} has no pod{} {name}",
                 if self.pod { "" } else { " or service" }
             );
             answer.steps.push(NodeStep::failed(
-                &owner,
+                cluster,
                 "destination",
                 &text,
                 "check the name and the namespace",
             ));
-            return Ok(None);
+            return None;
         };
+
         if pod.node.is_empty() || pod.problem == "has ended" {
-            let text = format!("pod {owner}/{name} {}", pod.problem);
+            let text = format!("pod {cluster}/{name} {}", pod.problem);
             answer.steps.push(NodeStep::failed(
-                &owner,
+                cluster,
                 "destination",
                 &text,
                 "look at the events of the pod",
             ));
-            return Ok(None);
+            return None;
         }
+
         if !pod.problem.is_empty() {
             answer.notes.push(format!(
-                "pod {owner}/{name} {}, so that services do not use it",
+                "pod {cluster}/{name} {}, so that services do not use it",
                 pod.problem
             ));
         }
 
         if pod.host_network {
-            return Ok(destination_in(&owner, Kind::Node(pod.node)));
+            return Some(destination_in(cluster, Kind::Node(pod.node)));
         }
-        Ok(destination_in(&owner, Kind::Pod(name.clone())))
+        Some(destination_in(cluster, Kind::Pod(name.to_owned())))
     }
+}
+
+fn destination_in(cluster: &str, kind: Kind) -> Destination {
+    Destination {
+        cluster: cluster.to_owned(),
+        kind: Some(kind),
+        host: String::new(),
+    }
+}
+
+/// Returns the trace steps in which a cluster's prefilter (a CIDR deny list) drops packets from the
+/// external address `client`.
+///
+/// A trace cannot start outside the cluster, so this traces a ping in the opposite direction, from
+/// any reporting node to `client`, and keeps only the prefilter steps.
+async fn prefilter_steps(
+    clusters: &Clusters<'_>,
+    cluster_name: &str,
+    client: IpAddr,
+) -> anyhow::Result<Vec<Step>> {
+    let member = clusters
+        .member(cluster_name)
+        .context("bug: not connected to the server's cluster")?;
+    let cluster = &member.cluster;
+    let status = cluster
+        .api
+        .clone()
+        .get_status(SUMMARY)
+        .await
+        .map_err(|status| cluster.error(&status))?
+        .into_inner();
+    let node = status
+        .nodes
+        .into_iter()
+        .find(|node| node.reporting)
+        .with_context(|| format!("no node of cluster {cluster_name} reports"))?;
+
+    let request = DepartRequest {
+        node: node.name,
+        destination: Some(destination_in("", Kind::Address(client.to_string()))),
+        protocol: Protocol::Icmp.number(),
+        port: ECHO_REQUEST,
+        ..DepartRequest::default()
+    };
+    let response = cluster
+        .trace()
+        .depart(request)
+        .await
+        .map_err(|status| cluster.error(&status))?
+        .into_inner();
+
+    let steps = response.ways.into_iter().flat_map(|way| way.steps);
+    Ok(steps.filter(|step| step.name == "prefilter").collect())
 }
 
 /// The type of an ICMP echo request.
 const ECHO_REQUEST: u32 = 8;
 const SOURCE_ADVICE: &str = "check the name of the client, and that it runs";
 
-/// Where a connection leaves from, and where routes send it next.
+/// The node on which a traced connection starts, and the backends to which Gateway API routes
+/// forward it.
 #[derive(Default)]
 struct Departure {
     /// The name of the client's node.
@@ -510,7 +545,7 @@ async fn depart(
 ) -> anyhow::Result<Departure> {
     let member = clusters
         .member(client)
-        .context("the cluster of the client is open")?;
+        .context("bug: not connected to the client's cluster")?;
     let response = member.cluster.trace().depart(request).await;
 
     match response.map(tonic::Response::into_inner) {

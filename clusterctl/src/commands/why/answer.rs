@@ -15,7 +15,7 @@ use super::target::Protocol;
 use crate::terminal::reading::SUMMARY;
 use crate::{PARTIAL, PROBLEMS};
 
-/// The document that `-o json` prints.
+/// The result of a connection trace, in the form that `clusterctl why -o json` prints.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Answer {
@@ -30,7 +30,7 @@ pub(super) struct Answer {
     pub(super) steps: Vec<NodeStep>,
     /// One path per backend of a service, or a single path for any other destination.
     pub(super) ways: Vec<WayAnswer>,
-    /// Number of further backends, which were not examined.
+    /// The number of additional service backends that were left out of the trace.
     pub(super) omitted: u32,
     /// The traces to the backends of a route, starting from a Gateway or from the client.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -44,13 +44,13 @@ pub(super) struct Answer {
 /// One step of a connection trace, with the node on which it happens.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct NodeStep {
-    /// Where the step happens: `CLUSTER/NODE`, or only the cluster name.
+    /// Where the trace step happens: `CLUSTER/NODE`, or only the cluster name.
     pub(super) node: String,
     #[serde(flatten)]
     pub(super) step: Step,
 }
 
-/// The traced path to one receiver.
+/// The traced path of a connection to one destination, such as a single backend of a service.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct WayAnswer {
@@ -136,7 +136,8 @@ impl Answer {
         );
     }
 
-    /// Continues the trace on all receiving nodes concurrently, then computes the verdict.
+    /// Continues the trace of each path on the node that would receive the packet, then computes
+    /// the verdict. The nodes are queried concurrently. If a query fails, its path is marked unknown.
     pub(super) async fn follow_arrivals(&mut self, clusters: &mut Clusters<'_>) {
         let mut calls = JoinSet::new();
         for (index, way) in self.ways.iter_mut().enumerate() {
@@ -181,8 +182,8 @@ impl Answer {
         self.conclude();
     }
 
-    /// Adds notes for the problems that clusters report with the denying policies. They may explain
-    /// the denial, because a policy rule that cannot be evaluated allows nothing.
+    /// Adds a note for each problem that a cluster reports about a policy that denies the connection.
+    /// This may explain the denial, because a policy rule that cannot be evaluated allows nothing.
     pub(super) async fn add_policy_problems(&mut self, clusters: &Clusters<'_>) {
         let policies = self.obstacles().flat_map(|(step, obstacle)| {
             let cluster = step.node.split('/').next().unwrap_or_default();
@@ -233,7 +234,7 @@ impl Answer {
         };
     }
 
-    /// Iterates over this trace and the traces of its next hops.
+    /// Iterates over this connection trace, and then over the traces to the backends of its routes.
     pub(super) fn hops(&self) -> impl Iterator<Item = &Self> {
         std::iter::once(self).chain(&self.next_hops)
     }
@@ -281,8 +282,8 @@ impl WayAnswer {
         answer
     }
 
-    /// Adds the steps of the receiver's node. An mTLS mismatch is detected here, because each node
-    /// knows only whether its own side uses mTLS.
+    /// Adds the trace steps of the receiving node. An mTLS mismatch is detected here, because each
+    /// node knows only whether its own side uses mTLS.
     fn add_arrival(&mut self, steps: Vec<Step>) {
         self.steps.extend(NodeStep::all(&self.node, steps));
 

@@ -25,7 +25,8 @@ impl<'a> Clusters<'a> {
         }
     }
 
-    /// Returns the only known context, for a `name` that omits its cluster. Fails if ambiguous.
+    /// Returns the only configured cluster, as the default for a pod or service `name` that omits
+    /// its cluster. Fails if several clusters are configured.
     pub(super) fn only(&self, name: &str) -> anyhow::Result<String> {
         let contexts = self.contexts.find_all(&[])?;
         if let [context] = &contexts[..] {

@@ -7,10 +7,12 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use landbridge_api::trace::{NearestRule, Obstacle};
 use landbridge_output::{Mark, escaped, escaped_lines, print_line, print_table};
 
-use super::answer::{Answer, NodeStep, WayAnswer};
+use super::answer::{Answer, NodeDrops, NodeStep, WayAnswer};
 use super::clusters::Clusters;
 use super::target::implied_protocol;
 
+/// Prints a connection trace: the verdict, a table of the steps, how to fix the first obstacle,
+/// recent packet drops, and notes.
 pub(super) fn answer(answer: &Answer, clusters: &Clusters<'_>) -> anyhow::Result<()> {
     print_line(title(answer))?;
     let rows: Vec<_> = answer.hops().flat_map(rows).collect();
@@ -36,23 +38,7 @@ pub(super) fn answer(answer: &Answer, clusters: &Clusters<'_>) -> anyhow::Result
         print_detail("fix", &fix(answer, step, obstacle, clusters))?;
     }
 
-    for drops in answer
-        .hops()
-        .flat_map(|hop| &hop.ways)
-        .flat_map(|way| &way.drops)
-    {
-        let packets = drops.drops.packets;
-        let last_drop_age = Duration::from_millis(drops.drops.last_millis_ago);
-        let period = Duration::from_millis(drops.drops.period_millis);
-        let text = format!(
-            "{packets} such packets at {} in {}, the last one {} s ago: {}",
-            drops.node,
-            humantime::format_duration(period),
-            last_drop_age.as_secs(),
-            escaped(&drops.drops.reason)
-        );
-        print_detail("dropped", &text)?;
-    }
+    print_recent_drops(answer)?;
 
     for reason in &answer.unknown {
         print_detail("unknown", reason)?;
@@ -65,6 +51,24 @@ pub(super) fn answer(answer: &Answer, clusters: &Clusters<'_>) -> anyhow::Result
             "note",
             &format!("{} further backends were not examined", answer.omitted),
         )?;
+    }
+    Ok(())
+}
+
+/// Prints how many packets like the traced packet each node has dropped recently, and why.
+fn print_recent_drops(answer: &Answer) -> anyhow::Result<()> {
+    let paths = answer.hops().flat_map(|hop| &hop.ways);
+    for NodeDrops { node, drops } in paths.flat_map(|path| &path.drops) {
+        let last_drop_age = Duration::from_millis(drops.last_millis_ago);
+        let period = Duration::from_millis(drops.period_millis);
+        let text = format!(
+            "{} such packets at {node} in {}, the last one {} s ago: {}",
+            drops.packets,
+            humantime::format_duration(period),
+            last_drop_age.as_secs(),
+            escaped(&drops.reason)
+        );
+        print_detail("dropped", &text)?;
     }
     Ok(())
 }
@@ -107,6 +111,8 @@ fn print_detail(name: &str, text: &str) -> anyhow::Result<()> {
     print_line(format_args!("{name:<8} {}", escaped(text)))
 }
 
+/// Returns the verdict of a connection trace in one line: whether the client can connect, or how
+/// many of a service's backends it cannot reach.
 fn title(answer: &Answer) -> String {
     let Answer {
         from,
@@ -116,6 +122,7 @@ fn title(answer: &Answer) -> String {
         ..
     } = answer;
     let blocked = ways.iter().filter(|way| way.allowed == Some(false)).count();
+    let is_partly_blocked = (1..ways.len()).contains(&blocked);
 
     let (mark, text) = match answer.allowed {
         Some(true) => (
@@ -126,7 +133,7 @@ fn title(answer: &Answer) -> String {
             Mark::Warning,
             format!("no obstacle between {from} and {to} ({protocol}), but a part is unknown"),
         ),
-        Some(false) if (1..ways.len()).contains(&blocked) => {
+        Some(false) if is_partly_blocked => {
             let total = ways.len();
             (
                 Mark::Bad,
@@ -143,7 +150,8 @@ fn title(answer: &Answer) -> String {
     format!("{mark} {}", escaped(&text))
 }
 
-/// Returns the table rows: every step for a single path, or a summary of each of several paths.
+/// Returns the table rows of a connection trace. A single destination is shown step by step, while
+/// several backends are each shown as a summary.
 fn rows(answer: &Answer) -> impl Iterator<Item = [String; 3]> {
     let ways = answer.ways.iter();
     let path_rows = ways.flat_map(move |way| {

@@ -41,12 +41,12 @@ pub(crate) enum Protocol {
 }
 
 impl Protocol {
-    /// Returns the name in upper case, such as `TCP`.
+    /// Returns the protocol name in upper case, such as `TCP`.
     pub(super) fn name(self) -> String {
         format!("{self:?}").to_uppercase()
     }
 
-    /// IP protocol number. Agents use ICMPv6 for IPv6 addresses.
+    /// Returns the IP protocol number. For IPv6 addresses, the agent replaces ICMP with ICMPv6.
     pub(crate) const fn number(self) -> u32 {
         match self {
             Self::Tcp => 6,
@@ -71,14 +71,14 @@ impl Target {
                 .trim_matches(['[', ']'])
                 .parse()
                 .map_or_else(|_| host(text), Name::Address),
-            Some((first, last)) => match first.rsplit_once('/') {
+            Some((prefix, last_segment)) => match prefix.rsplit_once('/') {
                 Some((cluster, namespace)) => Name::Object {
                     cluster: Some(cluster.to_owned()),
-                    name: format!("{namespace}/{last}"),
+                    name: format!("{namespace}/{last_segment}"),
                 },
-                None if is_cluster(first) => Name::Node {
-                    cluster: first.to_owned(),
-                    node: last.to_owned(),
+                None if is_cluster(prefix) => Name::Node {
+                    cluster: prefix.to_owned(),
+                    node: last_segment.to_owned(),
                 },
                 None => Name::Object {
                     cluster: None,
@@ -138,7 +138,8 @@ pub(super) fn implied_protocol(text: &str) -> Protocol {
         .unwrap_or(Protocol::Tcp)
 }
 
-/// Splits off `:PORT`, `:PORT/PROTOCOL` or `:PROTOCOL`.
+/// Splits the `:PORT`, `:PORT/PROTOCOL` or `:PROTOCOL` suffix off a client or server argument.
+/// Any other colon, such as in an IPv6 address, remains part of the name.
 fn split_port(text: &str) -> anyhow::Result<TargetParts<'_>> {
     let without_suffix = TargetParts {
         name: text,
@@ -152,8 +153,9 @@ fn split_port(text: &str) -> anyhow::Result<TargetParts<'_>> {
         return Ok(without_suffix);
     };
 
-    let protocol = |text: &str| Protocol::from_str(text, true).ok();
-    if let Some(protocol) = protocol(suffix) {
+    let ignore_case = true;
+    let parse_protocol = |text: &str| Protocol::from_str(text, ignore_case).ok();
+    if let Some(protocol) = parse_protocol(suffix) {
         return Ok(TargetParts {
             name,
             port: None,
@@ -172,7 +174,7 @@ fn split_port(text: &str) -> anyhow::Result<TargetParts<'_>> {
     let unknown =
         || format!("{text:?}: use a protocol as in {port}/udp; there are tcp, udp, sctp and icmp");
     let protocol = protocol_name
-        .map(|protocol_name| protocol(protocol_name).with_context(unknown))
+        .map(|protocol_name| parse_protocol(protocol_name).with_context(unknown))
         .transpose()?;
     let port = port.parse().ok().filter(|port| *port > 0);
     let port = port
