@@ -125,7 +125,7 @@ Exit codes:
   1  failure
   5  the clients of some clusters are unchanged";
 
-/// The argument `CLUSTER=WEIGHT`.
+/// A cluster's load balancing weight, parsed from a `CLUSTER=WEIGHT` command-line argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ClusterWeight {
     cluster: String,
@@ -160,6 +160,7 @@ impl Services {
         }
     }
 
+    /// Prints the services named on the command line, or by default all global services.
     fn print_list(&mut self) -> anyhow::Result<ExitCode> {
         let status = GetStatusRequest {
             without_paths: true,
@@ -183,7 +184,7 @@ impl Services {
             is_listed && (self.namespace.is_none() || self.namespace.as_deref() == namespace)
         };
         let empty_message = if requested_names.is_empty() {
-            "no global services found; `--all` lists those of single clusters"
+            "no global services found; `--all` also lists cluster-local services"
         } else {
             "no cluster has such a service"
         };
@@ -194,6 +195,7 @@ impl Services {
 }
 
 impl Weight {
+    /// Checks that each cluster is named only once, then changes the service's weights.
     fn run(self) -> anyhow::Result<ExitCode> {
         let names: Vec<String> = self
             .weights
@@ -206,67 +208,63 @@ impl Weight {
             }
         }
 
-        runtime()?.block_on(async {
-            let mut mesh = Mesh::open(&self.contexts, &names, *self.timeout).await;
-            let weights = self
-                .weights
-                .iter()
-                .map(|weight| (mesh.own_name(&weight.cluster), weight.weight));
-            let weights: BTreeMap<_, _> = weights.collect();
-            let request = SetWeightsRequest {
-                service: self.service.clone(),
-                weights: weights.clone().into_iter().collect(),
-                over_millis: millis(self.over),
-                dry_run: false,
-            };
-
-            let (members, unavailable_errors) =
-                Self::check(&mesh.members, &mesh.unreachable, &request).await?;
-            mesh.unreachable.extend(unavailable_errors);
-            if self.dry_run {
-                let names = list(members.iter().map(|member| escaped(&member.name)));
-                print_line(format_args!(
-                    "{} clients in {names} can get these weights; nothing has changed",
-                    Mark::Good
-                ))?;
-                return Ok(report_unchanged(&mesh));
-            }
-
-            let mut updated_clusters = Vec::new();
-            let mut errors = Vec::new();
-            let mut replaced = HashMap::new();
-            let mut complete_millis = 0;
-            for (member, response) in members.iter().zip(set_weights(&members, &request).await) {
-                match response {
-                    Ok(response) => {
-                        complete_millis = complete_millis.max(response.complete_millis);
-                        replaced.extend(response.replaced);
-                        updated_clusters.push(escaped(&member.name));
-                    }
-                    Err(status) => errors.push(member.cluster.error(&status)),
-                }
-            }
-            mesh.unreachable.extend(errors);
-            if updated_clusters.is_empty() {
-                report_unchanged(&mesh);
-                return Ok(ExitCode::FAILURE);
-            }
-
-            self.print(&updated_clusters, &replaced, complete_millis)?;
-            if self.watch {
-                let ramp_end = u64::try_from(complete_millis)
-                    .map_or(SystemTime::UNIX_EPOCH, |millis| {
-                        SystemTime::UNIX_EPOCH + Duration::from_millis(millis)
-                    });
-                measured::watch(&mesh, &self.service, &weights, ramp_end).await?;
-            }
-            Ok(report_unchanged(&mesh))
-        })
+        runtime()?.block_on(self.change_weights(&names))
     }
 
-    /// Does a dry run in all clusters. Returns the clusters that have the service, and the errors
-    /// of clusters whose store is unavailable. These errors are not fatal, because weights are
-    /// needed most while a cluster is in trouble.
+    /// Sets the service's weights in every cluster that has the service. A dry run comes first, so
+    /// that nothing changes if any cluster rejects the weights.
+    async fn change_weights(&self, cluster_names: &[String]) -> anyhow::Result<ExitCode> {
+        let mut mesh = Mesh::open(&self.contexts, cluster_names, *self.timeout).await;
+        let weights = self
+            .weights
+            .iter()
+            .map(|weight| (mesh.own_name(&weight.cluster), weight.weight));
+        let weights: BTreeMap<_, _> = weights.collect();
+        let request = SetWeightsRequest {
+            service: self.service.clone(),
+            weights: weights.clone().into_iter().collect(),
+            over_millis: millis(self.over),
+            dry_run: false,
+        };
+
+        let (members, unavailable_errors) =
+            Self::check(&mesh.members, &mesh.unreachable, &request).await?;
+        mesh.unreachable.extend(unavailable_errors);
+        if self.dry_run {
+            let names = list(members.iter().map(|member| escaped(&member.name)));
+            print_line(format_args!(
+                "{} clients in {names} can get these weights; nothing has changed",
+                Mark::Good
+            ))?;
+            return Ok(report_unchanged(&mesh));
+        }
+
+        let WeightUpdate {
+            updated_clusters,
+            errors,
+            replaced,
+            complete_millis,
+        } = WeightUpdate::send(&members, &request).await;
+        mesh.unreachable.extend(errors);
+        if updated_clusters.is_empty() {
+            report_unchanged(&mesh);
+            return Ok(ExitCode::FAILURE);
+        }
+
+        self.print(&updated_clusters, &replaced, complete_millis)?;
+        if self.watch {
+            let ramp_end = u64::try_from(complete_millis)
+                .map_or(SystemTime::UNIX_EPOCH, |millis| {
+                    SystemTime::UNIX_EPOCH + Duration::from_millis(millis)
+                });
+            measured::watch(&mesh, &self.service, &weights, ramp_end).await?;
+        }
+        Ok(report_unchanged(&mesh))
+    }
+
+    /// Validates the weights with a dry run in all clusters. Returns the clusters that have the
+    /// service, and the errors of clusters whose store is unavailable. These errors are not fatal,
+    /// because weights are needed most while a cluster is in trouble.
     async fn check<'a>(
         all_members: &'a [Member],
         unreachable: &[anyhow::Error],
@@ -284,12 +282,13 @@ impl Weight {
 
         let mut members = Vec::new();
         let mut unavailable_errors = Vec::new();
-        let mut reasons = Vec::new();
+        let mut skip_reasons = Vec::new();
         for (member, response) in all_members.into_iter().zip(responses) {
             match response {
                 Ok(_) => members.push(member),
+                // Skip a cluster that lacks the service. This is an error only if no cluster is left.
                 Err(status) if status.code() == Code::FailedPrecondition => {
-                    reasons.push(member.cluster.error(&status).to_string());
+                    skip_reasons.push(member.cluster.error(&status).to_string());
                 }
                 Err(status)
                     if [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled]
@@ -304,13 +303,13 @@ impl Weight {
         }
 
         if members.is_empty() {
-            reasons.extend(
+            skip_reasons.extend(
                 unreachable
                     .iter()
                     .chain(&unavailable_errors)
                     .map(|error| format!("{error:#}")),
             );
-            bail!("{}", reasons.join("\n"));
+            bail!("{}", skip_reasons.join("\n"));
         }
         Ok((members, unavailable_errors))
     }
@@ -344,6 +343,12 @@ impl Weight {
             ))?;
         }
 
+        self.print_undo_command(replaced)
+    }
+
+    /// Prints the command that restores the service's previous weights, if there is a change to undo.
+    fn print_undo_command(&self, replaced: &HashMap<String, u32>) -> anyhow::Result<()> {
+        let service = escaped(&self.service);
         let previous_weights: BTreeMap<_, _> = replaced.iter().collect();
         let previous_weights: Vec<_> = previous_weights
             .into_iter()
@@ -362,7 +367,36 @@ impl Weight {
     }
 }
 
-/// Sends the weights to all `members` concurrently, and returns the results in the same order.
+/// The combined result of setting a service's weights in several clusters.
+#[derive(Default)]
+struct WeightUpdate {
+    updated_clusters: Vec<String>,
+    errors: Vec<anyhow::Error>,
+    /// The service's previous weights, keyed by cluster name.
+    replaced: HashMap<String, u32>,
+    /// When the last cluster finishes its gradual weight change, as Unix time in milliseconds.
+    complete_millis: i64,
+}
+
+impl WeightUpdate {
+    async fn send(members: &[&Member], request: &SetWeightsRequest) -> Self {
+        let mut update = Self::default();
+        for (member, response) in members.iter().zip(set_weights(members, request).await) {
+            match response {
+                Ok(response) => {
+                    update.complete_millis = update.complete_millis.max(response.complete_millis);
+                    update.replaced.extend(response.replaced);
+                    update.updated_clusters.push(escaped(&member.name));
+                }
+                Err(status) => update.errors.push(member.cluster.error(&status)),
+            }
+        }
+        update
+    }
+}
+
+/// Sends a service's weights to several clusters concurrently. Returns the results in the order of
+/// `members`.
 async fn set_weights(
     members: &[&Member],
     request: &SetWeightsRequest,
@@ -410,7 +444,8 @@ fn report_unchanged(mesh: &Mesh) -> ExitCode {
     }
 }
 
-/// Formats per-cluster counts as percentages, such as `a 90 %, b 10 %`, or as `-` if empty.
+/// Formats per-cluster weights or connection counts as percentages of their sum, such as
+/// `a 90 %, b 10 %`. Returns `-` for an empty map.
 pub(crate) fn shares<T: Copy + Into<u64>>(counts: &BTreeMap<String, T>) -> String {
     let sum = counts
         .values()

@@ -70,6 +70,7 @@ struct Report<'a> {
 }
 
 impl StatusArgs {
+    /// Prints the status of all clusters. With `--wait`, first waits until they are all healthy.
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
         let format = self.reading.output;
         let is_short = matches!(format, Format::Table | Format::Name);
@@ -106,6 +107,8 @@ impl StatusArgs {
     }
 }
 
+/// Renders the status of all clusters as a machine-readable document, as a list of cluster names,
+/// or as tables followed by the problems. Empty tables are omitted.
 fn render(answers: &Answers, format: Format) -> anyhow::Result<String> {
     let Answers {
         clusters,
@@ -190,7 +193,7 @@ fn details(answers: &Answers) -> anyhow::Result<Vec<String>> {
     std::iter::once(Ok(replicas)).chain(tables).collect()
 }
 
-/// Returns the rows of all clusters under a header, or nothing if there are no rows.
+/// Renders one status table from the rows of all clusters. Returns an empty string without rows.
 fn section<const N: usize>(
     header: &[&str; N],
     clusters: &[GetStatusResponse],
@@ -244,7 +247,7 @@ fn cluster_row(cluster: &GetStatusResponse, now: i64) -> [String; 8] {
     ]
 }
 
-/// Lists the peers by name, or counts them if there are many. The link table shows their state.
+/// Lists a cluster's peers by name, or shows only their number if there are many.
 fn peer_cell(cluster: &GetStatusResponse) -> String {
     if cluster.peers.len() > MAX_PEERS {
         return format!("{} clusters", cluster.peers.len());
@@ -284,22 +287,7 @@ fn problems(answers: &Answers) -> String {
             .map(|unreachable| format!("{} {}", Mark::Bad, unreachable.reason)),
     );
 
-    let warnings = services_without_backends(answers).map(|service| {
-        let command = Tone::Command.paint("clusterctl services");
-        format!(
-            "{} service {service} has no healthy backends: {command}",
-            Mark::Warning
-        )
-    });
-    let mut warnings: Vec<_> = warnings.collect();
-    for cluster in &answers.clusters {
-        let name = escaped(&cluster.cluster);
-        let shown = cluster.warnings.iter().take(MAX_OF_A_KIND);
-        warnings.extend(
-            shown.map(|warning| format!("{} cluster {name}: {}", Mark::Warning, escaped(warning))),
-        );
-    }
-
+    let warnings = warning_lines(answers);
     if lines.is_empty() {
         let scope = if warnings.is_empty() {
             ""
@@ -325,6 +313,31 @@ fn problems(answers: &Answers) -> String {
         )
     }));
     lines.join("\n")
+}
+
+/// Formats a warning for each global service without healthy backends, followed by the first few
+/// warnings that each cluster reports.
+fn warning_lines(answers: &Answers) -> Vec<String> {
+    let mut lines = Vec::new();
+    for service in services_without_backends(answers) {
+        let command = Tone::Command.paint("clusterctl services");
+        lines.push(format!(
+            "{} service {service} has no healthy backends: {command}",
+            Mark::Warning
+        ));
+    }
+
+    for cluster in &answers.clusters {
+        let name = escaped(&cluster.cluster);
+        for warning in cluster.warnings.iter().take(MAX_OF_A_KIND) {
+            lines.push(format!(
+                "{} cluster {name}: {}",
+                Mark::Warning,
+                escaped(warning)
+            ));
+        }
+    }
+    lines
 }
 
 fn problems_of(cluster: &GetStatusResponse) -> Vec<String> {

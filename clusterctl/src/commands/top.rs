@@ -1,4 +1,4 @@
-//! `clusterctl top`: the traffic of services.
+//! `clusterctl top`: shows the connection rate, errors and connect latency of each service.
 
 mod requests;
 
@@ -82,6 +82,7 @@ impl Top {
     }
 }
 
+/// Builds the table of `clusterctl top`, with one row per service and the busiest service first.
 fn listing(answers: &Answers) -> anyhow::Result<Listing> {
     let mut rows = Listing::new(
         "ServiceTrafficList",

@@ -10,7 +10,8 @@ use super::list::mesh_services;
 use crate::terminal::cells::list;
 use crate::terminal::reading::{Answers, Reading, Shown};
 
-/// Prints the services at risk. The exit code reports a problem if the list is not empty.
+/// Prints the services that have a single point of failure. The exit code reports a problem if
+/// there are any.
 pub(super) fn run(reading: &Reading, include_local: bool) -> anyhow::Result<ExitCode> {
     let request = GetStatusRequest {
         without_paths: true,
@@ -49,7 +50,9 @@ fn at_risk(answers: &Answers, include_local: bool) -> anyhow::Result<Listing> {
 
     for ((namespace, name), service) in mesh_services(answers) {
         let healthy = service.healthy();
-        if !(service.global || include_local) || (healthy > 0 && service.depends_on.is_empty()) {
+        let is_in_scope = service.global || include_local;
+        let is_redundant = healthy > 0 && service.depends_on.is_empty();
+        if !is_in_scope || is_redundant {
             continue;
         }
 

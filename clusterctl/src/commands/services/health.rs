@@ -78,7 +78,7 @@ impl Health {
         }
     }
 
-    /// Formats the failed attempts by kind, such as `12 refused, 3 unanswered`.
+    /// Formats the failed connection attempts by cause, such as `12 refused, 3 unanswered`.
     pub(crate) fn failed_attempts(&self) -> String {
         let kinds = [
             (self.refused, "refused"),

@@ -48,8 +48,8 @@ pub(super) struct Backends {
     on_drained_nodes: u32,
     /// The number of backends, healthy or not. `None` if their cluster did not respond.
     total: Option<u32>,
-    /// The fraction of their usual new connections that these backends still receive during a
-    /// drain, in thousandths.
+    /// The fraction of its usual new connections that the backends' cluster still receives while it
+    /// is being drained, in thousandths.
     share: u32,
     /// The node that runs all healthy backends. Empty if they run on several nodes.
     only_node: String,
@@ -73,6 +73,7 @@ pub(super) fn mesh_services(answers: &Answers) -> BTreeMap<(String, String), Mes
         }
     }
 
+    // Apply drains and weights in a second loop, once the backends of all clusters are known.
     for cluster in &answers.clusters {
         for drain in &cluster.drains {
             for service in services.values_mut() {
@@ -114,13 +115,13 @@ impl MeshService {
             self.exported_by.insert(cluster.to_owned());
         }
 
-        for (name, healthy) in &service.backends {
+        for (backend_cluster, healthy) in &service.backends {
             let on_drained_nodes = service
                 .on_drained_nodes
-                .get(name)
+                .get(backend_cluster)
                 .copied()
                 .unwrap_or_default();
-            if name == cluster {
+            if backend_cluster == cluster {
                 let total = Some(service.own_backends.max(*healthy));
                 let only_node = service.only_node.clone();
                 let backends = Backends {
@@ -130,20 +131,23 @@ impl MeshService {
                     share: FULL_SHARE,
                     only_node,
                 };
-                self.backends.insert(name.clone(), backends);
+                self.backends.insert(backend_cluster.clone(), backends);
                 continue;
             }
 
-            self.exported_by.insert(name.clone());
+            // The reporting cluster uses another cluster's backends, so record an export and an import.
+            self.exported_by.insert(backend_cluster.clone());
             self.imported_by.insert(cluster.to_owned());
             // What a cluster reports about its own backends takes precedence over what other
             // clusters report about them.
-            self.backends.entry(name.clone()).or_insert(Backends {
-                healthy: *healthy,
-                on_drained_nodes,
-                share: FULL_SHARE,
-                ..Backends::default()
-            });
+            self.backends
+                .entry(backend_cluster.clone())
+                .or_insert(Backends {
+                    healthy: *healthy,
+                    on_drained_nodes,
+                    share: FULL_SHARE,
+                    ..Backends::default()
+                });
         }
 
         if !service.order.is_empty() {
@@ -157,6 +161,8 @@ impl MeshService {
         self.node_ports.extend(ports.filter(|port| *port > 0));
     }
 
+    /// Reduces the traffic fraction of a drained cluster's backends. Drains of a single node, and
+    /// drains that apply only to one cluster's clients, are ignored.
     fn apply(&mut self, drain: &DrainStatus) {
         let covers_service = drain.service.is_empty()
             || drain.service == format!("{}/{}", self.namespace, self.name);
@@ -200,6 +206,7 @@ impl MeshService {
             .sum()
     }
 
+    /// Formats the table row of this service, including the extra columns of `-o wide`.
     fn cells(&self) -> Vec<String> {
         let healthy = self.healthy();
         let backends = self.backends.iter().map(|(cluster, backends)| {
@@ -212,8 +219,8 @@ impl MeshService {
         });
         let orders = self.orders.iter().map(|order| escaped(&order.join(" > ")));
 
-        // Flows cover a longer period, but are only a fallback, because they do not show which
-        // backend accepted a proxied connection.
+        // Prefer the counts of accepted connections. Counts from flow logs cover a longer period,
+        // but are only a fallback, as they do not show which backend accepted a proxied connection.
         let traffic = if self.health.accepted.is_empty() {
             &self.connections
         } else {

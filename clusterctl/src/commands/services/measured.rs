@@ -65,8 +65,8 @@ impl Window {
     }
 }
 
-/// Prints how new connections are distributed, until the gradual change has ended at `ramp_end` and
-/// the measured shares match the weights.
+/// Prints how a service's new connections are distributed across clusters. Returns once the gradual
+/// weight change has ended at `ramp_end` and the measured distribution matches the weights.
 pub(super) async fn watch(
     mesh: &Mesh,
     service: &str,
@@ -101,9 +101,9 @@ pub(super) async fn watch(
             measured.connections,
         );
 
-        let sum = window.sum();
+        let connections_by_cluster = window.sum();
         let seconds = window.seconds();
-        let total: u64 = sum.values().sum();
+        let total: u64 = connections_by_cluster.values().sum();
         if total == 0 {
             print_line(format_args!(
                 "  no new connections within the last {seconds} s"
@@ -111,7 +111,8 @@ pub(super) async fn watch(
             continue;
         }
 
-        let is_done = SystemTime::now() >= ramp_end && matches_weights(&sum, weights);
+        let is_done =
+            SystemTime::now() >= ramp_end && matches_weights(&connections_by_cluster, weights);
         let mark = if is_done {
             Mark::Good.to_string()
         } else {
@@ -119,7 +120,7 @@ pub(super) async fn watch(
         };
         print_line(format_args!(
             "{mark} {total} connections within the last {seconds} s: {}",
-            shares(&sum)
+            shares(&connections_by_cluster)
         ))?;
         if is_done {
             break;
@@ -128,7 +129,8 @@ pub(super) async fn watch(
     Ok(())
 }
 
-/// Whether the connections are distributed as the weights say.
+/// Returns whether enough connections were measured, and each cluster's percentage of them is
+/// close to its configured weight.
 fn matches_weights(connections: &BTreeMap<String, u64>, weights: &BTreeMap<String, u32>) -> bool {
     let total: u64 = connections.values().sum();
     let total_weight: u64 = weights.values().map(|weight| u64::from(*weight)).sum();

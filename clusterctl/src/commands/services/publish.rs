@@ -26,7 +26,7 @@ use crate::client::kubernetes::{api_error, client};
 use crate::terminal::completion::{all_services, clusters, services};
 use crate::{PARTIAL, runtime};
 
-/// Makes a Service global (Cilium, "Load-balancing & Service Discovery").
+/// The annotation that makes a Service global (Cilium, "Load-balancing & Service Discovery").
 const ANNOTATION: &str = "service.cilium.io/global";
 
 /// Make a service global, so that all connected clusters use its backends
@@ -107,6 +107,8 @@ enum Outcome {
 }
 
 impl Change {
+    /// Sets the service's global annotation to `global` in each selected cluster, and prints the
+    /// results. A failure in one cluster does not stop the change in the others.
     fn run(&self, service: &str, global: bool) -> anyhow::Result<ExitCode> {
         let (namespace, name) = service
             .split_once('/')
@@ -129,13 +131,7 @@ impl Change {
                 let cluster = escaped(&context.name);
                 match self.annotate(context, annotated).await {
                     Ok(Outcome::Done(place)) => {
-                        let state = if self.dry_run {
-                            "would be changed"
-                        } else if global {
-                            "is global"
-                        } else {
-                            "is not global any more"
-                        };
+                        let state = self.describe_new_state(global);
                         print_line(format_args!(
                             "{} {service} {state} in cluster {cluster}: {place}",
                             Mark::Good
@@ -168,21 +164,36 @@ impl Change {
             return Ok(ExitCode::FAILURE);
         }
 
-        if !self.dry_run && failed_count + clusters_without_service.len() < cluster_count {
-            let mut undo = format!(
-                "clusterctl services {} {service}",
-                if global { "unpublish" } else { "publish" }
-            );
-            if !self.clusters.is_empty() {
-                undo = format!("{undo} --clusters {}", escaped(&self.clusters.join(",")));
-            }
-            print_line(format_args!("  Undo: {}", Tone::Command.paint(undo)))?;
+        let changed_count = cluster_count - failed_count - clusters_without_service.len();
+        if !self.dry_run && changed_count > 0 {
+            self.print_undo_command(service, global)?;
         }
         Ok(if failed_count > 0 {
             ExitCode::from(PARTIAL)
         } else {
             ExitCode::SUCCESS
         })
+    }
+
+    const fn describe_new_state(&self, global: bool) -> &'static str {
+        if self.dry_run {
+            "would be changed"
+        } else if global {
+            "is global"
+        } else {
+            "is not global any more"
+        }
+    }
+
+    fn print_undo_command(&self, service: &str, global: bool) -> anyhow::Result<()> {
+        let mut undo = format!(
+            "clusterctl services {} {service}",
+            if global { "unpublish" } else { "publish" }
+        );
+        if !self.clusters.is_empty() {
+            undo = format!("{undo} --clusters {}", escaped(&self.clusters.join(",")));
+        }
+        print_line(format_args!("  Undo: {}", Tone::Command.paint(undo)))
     }
 
     async fn annotate(
@@ -273,8 +284,8 @@ async fn annotate_object(
     }
 }
 
-/// Verifies that the edit changes only the annotation. The apiserver may run on another machine,
-/// and must not be able to write arbitrary content to local files.
+/// Verifies that the apiserver's edit of a manifest changes only the global annotation. The
+/// apiserver may run on another machine, and must not be able to write arbitrary local files.
 fn check(response: &AnnotateResponse, global: bool) -> anyhow::Result<()> {
     let old_lines: Vec<_> = response.before.split_inclusive('\n').collect();
     let new_lines: Vec<_> = response.after.split_inclusive('\n').collect();
@@ -308,10 +319,9 @@ fn check(response: &AnnotateResponse, global: bool) -> anyhow::Result<()> {
         .extension()
         .is_some_and(|extension| extension == "yaml" || extension == "yml");
 
-    if !is_manifest
-        || !added.iter().all(is_expected)
-        || !removed.iter().all(|line| line.contains(ANNOTATION))
-    {
+    let changes_only_annotation =
+        added.iter().all(is_expected) && removed.iter().all(|line| line.contains(ANNOTATION));
+    if !is_manifest || !changes_only_annotation {
         let file = escaped(&response.file);
         bail!(
             "its apiserver changes more than the annotation in {file}; set {ANNOTATION} there yourself"
@@ -336,9 +346,9 @@ fn write(response: &AnnotateResponse) -> anyhow::Result<()> {
     let name = path
         .file_name()
         .and_then(|name| name.to_str())
-        .context("a manifest has a name")?;
+        .context("the manifest path has no valid file name")?;
 
-    // The temporary file has a name that the apiserver does not read as a manifest.
+    // Name the temporary file so that the apiserver does not mistake it for a manifest.
     let temp_path = path.with_file_name(format!(".{name}.new"));
     let replaced = replace(&path, &temp_path, before, after);
     if replaced.is_err() {
@@ -353,8 +363,8 @@ fn replace(path: &Path, temp_path: &Path, old_text: &str, new_text: &str) -> any
     }
 
     let metadata = fs::metadata(path)?;
-    // An earlier attempt may have left the temporary file behind, or the directory's owner may have
-    // planted a symbolic link there, which must not be followed.
+    // Remove the temporary file first. An earlier attempt may have left it behind, or the
+    // directory's owner may have planted a symbolic link there, which must not be followed.
     let _ = fs::remove_file(temp_path);
     let mut temp_file = fs::OpenOptions::new()
         .write(true)

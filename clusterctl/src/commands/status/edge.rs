@@ -18,11 +18,15 @@ pub(super) const HEADER: [&str; 7] = [
     "PREFILTER",
 ];
 
+/// Builds a cluster's rows of the external traffic table. Nodes whose uplink interface has the same
+/// name and settings are grouped into one row.
 pub(super) fn rows(cluster: &GetStatusResponse) -> Vec<[String; 7]> {
+    // A node that reports no uplinks is shown with a placeholder interface named `all`.
     let all_interfaces = [UplinkStatus {
         name: "all".to_owned(),
         ..UplinkStatus::default()
     }];
+
     let mut groups: BTreeMap<[String; 5], Vec<&str>> = BTreeMap::new();
     for node in &cluster.nodes {
         let Some(edge) = &node.edge else {

@@ -7,7 +7,8 @@ use landbridge_output::{Tone, escaped, table};
 
 use crate::terminal::cells::{encryption, millis};
 
-/// The maximum number of rows. With more cluster pairs, only pairs that have a problem are listed.
+/// The maximum number of rows in the table of cluster pairs. If there are more pairs, only the
+/// pairs that have a problem are listed.
 const MAX_ROWS: usize = 15;
 
 /// The combined status that two connected clusters report about each other.
@@ -108,8 +109,8 @@ impl<'a> Pair<'a> {
     }
 }
 
-/// Renders the link table. Returns an empty string if no clusters are connected.
-pub(super) fn pair_table(clusters: &[GetStatusResponse]) -> String {
+/// Merges what connected clusters report about each other, keyed by their two names in sorted order.
+fn cluster_pairs(clusters: &[GetStatusResponse]) -> BTreeMap<[&str; 2], Pair<'_>> {
     let mut pairs: BTreeMap<[&str; 2], Pair<'_>> = BTreeMap::new();
     for cluster in clusters {
         let links: BTreeMap<_, _> = cluster
@@ -136,7 +137,13 @@ pub(super) fn pair_table(clusters: &[GetStatusResponse]) -> String {
             }
         }
     }
+    pairs
+}
 
+/// Renders a table with one row per pair of connected clusters. In a large mesh, healthy pairs are
+/// only counted. Returns an empty string if no clusters are connected.
+pub(super) fn pair_table(clusters: &[GetStatusResponse]) -> String {
+    let pairs = cluster_pairs(clusters);
     let is_shown = |pair: &Pair<'_>| {
         pairs.len() <= MAX_ROWS || pair.bad_paths().is_some() || !pair.store_problems.is_empty()
     };

@@ -28,31 +28,11 @@ pub(super) fn drain_rows(
         drain.only_here || drain.cluster == cluster.cluster || !is_reported(&drain.cluster)
     });
 
-    let row = |drain: &DrainStatus| {
-        let clients = if drain.only_here {
-            format!("cluster {}", escaped(&cluster.cluster))
-        } else {
-            "all clusters".to_owned()
-        };
-        let open = drain
-            .effect
-            .as_ref()
-            .map_or_else(|| "-".to_owned(), open_connections);
-        let open = match drain.effect.as_ref().and_then(resets) {
-            Some(resets) => format!("{open}; {resets}"),
-            None => open,
-        };
-        [
-            Part::of(drain).to_string(),
-            connections(drain),
-            open,
-            clients,
-            note(drain),
-            undo_of(drain, &cluster.cluster),
-        ]
-    };
-
-    let mut rows: Vec<_> = drains.by_ref().take(MAX_ROWS).map(row).collect();
+    let mut rows: Vec<_> = drains
+        .by_ref()
+        .take(MAX_ROWS)
+        .map(|drain| drain_row(drain, &cluster.cluster))
+        .collect();
     if let omitted_count @ 1.. = drains.count() {
         let command = format!("clusterctl status {} -o yaml", escaped(&cluster.cluster));
         rows.push([
@@ -65,6 +45,33 @@ pub(super) fn drain_rows(
         ]);
     }
     rows
+}
+
+/// Formats the table row of one drain: its target, new and open connections, affected clients,
+/// author, and the command that undoes it.
+fn drain_row(drain: &DrainStatus, reporting_cluster: &str) -> [String; 6] {
+    let clients = if drain.only_here {
+        format!("cluster {}", escaped(reporting_cluster))
+    } else {
+        "all clusters".to_owned()
+    };
+    let open = drain
+        .effect
+        .as_ref()
+        .map_or_else(|| "-".to_owned(), open_connections);
+    let open = match drain.effect.as_ref().and_then(resets) {
+        Some(resets) => format!("{open}; {resets}"),
+        None => open,
+    };
+
+    [
+        Part::of(drain).to_string(),
+        connections(drain),
+        open,
+        clients,
+        note(drain),
+        undo_of(drain, reporting_cluster),
+    ]
 }
 
 /// Describes the fraction of new connections that a drain target receives, both now and when the
@@ -123,7 +130,8 @@ fn note(drain: &DrainStatus) -> String {
     escaped(&format!("{author}{age}{reason}"))
 }
 
-/// Returns the services with errors or ejected backends, and where their connections went in the last seconds.
+/// Returns a table row for each service with errors or ejected backends, including which clusters
+/// accepted its recent connections.
 pub(super) fn error_rows(cluster: &GetStatusResponse) -> Vec<[String; 6]> {
     let degraded_services = cluster
         .service_health
@@ -159,7 +167,7 @@ pub(super) fn weight_rows(cluster: &GetStatusResponse) -> Vec<[String; 3]> {
     cluster.weights.iter().map(row).collect()
 }
 
-/// Returns the services whose preferred clusters do not get all connections.
+/// Returns a table row for each service that is failing over from its preferred clusters.
 pub(super) fn failover_rows(cluster: &GetStatusResponse) -> Vec<[String; 4]> {
     let row = |failover: &FailoverStatus| {
         let FailoverStatus {

@@ -25,8 +25,12 @@ struct Row<'a> {
     p99_micros: u32,
 }
 
+/// Builds the table of `clusterctl top --requests`, with one row per destination workload, port and
+/// protocol, sorted by request count.
 #[expect(clippy::cast_precision_loss, reason = "only a few digits are shown")]
 pub(super) fn listing(traffic: &WatchResponse) -> anyhow::Result<Listing> {
+    // An edge is the traffic from one source to one destination. Sum the edges that have request
+    // statistics by destination.
     let mut totals = BTreeMap::<_, RequestTotals>::new();
     for edge in traffic
         .edges
@@ -68,7 +72,7 @@ pub(super) fn listing(traffic: &WatchResponse) -> anyhow::Result<Listing> {
 
     for ((workload, port, protocol), stats) in &workloads {
         let requests = stats.count;
-        let share = |part: u64| {
+        let percent_of_requests = |part: u64| {
             format!(
                 "{:.1} %",
                 part.min(requests) as f64 * 100.0 / requests.max(1) as f64
@@ -80,8 +84,8 @@ pub(super) fn listing(traffic: &WatchResponse) -> anyhow::Result<Listing> {
             port.to_string(),
             escaped(protocol),
             rate,
-            share(stats.failed),
-            share(stats.denied),
+            percent_of_requests(stats.failed),
+            percent_of_requests(stats.denied),
             millis(stats.p50_micros),
             millis(stats.p99_micros),
         ];
