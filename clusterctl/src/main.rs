@@ -111,7 +111,7 @@ enum Command {
 
 /// Exit code: the command worked and found problems.
 const PROBLEMS: u8 = 3;
-/// Exit code after a [`TimedOut`].
+/// Exit code: the command timed out while waiting for an operation to complete.
 const TIMED_OUT: u8 = 4;
 /// Exit code: some clusters did not respond.
 const PARTIAL: u8 = 5;
@@ -128,7 +128,8 @@ impl fmt::Display for TimedOut {
     }
 }
 
-/// The runtime of commands that call clusters. One thread is enough, because they only wait.
+/// Creates the async runtime for commands that call clusters. One thread is enough, because the
+/// commands mostly wait for I/O.
 fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -137,7 +138,7 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 }
 
 fn main() -> ExitCode {
-    // Ends the program if a shell has called it for a completion.
+    // If a shell invoked this program for tab completion, print the candidates and exit.
     CompleteEnv::with_factory(Args::command).complete();
     let outcome = completion::answer_kubectl(&mut Args::command()).and_then(|is_completion| {
         if is_completion {
@@ -159,7 +160,8 @@ fn main() -> ExitCode {
 /// Reads the command line. Ends the program if it is invalid.
 fn parse() -> Args {
     let mut command = help::with_command_groups(Args::command());
-    // kubectl runs `kubectl-landbridge`, which is a link to this program.
+    // As a kubectl plugin, this program runs through the link `kubectl-landbridge`. Show the
+    // plugin's command name in the help text in that case.
     let program = env::args_os().next().unwrap_or_default();
     if Path::new(&program)
         .file_name()
@@ -171,6 +173,7 @@ fn parse() -> Args {
 }
 
 impl Args {
+    /// Applies the global output flags, runs the subcommand, and returns its exit code.
     fn run(self) -> anyhow::Result<ExitCode> {
         self.output.apply();
         match self.command {

@@ -61,6 +61,7 @@ Examples:
   ssh -t -L 8800:127.0.0.1:8800 admin@host clusterctl ui --port 8800 --no-browser";
 
 impl Ui {
+    /// Serves the web UI on localhost and polls the clusters, until the user presses Ctrl-C.
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let contexts = self.asking.contexts()?;
         ensure!(
@@ -73,7 +74,9 @@ impl Ui {
             let listener = TcpListener::bind(address).await;
             let listener =
                 listener.with_context(|| format!("--port: cannot listen at {address}"))?;
-            let address = listener.local_addr().context("the page has no address")?;
+            let address = listener
+                .local_addr()
+                .context("cannot get the listen address of the web UI")?;
 
             let access = Access::new()?;
             let link = format!("http://{address}/#token={}", access.token());

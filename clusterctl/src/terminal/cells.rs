@@ -7,7 +7,7 @@ use landbridge_api::admin::LinkStatus;
 use landbridge_output::{Tone, escaped};
 use serde::Serialize;
 
-/// An item of a list, with the name of its cluster.
+/// Adds a `cluster` field to an item, such as a node or a peer, in machine-readable output.
 #[derive(Serialize)]
 pub(crate) struct InCluster<'a, T> {
     cluster: &'a str,
@@ -62,7 +62,7 @@ pub(crate) fn time_left(now: i64, until: i64) -> String {
     }
 }
 
-/// Joins names with commas, or counts them if there are many.
+/// Joins cluster names with commas, or shows only their number if there are more than five.
 pub(crate) fn names(names: &BTreeSet<String>) -> String {
     const MAX: usize = 5;
     if names.len() > MAX {
@@ -71,7 +71,7 @@ pub(crate) fn names(names: &BTreeSet<String>) -> String {
     list(names.iter().map(|name| escaped(name)))
 }
 
-/// Joins the first names with commas, and counts the others.
+/// Joins up to five names with commas, followed by "and N more" if the list is longer.
 pub(crate) fn first_few(names: &[String]) -> String {
     const MAX: usize = 5;
     let named = names[..names.len().min(MAX)].join(", ");
@@ -81,7 +81,7 @@ pub(crate) fn first_few(names: &[String]) -> String {
     }
 }
 
-/// Describes whether the links are encrypted, and which kinds of WireGuard device they use.
+/// Describes whether traffic between clusters is encrypted, and with which WireGuard implementation.
 pub(crate) fn encryption<'a>(links: impl Iterator<Item = &'a LinkStatus>) -> String {
     let mut states = BTreeSet::new();
     let mut kinds = BTreeSet::new();

@@ -26,7 +26,7 @@ const NO_FILES: &str = ":4";
 /// Timeout for looking up service names. It is short because the user's shell blocks meanwhile.
 const SERVICES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Completes the name of a cluster.
+/// Returns shell completions for cluster names.
 pub(crate) fn clusters() -> ArgValueCandidates {
     ArgValueCandidates::new(|| {
         Contexts::from_environment()
@@ -37,24 +37,26 @@ pub(crate) fn clusters() -> ArgValueCandidates {
     })
 }
 
-/// Completes the name of a global service.
+/// Returns shell completions for the names of global services.
 pub(crate) fn services() -> ArgValueCandidates {
     ArgValueCandidates::new(|| known_services(false).unwrap_or_default())
 }
 
-/// Completes the name of a service, global or not.
+/// Returns shell completions for the names of all services, global or not.
 pub(crate) fn all_services() -> ArgValueCandidates {
     ArgValueCandidates::new(|| known_services(true).unwrap_or_default())
 }
 
+/// Queries all clusters for service names to offer as shell completions. Services that are not
+/// global are included only with `include_local`.
 fn known_services(include_local: bool) -> anyhow::Result<Vec<CompletionCandidate>> {
     let mut names: Vec<String> = runtime()?.block_on(async {
         let mut service_names = Vec::new();
         let collect_names = async {
-            for member in mesh::Mesh::open(&Contexts::from_environment(), &[], SERVICES_TIMEOUT / 2)
-                .await
-                .members
-            {
+            // Spend at most half of the time on connecting, to leave time for the queries.
+            let mesh =
+                mesh::Mesh::open(&Contexts::from_environment(), &[], SERVICES_TIMEOUT / 2).await;
+            for member in mesh.members {
                 let mut api = member.cluster.api;
                 let status = api
                     .get_status(GetStatusRequest {

@@ -27,7 +27,7 @@ use crate::{PARTIAL, PROBLEMS, runtime};
 /// The polling interval of `--watch`.
 pub(crate) const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A request without the details of nodes and services, for commands that do not show them.
+/// A status request that omits node-to-node paths and services, for commands that do not show them.
 pub(crate) const SUMMARY: GetStatusRequest = GetStatusRequest {
     without_paths: true,
     without_services: true,
@@ -119,7 +119,7 @@ impl Answers {
 
 impl Reading {
     /// Queries the status of all clusters concurrently, and prints the output that `show` renders
-    /// from the responses.
+    /// from the responses. With `--watch`, keeps polling and prints again when the output changes.
     pub(crate) fn run(
         &self,
         question: impl Into<Question>,
@@ -170,7 +170,8 @@ impl Reading {
         })
     }
 
-    /// Removes and returns the `NAMESPACE/NAME` arguments that do not name a cluster.
+    /// Removes the service names (`NAMESPACE/NAME`) from the positional arguments and returns them.
+    /// An argument that also names a configured cluster is left in place.
     pub(crate) fn take_services(&mut self) -> Vec<String> {
         let Asking {
             clusters, contexts, ..
@@ -216,7 +217,7 @@ impl Asking {
         &self.contexts
     }
 
-    /// Whether the user has named a cluster.
+    /// Returns whether the user named at least one cluster on the command line.
     pub(crate) const fn names_clusters(&self) -> bool {
         !self.clusters.is_empty() || self.context.is_some()
     }
@@ -227,13 +228,15 @@ impl Asking {
             .find_all(&[&self.clusters, self.context.as_slice()].concat())
     }
 
-    /// Queries all clusters concurrently, and returns the responses in cluster order.
+    /// Fetches the status, and optionally the traffic, of all selected clusters concurrently.
+    /// Clusters that fail or time out are listed as unreachable in the result.
     pub(crate) async fn ask(&self, question: impl Into<Question>) -> anyhow::Result<Answers> {
         let question = question.into();
         let contexts = self.contexts()?;
         let is_only_cluster = contexts.len() == 1;
 
-        // A slow traffic query must not make the status query time out as well.
+        // Give the traffic query half of the timeout, so that the status is returned even if the
+        // traffic query is slow.
         let traffic_timeout = *self.timeout / 2;
         let ask = async |context: ClusterContext| {
             let name = context.name.clone();

@@ -20,7 +20,7 @@ pub(super) struct Access {
     token: String,
 }
 
-/// Why a request is refused.
+/// The reason why the web UI server refuses an HTTP request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
     /// The request is addressed to another host, or comes from another origin.
@@ -29,7 +29,7 @@ pub(super) enum Refusal {
 }
 
 impl Access {
-    /// Creates a random token.
+    /// Generates the random access token that the browser must present to the web UI server.
     pub(super) fn new() -> anyhow::Result<Self> {
         let mut bytes = [0; TOKEN_LEN];
         let read = File::open("/dev/urandom").and_then(|mut random| random.read_exact(&mut bytes));
@@ -61,7 +61,7 @@ impl Access {
         }
     }
 
-    /// Checks that a request may read data.
+    /// Checks that an HTTP request may read cluster data: its host, origin and token must be valid.
     pub(super) fn check(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         Self::check_site(headers)?;
 

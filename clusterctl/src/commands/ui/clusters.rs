@@ -1,6 +1,7 @@
 //! Connections to all clusters, and their status.
 //!
-//! [`Clusters::watch`] is the only task that opens connections. Pages read its latest result.
+//! [`Clusters::watch`] is the only task that opens connections. HTTP handlers read the latest
+//! status that it has published.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +47,7 @@ struct Member {
 pub(super) struct State {
     /// The flow relays of the clusters. A relay merges the network flows that nodes report.
     pub(super) servers: Arc<Vec<FlowServer>>,
-    /// The status as one line of JSON. Empty until the first round of queries has finished.
+    /// The status of all clusters as one line of JSON. Empty until they have been polled once.
     pub(super) status: Arc<str>,
 }
 
@@ -108,6 +109,7 @@ impl Clusters {
                 .to_string()
                 .into();
 
+            // Always store the current flow relays, but notify browsers only if the status changed.
             self.state.send_if_modified(|state| {
                 let is_new = state.status != status;
                 *state = State { servers, status };

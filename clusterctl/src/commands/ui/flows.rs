@@ -20,7 +20,7 @@ struct Side {
     labels: Vec<String>,
     services: Vec<String>,
     addresses: Vec<String>,
-    /// The nodes that report the flow.
+    /// Restricts the flow filter to flows that these nodes have reported.
     nodes: Vec<String>,
 }
 
@@ -94,8 +94,11 @@ fn filter(source: Side, destination: Side) -> FlowFilter {
 }
 
 /// Returns the flow filter conditions that match an item in the web UI, such as a pod or a service.
+///
+/// `id` has the form `KIND:CLUSTER/NAME`. In the filter, a pod or node name that ends in a slash
+/// matches the whole namespace or cluster.
 fn side(id: &str) -> anyhow::Result<Side> {
-    let unknown = || format!("{id:?} is no card of the map");
+    let unknown = || format!("{id:?} is not the ID of an item on the map");
     let (kind, name) = id.split_once(':').with_context(unknown)?;
     let (cluster, name) = name.split_once('/').unwrap_or((name, ""));
     let clusters = if cluster.is_empty() {
@@ -116,6 +119,7 @@ fn side(id: &str) -> anyhow::Result<Side> {
         "pod" => {
             let (namespace, workload) = name.split_once('/').with_context(unknown)?;
             if namespace.is_empty() {
+                // A pod without a known namespace is identified by its IP address.
                 return Ok(Side {
                     addresses: vec![workload.to_owned()],
                     ..side
@@ -144,6 +148,7 @@ fn side(id: &str) -> anyhow::Result<Side> {
                 .to_vec();
             Side { labels, ..side }
         }
+        // An external endpoint whose name is a CIDR is matched by address instead of by label.
         "world" if name.trim_start_matches('/').contains('/') => Side {
             addresses: vec![name.trim_start_matches('/').to_owned()],
             ..side

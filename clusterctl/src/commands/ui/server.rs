@@ -70,7 +70,7 @@ struct Inner {
     flow_json: FlowJson,
 }
 
-/// The arguments of `clusterctl why`.
+/// The query parameters of `/why`: the client and the server of the connection to trace.
 #[derive(Deserialize)]
 struct Question {
     from: String,
@@ -87,9 +87,11 @@ impl Server {
         }))
     }
 
-    /// Serves until the future is dropped.
+    /// Serves the web UI until the future is dropped. Other local users receive a 403 response.
     pub(super) async fn run(self, mut listener: TcpListener) -> anyhow::Result<()> {
-        let address = listener.local_addr().context("the page has no address")?;
+        let address = listener
+            .local_addr()
+            .context("cannot get the listen address of the web UI")?;
         let page = self.router();
         let refusal = (
             StatusCode::FORBIDDEN,
@@ -112,10 +114,13 @@ impl Server {
         }
     }
 
+    /// Builds the HTTP routes of the web UI. All routes check the `Host` and `Origin` headers, and
+    /// the routes that return cluster data also require the access token.
     fn router(self) -> Router {
         type ServerState = extract::State<Server>;
         let check_token = async |server: ServerState, request: Request| {
-            server.0.0.access.check(request.headers()).map(|()| request)
+            let extract::State(Self(inner)) = server;
+            inner.access.check(request.headers()).map(|()| request)
         };
         let check_site =
             async |request: Request| Access::check_site(request.headers()).map(|()| request);
@@ -230,7 +235,7 @@ impl IntoResponse for Refusal {
     }
 }
 
-/// Serves a connection for at most `limit`.
+/// Serves HTTP/1 on a connection, and closes the connection after the time `limit`.
 async fn serve(stream: TcpStream, router: Router, limit: Duration) {
     let connection = http1::Builder::new()
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
