@@ -140,6 +140,7 @@ impl OwnCluster {
 }
 
 impl Invite {
+    /// Creates an invite. Prints its token to standard output, and usage hints to standard error.
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         let context = self.own_cluster.find()?;
         let valid_seconds = self.expires.as_secs().clamp(1, u32::MAX.into());
@@ -198,6 +199,7 @@ impl Join {
 }
 
 impl Invites {
+    /// Lists the active invites of all selected clusters, or runs the `revoke` subcommand.
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
         if let Some(InvitesCommand::Revoke(revoke)) = &self.command {
             return revoke.run().map(|()| ExitCode::SUCCESS);

@@ -1,4 +1,4 @@
-//! `clusterctl man-pages`: writes the manual, for packages.
+//! `clusterctl man-pages`: generates the man pages that are shipped in packages.
 
 use std::fs;
 use std::path::PathBuf;

@@ -40,7 +40,8 @@ pub(crate) struct NodeCidrs {
     contexts: Contexts,
 }
 
-/// Adding a CIDR with a shorter prefix prints a warning, as it covers more than a cluster's nodes.
+/// A node CIDR with a prefix shorter than this many bits triggers a warning when it is added,
+/// because it covers more hosts than a cluster's nodes.
 const WIDE_PREFIX_LEN: u8 = 16;
 
 const EXAMPLES: &str = "\
@@ -54,6 +55,8 @@ fn cidr(text: &str) -> Result<IpPrefix, <IpPrefix as FromStr>::Err> {
 }
 
 impl NodeCidrs {
+    /// Adds and removes allowed node CIDRs of a peer, and prints the resulting list. Without
+    /// `--force`, the cluster refuses a change that would cut off existing nodes of the peer.
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let context = self.contexts.find(&self.cluster)?;
         let wide_cidrs: Vec<_> = self
@@ -96,14 +99,14 @@ impl NodeCidrs {
                 print_line(format_args!("  {peer} can now take the traffic to any host in {}", listed(&wide_cidrs)))?;
             }
             if !refused_nodes.is_empty() {
-                print_line(format_args!("  it refuses those at {nodes}"))?;
+                print_line(format_args!("  it rejects the nodes at {nodes}"))?;
             }
             Ok(ExitCode::SUCCESS)
         })
     }
 }
 
-/// Joins CIDRs or addresses that a cluster has sent.
+/// Formats CIDRs or IP addresses as a comma-separated list, escaped for the terminal.
 pub(crate) fn listed(cidrs: &[String]) -> String {
     if cidrs.is_empty() {
         "no CIDR".to_owned()

@@ -28,6 +28,7 @@ impl Nodes {
     }
 }
 
+/// Builds the table of `clusterctl nodes`, with one row per node of each responding cluster.
 pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
     let mut nodes = Listing::new(
         "NodeList",
@@ -62,6 +63,7 @@ pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
     Ok(nodes)
 }
 
+/// Formats the table row of one node, including the extra columns of `-o wide`.
 fn cells(cluster: &GetStatusResponse, node: &NodeStatus) -> Vec<String> {
     // The status uses the same words as `kubectl get nodes`.
     let status = if node.reporting {

@@ -107,6 +107,8 @@ Exit codes:
   5  some clusters or nodes did not respond";
 
 impl Observe {
+    /// Prints the matching flows of all selected clusters in time order. The exit code tells
+    /// whether all, some or none of the clusters and nodes delivered their flows.
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         if self.follow && self.output == Format::Table {
             bail!(
@@ -226,12 +228,12 @@ pub(crate) async fn last_drops(cluster: &Cluster, number: u64) -> anyhow::Result
 /// A report that the flows of some nodes or clusters are unavailable.
 pub(crate) struct Failure {
     names: Vec<String>,
-    /// The message for the user, escaped.
+    /// The error message, with control characters escaped for the terminal.
     pub(crate) text: String,
 }
 
 impl Failure {
-    /// Extracts the failure that a response reports, if there is one.
+    /// Extracts the unavailable nodes or clusters from a flow stream message, if it reports any.
     pub(crate) fn of(response: &GetFlowsResponse) -> Option<Self> {
         let Some(ResponseTypes::NodeStatus(event)) = &response.response_types else {
             return None;

@@ -26,6 +26,7 @@ impl Peers {
     }
 }
 
+/// Builds the table of `clusterctl peers`, with one row per peer of each responding cluster.
 pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
     let mut peers = Listing::new(
         "PeerList",
@@ -59,8 +60,9 @@ pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
     Ok(peers)
 }
 
-fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
-    let lag = match peer.revision - peer.mirrored_revision {
+/// Describes how far the local copy of a peer's data lags behind the peer's store.
+fn lag_cell(peer: &PeerStatus) -> String {
+    match peer.revision - peer.mirrored_revision {
         _ if peer.revision == 0 => "-".to_owned(),
         // Most writes to a store are not shared with peers, so the revisions can differ even though
         // a healthy watch has delivered every shared write.
@@ -69,8 +71,13 @@ fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
         ..=0 => "up to date".to_owned(),
         1 => "1 revision behind".to_owned(),
         behind => format!("{behind} revisions behind"),
-    };
-    let last_seen = if peer.revision == 0 {
+    }
+}
+
+/// Formats the table row of one peer, including the extra columns of `-o wide`.
+fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
+    let was_never_seen = peer.revision == 0;
+    let last_seen = if was_never_seen {
         "never".to_owned()
     } else {
         ago(peer.heard_millis_ago)
@@ -91,7 +98,7 @@ fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
         escaped(&cluster.cluster),
         escaped(&peer.name) + if peer.is_cilium { " (Cilium)" } else { "" },
         tone.paint(escaped(&peer.state)),
-        lag,
+        lag_cell(peer),
         last_seen,
         millis(peer.round_trip_micros),
         encryption_state,

@@ -91,6 +91,7 @@ impl Policy {
 }
 
 impl Lint {
+    /// Lints policies, in the clusters or offline, and prints the findings.
     fn run(&self) -> anyhow::Result<ExitCode> {
         let request = LintRequest {
             files: read_all(&self.files)?,
@@ -98,6 +99,7 @@ impl Lint {
         let responses = match self.lint_in_clusters(&request)? {
             Some(responses) => responses,
             None => Responses {
+                // An empty cluster name marks the result of an offline check.
                 clusters: vec![(String::new(), lint_files(&request.files))],
                 unreachable: Vec::new(),
             },
@@ -165,7 +167,8 @@ fn read_all(paths: &[PathBuf]) -> anyhow::Result<Vec<File>> {
     Ok(files)
 }
 
-/// Reads a file, all manifests of a folder, or standard input.
+/// Appends the manifests at `path` to `files`. The path is a file, a directory that is searched
+/// recursively, or `-` for standard input.
 fn read(path: &Path, files: &mut Vec<File>) -> anyhow::Result<()> {
     let name = path.display().to_string();
     if name == "-" {
@@ -214,6 +217,8 @@ fn listing(responses: &Responses<LintResponse>) -> anyhow::Result<Listing> {
     Ok(findings)
 }
 
+/// Formats lint results for the terminal: the findings and a summary line per cluster, followed by
+/// the `clusterctl explain` command for each finding code.
 fn text(responses: &Responses<LintResponse>, is_from_files: bool) -> String {
     let mut lines = Vec::new();
     for (cluster, response) in &responses.clusters {
@@ -256,7 +261,7 @@ fn text(responses: &Responses<LintResponse>, is_from_files: bool) -> String {
     lines.join("\n")
 }
 
-/// Formats the first line of a finding: its location, its code and the policy.
+/// Formats the first line of a lint finding: its location, its code and the policy name.
 fn finding_heading(cluster: &str, finding: &Finding) -> String {
     let mark = Mark::Warning;
     let code = escaped(&finding.code);

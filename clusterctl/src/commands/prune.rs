@@ -1,4 +1,5 @@
-//! `clusterctl prune`: removes missing objects without the usual delay.
+//! `clusterctl prune`: confirms a mass deletion of pods, services, policies or nodes, so that it
+//! takes effect without the usual grace period.
 
 use std::process::ExitCode;
 

@@ -13,7 +13,8 @@ use crate::runtime;
 use crate::terminal::cells::first_few;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long `--force` waits. By then, every running agent has received the new CA.
+/// How long `--force` waits before it retires the old CA. By then, every running agent has
+/// received the new CA.
 const FORCE_AFTER: Duration = Duration::from_mins(5);
 
 /// Rotate a cluster's CA without downtime
@@ -43,6 +44,8 @@ Examples:
   clusterctl replace-ca paris";
 
 impl ReplaceCa {
+    /// Creates a new CA, waits until all components use it, and then retires the old CA unless
+    /// `--keep-old` is set.
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let context = self.contexts.find(&self.cluster)?;
         runtime()?.block_on(async {
@@ -65,6 +68,7 @@ impl ReplaceCa {
             let mut request = FinishCaReplacementRequest {
                 ca_fingerprint,
                 force: false,
+                // A dry run reports who still uses the old CA, but does not retire it.
                 dry_run: self.keep_old,
             };
             let start = Instant::now();

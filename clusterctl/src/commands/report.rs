@@ -88,6 +88,7 @@ struct ReportFile {
 }
 
 impl Report {
+    /// Collects the status, logs and datapath state of all clusters, and writes them to an archive.
     pub(crate) fn run(&self) -> anyhow::Result<ExitCode> {
         let now = unix_seconds(SystemTime::now());
         let name = format!("landbridge-report-{now}");
@@ -97,17 +98,17 @@ impl Report {
             .unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
 
         let contexts = self.asking.contexts()?;
+        let timeout = self.asking.timeout();
         let (answers, cluster_files) = runtime()?.block_on(async {
-            let logs = contexts
-                .iter()
-                .map(|context| logs_of(context, self.asking.timeout()));
-            let (answers, logs) =
-                tokio::join!(self.asking.ask(GetStatusRequest::default()), join_all(logs));
+            let status_query = self.asking.ask(GetStatusRequest::default());
+            let log_queries = contexts.iter().map(|context| logs_of(context, timeout));
+            let (answers, log_files) = tokio::join!(status_query, join_all(log_queries));
             let answers = answers?;
-            let datapaths = contexts
-                .iter()
-                .map(|context| datapath_of(context, self.asking.timeout()));
-            anyhow::Ok((answers, [logs, join_all(datapaths).await].concat().concat()))
+
+            let datapath_queries = contexts.iter().map(|context| datapath_of(context, timeout));
+            let mut cluster_files = log_files.concat();
+            cluster_files.extend(join_all(datapath_queries).await.concat());
+            anyhow::Ok((answers, cluster_files))
         })?;
 
         let mut files = vec![
@@ -207,7 +208,7 @@ impl Report {
 /// Collects a cluster's recent drops and the BPF maps of a few nodes. If a query fails, its file
 /// contains the error message instead.
 async fn datapath_of(context: &ClusterContext, timeout: Duration) -> Vec<ReportFile> {
-    // The status query already reports unreachable clusters.
+    // Skip an unreachable cluster silently, because the status query already reports it.
     let Ok(member) = Member::open_within(context.clone(), timeout).await else {
         return Vec::new();
     };
@@ -283,29 +284,42 @@ async fn logs_of(context: &ClusterContext, timeout: Duration) -> Vec<ReportFile>
         };
         let pods = in_time(&context.name, timeout, pods).await?;
 
-        let read_log = async |pod: &Pod| {
-            let namespace = pod.namespace().unwrap_or_default();
-            let name = pod.name_any();
-            let params = LogParams {
-                tail_lines: Some(LOG_LINES),
-                timestamps: true,
-                ..LogParams::default()
-            };
-            let pods = Api::<Pod>::namespaced(client.clone(), &namespace);
-            let log = async { pods.logs(&name, &params).await.map_err(api_error) };
-            let log_timeout = timeout.saturating_mul(DOWNLOAD_TIMEOUT_FACTOR);
-            let log = in_time(&context.name, log_timeout, log).await;
-            ReportFile {
-                path: format!("{folder}/{name}.log"),
-                text: log.unwrap_or_else(|error| format!("{error:#}")),
-            }
-        };
-        anyhow::Ok(join_all(pods.iter().map(read_log)).await)
+        let log_timeout = timeout.saturating_mul(DOWNLOAD_TIMEOUT_FACTOR);
+        let downloads = pods
+            .iter()
+            .map(|pod| pod_log(&client, &context.name, pod, &folder, log_timeout));
+        anyhow::Ok(join_all(downloads).await)
     };
+
     read_logs.await.unwrap_or_else(|error| {
         vec![ReportFile {
             path: format!("{folder}/error.txt"),
             text: format!("{error:#}"),
         }]
     })
+}
+
+/// Downloads the end of a pod's log as a report file. On failure, the file contains the error.
+async fn pod_log(
+    client: &kube::Client,
+    cluster_name: &str,
+    pod: &Pod,
+    folder: &str,
+    timeout: Duration,
+) -> ReportFile {
+    let namespace = pod.namespace().unwrap_or_default();
+    let name = pod.name_any();
+    let params = LogParams {
+        tail_lines: Some(LOG_LINES),
+        timestamps: true,
+        ..LogParams::default()
+    };
+
+    let pods = Api::<Pod>::namespaced(client.clone(), &namespace);
+    let download = async { pods.logs(&name, &params).await.map_err(api_error) };
+    let log = in_time(cluster_name, timeout, download).await;
+    ReportFile {
+        path: format!("{folder}/{name}.log"),
+        text: log.unwrap_or_else(|error| format!("{error:#}")),
+    }
 }

@@ -55,7 +55,8 @@ impl RotateKeys {
         runtime()?.block_on(self.rotate(context))
     }
 
-    /// Starts the rotation, and polls the status until every affected node has a new key.
+    /// Starts the WireGuard key rotation, and polls the status until every affected node has a new
+    /// key. Fails on timeout, or when only nodes whose agent is down still have their old key.
     async fn rotate(self, context: ClusterContext) -> anyhow::Result<()> {
         let start = Instant::now();
         let mut cluster = Cluster::open(context).await?;
@@ -70,7 +71,7 @@ impl RotateKeys {
             .retired;
         if self.force {
             eprintln!(
-                "{} nodes whose agent or store is down have no traffic with these until they are back",
+                "{} nodes whose agent or store is down cannot reach the rotated nodes until they recover",
                 Mark::Warning
             );
         }
@@ -87,6 +88,7 @@ impl RotateKeys {
             let mut down_nodes = Vec::new();
             for node in &nodes {
                 match retired_keys.get(&node.name) {
+                    // Skip nodes that are not part of this key rotation.
                     None => {}
                     Some(retired_key) if *retired_key != node.public_key => rotated_count += 1,
                     Some(_) if node.reporting => waiting_nodes.push(node),
@@ -119,7 +121,8 @@ impl RotateKeys {
     }
 }
 
-/// Explains why nodes still have their old keys.
+/// Explains why nodes still have their old WireGuard keys. `waiting` lists the nodes with a running
+/// agent, and `down` the nodes whose agent does not report.
 fn reasons(waiting: &[&NodeStatus], down: &[&NodeStatus]) -> String {
     let names = |nodes: &[&NodeStatus]| {
         first_few(

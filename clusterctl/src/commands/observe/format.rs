@@ -50,7 +50,8 @@ impl Printer {
         }
     }
 
-    /// Prints an encoded flow. `response` is the API response that carried the flow.
+    /// Prints a protobuf-encoded flow in the selected format, or buffers it for table output.
+    /// `response` is the API message that carried the flow, and provides its time and node name.
     pub(super) fn print(
         &mut self,
         response: &GetFlowsResponse,
@@ -99,6 +100,7 @@ impl Printer {
             return Ok(());
         }
 
+        // The remaining format is `dict`, which prints one line per non-empty field.
         let fields = HEADER
             .into_iter()
             .zip(&row)

@@ -52,6 +52,8 @@ Exit codes:
   5  some clusters or nodes did not respond";
 
 impl Preview {
+    /// Asks the clusters to replay their recent flows against the changed policies, and prints the
+    /// connections whose verdict would change.
     pub(super) fn run(&self) -> anyhow::Result<ExitCode> {
         let request = PreviewRequest {
             files: read_all(&self.files)?,
@@ -75,6 +77,7 @@ impl Preview {
             }
             summary(&responses).into_iter().try_for_each(print_line)?;
         } else {
+            // The changed connections are already in the list, so omit them from the summaries.
             let cluster_summaries = responses.clusters.iter().map(|(cluster, response)| {
                 json!(in_cluster(
                     cluster,
@@ -100,13 +103,13 @@ impl Preview {
         let has_drops = all_responses()
             .flat_map(|response| &response.changes)
             .any(|change| change.effect != "allowed");
-        Ok(
-            responses
-                .exit_code(has_drops || all_responses().any(|response| response.is_incomplete)),
-        )
+        let is_incomplete = all_responses().any(|response| response.is_incomplete);
+        Ok(responses.exit_code(has_drops || is_incomplete))
     }
 }
 
+/// Builds the table of connections whose policy verdict would change. The port column also shows
+/// the DNS query or L7 request, if there is one.
 fn listing(responses: &Responses<PreviewResponse>) -> anyhow::Result<Listing> {
     let mut list = Listing::new(
         "PolicyChangeList",
@@ -161,17 +164,6 @@ fn summary(responses: &Responses<PreviewResponse>) -> Vec<String> {
     let mut warnings = BTreeSet::new();
     let mut lines = Vec::new();
     for (cluster, response) in &responses.clusters {
-        let count = |effect: &str| -> u64 {
-            response
-                .changes
-                .iter()
-                .filter(|change| change.effect == effect)
-                .map(|change| change.connections)
-                .sum()
-        };
-        let dropped = count("dropped");
-        let allowed = count("allowed");
-        let unknown = count("unknown");
         let cluster = escaped(cluster);
 
         warnings.extend(response.warnings.iter().map(|warning| escaped(warning)));
@@ -179,7 +171,7 @@ fn summary(responses: &Responses<PreviewResponse>) -> Vec<String> {
             response
                 .missing_nodes
                 .iter()
-                .map(|node| format!("connections are missing of {cluster}/{}", escaped(node))),
+                .map(|node| format!("connections are missing from {cluster}/{}", escaped(node))),
         );
         if response.omitted > 0 {
             warnings.insert(format!(
@@ -187,30 +179,12 @@ fn summary(responses: &Responses<PreviewResponse>) -> Vec<String> {
                 response.omitted
             ));
         }
-        if unknown > 0 {
+        if connection_count(response, "unknown") > 0 {
             let explanation = "unknown: allowed only if the server has a name in toFQDNs; nodes learn names once the client has rules.dns";
             warnings.insert(explanation.to_owned());
         }
 
-        let period = format_duration(Duration::from_secs(response.period_millis.div_ceil(1000)));
-        let unknown_text = if unknown > 0 {
-            format!(", {unknown} unknown")
-        } else {
-            String::new()
-        };
-        let mark = if dropped + unknown > 0 {
-            Mark::Bad
-        } else if response.is_incomplete {
-            Mark::Warning
-        } else {
-            Mark::Good
-        };
-        lines.push(match response.connections {
-            0 => format!("{} cluster {cluster}: no recent connections to check", Mark::Warning),
-            total => format!(
-                "{mark} cluster {cluster}: {dropped} newly dropped, {allowed} newly allowed{unknown_text}, of {total} connections in the last {period} or more"
-            ),
-        });
+        lines.push(totals_line(&cluster, response));
     }
 
     warnings
@@ -218,4 +192,45 @@ fn summary(responses: &Responses<PreviewResponse>) -> Vec<String> {
         .map(|warning| format!("{} {warning}", Mark::Warning))
         .chain(lines)
         .collect()
+}
+
+/// Counts the connections on which a policy change has the given effect, such as `dropped`.
+fn connection_count(response: &PreviewResponse, effect: &str) -> u64 {
+    response
+        .changes
+        .iter()
+        .filter(|change| change.effect == effect)
+        .map(|change| change.connections)
+        .sum()
+}
+
+/// Summarizes how many of a cluster's recent connections would be newly dropped or allowed.
+fn totals_line(cluster: &str, response: &PreviewResponse) -> String {
+    let dropped = connection_count(response, "dropped");
+    let allowed = connection_count(response, "allowed");
+    let unknown = connection_count(response, "unknown");
+
+    let period = format_duration(Duration::from_secs(response.period_millis.div_ceil(1000)));
+    let unknown_text = if unknown > 0 {
+        format!(", {unknown} unknown")
+    } else {
+        String::new()
+    };
+    let mark = if dropped + unknown > 0 {
+        Mark::Bad
+    } else if response.is_incomplete {
+        Mark::Warning
+    } else {
+        Mark::Good
+    };
+
+    match response.connections {
+        0 => format!(
+            "{} cluster {cluster}: no recent connections to check",
+            Mark::Warning
+        ),
+        total => format!(
+            "{mark} cluster {cluster}: {dropped} newly dropped, {allowed} newly allowed{unknown_text}, of {total} connections in the last {period} or more"
+        ),
+    }
 }

@@ -44,14 +44,19 @@ impl Redaction {
             trimmed.trim_end_matches(':')
         };
 
+        // The word is an IP address, `ADDRESS:PORT` or `LABEL:ADDRESS`. Keep the port or label.
         let (prefix, address, suffix) = if let Ok(address) = trimmed.parse::<IpAddr>() {
             ("", address, "")
         } else {
-            let (start, end) = trimmed.rsplit_once(':')?;
-            if let Ok(address) = start.parse::<IpAddr>() {
-                ("", address, &trimmed[start.len()..])
+            let (before_colon, after_colon) = trimmed.rsplit_once(':')?;
+            if let Ok(address) = before_colon.parse::<IpAddr>() {
+                ("", address, &trimmed[before_colon.len()..])
             } else {
-                (&trimmed[..=start.len()], end.parse::<IpAddr>().ok()?, "")
+                (
+                    &trimmed[..=before_colon.len()],
+                    after_colon.parse::<IpAddr>().ok()?,
+                    "",
+                )
             }
         };
         if address.is_loopback() || address.is_unspecified() {
