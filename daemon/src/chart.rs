@@ -1,4 +1,5 @@
-//! Names Helm chart values instead of flags in the messages of a daemon that the chart installed.
+//! Replaces command-line flags in a daemon's messages with the matching Helm chart values, if the
+//! daemon was installed with the chart.
 //!
 //! Code always writes the flag, as in "raise --mtu", because most messages come from pure code that
 //! does not know how Landbridge was installed. [`translate_flags`] is applied where a message leaves
@@ -8,13 +9,14 @@ use std::borrow::Cow;
 use std::env;
 use std::sync::LazyLock;
 
-/// The environment variable that the chart sets to `chart`.
+/// The environment variable that tells a daemon how it was installed. The Helm chart sets it to
+/// `chart`.
 const INSTALLER_VARIABLE: &str = "LANDBRIDGE_INSTALLED_BY";
 
 static IS_INSTALLED_BY_CHART: LazyLock<bool> =
     LazyLock::new(|| env::var_os(INSTALLER_VARIABLE).is_some_and(|installer| installer == "chart"));
 
-/// A flag that messages mention, and the chart values that set the flag.
+/// A command-line flag that log and status messages mention, and the Helm chart values that set it.
 #[derive(Debug)]
 pub struct Setting {
     /// The flag's name, without the leading dashes.
@@ -28,7 +30,7 @@ impl Setting {
     }
 }
 
-/// The flags of `landbridge-agent` that are translated.
+/// The `landbridge-agent` flags that are replaced with Helm chart values in messages.
 pub const AGENT_SETTINGS: &[Setting] = &[
     Setting::new("acceleration", &["loadBalancer.acceleration"]),
     Setting::new("bandwidth-manager", &["bandwidthManager.enabled"]),
@@ -44,7 +46,7 @@ pub const AGENT_SETTINGS: &[Setting] = &[
     Setting::new("uplink", &["devices"]),
 ];
 
-/// The flags of `landbridge-apiserver serve` that are translated.
+/// The `landbridge-apiserver serve` flags that are replaced with Helm chart values in messages.
 ///
 /// `--encryption` is omitted, because messages also recommend the `clusterctl` flag of that name.
 pub const APISERVER_SETTINGS: &[Setting] = &[

@@ -1,9 +1,10 @@
 //! A gRPC client connection that is closed if the client sends no preface or stops reading.
 //!
-//! A server waits for the preface of HTTP/2 without a limit: its keepalive pings and its maximum age begin afterwards.
+//! The gRPC server waits for the HTTP/2 preface indefinitely, because its keepalive pings and its
+//! maximum connection age only apply afterwards.
 //!
-//! Keepalive pings of HTTP/2 are not enough: the server cannot send one, or close the connection, while the buffers of the
-//! client are full.
+//! Keepalive pings also cannot detect a client that stops reading: the server can neither send a
+//! ping nor close the connection while the client's buffers are full.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -19,7 +20,7 @@ use tonic::transport::server::Connected;
 /// How long a write may stay blocked because the client is not reading.
 const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Size of the preface, with which each client begins (RFC 9113, section 3.4).
+/// The size of the HTTP/2 connection preface that every client sends first (RFC 9113, section 3.4).
 const PREFACE_BYTES: usize = 24;
 /// How long a client may take to send the complete HTTP/2 preface.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -97,21 +98,23 @@ impl<S, U: Clone + Send + Sync + 'static> Connected for Connection<S, U> {
 }
 
 impl<S: AsyncRead + Unpin, U: Unpin> AsyncRead for Connection<S, U> {
+    /// Reads from the stream. Fails if the server has ended the connection, or if the client has
+    /// not sent the complete HTTP/2 preface in time.
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        if this
+        let has_ended = this
             .end
             .as_mut()
-            .is_some_and(|end| Pin::new(end).poll(context).is_ready())
-        {
+            .is_some_and(|end| Pin::new(end).poll(context).is_ready());
+        if has_ended {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
 
-        let filled = buffer.filled().len();
+        let previous_len = buffer.filled().len();
         let read = Pin::new(&mut this.stream).poll_read(context, buffer);
         let Some(PendingPreface {
             missing_bytes,
@@ -120,6 +123,8 @@ impl<S: AsyncRead + Unpin, U: Unpin> AsyncRead for Connection<S, U> {
         else {
             return read;
         };
+
+        // The HTTP/2 preface is still incomplete, so enforce its deadline while waiting for data.
         if read.is_pending() {
             return deadline
                 .as_mut()
@@ -127,7 +132,8 @@ impl<S: AsyncRead + Unpin, U: Unpin> AsyncRead for Connection<S, U> {
                 .map(|()| Err(io::ErrorKind::TimedOut.into()));
         }
 
-        *missing_bytes = missing_bytes.saturating_sub(buffer.filled().len() - filled);
+        let received_bytes = buffer.filled().len() - previous_len;
+        *missing_bytes = missing_bytes.saturating_sub(received_bytes);
         if *missing_bytes == 0 {
             this.preface = None;
         }

@@ -1,5 +1,8 @@
 //! Records the crashes of a program in its folder, independently of who restarts the program.
 //!
+//! A *run* is the period during which one process serves the node. That process identifies itself
+//! in a *marker* file.
+//!
 //! ```text
 //! <folder>/active          marker of the process that serves the node: locked while it lives, emptied when it stops cleanly
 //! <folder>/crashes/<run>   one empty file for each crash; its modification time is when the crash was noticed
@@ -25,7 +28,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use tracing::warn;
 
-/// Number of crashes that are kept. Older records are deleted.
+/// The maximum number of crash records to keep. Older records are deleted.
 const MAX_RECORDS: usize = 200;
 /// Maximum size of the marker file, which identifies the active process with only three numbers.
 const MAX_MARKER_BYTES: u64 = 128;
@@ -36,8 +39,8 @@ pub struct CrashLog {
     folder: PathBuf,
 }
 
-/// Marks the calling process as the one that serves the node. If it is dropped without [`ActiveRun::finish`], the run counts
-/// as a crash.
+/// A guard that marks the calling process as serving the node. Dropping the guard without calling
+/// [`ActiveRun::finish`] counts as a crash.
 #[derive(Debug)]
 #[must_use = "a run that is dropped counts as a crash"]
 pub struct ActiveRun {
@@ -46,7 +49,7 @@ pub struct ActiveRun {
     marker: Option<File>,
 }
 
-/// Identifies the time during which one process serves the node.
+/// Uniquely identifies a run, which is the period during which one process serves the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct RunId {
     /// Inode of the PID namespace. Processes in different containers can have the same PID.
@@ -78,7 +81,8 @@ impl CrashLog {
         }
     }
 
-    /// Returns when the recorded crashes were noticed, oldest first. They include a crash that no successor has noticed yet.
+    /// Returns the times at which crashes were detected, oldest first. This includes a crash of the
+    /// latest process, even if no replacement has started yet.
     ///
     /// # Errors
     /// If the folder cannot be read or written. A missing folder has no crashes.
@@ -88,9 +92,10 @@ impl CrashLog {
         Ok(records.into_iter().map(|(time, _)| time).collect())
     }
 
-    /// Records the latest run as a crash, because its process does not respond. It does not count again when the process dies.
+    /// Records a crash for the most recently started process, because it does not respond. No second
+    /// crash is counted when the process dies.
     ///
-    /// The process counts as hanging until it ends, finishes its run, or recovers.
+    /// The process counts as hanging until it exits, stops serving cleanly, or recovers.
     pub fn record_hang(&self) {
         let Some(run) = self.latest_run() else {
             return;
@@ -101,7 +106,8 @@ impl CrashLog {
         }
     }
 
-    /// Withdraws [`CrashLog::record_hang`] for the latest run, because its process responds again. The crash stays recorded.
+    /// Stops treating the most recently started process as hanging, because it responds again. The
+    /// crash that [`CrashLog::record_hang`] has recorded is kept.
     pub fn clear_hang(&self) {
         if let Some(run) = self.latest_run()
             && let Err(error) =
@@ -133,8 +139,8 @@ impl CrashLog {
     /// Checks that no process in the caller's container hangs. Liveness probes call it.
     ///
     /// # Errors
-    /// If the agent has found that a process in the caller's PID namespace hangs. A folder that cannot be read is no reason to
-    /// restart a program, and so no error.
+    /// If the agent has found a hanging process in the caller's PID namespace. An unreadable crash
+    /// log is not an error, because it does not justify restarting the program.
     pub fn check_liveness(&self) -> anyhow::Result<()> {
         match self.hanging_processes().unwrap_or_default().first() {
             Some(pid) => anyhow::bail!("process {pid} does not respond to the agent"),
@@ -159,12 +165,13 @@ impl CrashLog {
         Ok(())
     }
 
-    /// Finishes the run of a live process in the PID namespace of the caller.
+    /// Records a clean stop for the active process, if it is alive and in the caller's PID namespace.
     ///
-    /// The first process of a container calls it before it exits, because the kernel then kills all other processes there.
+    /// A container's first process calls this before it exits. The kernel then kills all other
+    /// processes in the container, which must not count as a crash.
     ///
     /// # Errors
-    /// If the marker cannot be written.
+    /// If the file that identifies the active process cannot be written.
     pub fn finish_run_in_this_container(&self) -> io::Result<()> {
         self.record_if_dead()?;
         let opened = File::options()
@@ -180,7 +187,8 @@ impl CrashLog {
         Ok(())
     }
 
-    /// Returns the latest run, whether its process is alive or not. `None` if it has finished cleanly, or cannot be read.
+    /// Identifies the process that most recently served the node, whether or not it is still alive.
+    /// Returns `None` if the process stopped cleanly, or if its marker file cannot be read.
     fn latest_run(&self) -> Option<RunId> {
         RunId::read(&File::open(self.marker_path()).ok()?)
     }
@@ -205,8 +213,9 @@ impl CrashLog {
                 continue;
             };
 
-            // The lock proves that the PID has not been reused. The name differs if a successor replaced the marker before
-            // it was linked.
+            // Trust the PID only while its marker file is locked, which proves that the PID has not
+            // been reused. Also discard a link whose name does not match its content: a new process
+            // replaced the marker file just before the link was created.
             match RunId::read(&marker) {
                 Some(run) if is_locked(&marker)? && entry.file_name() == *run.to_string() => {
                     pids.extend(run.local_pid());
@@ -229,14 +238,15 @@ impl CrashLog {
 
     fn replace_marker(&self) -> io::Result<File> {
         let run = RunId::now();
-        let draft = self.folder.join(format!("active.{run}"));
+        let temp_path = self.folder.join(format!("active.{run}"));
         fs::create_dir_all(&self.folder)?;
 
-        // The marker gets its name last, so that no reader finds it unlocked or incomplete.
-        let mut marker = File::create_new(&draft)?;
+        // Lock and write the marker file under a temporary name, so that no reader ever finds it
+        // unlocked or incomplete.
+        let mut marker = File::create_new(&temp_path)?;
         marker.try_lock()?;
         marker.write_all(run.to_string().as_bytes())?;
-        fs::rename(draft, self.marker_path())?;
+        fs::rename(temp_path, self.marker_path())?;
         Ok(marker)
     }
 
@@ -254,13 +264,13 @@ impl CrashLog {
         Ok(())
     }
 
-    /// Returns the time and the path of each record, oldest first.
+    /// Returns the modification time and the path of each crash record file, oldest first.
     fn records(&self) -> io::Result<Vec<(SystemTime, PathBuf)>> {
         let entries = if_exists(fs::read_dir(self.records_path()))?;
         let mut records = Vec::new();
         for entry in entries.into_iter().flatten() {
             let entry = entry?;
-            // Another process may delete old records at the same time.
+            // Skip crash records that another process has deleted since the directory was listed.
             if let Some(metadata) = if_exists(entry.metadata())? {
                 records.push((metadata.modified()?, entry.path()));
             }
@@ -332,9 +342,9 @@ impl fmt::Display for RunId {
     }
 }
 
-/// Whether the process that has written a marker is alive.
+/// Returns whether a marker file is locked, which means that the process that wrote it is alive.
 fn is_locked(marker: &File) -> io::Result<bool> {
-    // A shared lock, so that another reader does not look like a live process.
+    // Probe with a shared lock, so that concurrent readers do not mistake each other for the owner.
     match marker.try_lock_shared() {
         Ok(()) => Ok(false),
         Err(TryLockError::WouldBlock) => Ok(true),

@@ -1,4 +1,4 @@
-//! An error with all of its causes as one line, for logs and status messages.
+//! Formats an error and all of its causes as one line, for logs and status messages.
 
 use std::error::Error;
 

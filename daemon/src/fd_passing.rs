@@ -13,7 +13,7 @@ use rustix::net::{
 pub const MAX_FDS: usize = 253;
 const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(MAX_FDS));
 
-/// A received message.
+/// A message received from a Unix socket, with the file descriptors that were passed along.
 #[derive(Debug)]
 pub struct Message<'a> {
     /// The message's bytes. They are empty if the sender has closed the connection.

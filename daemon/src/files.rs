@@ -33,7 +33,7 @@ pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     sync_directory(path.parent().unwrap_or(Path::new(".")))
 }
 
-/// Makes renamed and removed files permanent.
+/// Syncs a directory to disk, so that file renames and deletions in it survive a power failure.
 ///
 /// # Errors
 /// If the directory cannot be opened or synced.

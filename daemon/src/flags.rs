@@ -8,7 +8,7 @@ pub fn with_environment_variable(prefix: &str, flag: Arg) -> Arg {
     match flag.get_long() {
         Some(name) if flag.get_env().is_none() => {
             let variable = variable_name(prefix, name);
-            // clap wants a static string, and the command line is parsed only once.
+            // Leak the name, because clap needs a static string. Flags are only parsed once.
             flag.env(&*variable.leak())
         }
         _ => flag,

@@ -1,24 +1,25 @@
 //! Returns free heap memory to the kernel.
 //!
-//! A pass that computes all maps, or a burst of connections, needs much memory for a moment. glibc would keep it, once for each
-//! thread. With other C libraries, these functions do nothing.
+//! Recomputing all BPF maps or handling a burst of connections briefly needs a lot of memory, which
+//! glibc would then retain in each thread's heap. With other C libraries, these functions do nothing.
 
 /// Makes glibc release large allocations, and the free end of each thread's heap, as soon as they are freed.
 pub fn configure() {
     #[cfg(target_env = "gnu")]
     for parameter in [glibc::M_MMAP_THRESHOLD, glibc::M_TRIM_THRESHOLD] {
-        // By default, the limits grow with the largest allocation, to up to 32 and 64 MiB.
+        // Fix glibc's mmap and trim thresholds at 1 MiB. By default, they grow with the largest
+        // allocation, up to 32 and 64 MiB.
         glibc::mallopt(parameter, 1 << 20);
     }
 }
 
-/// Releases the free pages between allocations.
+/// Returns the unused heap pages between live allocations to the kernel.
 pub fn trim() {
     #[cfg(target_env = "gnu")]
     glibc::malloc_trim(0);
 }
 
-/// From `malloc.h`; see mallopt(3) and `malloc_trim`(3).
+/// Bindings to glibc's allocator controls in `malloc.h`; see mallopt(3) and `malloc_trim`(3).
 #[cfg(target_env = "gnu")]
 #[expect(
     unsafe_code,

@@ -77,7 +77,7 @@ impl Helper {
         child.map_or(Ok(()), Child::kill)
     }
 
-    /// Kills all children.
+    /// Kills all helper processes that this daemon has started.
     ///
     /// # Errors
     /// If a signal cannot be sent.

@@ -40,7 +40,7 @@ pub async fn serve(mut listener: TcpListener, router: Router) {
             TokioIo::new(stream),
             TowerToHyperService::new(router.clone()),
         );
-        // Errors do not matter: a client that closes the connection early repeats its request.
+        // Ignore connection errors: a probe or scraper that disconnects early retries by itself.
         connections.spawn(timeout(REQUEST_TIMEOUT, connection));
 
         while connections.try_join_next().is_some() {}

@@ -1,11 +1,12 @@
-//! What every daemon of Landbridge needs, so that all of them behave alike.
+//! Shared infrastructure for Landbridge daemons: logging, tasks, shutdown, probes and metrics.
 //!
 //! ```text
 //! LogArgs::init ─► shutdown_signal ─► Tasks ── one ends, or a signal arrives ──► Tasks::shutdown
 //!                                       └─ StatusServer: /healthz, /readyz, /metrics
 //! ```
 //!
-//! linkerd2 uses `kubert` for this. It needs an older `kube`, and its probes have other paths.
+//! linkerd2 uses the `kubert` crate for the same purpose. Landbridge does not, because `kubert`
+//! needs an older `kube` and serves its probes at different paths.
 
 pub mod chart;
 mod connection;

@@ -70,13 +70,13 @@ impl LogArgs {
         if self.log.contains("openraft") {
             return Ok(filter);
         }
-        // At level info, openraft logs every step of the protocol, at warn each failed call to a member that is down, and
-        // at error each call that ends because the store stops.
+        // Quiet openraft by default. It logs every protocol step at info level, every failed call
+        // to an unavailable member as a warning, and every call that shutdown aborts as an error.
         let directives = ["openraft=error", "openraft::raft::stream_append=off"];
         directives
             .into_iter()
             .try_fold(filter, |filter, directive| {
-                Ok(filter.add_directive(directive.parse().context("a constant directive")?))
+                Ok(filter.add_directive(directive.parse().context("bug: invalid log directive")?))
             })
     }
 }
@@ -86,7 +86,8 @@ struct LogWriter;
 
 impl Write for LogWriter {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        // The subscriber passes each event in a single call, so a flag is never split.
+        // Each log event arrives in a single write, so a command-line flag in a message is never
+        // split and can be replaced without buffering.
         let text = String::from_utf8_lossy(event);
         io::stderr().write_all(translate_flags(&text).as_bytes())?;
         Ok(event.len())

@@ -19,7 +19,7 @@ pub fn registry(component: &'static str, version: &'static str) -> Registry {
     registry
 }
 
-/// Encodes a metric of a collector, with one sample per set of labels. Nothing if there are no samples.
+/// Encodes a metric with one sample per label set. Writes nothing if there are no samples.
 ///
 /// # Errors
 /// If the encoder fails.
@@ -35,7 +35,7 @@ pub fn encode_samples<const LABELS: usize>(
         return Ok(());
     };
 
-    // The registry also ends the help of its own metrics with a full stop.
+    // Append a full stop to the help text, as the Prometheus registry does for registered metrics.
     let mut metric =
         encoder.encode_descriptor(name, &format!("{help}."), unit, first.metric_type())?;
     for (labels, sample) in samples {
@@ -84,7 +84,7 @@ pub fn encode_certificates(
 
 pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Encodes all metrics as they are now.
+/// Encodes the current values of all metrics in the `OpenMetrics` text format.
 pub(crate) fn render(registry: &Registry) -> String {
     let mut text = String::new();
     encode(&mut text, registry).expect("writing to a string cannot fail");

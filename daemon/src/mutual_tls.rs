@@ -1,6 +1,6 @@
-//! Accepts gRPC clients with mutual TLS, and tells their users apart.
+//! Accepts gRPC clients with mutual TLS, and identifies each user by the client certificate.
 //!
-//! The files are read for each handshake, because certificates are renewed.
+//! The certificate and key files are read for each handshake, so that renewals take effect at once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -38,9 +38,10 @@ const MAX_CONNECTIONS: usize = 128;
 const MAX_ANONYMOUS: usize = 8;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-// Limits for clients without a certificate.
+/// Maximum number of concurrent gRPC calls per connection, for clients without a certificate.
 const MAX_CALLS: u32 = 8;
-/// Clients have to reconnect after this time, so that no client can block other clients for long.
+/// Clients without a certificate must reconnect after this time, so that they cannot occupy one of
+/// the limited connections for long.
 const MAX_CONNECTION_AGE: Duration = Duration::from_mins(1);
 /// A connection that does not answer pings is closed after this interval plus [`PING_TIMEOUT`]. The
 /// age limit alone is not enough, because the server waits for the client before it closes.
@@ -49,7 +50,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a call, including its request. A connection stays open while it has active calls.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// PEM files of a server.
+/// The paths of a TLS server's certificate, private key and client CAs, all in PEM format.
 #[derive(Clone, Debug)]
 pub struct ServerFiles {
     /// The CA certificates that verify client certificates. `None` if clients have no certificates.
@@ -63,17 +64,17 @@ pub struct ServerFiles {
 pub struct User {
     name: Option<Arc<str>>,
     address: Option<SocketAddr>,
-    /// SHA-256 of the `SubjectPublicKeyInfo`.
+    /// The SHA-256 hash of the client certificate's public key (`SubjectPublicKeyInfo`).
     key_fingerprint: [u8; 32],
 }
 
 impl User {
-    /// The common name. Empty if the certificate has none, or several.
+    /// Returns the client certificate's common name, or an empty string unless there is exactly one.
     pub fn name(&self) -> &str {
         self.name.as_deref().unwrap_or_default()
     }
 
-    /// Where the client connects from.
+    /// Returns the client's IP address and port.
     pub const fn address(&self) -> Option<SocketAddr> {
         self.address
     }
@@ -96,7 +97,7 @@ impl User {
     }
 }
 
-/// A connection after its handshake.
+/// A client connection that has completed its TLS handshake.
 pub type TlsConnection = Connection<TlsStream<TcpStream>, User>;
 
 /// For each client IP, the cancellation tokens of the connections that have not presented a
@@ -113,7 +114,7 @@ impl Anonymous {
             !tokens.is_empty()
         });
         let token = CancellationToken::new();
-        // Loopback is exempt, because all Kubernetes port-forwards come from a loopback address.
+        // Do not limit connections from loopback, because all Kubernetes port-forwards come from there.
         if !address.to_canonical().is_loopback() {
             let tokens = self.0.entry(address).or_default();
             tokens.push_back(token.clone());
@@ -125,7 +126,8 @@ impl Anonymous {
     }
 }
 
-/// Accepts connections until the future is dropped, and queues them.
+/// Accepts TCP connections until the future is dropped. Each TLS handshake runs in its own task,
+/// which sends the established connection to `connections`.
 ///
 /// Users who are not `preferred` share at most `max_others` connections, so that they cannot lock
 /// preferred users out. Authorization is left to the server. Each client IP may have only a few
@@ -160,50 +162,61 @@ pub async fn accept(
         let other_permits = Arc::clone(&other_permits);
         let eviction = anonymous.add(address.ip());
         handshakes.spawn(async move {
-            let ends_with_connection = eviction.clone().drop_guard();
-            let handshake = eviction
-                .run_until_cancelled(timeout(HANDSHAKE_TIMEOUT, handshake(stream, &files)))
-                .await;
-
-            match handshake
-                .and_then(Result::ok)
-                .unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))
+            // Dropping this guard stops the connection from counting against the per-IP limit.
+            let anonymous_guard = eviction.clone().drop_guard();
+            let (stream, mut user) = match handshake_unless_evicted(stream, &files, &eviction).await
             {
-                Ok((stream, user)) => {
-                    let permit = if preferred(user.name()) {
-                        permit
-                    } else if let Ok(permit) = other_permits.try_acquire_owned() {
-                        permit
-                    } else {
-                        return;
-                    };
-
-                    let mut connection = Connection::new(
-                        stream,
-                        User {
-                            address: Some(address),
-                            ..user
-                        },
-                        permit,
-                    );
-                    if files.ca.is_none() {
-                        connection = connection.until(async move {
-                            eviction.cancelled().await;
-                            drop(ends_with_connection);
-                        });
-                    }
-
-                    // The receiver is gone when the program stops.
-                    drop(connections.send(Ok(connection)).await);
+                Ok(established) => established,
+                Err(error) => {
+                    debug!(%address, %error, "refused a client");
+                    return;
                 }
-                Err(error) => debug!(%address, %error, "refused a client"),
+            };
+            user.address = Some(address);
+
+            // Users who are not preferred trade their connection permit for one from a separate
+            // pool, and are disconnected if that pool is exhausted.
+            let permit = if preferred(user.name()) {
+                permit
+            } else if let Ok(other_permit) = other_permits.try_acquire_owned() {
+                other_permit
+            } else {
+                return;
+            };
+
+            let mut connection = Connection::new(stream, user, permit);
+            if files.ca.is_none() {
+                // Without a client certificate, the connection stays subject to the per-IP limit,
+                // so close it when newer connections from the same IP evict it.
+                connection = connection.until(async move {
+                    eviction.cancelled().await;
+                    drop(anonymous_guard);
+                });
             }
+
+            // Ignore send errors, which only occur when the server is shutting down.
+            drop(connections.send(Ok(connection)).await);
         });
     }
 }
 
-/// Serves at most `max_connections` clients that log in with each call, until the future is dropped. Their connections and calls
-/// are limited in number and time.
+/// Runs the TLS handshake. Returns a timeout error if the handshake takes too long, or if newer
+/// connections from the same IP evict this connection.
+async fn handshake_unless_evicted(
+    stream: TcpStream,
+    files: &ServerFiles,
+    eviction: &CancellationToken,
+) -> io::Result<(TlsStream<TcpStream>, User)> {
+    eviction
+        .run_until_cancelled(timeout(HANDSHAKE_TIMEOUT, handshake(stream, files)))
+        .await
+        .and_then(Result::ok)
+        .unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))
+}
+
+/// Serves gRPC to at most `max_connections` clients that authenticate each call instead of
+/// presenting a certificate. Connections and calls are limited in number and duration. Runs until
+/// the future is dropped.
 ///
 /// # Errors
 /// If the server fails.
@@ -276,14 +289,15 @@ async fn handshake(
     Ok((stream, user))
 }
 
-/// Reads the certificates and creates the configuration of the server.
+/// Builds the TLS server configuration from the PEM files. Client certificates are required if a
+/// CA is configured.
 async fn config(files: &ServerFiles) -> io::Result<ServerConfig> {
     let certificate = tokio::fs::read(&files.certificate).await?;
     let key = PrivateKeyDer::from_pem_slice(&tokio::fs::read(&files.key).await?)
         .map_err(io::Error::other)?;
 
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let clients = match &files.ca {
+    let client_verifier = match &files.ca {
         None => WebPkiClientVerifier::no_client_auth(),
         Some(ca) => {
             let mut roots = RootCertStore::empty();
@@ -293,9 +307,9 @@ async fn config(files: &ServerFiles) -> io::Result<ServerConfig> {
                     .map_err(io::Error::other)?;
             }
             let roots = Arc::new(roots);
-            let clients =
+            let client_verifier =
                 WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider)).build();
-            clients.map_err(io::Error::other)?
+            client_verifier.map_err(io::Error::other)?
         }
     };
 
@@ -303,11 +317,11 @@ async fn config(files: &ServerFiles) -> io::Result<ServerConfig> {
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
-        .with_client_cert_verifier(clients)
+        .with_client_cert_verifier(client_verifier)
         .with_single_cert(chain.map_err(io::Error::other)?, key)
         .map_err(io::Error::other)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
-    // A resumed session would outlive the certificate that it began with.
+    // Disable TLS 1.3 session tickets, because a resumed session could outlive its certificate.
     config.send_tls13_tickets = 0;
     Ok(config)
 }

@@ -6,7 +6,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Tasks;
 
-/// Spawns one task in a group.
+/// A deferred call that spawns one prepared task in the daemon's task group.
 type Spawn = Box<dyn FnOnce(&mut Tasks) + Send>;
 
 /// Tasks that have not started yet.

@@ -1,4 +1,4 @@
-//! Readiness of a daemon: a list of named checks, each with one owner.
+//! Tracks a daemon's readiness as a list of named checks, each of which is updated by one task.
 
 use std::fmt::Write;
 
@@ -15,7 +15,7 @@ pub struct Readiness {
 pub struct ReadinessCheck(watch::Sender<Result<(), String>>);
 
 impl Readiness {
-    /// Adds a check, which fails until its owner lets it pass.
+    /// Adds a readiness check, which fails until it is marked as passing through the returned handle.
     pub fn add(&mut self, name: &'static str) -> ReadinessCheck {
         let (sender, receiver) = watch::channel(Err("starting".to_owned()));
         self.checks.push((name, receiver));

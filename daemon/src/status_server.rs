@@ -29,10 +29,10 @@ pub struct StatusServer {
 }
 
 impl StatusServer {
-    /// Listens at each of `addresses`.
+    /// Binds the HTTP server for probes and metrics to each of `addresses`.
     ///
     /// # Errors
-    /// The first address that cannot be used.
+    /// If an address cannot be bound.
     pub async fn bind(
         addresses: &[SocketAddr],
         readiness: Readiness,
@@ -59,7 +59,7 @@ impl StatusServer {
             .collect()
     }
 
-    /// Serves until the future is dropped.
+    /// Serves probes and metrics on all listeners until the future is dropped.
     ///
     /// # Errors
     /// If a handler panics.
