@@ -41,10 +41,10 @@ impl Prefilter {
         let metadata: ObjectMeta = parse(&FieldPath::of(&["metadata"]), &object["metadata"])?;
         let PrefilterSpec { cidrs: texts } = parse(&FieldPath::of(&["spec"]), &object["spec"])?;
         let path = FieldPath::of(&["spec", "cidrs"]);
-        let max = PrefilterRecord::MAX_CIDRS;
-        if texts.len() > max {
+        let max_cidrs = PrefilterRecord::MAX_CIDRS;
+        if texts.len() > max_cidrs {
             return Err(path.error(format!(
-                "{} CIDRs, use several objects with at most {max}",
+                "{} CIDRs, use several objects with at most {max_cidrs}",
                 texts.len()
             )));
         }
@@ -54,7 +54,9 @@ impl Prefilter {
         for (index, text) in texts.iter().enumerate() {
             match addresses(&path, text) {
                 Ok(cidr) => cidrs.push(cidr),
-                Err(error) => drop(first_error.get_or_insert((index, error.message))),
+                Err(error) => {
+                    first_error.get_or_insert((index, error.message));
+                }
             }
         }
 

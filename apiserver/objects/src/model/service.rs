@@ -31,13 +31,14 @@ pub struct Service {
     pub cluster_ips: ClusterIps,
     /// The ports of the service. Their names are unique, and a single port may have an empty name.
     pub ports: Vec<ServicePort>,
-    /// Selects the backend pods. If it is empty, the endpoints come from declared slices only.
+    /// The labels that select the backend pods. Without a selector, the backends only come from
+    /// explicitly created `EndpointSlice` objects.
     pub selector: BTreeMap<String, String>,
     /// Whether pods that are not ready are endpoints, too.
     pub publish_not_ready: bool,
     /// Whether the service includes backends of other clusters.
     pub global: bool,
-    /// Whether other clusters may use its backends. Only global services are shared.
+    /// Whether other clusters may use this service's backends. Only global services are shared.
     pub shared: bool,
     pub affinity: Affinity,
     /// The load balancing settings, except for the settings in `failover`.
@@ -56,7 +57,7 @@ pub struct Service {
     pub load_balancers: Vec<String>,
     /// The load balancer state. `None` unless the service needs a load balancer or used to have one.
     pub load_balancer: Option<Box<LoadBalancer>>,
-    /// Whether Kubernetes gets endpoint slices with the backends of other clusters.
+    /// Whether the service's backends in other clusters are written to Kubernetes as endpoint slices.
     pub syncs_slices: bool,
     /// The properties that are published if the service is exported. The IP families come from
     /// `spec.ipFamilies`.
@@ -92,8 +93,8 @@ pub enum TrafficDistribution {
 pub struct ClusterIps {
     pub ipv4: RequestedAddress<Ipv4Addr>,
     pub ipv6: RequestedAddress<Ipv6Addr>,
-    /// Whether the service requests no specific family. In an IPv6-only cluster, the requests in `ipv4`
-    /// and `ipv6` are then swapped.
+    /// Whether the service requests no specific IP family. Such a service defaults to IPv4, so an
+    /// IPv6-only cluster swaps the values of `ipv4` and `ipv6`.
     pub has_default_family: bool,
 }
 
@@ -141,10 +142,10 @@ impl ClusterIps {
     }
 }
 
-/// The cluster IP of one family, as the service requests it.
+/// The cluster IP that a service requests for one IP family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestedAddress<A> {
-    /// The service does not use this family.
+    /// The service does not use this IP family.
     None,
     /// The service accepts any cluster IP, and only needs one if the cluster has a service CIDR of
     /// this family.
@@ -152,7 +153,7 @@ pub enum RequestedAddress<A> {
     /// The service needs a cluster IP of this family, and accepts any address.
     Any,
     Given(A),
-    /// The service has endpoints, but no address.
+    /// The service is headless: it has endpoints, but no cluster IP.
     Headless,
 }
 
@@ -164,7 +165,7 @@ impl<A: Copy> RequestedAddress<A> {
         }
     }
 
-    /// Converts the request to the other address family. A specific address becomes `Any`.
+    /// Converts a cluster IP request to the other IP family. A specific address becomes `Any`.
     const fn for_other_family<B>(self) -> RequestedAddress<B> {
         match self {
             Self::None => RequestedAddress::None,
@@ -180,9 +181,9 @@ pub struct ServicePort {
     /// The port name, which may be empty.
     pub name: String,
     pub protocol: Protocol,
-    /// Port number at the cluster IP.
+    /// The port number that clients connect to on the cluster IP.
     pub port: NonZeroU16,
-    /// Port of the backend pods.
+    /// The port on the backend pods that connections are forwarded to.
     pub target: TargetPort,
     pub node_port: RequestedNodePort,
 }
@@ -205,7 +206,7 @@ impl RequestedNodePort {
     }
 }
 
-/// Port of the backend pods.
+/// The `targetPort` of a service port, which is the port that the backend pods listen on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TargetPort {
     Number(NonZeroU16),

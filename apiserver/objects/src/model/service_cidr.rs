@@ -10,11 +10,13 @@ use super::fields::{FieldError, FieldPath, Warnings, addresses, object_name};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceCidr {
     pub name: ObjectName,
-    /// The ranges, at most one per address family.
+    /// The CIDRs from which cluster IPs are allocated, at most one per IP family.
     pub cidrs: Vec<IpPrefix>,
 }
 
 impl ServiceCidr {
+    /// Validates a Kubernetes `ServiceCIDR` object.
+    ///
     /// # Errors
     /// [`FieldError`] with the first invalid field.
     pub fn from_kubernetes(

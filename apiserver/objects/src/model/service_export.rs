@@ -1,4 +1,4 @@
-//! `ServiceExport` of the MCS API (KEP-1645).
+//! Validates `ServiceExport` objects of the Multi-Cluster Services API (KEP-1645).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -24,7 +24,7 @@ pub struct ServiceExport {
     pub uid: Option<String>,
     pub generation: Option<i64>,
     pub created: SystemTime,
-    /// Whether any controller has written conditions.
+    /// Whether any controller has written conditions to the status of the `ServiceExport`.
     pub has_status: bool,
     spec: ExportSpec,
 }
@@ -64,6 +64,8 @@ impl InvalidExport {
 }
 
 impl ServiceExport {
+    /// Validates a Kubernetes `ServiceExport` object.
+    ///
     /// # Errors
     /// [`FieldError`] with the first invalid field.
     pub fn from_kubernetes(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
@@ -85,10 +87,10 @@ impl ServiceExport {
         })
     }
 
-    /// Returns the record that the cluster of `keyspace` publishes.
+    /// Builds the record that announces this exported service to other clusters.
     ///
     /// # Errors
-    /// [`InvalidExport`]
+    /// [`InvalidExport`] if the Service is missing or cannot be exported.
     pub fn record(
         &self,
         objects: &Objects,
@@ -114,6 +116,7 @@ impl ServiceExport {
             properties: (*service.properties).clone(),
         };
         if !objects.has_control_plane {
+            // A standalone cluster has no Kubernetes API server to fill in `spec.ipFamilies`.
             record.properties.ip_families = assigned_families(service, cidrs);
         }
 

@@ -1,4 +1,4 @@
-//! Imports: the exports of all clusters, merged as KEP-1645 says.
+//! Merges the service exports of all clusters into service imports, as KEP-1645 specifies.
 //!
 //! ```text
 //! ServiceExports of this cluster ─┬─ merge ─► ServiceImport ─┬─► a global service `<name>.clusterset`, for the publisher
@@ -30,7 +30,7 @@ pub type Exports = BTreeMap<NamespacedName, BTreeMap<ClusterName, Arc<ExportedSe
 pub struct ServiceImport {
     /// The oldest export, with its ports and IP families merged with all other exports.
     pub merged: ExportedService,
-    /// The exports with their clusters, oldest first. The list is never empty.
+    /// Each cluster's export of the service, oldest first. The list is never empty.
     pub exports: Vec<(ClusterName, Arc<ExportedService>)>,
     /// A user's Service that already has the name of the import's derived Service. The user's Service
     /// is left unchanged, and the import gets no address.
@@ -45,7 +45,8 @@ pub struct Conflict {
     pub message: String,
 }
 
-/// Returns the imports of the cluster of `keyspace`, by the name of their `ServiceImport`.
+/// Merges the valid service exports of this cluster with the exports of connected clusters. Returns
+/// one `ServiceImport` per service name.
 pub fn imports(
     objects: &Objects,
     keyspace: &Keyspace,
@@ -63,12 +64,12 @@ pub fn imports(
     }
 
     for (name, exports) in peer_exports {
-        if all_exports.contains_key(name)
-            || objects
-                .namespaces
-                .get(&name.namespace)
-                .is_some_and(|namespace| namespace.global)
-        {
+        let is_exported_locally = all_exports.contains_key(name);
+        let has_global_namespace = objects
+            .namespaces
+            .get(&name.namespace)
+            .is_some_and(|namespace| namespace.global);
+        if is_exported_locally || has_global_namespace {
             all_exports
                 .entry(name.clone())
                 .or_default()
@@ -98,7 +99,8 @@ impl ServiceImport {
         let existing_service = objects
             .services
             .get(&*merged.name.import_name()?.shared_name());
-        // A Service with a matching import label is the derived Service. Cilium uses the same label.
+        // A Service whose import label names this import was created for the import, by Landbridge
+        // or by Cilium. Any other Service with that name belongs to a user and blocks the import.
         let blocking_service = existing_service.filter(|service| {
             service
                 .labels
@@ -128,7 +130,8 @@ impl ServiceImport {
         families.is_empty() || families.contains(&family)
     }
 
-    /// Returns each property in which an export differs from the import, with the first such export.
+    /// Returns one conflict for each property on which the clusters' exports of the service disagree.
+    /// Each conflict names the oldest exporting cluster and the first cluster that differs.
     pub fn conflicts(&self) -> Vec<Conflict> {
         let Some(((oldest_cluster, oldest_export), newer_exports)) = self.exports.split_first()
         else {
@@ -162,8 +165,8 @@ impl ServiceImport {
         conflicts
     }
 
-    /// Returns the global service that implements this import. On Kubernetes, the service has the
-    /// cluster IPs of the derived Service in `objects`. Invalid annotations are added to `warnings`.
+    /// Returns the global service that implements this import, or `None` if the import is invalid or
+    /// a user's Service blocks it. Validation problems are added to `warnings`.
     pub fn service(
         &self,
         objects: &Objects,
@@ -173,6 +176,7 @@ impl ServiceImport {
         if self.blocked_by.is_some() {
             return None;
         }
+
         let ExportedService {
             name,
             annotations,
@@ -204,26 +208,31 @@ impl ServiceImport {
             port.name.clone_from(&merged.name);
         }
         service.name = name.import_name()?;
-        // Policies select services by labels, so a peer must not set them.
+        // Policies select services by label, so only trust the labels of this cluster's own export.
         service.labels = export
             .map(|export| export.labels.clone())
             .unwrap_or_default();
         service.export = export.cloned().map(Box::new);
+        service.cluster_ips = self.cluster_ips(objects, &service.name);
+        Some(service)
+    }
 
+    /// Returns the cluster IPs that the imported service requests. On Kubernetes, these are the IPs
+    /// of the derived Service, which is the Service object that is created for the import.
+    fn cluster_ips(&self, objects: &Objects, service_name: &NamespacedName) -> ClusterIps {
         let derived_ips = if objects.has_control_plane {
             objects
                 .services
-                .get(&*service.name.shared_name())
+                .get(&*service_name.shared_name())
                 .map(|derived_service| derived_service.cluster_ips)
         } else {
             None
         };
-        service.cluster_ips = ClusterIps {
+        ClusterIps {
             ipv4: self.request(IpFamily::V4, derived_ips.and_then(|ips| ips.ipv4.given())),
             ipv6: self.request(IpFamily::V6, derived_ips.and_then(|ips| ips.ipv6.given())),
             has_default_family: false,
-        };
-        Some(service)
+        }
     }
 
     /// Returns the ports in a form that is valid for a Service. If there are several ports, an unnamed

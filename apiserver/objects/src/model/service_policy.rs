@@ -116,7 +116,7 @@ pub(super) fn order<'a>(names: impl Iterator<Item = &'a str>) -> Result<Vec<Clus
     for name in names.map(str::trim).filter(|name| !name.is_empty()) {
         let cluster: ClusterName = name.parse().map_err(|error| {
             format!(
-                "invalid cluster {name:?}: {error}; use names of clusters, or {} for the own one",
+                "invalid cluster {name:?}: {error}; use cluster names, or {} for the local cluster",
                 Failover::LOCAL
             )
         })?;

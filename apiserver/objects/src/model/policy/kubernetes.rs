@@ -41,7 +41,7 @@ struct Spec {
     egress: Option<Vec<Value>>,
 }
 
-/// The part of the specification that says to which pods and directions it applies.
+/// The fields of a `NetworkPolicy` spec that select the pods and traffic directions to isolate.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Subject {
@@ -86,8 +86,47 @@ struct Ports {
     end_port: Option<i32>,
 }
 
+impl Spec {
+    /// Whether `policyTypes` lists `direction`. Returns `None` if the list is missing or empty, in
+    /// which case the Kubernetes defaults of `networking/v1` apply.
+    fn lists_direction(&self, direction: &str) -> Option<bool> {
+        let types = self
+            .policy_types
+            .as_ref()
+            .filter(|types| !types.is_empty())?;
+        Some(types.iter().any(|policy_type| policy_type == direction))
+    }
+
+    /// Rejects unknown `policyTypes`, and warns about rules for a direction that is not listed.
+    fn check_policy_types(
+        &self,
+        path: &FieldPath,
+        warnings: &mut Warnings,
+    ) -> Result<(), FieldError> {
+        for (index, policy_type) in self.policy_types.iter().flatten().enumerate() {
+            if !matches!(policy_type.as_str(), "Ingress" | "Egress") {
+                let message = format!("invalid policy type {policy_type:?}, use Ingress or Egress");
+                return Err(path.field("policyTypes").index(index).error(message));
+            }
+        }
+
+        for (field, direction, rules) in [
+            ("ingress", "Ingress", &self.ingress),
+            ("egress", "Egress", &self.egress),
+        ] {
+            let has_rules = rules.as_ref().is_some_and(|rules| !rules.is_empty());
+            if has_rules && self.lists_direction(direction) == Some(false) {
+                let message = format!("the rules have no effect, add {direction} to policyTypes");
+                warnings.push(path.field(field).error(message));
+            }
+        }
+        Ok(())
+    }
+}
+
 impl NamedPolicy {
-    /// Reads a `NetworkPolicy`. A part that cannot be evaluated allows nothing, with a warning.
+    /// Parses a Kubernetes `NetworkPolicy`. An invalid rule, peer or port allows no traffic and
+    /// produces a warning.
     ///
     /// # Errors
     /// [`FieldError`] if it is unknown which pods and directions the policy applies to.
@@ -99,34 +138,13 @@ impl NamedPolicy {
         let name = namespaced_name(&metadata)?;
         let path = FieldPath::of(&["spec"]);
         let spec = parse_spec(&path, &spec, warnings)?;
+        spec.check_policy_types(&path, warnings)?;
 
-        // An empty list has the same meaning as a missing one (Kubernetes, defaults of `networking/v1`).
-        let types = spec.policy_types.unwrap_or_default();
-        for (index, policy_type) in types.iter().enumerate() {
-            if !matches!(policy_type.as_str(), "Ingress" | "Egress") {
-                let message = format!("invalid policy type {policy_type:?}, use Ingress or Egress");
-                return Err(path.field("policyTypes").index(index).error(message));
-            }
-        }
-        let applies_to = |direction: &str, by_default: bool| {
-            if types.is_empty() {
-                by_default
-            } else {
-                types.iter().any(|policy_type| policy_type == direction)
-            }
-        };
-
-        let ingress = spec.ingress.unwrap_or_default();
-        let egress = spec.egress.unwrap_or_default();
-        for (field, direction, rules) in [
-            ("ingress", "Ingress", &ingress),
-            ("egress", "Egress", &egress),
-        ] {
-            if !rules.is_empty() && !applies_to(direction, true) {
-                let message = format!("the rules have no effect, add {direction} to policyTypes");
-                warnings.push(path.field(field).error(message));
-            }
-        }
+        // By default, a policy always isolates ingress, and isolates egress if it has egress rules.
+        let ingress = spec.ingress.as_deref().unwrap_or_default();
+        let egress = spec.egress.as_deref().unwrap_or_default();
+        let isolates_ingress = spec.lists_direction("Ingress").unwrap_or(true);
+        let isolates_egress = spec.lists_direction("Egress").unwrap_or(!egress.is_empty());
 
         let namespace = &name.namespace;
         let pod_selector = spec.pod_selector.unwrap_or_default();
@@ -134,17 +152,17 @@ impl NamedPolicy {
             subject: pod_selector.read(&path.field("podSelector"), pod_label)?,
             ..Policy::default()
         };
-        if applies_to("Ingress", true) {
+        if isolates_ingress {
             let path = path.field("ingress");
-            let rules = read_rules(&path, &ingress, warnings, |path, rule, warnings| {
+            let rules = read_rules(&path, ingress, warnings, |path, rule, warnings| {
                 let Ingress { from, ports } = parse(path, rule)?;
                 read_rule(path, namespace, "from", from, ports, warnings)
             });
             rule.ingress = Some(rules);
         }
-        if applies_to("Egress", !egress.is_empty()) {
+        if isolates_egress {
             let path = path.field("egress");
-            let rules = read_rules(&path, &egress, warnings, |path, rule, warnings| {
+            let rules = read_rules(&path, egress, warnings, |path, rule, warnings| {
                 let Egress { to, ports } = parse(path, rule)?;
                 read_rule(path, namespace, "to", to, ports, warnings)
             });
@@ -189,7 +207,7 @@ fn parse_spec(path: &FieldPath, spec: &Value, warnings: &mut Warnings) -> Result
     })
 }
 
-/// Reads the rules of one direction. Rules that cannot be evaluated are skipped with a warning.
+/// Parses the ingress or egress rules of a policy. Invalid rules are skipped with a warning.
 fn read_rules(
     path: &FieldPath,
     rules: &[Value],
@@ -237,14 +255,19 @@ fn read_rule(
 }
 
 impl Peer {
+    /// Converts a `NetworkPolicy` peer into either an IP range or a pod selector. `namespace` is the
+    /// namespace of the policy.
     fn read(self, path: &FieldPath, namespace: &ObjectName) -> Result<PolicyPeer, FieldError> {
         match (self.ip_block, self.namespace_selector, self.pod_selector) {
-            (Some(block), None, None) => address_range(
-                &path.field("ipBlock"),
-                &block.cidr,
-                block.except.as_deref().unwrap_or_default(),
-                true,
-            ),
+            (Some(block), None, None) => {
+                let includes_mesh = true;
+                address_range(
+                    &path.field("ipBlock"),
+                    &block.cidr,
+                    block.except.as_deref().unwrap_or_default(),
+                    includes_mesh,
+                )
+            }
             (None, None, None) => {
                 Err(path.error("the peer is empty, use podSelector, namespaceSelector or ipBlock"))
             }
@@ -317,7 +340,7 @@ impl Ports {
     }
 }
 
-/// Keys in Kubernetes selectors have no source prefix, so this adds `k8s`.
+/// Returns a label key with the source `k8s`, which Kubernetes selectors do not spell out.
 fn pod_label(key: &str) -> LabelKey {
     LabelKey {
         source: Some("k8s".to_owned()),

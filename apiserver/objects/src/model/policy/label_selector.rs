@@ -25,7 +25,8 @@ struct Requirement {
 }
 
 impl LabelSelector {
-    /// Converts the selector. `key` parses label keys. Labels come first, sorted by key, then expressions.
+    /// Converts the label selector into a list of expressions: `matchLabels` sorted by key, followed
+    /// by `matchExpressions`. The `key` function parses each label key.
     pub(super) fn read(
         &self,
         path: &FieldPath,
@@ -123,6 +124,8 @@ pub fn selects(selector: &Selector, labels: &BTreeMap<String, String>) -> bool {
 const RESERVED: &str = "reserved";
 
 impl Requirement {
+    /// Validates one element of `matchExpressions`. `In` and `NotIn` require values, and the other
+    /// operators must not have any. The `key` function parses the label key.
     fn read(
         &self,
         path: &FieldPath,
@@ -159,7 +162,8 @@ impl Requirement {
     }
 }
 
-/// Refuses reserved labels, which belong to hosts and the world. Rules select these by entity.
+/// Rejects an expression on a `reserved:` label. Hosts and external addresses carry such labels,
+/// and must be selected with `fromEntities` or `toEntities` instead.
 fn not_reserved(
     path: &FieldPath,
     expression: LabelExpression,

@@ -118,8 +118,10 @@ impl RulePort {
     }
 }
 
-/// Adds `ports` to `rule`. The result has a separate rule for each kind of port, as [`PolicyRule`]
-/// requires.
+/// Restricts `rule` to `ports`, or leaves the rule unchanged if `ports` is `None`.
+///
+/// A [`PolicyRule`] cannot mix kinds of ports, so the rule is split into one rule for port numbers,
+/// one for port names and ICMP types, and separate rules for ports with DNS or other L7 rules.
 pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<PolicyRule> {
     let Some(ports) = ports else {
         return vec![rule];
@@ -132,6 +134,7 @@ pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<
     for port in ports {
         match port {
             RulePort::Dns(dns) => {
+                // The DNS ports only count as fully open if queries for all names are allowed.
                 let ports = if dns.names.iter().any(DnsPattern::is_all) {
                     dns.ports.clone()
                 } else {
@@ -161,6 +164,7 @@ pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<
     let has_names_or_icmp = !port_names.is_empty() || !icmp_types.is_empty();
     let has_other_ports = has_names_or_icmp || !l7_rules.is_empty();
     let mut rules = Vec::new();
+    // If no port is left at all, keep a rule with an empty port list, which matches nothing.
     if !numbers.is_empty() || !has_other_ports {
         rules.push(PolicyRule {
             ports: Some(numbers),
@@ -168,6 +172,8 @@ pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<
         });
     }
     if has_names_or_icmp {
+        // Fail closed for older agents, which only read `ports`: they see a deny rule for all
+        // ports, or an allow rule for no port.
         let ports = if rule.deny { None } else { Some(Vec::new()) };
         rules.push(PolicyRule {
             ports,
@@ -195,7 +201,7 @@ pub enum Effect {
 }
 
 impl Effect {
-    /// The description of each effect, in the order of the variants.
+    /// The text that is appended to a policy warning for each [`Effect`], in the order of the variants.
     const TEXTS: [(Self, &str); 9] = [
         (Self::PartAllowsNothing, "this part allows nothing"),
         (Self::PartMatchesNothing, "this part matches nothing"),

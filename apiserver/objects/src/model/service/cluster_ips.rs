@@ -7,7 +7,7 @@ use super::types;
 use crate::model::fields::{FieldError, FieldPath, ip};
 use crate::model::{ClusterIps, RequestedAddress};
 
-/// One value for each address family.
+/// Holds one value for IPv4 and one value for IPv6.
 #[derive(Default)]
 struct PerFamily<V4, V6> {
     ipv4: V4,
@@ -24,6 +24,8 @@ enum FamilyPolicy {
     RequireDual,
 }
 
+/// Determines the IPv4 and IPv6 cluster IPs that a service requests through `clusterIP`,
+/// `clusterIPs`, `ipFamilies` and `ipFamilyPolicy`.
 pub(super) fn cluster_ips(
     spec: &types::ServiceSpec,
     service_type: ServiceType,
@@ -32,12 +34,34 @@ pub(super) fn cluster_ips(
         return Ok(ClusterIps::EXTERNAL_NAME);
     }
 
-    let path = FieldPath::of(&["spec"]);
+    // Requesting a specific address also requests its IP family.
     let (requested_ips, is_headless) = requested_addresses(spec, service_type)?;
     let mut families = requested_families(spec)?;
     families.ipv4 |= requested_ips.ipv4.is_some();
     families.ipv6 |= requested_ips.ipv6.is_some();
 
+    let policy = family_policy(spec, &families)?;
+    let needs_both = policy == FamilyPolicy::RequireDual;
+    let prefers_both = policy != FamilyPolicy::Single;
+
+    // A service that names no IP family defaults to IPv4.
+    let has_default_family = !families.ipv4 && !families.ipv6;
+    let needs_ipv4 = needs_both || families.ipv4 || has_default_family;
+    let needs_ipv6 = needs_both || families.ipv6;
+
+    Ok(ClusterIps {
+        ipv4: family_request(requested_ips.ipv4, needs_ipv4, prefers_both, is_headless),
+        ipv6: family_request(requested_ips.ipv6, needs_ipv6, prefers_both, is_headless),
+        has_default_family,
+    })
+}
+
+/// Parses `spec.ipFamilyPolicy`, and rejects a single-stack service that requests both IP families.
+fn family_policy(
+    spec: &types::ServiceSpec,
+    families: &PerFamily<bool, bool>,
+) -> Result<FamilyPolicy, FieldError> {
+    let path = FieldPath::of(&["spec"]);
     let policy = match spec.ip_family_policy.as_deref() {
         None | Some("" | "SingleStack") if families.ipv4 && families.ipv6 => {
             return Err(path.field("ipFamilyPolicy").error(
@@ -54,29 +78,7 @@ pub(super) fn cluster_ips(
             )));
         }
     };
-
-    let needs_both = policy == FamilyPolicy::RequireDual;
-    let prefers_both = policy != FamilyPolicy::Single;
-    let has_default_family = !families.ipv4 && !families.ipv6;
-    let is_needed = PerFamily {
-        ipv4: needs_both || families.ipv4 || !families.ipv6,
-        ipv6: needs_both || families.ipv6,
-    };
-    Ok(ClusterIps {
-        ipv4: family_request(
-            requested_ips.ipv4,
-            is_needed.ipv4,
-            prefers_both,
-            is_headless,
-        ),
-        ipv6: family_request(
-            requested_ips.ipv6,
-            is_needed.ipv6,
-            prefers_both,
-            is_headless,
-        ),
-        has_default_family,
-    })
+    Ok(policy)
 }
 
 fn family_request<A>(
@@ -94,7 +96,8 @@ fn family_request<A>(
     }
 }
 
-/// Returns the requested addresses, and whether the service is headless.
+/// Parses `clusterIP` and `clusterIPs`, which may name one address per IP family. Also returns
+/// whether the service is headless, which the special value `None` indicates.
 fn requested_addresses(
     spec: &types::ServiceSpec,
     service_type: ServiceType,
@@ -128,7 +131,8 @@ fn requested_addresses(
             };
         }
 
-        // The first address is in both fields, `clusterIP` and `clusterIPs`.
+        // Kubernetes repeats the primary address in `clusterIP` and `clusterIPs`, so accept a
+        // repeated address and only reject a different address of the same IP family.
         let is_same = match ip(&path, text)? {
             IpAddr::V4(address) => *requested_ips.ipv4.get_or_insert(address) == address,
             IpAddr::V6(address) => *requested_ips.ipv6.get_or_insert(address) == address,
@@ -142,7 +146,7 @@ fn requested_addresses(
     Ok((requested_ips, false))
 }
 
-/// Returns the families in `ipFamilies`.
+/// Returns which IP families a service lists in `spec.ipFamilies`.
 fn requested_families(spec: &types::ServiceSpec) -> Result<PerFamily<bool, bool>, FieldError> {
     let path = FieldPath::of(&["spec", "ipFamilies"]);
     let mut families = PerFamily::default();

@@ -66,7 +66,8 @@ pub(super) fn node_port(
     }
 }
 
-/// Returns the external addresses of a service, and their settings.
+/// Validates how external clients reach a service: its external and load balancer IPs, traffic
+/// policy, allowed source ranges and health check port. Unusable IPs are skipped with a warning.
 pub(super) fn external(
     object: &types::Service,
     spec: &types::ServiceSpec,
@@ -80,6 +81,7 @@ pub(super) fn external(
     let declared_ips: Vec<_> = declared_ips
         .map(|(index, text)| (list_path.index(index), text.as_str()))
         .collect();
+
     let has_policy = spec
         .external_traffic_policy
         .as_deref()
@@ -98,21 +100,19 @@ pub(super) fn external(
     } else {
         Vec::new()
     };
+
     let traffic = traffic_policy(
         &path.field("externalTrafficPolicy"),
         spec.external_traffic_policy.as_deref(),
     )?;
+    let needs_health_check = has_load_balancer && traffic == TrafficPolicy::Local;
     let mut external = ExternalAccess {
         addresses: BTreeSet::new(),
         assigned: BTreeSet::new(),
         announced: BTreeSet::new(),
         traffic,
         source_ranges: source_ranges(object, spec, service_type)?,
-        health_check_port: health_check_port(
-            spec,
-            has_load_balancer && traffic == TrafficPolicy::Local,
-            warnings,
-        )?,
+        health_check_port: health_check_port(spec, needs_health_check, warnings)?,
     };
 
     for (path, text) in declared_ips.into_iter().chain(balancer_addresses) {
@@ -258,7 +258,8 @@ pub(super) fn traffic_policy(
     }
 }
 
-/// Returns the client ranges that may access the load balancer. Empty if all clients may.
+/// Returns the client CIDRs that may access the load balancer, from `loadBalancerSourceRanges` or
+/// else from the equivalent annotation. An empty set allows all clients.
 fn source_ranges(
     object: &types::Service,
     spec: &types::ServiceSpec,
@@ -299,7 +300,7 @@ fn source_ranges(
         .map(|(path, text)| addresses(&path, text.trim()));
     let mut ranges = ranges.collect::<Result<BTreeSet<_>, _>>()?;
 
-    // If a range contains all addresses of a family, other ranges of this family have no effect.
+    // A /0 range allows every client of its IP family, so drop all ranges of that family.
     let unrestricted_families: Vec<bool> = ranges
         .iter()
         .filter(|range| range.len() == 0)

@@ -15,11 +15,11 @@ pub struct LoadBalancer {
     pub is_needed: bool,
     /// The load balancer implementation that the service selects in `spec.loadBalancerClass`.
     pub class: Option<String>,
-    /// Requested addresses, at most one of each family.
+    /// The load balancer IPs that the service requests, at most one per IP family.
     pub requested: BTreeSet<IpAddr>,
-    /// Addresses that this cluster has assigned.
+    /// The load balancer IPs that Landbridge has assigned to the service in this cluster.
     pub assigned: BTreeSet<IpAddr>,
-    /// Whether the service has an address of another load balancer.
+    /// Whether another load balancer implementation has assigned an address to the service.
     pub is_foreign: bool,
     /// The condition that this cluster has written to the service's status.
     pub condition: Option<AddressCondition>,

@@ -30,7 +30,7 @@ const HTTP_PROTOCOLS: [&str; 6] = [
     "kubernetes.io/h2c",
     "kubernetes.io/ws",
 ];
-/// The annotations that only apply with [`PER_REQUEST`].
+/// The annotations that only apply if [`PER_REQUEST`] enables L7 load balancing.
 pub(super) const REQUEST_SETTINGS: [&str; 5] = [
     REQUEST_ALGORITHM,
     REQUEST_TIMEOUT,
@@ -39,7 +39,8 @@ pub(super) const REQUEST_SETTINGS: [&str; 5] = [
     MAX_REQUESTS,
 ];
 
-/// Reads annotations and `spec.sessionAffinity`. Invalid annotations are ignored with a warning.
+/// Reads a service's load balancing settings from its annotations and `spec.sessionAffinity`.
+/// Invalid annotations are ignored with a warning.
 ///
 /// # Errors
 /// [`FieldError`] if the session affinity is invalid.
@@ -65,13 +66,14 @@ pub(super) fn load_balancing(
     })
 }
 
-/// Returns the L7 load balancing settings, if the service enables the feature and can use it.
-fn request_balancing(
+/// Whether a service enables L7 load balancing and can use it. Warns if session affinity or a
+/// missing cluster IP prevents it, or if L7 settings are used without the enabling annotation.
+fn uses_l7_balancing(
     spec: &types::ServiceSpec,
     has_affinity: bool,
     annotations: &BTreeMap<String, String>,
     warnings: &mut Warnings,
-) -> Option<RequestBalancing> {
+) -> bool {
     let is_enabled = annotation(annotations, warnings, PER_REQUEST, |text| {
         match &*text.to_ascii_lowercase() {
             "enabled" if has_affinity => Err(
@@ -86,6 +88,7 @@ fn request_balancing(
             _ => Err(format!("invalid value {text:?}, use enabled or disabled")),
         }
     });
+
     if !annotations.contains_key(PER_REQUEST) {
         for name in REQUEST_SETTINGS {
             if annotations.contains_key(name) {
@@ -96,7 +99,17 @@ fn request_balancing(
             }
         }
     }
-    if is_enabled != Some(true) {
+    is_enabled == Some(true)
+}
+
+/// Returns the L7 load balancing settings, if the service enables the feature and can use it.
+fn request_balancing(
+    spec: &types::ServiceSpec,
+    has_affinity: bool,
+    annotations: &BTreeMap<String, String>,
+    warnings: &mut Warnings,
+) -> Option<RequestBalancing> {
+    if !uses_l7_balancing(spec, has_affinity, annotations, warnings) {
         return None;
     }
 
@@ -253,6 +266,7 @@ fn annotation_error(name: &str, message: String) -> FieldError {
     FieldPath::of(&["metadata", "annotations", name]).error(message)
 }
 
+/// Parses cluster weights such as `east=3,west=1`. Each cluster may appear only once.
 fn weights(text: &str) -> Result<BTreeMap<ClusterName, u32>, String> {
     let mut weights = BTreeMap::new();
     for pair in text

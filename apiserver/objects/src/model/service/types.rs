@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use crate::model::fields::metadata;
 
-/// `v1 Service`
+/// A Kubernetes `v1` Service, with only the fields that Landbridge reads.
 #[derive(Clone, Debug, Deserialize, Resource)]
 #[resource(inherit = core::Service)]
 pub struct Service {

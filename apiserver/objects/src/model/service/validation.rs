@@ -1,4 +1,4 @@
-//! Validates services.
+//! Validates Kubernetes Service objects and converts them to the internal model.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,12 +25,13 @@ use crate::model::fields::{
 };
 use crate::model::{RequestedNodePort, Service, ServicePort, TargetPort, TrafficDistribution};
 
-/// Marks services that another service proxy handles (KEP-2447).
+/// The label that marks services which another service proxy handles (KEP-2447).
 const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 
 impl Service {
-    /// Returns `None` for a service that another proxy serves. Invalid annotations are ignored with a
-    /// warning, as in Cilium.
+    /// Validates a Kubernetes Service and converts it to the internal model. Returns `None` if
+    /// another service proxy handles the Service. Invalid annotations are ignored with a warning, as
+    /// in Cilium.
     ///
     /// # Errors
     /// [`FieldError`] with the first invalid field.
@@ -62,6 +63,9 @@ impl Service {
             find_annotation(&annotations, GLOBAL).is_some_and(|(_, value)| value == "true");
         let allows_sharing =
             find_annotation(&annotations, SHARED).is_none_or(|(_, value)| value == "true");
+        let requests_slice_sync = annotations
+            .get(SYNC_SLICES)
+            .is_some_and(|value| value.eq_ignore_ascii_case("true"));
         let affinity = affinity(&annotations, warnings);
         let balance = load_balancing(spec, &annotations, warnings)?;
 
@@ -74,10 +78,7 @@ impl Service {
 
         Ok(Some(Self {
             name,
-            syncs_slices: global
-                && annotations
-                    .get(SYNC_SLICES)
-                    .is_some_and(|value| value.eq_ignore_ascii_case("true")),
+            syncs_slices: global && requests_slice_sync,
             properties: properties(
                 spec,
                 &ports,
@@ -225,13 +226,15 @@ fn properties(
             .filter_map(family)
             .collect(),
         internal_traffic_policy: policy.or_else(|| Some("Cluster".to_owned())),
-        // Drop unknown values, because Cilium would refuse the export.
+        // Drop an unknown `trafficDistribution`, because Cilium would reject the service export.
         traffic_distribution: (spec.traffic_distribution.clone()).filter(|value| {
             ["PreferClose", "PreferSameZone", "PreferSameNode"].contains(&value.as_str())
         }),
     }
 }
 
+/// Validates the ports of a service. Port names must be unique, and node ports must be unique per
+/// protocol. The target port defaults to the service port.
 fn ports(
     spec: &types::ServiceSpec,
     service_type: ServiceType,
@@ -242,9 +245,9 @@ fn ports(
     let mut node_ports = BTreeSet::new();
     let mut ports = Vec::new();
 
-    for (index, declared) in declared_ports.iter().enumerate() {
+    for (index, declared_port) in declared_ports.iter().enumerate() {
         let path = path.index(index);
-        let name = declared.name.clone().unwrap_or_default();
+        let name = declared_port.name.clone().unwrap_or_default();
         if name.is_empty() && declared_ports.len() > 1 {
             return Err(path.error("each port needs a name if the service has several"));
         }
@@ -254,8 +257,8 @@ fn ports(
                 .error(format!("duplicate port name {name:?}")));
         }
 
-        let number = port(&path.field("port"), declared.port.unwrap_or_default())?;
-        let target = match &declared.target_port {
+        let number = port(&path.field("port"), declared_port.port.unwrap_or_default())?;
+        let target = match &declared_port.target_port {
             None | Some(IntOrString::Int(0)) => TargetPort::Number(number),
             Some(IntOrString::Int(target)) => {
                 TargetPort::Number(port(&path.field("targetPort"), *target)?)
@@ -263,9 +266,9 @@ fn ports(
             Some(IntOrString::String(name)) => TargetPort::Name(name.clone()),
         };
 
-        let protocol = protocol(&path.field("protocol"), declared.protocol.as_deref())?;
+        let protocol = protocol(&path.field("protocol"), declared_port.protocol.as_deref())?;
         let node_path = path.field("nodePort");
-        let node_port = node_port(&node_path, declared, spec, service_type)?;
+        let node_port = node_port(&node_path, declared_port, spec, service_type)?;
         if let RequestedNodePort::Given(number) = node_port
             && !node_ports.insert((protocol, number))
         {

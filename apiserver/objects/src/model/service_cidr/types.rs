@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use crate::model::fields::metadata;
 
-/// `networking.k8s.io/v1 ServiceCIDR`
+/// A `networking.k8s.io/v1` `ServiceCIDR`, with only the fields that Landbridge reads.
 #[derive(Clone, Debug, Deserialize, Resource)]
 #[resource(inherit = networking::ServiceCIDR)]
 pub struct ServiceCidr {

@@ -1,6 +1,6 @@
 //! `GlobalServicePolicy`: its CRD and validation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
 use kube::CustomResource;
@@ -94,7 +94,7 @@ pub struct GlobalServicePolicySpec {
     pub max_errors: Option<String>,
     /// Weight of each cluster for new connections, from 0 to 1000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    // Kubernetes does not know the format of u32.
+    // Declare the weights as `i32` in the schema, because Kubernetes has no `uint32` format.
     #[schemars(with = "Option<BTreeMap<String, i32>>")]
     pub weights: Option<BTreeMap<String, u32>>,
 }
@@ -151,78 +151,88 @@ pub struct PolicyCondition {
 }
 
 impl ServicePolicy {
+    /// Validates the service selection and the failover settings of a `GlobalServicePolicy`.
+    ///
     /// # Errors
     /// [`FieldError`] with the first invalid field.
     pub fn from_kubernetes(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
         // The policy is parsed here and not in the watch, so that a malformed policy affects no others.
         let object = GlobalServicePolicy::deserialize(object);
         let object = object.map_err(|error| FieldPath::default().error(error.to_string()))?;
-        let GlobalServicePolicySpec {
-            services,
-            selector,
-            order,
-            min_healthy,
-            slow_start,
-            weights,
-            connect_tries,
-            eject_after,
-            ejection_time,
-            max_ejected,
-            max_connections,
-            max_errors,
-        } = object.spec;
+        let mut spec = object.spec;
+        let name = namespaced_name(&object.metadata)?;
 
         let path = FieldPath::of(&["spec"]);
-        let error_in = |field: &str| {
-            let path = path.field(field);
-            move |message: String| path.error(message)
-        };
-        let service = |(index, name): (usize, &String)| {
-            ObjectName::new(name)
-                .map_err(|error| path.field("services").index(index).error(error.to_string()))
-        };
-        let order = order.map(|order| service_policy::order(order.iter().map(String::as_str)));
-        let weights =
-            weights.map(|weights| weights.into_iter().map(weight).collect::<Result<_, _>>());
-        let percentage = |text: Option<String>, field| {
-            text.map(|text| service_policy::percentage(&text))
-                .transpose()
-                .map_err(error_in(field))
-        };
-        let duration = |text: Option<String>, field| {
-            text.map(|text| service_policy::duration(&text))
-                .transpose()
-                .map_err(error_in(field))
-        };
+        let mut services = BTreeSet::new();
+        for (index, text) in spec.services.iter().enumerate() {
+            let service = ObjectName::new(text)
+                .map_err(|error| path.field("services").index(index).error(error.to_string()))?;
+            services.insert(service);
+        }
+        let selector = read_spec_field("selector", spec.selector.take(), convert_selector)?;
 
         Ok(Self {
-            name: namespaced_name(&object.metadata)?,
-            services: services
-                .iter()
-                .enumerate()
-                .map(service)
-                .collect::<Result<_, _>>()?,
-            selector: selector
-                .map(convert_selector)
-                .transpose()
-                .map_err(error_in("selector"))?,
-            failover: FailoverSettings {
-                weights: weights.transpose().map_err(error_in("weights"))?,
-                order: order.transpose().map_err(error_in("order"))?,
-                min_healthy_percent: percentage(min_healthy, "minHealthy")?,
-                slow_start_seconds: duration(slow_start, "slowStart")?,
-                connect_tries: connect_tries
-                    .map(service_policy::tries)
-                    .transpose()
-                    .map_err(error_in("connectTries"))?,
-                eject_after,
-                ejection_seconds: duration(ejection_time, "ejectionTime")?,
-                max_ejected_percent: percentage(max_ejected, "maxEjected")?,
-                max_connections,
-                max_errors_percent: percentage(max_errors, "maxErrors")?,
-            },
+            name,
+            services,
+            selector,
+            failover: failover_settings(spec)?,
         })
     }
+}
+
+/// Validates the failover fields of a `GlobalServicePolicy`.
+fn failover_settings(spec: GlobalServicePolicySpec) -> Result<FailoverSettings, FieldError> {
+    Ok(FailoverSettings {
+        weights: read_spec_field("weights", spec.weights, |weights| {
+            weights
+                .into_iter()
+                .map(weight)
+                .collect::<Result<BTreeMap<_, _>, _>>()
+        })?,
+        order: read_spec_field("order", spec.order, |names| {
+            service_policy::order(names.iter().map(String::as_str))
+        })?,
+        min_healthy_percent: read_spec_field(
+            "minHealthy",
+            spec.min_healthy.as_deref(),
+            service_policy::percentage,
+        )?,
+        slow_start_seconds: read_spec_field(
+            "slowStart",
+            spec.slow_start.as_deref(),
+            service_policy::duration,
+        )?,
+        connect_tries: read_spec_field("connectTries", spec.connect_tries, service_policy::tries)?,
+        eject_after: spec.eject_after,
+        ejection_seconds: read_spec_field(
+            "ejectionTime",
+            spec.ejection_time.as_deref(),
+            service_policy::duration,
+        )?,
+        max_ejected_percent: read_spec_field(
+            "maxEjected",
+            spec.max_ejected.as_deref(),
+            service_policy::percentage,
+        )?,
+        max_connections: spec.max_connections,
+        max_errors_percent: read_spec_field(
+            "maxErrors",
+            spec.max_errors.as_deref(),
+            service_policy::percentage,
+        )?,
+    })
+}
+
+/// Parses an optional field of the policy's `spec`, and adds the field path to any error.
+fn read_spec_field<T, U>(
+    field: &str,
+    value: Option<T>,
+    parse: impl FnOnce(T) -> Result<U, String>,
+) -> Result<Option<U>, FieldError> {
+    value
+        .map(parse)
+        .transpose()
+        .map_err(|message| FieldPath::of(&["spec"]).field(field).error(message))
 }
 
 fn weight((cluster, weight): (String, u32)) -> Result<(ClusterName, u32), String> {

@@ -1,4 +1,5 @@
-//! Parses `rules.http`, `rules.kafka` and `serverNames`. An entry that cannot be read allows nothing, with a warning.
+//! Parses the L7 rules of a Cilium policy: `rules.http`, `rules.kafka` and `serverNames`. An
+//! invalid L7 rule allows no traffic and produces a warning.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +23,7 @@ const FIXED_HEADERS: [&str; 5] = [
     "transfer-encoding",
     "upgrade",
 ];
-/// Longest name of a topic, as in Cilium.
+/// The maximum length of a Kafka topic name in bytes, as in Cilium.
 const MAX_TOPIC_LEN: usize = 255;
 
 /// Parses a list of HTTP rules, Kafka rules or TLS server names.
@@ -69,7 +70,8 @@ pub(super) fn http(
         parse::<Http>(path, rule)?.read(path)
     })?;
 
-    // Each expression is valid on its own, but the expressions of a field must also compile together.
+    // Each regular expression is valid on its own. Also check that all expressions for the same
+    // request field stay within the size limit when they are compiled together.
     let fields: [fn(&HttpRule) -> Option<&str>; 3] = [
         |rule| rule.method.as_deref(),
         |rule| rule.path.as_deref(),
@@ -115,23 +117,25 @@ fn non_empty(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 
-impl Http {
-    fn read(self, path: &FieldPath) -> Result<HttpRule, FieldError> {
-        let expression = |field: &str, text: String| match HttpRule::check(&text) {
-            Ok(()) => Ok(non_empty(text)),
-            Err(error) => {
-                let reason = error.to_string();
-                let reason = reason
-                    .lines()
-                    .last()
-                    .unwrap_or_default()
-                    .trim_start_matches("error: ");
-                Err(path
-                    .field(field)
-                    .error(format!("invalid regular expression {text:?}: {reason}")))
-            }
-        };
+/// Validates a regular expression of an HTTP rule. Returns `None` if the expression is empty.
+fn read_regex(path: &FieldPath, text: String) -> Result<Option<String>, FieldError> {
+    let Err(error) = HttpRule::check(&text) else {
+        return Ok(non_empty(text));
+    };
 
+    // A regex syntax error spans several lines, and only the last line states the reason.
+    let report = error.to_string();
+    let reason = report
+        .lines()
+        .last()
+        .unwrap_or_default()
+        .trim_start_matches("error: ");
+    Err(path.error(format!("invalid regular expression {text:?}: {reason}")))
+}
+
+impl Http {
+    /// Validates an HTTP rule, and merges its `headers` and `headerMatches` into one list.
+    fn read(self, path: &FieldPath) -> Result<HttpRule, FieldError> {
         let plain_headers = self.headers.iter().enumerate().map(|(index, header)| {
             let (name, value) = header.split_once([' ', ':']).unwrap_or((header, ""));
             Header {
@@ -146,9 +150,9 @@ impl Http {
             matches.map(|(index, header)| header.read(&path.field("headerMatches").index(index)));
 
         Ok(HttpRule {
-            method: expression("method", self.method)?,
-            path: expression("path", self.path)?,
-            host: expression("host", self.host)?,
+            method: read_regex(&path.field("method"), self.method)?,
+            path: read_regex(&path.field("path"), self.path)?,
+            host: read_regex(&path.field("host"), self.host)?,
             headers: plain_headers.chain(matches).collect::<Result<_, _>>()?,
         })
     }
@@ -186,6 +190,8 @@ impl Header {
 }
 
 impl Kafka {
+    /// Validates the role, API key, API version and topic of a Kafka rule. An empty field places no
+    /// restriction on requests.
     fn read(self, path: &FieldPath) -> Result<KafkaRule, FieldError> {
         let invalid = |field: &str, message: String| Err(path.field(field).error(message));
         let role = match self.role.to_lowercase().as_str() {

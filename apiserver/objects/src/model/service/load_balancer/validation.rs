@@ -9,7 +9,10 @@ use crate::model::service::external::ServiceType;
 use crate::model::service::types;
 use crate::model::{AddressCondition, LoadBalancer};
 
-/// Returns `None` for a service that neither has the type `LoadBalancer` nor had it before.
+/// Reads which load balancer IPs a service requests, and which IPs its status shows as assigned.
+///
+/// Returns `None` if the service is not of type `LoadBalancer` and has no leftover address
+/// condition in its status.
 pub(in crate::model::service) fn load_balancer(
     object: &types::Service,
     spec: &types::ServiceSpec,
@@ -38,6 +41,9 @@ pub(in crate::model::service) fn load_balancer(
         .iter()
         .filter_map(|ingress| ingress.ip.as_deref()?.parse().ok());
     let addresses: BTreeSet<IpAddr> = addresses.collect();
+
+    // Landbridge lists the IPs that it assigned in the condition. If the status shows different
+    // IPs, another load balancer implementation has written them.
     let is_assigned_here = condition.as_ref() == Some(&AddressCondition::assigned(&addresses));
 
     Some(Box::new(LoadBalancer {
@@ -61,7 +67,8 @@ pub(in crate::model::service) fn load_balancer(
     }))
 }
 
-/// Returns the requested addresses, at most one of each family.
+/// Returns the load balancer IPs that a service requests in an annotation or else in
+/// `spec.loadBalancerIP`. Invalid IPs and further IPs of the same family are skipped with a warning.
 fn requested_addresses(
     object: &types::Service,
     spec: &types::ServiceSpec,
@@ -93,7 +100,9 @@ fn requested_addresses(
                     format!("{address} is ignored: a service gets one address of each IP family");
                 warnings.push(path.error(message));
             }
-            Ok(address) => drop(addresses.insert(address)),
+            Ok(address) => {
+                addresses.insert(address);
+            }
             Err(error) => warnings.push(error),
         }
     }
