@@ -1,4 +1,4 @@
-//! Finds mistakes in policies, for `clusterctl policy lint`. Pure.
+//! Finds mistakes in network policies for `clusterctl policy lint`. This module performs no I/O.
 //!
 //! ```text
 //! manifests ─ written_rules ─► rules as their author wrote them ─┬─ workloads: do they select pods, and in which clusters?
@@ -27,7 +27,7 @@ use crate::identities::LabelFilter;
 use crate::model::{FieldPath, Warnings};
 use crate::source::PolicyManifest;
 
-/// What is known about the cluster of the policies, and about connected clusters.
+/// The state of the local and connected clusters that policies are checked against.
 #[derive(Debug)]
 pub struct Facts<'a> {
     pub cluster: &'a ClusterName,
@@ -44,11 +44,12 @@ struct Finding {
     policy: usize,
     path: FieldPath,
     check: &'static Check,
-    /// What is wrong, and what to do.
+    /// A description of the mistake in the policy and of how to fix it.
     message: String,
 }
 
-/// Returns the mistakes in `policies`, in their order. Their rules are also compared with those of `others`.
+/// Returns the mistakes in `policies`, ordered by policy. The policies in `others` are not checked
+/// themselves, but their rules count when looking for redundant rules and missing DNS rules.
 fn lint(policies: &[PolicyManifest], others: &[PolicyManifest], facts: &Facts<'_>) -> Vec<Finding> {
     let mut coverage = Coverage::default();
     for other in others {
@@ -76,7 +77,7 @@ fn lint(policies: &[PolicyManifest], others: &[PolicyManifest], facts: &Facts<'_
     findings
 }
 
-/// Checks one policy.
+/// Collects the lint findings of a single policy.
 struct Linter<'a> {
     policy: usize,
     facts: &'a Facts<'a>,
@@ -132,7 +133,7 @@ impl Linter<'_> {
         }
     }
 
-    /// Reports a policy that applies to no pods.
+    /// Reports a policy that applies to no pod, or a host firewall policy that applies to no node.
     fn subject(&mut self, spec: &WrittenSpec) {
         let workloads = &self.facts.workloads;
         if workloads.are_unknown {
@@ -221,7 +222,7 @@ impl Linter<'_> {
             .collect();
         for range in pod_ranges {
             let message = format!(
-                "{range} has addresses of pods, which rules for CIDRs do not select; select pods by labels"
+                "{range} contains pod IPs, which CIDR rules do not select; select pods by labels"
             );
             self.add(&rule.path, &checks::POLICY_RULES, message);
         }
@@ -233,53 +234,38 @@ impl Linter<'_> {
         let cluster = self.facts.cluster;
         let workloads = &self.facts.workloads;
         let local_workloads: Vec<&Workload> = workloads.selected_by(&peer.selector).collect();
-        let other_clusters: BTreeSet<&ClusterName> = if peer.names_clusters {
-            BTreeSet::new()
-        } else {
-            let everywhere = without_cluster(&peer.selector);
-            let clusters = workloads
-                .selected_by(&everywhere)
-                .map(|workload| &workload.cluster);
-            clusters.filter(|name| *name != cluster).collect()
-        };
-        let others = other_clusters
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(", ");
-
-        let message = match (local_workloads.is_empty(), other_clusters.is_empty()) {
-            (true, true) => {
+        let excluded_clusters = self.excluded_clusters(peer);
+        if excluded_clusters.is_empty() {
+            if local_workloads.is_empty() {
                 let message = format!(
                     "the rule selects no pod: {}",
                     workloads.missing(&peer.selector)
                 );
-                return self.add(&peer.path, &checks::POLICY_RULES, message);
+                self.add(&peer.path, &checks::POLICY_RULES, message);
             }
-            (_, true) => return,
-            (true, false) => {
-                format!("it selects no pod: cluster {cluster} has none, but {others} has")
-            }
-            (false, false) => {
-                // Excluding other clusters only matters for a global service, whose connections
-                // cross clusters.
-                let subject: Vec<_> = workloads.selected_by(&spec.subject).collect();
-                let servers = if rule.direction == Direction::Ingress {
-                    &subject
-                } else {
-                    &local_workloads
-                };
-                let Some(service) = servers
-                    .iter()
-                    .find_map(|workload| workload.global_service.as_ref())
-                else {
-                    return;
-                };
-                format!(
-                    "it selects pods of cluster {cluster} only, but {others} has such pods, too, and the service \
-                     {service} is global"
-                )
-            }
+            return;
+        }
+
+        let other_clusters = excluded_clusters.join(", ");
+        let message = if local_workloads.is_empty() {
+            format!("it selects no pod: cluster {cluster} has none, but {other_clusters} has")
+        } else {
+            // Only report the excluded clusters if the server pods back a global service, because
+            // connections to such a service cross clusters.
+            let servers: Vec<&Workload> = match rule.direction {
+                Direction::Ingress => workloads.selected_by(&spec.subject).collect(),
+                Direction::Egress => local_workloads,
+            };
+            let Some(service) = servers
+                .iter()
+                .find_map(|workload| workload.global_service.as_ref())
+            else {
+                return;
+            };
+            format!(
+                "it selects pods of cluster {cluster} only, but {other_clusters} has such pods, too, and the \
+                 service {service} is global"
+            )
         };
 
         let advice = format!(
@@ -291,6 +277,24 @@ impl Linter<'_> {
             &checks::POLICY_CLUSTERS,
             format!("{message}; {advice}"),
         );
+    }
+
+    /// Returns the sorted names of the clusters whose pods a peer selector misses only because the
+    /// selector names no cluster, and so defaults to the local cluster.
+    fn excluded_clusters(&self, peer: &WrittenPeer) -> Vec<String> {
+        if peer.names_clusters {
+            return Vec::new();
+        }
+
+        let mesh_selector = without_cluster(&peer.selector);
+        let clusters: BTreeSet<&ClusterName> = self
+            .facts
+            .workloads
+            .selected_by(&mesh_selector)
+            .map(|workload| &workload.cluster)
+            .filter(|name| *name != self.facts.cluster)
+            .collect();
+        clusters.iter().map(ToString::to_string).collect()
     }
 }
 
@@ -305,7 +309,7 @@ fn without_cluster(selector: &Selector) -> Selector {
     }
 }
 
-/// Says why an entry of `rules.http` matches less than its author expects.
+/// Explains why an HTTP rule probably matches fewer requests than its author intended, if it does.
 fn likely_mistake(HttpRule { method, path, .. }: &HttpRule) -> Option<String> {
     let is_word = |text: &&str| text.bytes().all(|byte| byte.is_ascii_lowercase());
     if let Some(method) = method.as_deref().filter(is_word) {

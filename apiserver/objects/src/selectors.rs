@@ -18,17 +18,17 @@ use crate::model::label_keys::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX};
 ///   policy is clusterwide.
 /// - A peer selector without a cluster selects pods of this cluster.
 pub fn normalise(policy: &Policy, namespace: Option<&ObjectName>, cluster: &ClusterName) -> Policy {
-    // Add to the author's expressions, do not replace them. The same manifest may be in several clusters: if
-    // it selects pods of another cluster, it must select no pod here.
+    // Narrow the author's pod selector instead of overwriting its conditions. The same manifest may
+    // be applied in several clusters, and must select no pod here if it names another cluster.
     let mut subject = policy.subject.clone();
     let namespace_match =
         namespace.map(|namespace| label_equals(NAMESPACE_LABEL, namespace.as_str()));
-    for origin in namespace_match
+    for scope_condition in namespace_match
         .into_iter()
         .chain([label_equals(CLUSTER_LABEL, cluster.as_str())])
     {
-        if subject.on_nodes().is_none() && !subject.expressions.contains(&origin) {
-            subject.expressions.push(origin);
+        if subject.on_nodes().is_none() && !subject.expressions.contains(&scope_condition) {
+            subject.expressions.push(scope_condition);
         }
     }
 
@@ -78,6 +78,8 @@ fn normalise_rule(
     }
 }
 
+/// Limits a peer's pod selector to the policy's namespace and to the local cluster, unless the
+/// selector has its own conditions on them. `namespace` is `None` for a cluster-wide policy.
 fn normalise_peer(
     selector: &Selector,
     namespace: Option<&ObjectName>,
@@ -91,14 +93,16 @@ fn normalise_peer(
             .any(|expression| is_kubernetes(&expression.key) && fits(&expression.key.key))
     };
     let names_namespace = has_key(&selector, &|key| key == NAMESPACE_LABEL);
-    let names_labels = has_key(&selector, &|key| key.starts_with(NAMESPACE_LABELS_PREFIX));
+    let names_namespace_labels =
+        has_key(&selector, &|key| key.starts_with(NAMESPACE_LABELS_PREFIX));
 
     match namespace {
-        Some(namespace) if !names_namespace && !names_labels => {
+        Some(namespace) if !names_namespace && !names_namespace_labels => {
             selector
                 .expressions
                 .push(label_equals(NAMESPACE_LABEL, namespace.as_str()));
         }
+        // A cluster-wide policy selects pods in any namespace, so only require the label to exist.
         None if !names_namespace => selector.expressions.push(LabelExpression {
             key: kubernetes_key(NAMESPACE_LABEL),
             operator: LabelOperator::Exists,
@@ -115,7 +119,7 @@ fn normalise_peer(
     selector
 }
 
-/// Keys with another source prefix are different labels.
+/// Whether `key` refers to a Kubernetes label, which has the source `k8s` or no source.
 fn is_kubernetes(key: &LabelKey) -> bool {
     key.source.as_deref().is_none_or(|source| source == "k8s")
 }

@@ -30,13 +30,16 @@ struct Candidate {
     /// The rule's position among all rules. If two rules are equal, the later rule is redundant.
     position: usize,
     id: ObjectId,
-    /// Index of the policy. `None` for a policy that is not checked itself.
+    /// The index of the rule's policy among the linted policies, or `None` if the policy is only used
+    /// for comparison.
     policy: Option<usize>,
     subject: Selector,
     rule: WrittenRule,
 }
 
 impl Coverage {
+    /// Registers the rules of a policy for comparison. `policy` is the index that findings refer to,
+    /// or `None` if the policy should get no findings.
     pub(super) fn add(&mut self, id: &ObjectId, policy: Option<usize>, specs: Vec<WrittenSpec>) {
         for WrittenSpec { subject, rules, .. } in specs {
             let namespace = subject
@@ -68,36 +71,27 @@ impl Coverage {
         }
     }
 
+    /// Reports each rule of the linted policies that is redundant, or that uses `toFQDNs` without a
+    /// DNS rule that allows the lookup.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         for ((namespace, direction), rules) in &self.rules {
-            let cluster_wide_rules = namespace
-                .as_ref()
-                .and_then(|_| self.rules.get(&(None, *direction)));
+            // Cluster-wide rules also apply within each namespace, so include them in the comparison.
+            let mut rules_in_scope: Vec<&Candidate> = rules.iter().collect();
+            if namespace.is_some()
+                && let Some(cluster_wide_rules) = self.rules.get(&(None, *direction))
+            {
+                rules_in_scope.extend(cluster_wide_rules);
+            }
+
             for candidate in rules {
                 let Some(policy) = candidate.policy else {
                     continue;
                 };
-                let position = candidate.position;
 
-                let dns = rules
-                    .iter()
-                    .chain(cluster_wide_rules.into_iter().flatten())
-                    .filter(|other| other.may_share_pods(candidate));
-                let dns = dns
-                    .flat_map(|other| &other.rule.rules)
-                    .filter_map(|rule| rule.dns.as_ref());
-                let namespaced_rules = self
-                    .rules
-                    .iter()
-                    .filter(|(key, _)| namespace.is_none() && key.0.is_some())
-                    .flat_map(|(_, rules)| rules);
-                let dns = dns.chain(
-                    namespaced_rules
-                        .flat_map(|other| &other.rule.rules)
-                        .filter_map(|rule| rule.dns.as_ref()),
-                );
-                if let Some(message) = candidate.lacks_dns(&dns.collect::<Vec<_>>()) {
+                let dns_rules =
+                    self.dns_rules_for(candidate, namespace.as_deref(), &rules_in_scope);
+                if let Some(message) = candidate.lacks_dns(&dns_rules) {
                     findings.push(Finding {
                         policy,
                         path: candidate.rule.path.clone(),
@@ -105,14 +99,7 @@ impl Coverage {
                         message,
                     });
                 }
-
-                let others = || {
-                    rules
-                        .iter()
-                        .chain(cluster_wide_rules.into_iter().flatten())
-                        .filter(move |other| other.position != position)
-                };
-                if let Some(message) = candidate.superfluous_because_of(others) {
+                if let Some(message) = candidate.explain_redundancy(&rules_in_scope) {
                     findings.push(Finding {
                         policy,
                         path: candidate.rule.path.clone(),
@@ -124,10 +111,36 @@ impl Coverage {
         }
         findings
     }
+
+    /// Returns the DNS rules that may apply to the same pods as `candidate`. For a cluster-wide rule,
+    /// whose `namespace` is `None`, this includes the DNS rules of every namespace.
+    fn dns_rules_for<'a>(
+        &'a self,
+        candidate: &Candidate,
+        namespace: Option<&str>,
+        rules_in_scope: &[&'a Candidate],
+    ) -> Vec<&'a DnsRule> {
+        let mut related_rules = rules_in_scope.to_vec();
+        related_rules.retain(|other| other.may_share_pods(candidate));
+        if namespace.is_none() {
+            for ((other_namespace, _), rules) in &self.rules {
+                if other_namespace.is_some() {
+                    related_rules.extend(rules);
+                }
+            }
+        }
+
+        related_rules
+            .into_iter()
+            .flat_map(|other| &other.rule.rules)
+            .filter_map(|rule| rule.dns.as_ref())
+            .collect()
+    }
 }
 
 impl Candidate {
-    /// Returns false if the subjects of the two rules require different values for the same label.
+    /// Whether two rules may apply to the same pod. They cannot if their policies' pod selectors
+    /// require different values for the same label.
     fn may_share_pods(&self, other: &Self) -> bool {
         let excludes = |expression: &LabelExpression, other: &LabelExpression| {
             expression.key.key == other.key.key
@@ -174,38 +187,43 @@ impl Candidate {
         })
     }
 
-    fn superfluous_because_of<'a, I: Iterator<Item = &'a Self>>(
-        &self,
-        others: impl Fn() -> I,
-    ) -> Option<String> {
-        let denies = self.rule.denies();
-        let covered_by = |deny: bool| {
-            let others = || others().filter(move |other| other.rule.denies() == deny);
-            let mut first_cover = None;
-            // Skip a rule whose ports could not be parsed, because that is reported as a separate
-            // finding.
-            let has_ports = |rule: &&PolicyRule| {
-                !rule.ports.as_ref().is_some_and(Vec::is_empty)
-                    || rule.dns.is_some()
-                    || !rule.icmp_types.is_empty()
-                    || !rule.port_names.is_empty()
-            };
-            let parts = self
-                .rule
-                .rules
-                .iter()
-                .filter(has_ports)
-                .flat_map(single_peers)
-                .collect::<Vec<_>>();
-            let is_covered = parts.iter().all(|part| {
-                let cover = others().find(|other| other.covers(part, self));
-                first_cover = first_cover.or(cover);
-                cover.is_some()
-            });
-            if is_covered { first_cover } else { None }
+    /// Returns a rule that makes this rule redundant, if `rules` together match the traffic of every
+    /// peer of this rule. The returned rule is the first rule that covers the first peer.
+    fn covering_rule<'a>(&self, rules: &[&'a Self]) -> Option<&'a Self> {
+        // Skip a rule whose ports could not be parsed, because that is reported as a separate
+        // finding.
+        let has_ports = |rule: &&PolicyRule| {
+            !rule.ports.as_ref().is_some_and(Vec::is_empty)
+                || rule.dns.is_some()
+                || !rule.icmp_types.is_empty()
+                || !rule.port_names.is_empty()
         };
+        let parts = self
+            .rule
+            .rules
+            .iter()
+            .filter(has_ports)
+            .flat_map(single_peers);
 
-        let place = |other: &Self| {
+        let mut first_cover = None;
+        for part in parts {
+            let cover = rules.iter().find(|other| other.covers(&part, self))?;
+            first_cover.get_or_insert(*cover);
+        }
+        first_cover
+    }
+
+    /// Explains which other rule makes this rule redundant, if any. Deny rules take precedence, so
+    /// they can make any rule redundant, while allow rules only make other allow rules redundant.
+    fn explain_redundancy(&self, rules_in_scope: &[&Self]) -> Option<String> {
+        let denies = self.rule.denies();
+        let (deny_rules, allow_rules): (Vec<&Self>, Vec<&Self>) = rules_in_scope
+            .iter()
+            .copied()
+            .filter(|other| other.position != self.position)
+            .partition(|other| other.rule.denies());
+
+        let location = |other: &Self| {
             let path = &other.rule.path;
             if other.id == self.id {
                 format!("{path}")
@@ -214,16 +232,23 @@ impl Candidate {
             }
         };
 
-        if let Some(other) = covered_by(true) {
-            let what = if denies {
+        if let Some(other) = self.covering_rule(&deny_rules) {
+            let reason = if denies {
                 "the same traffic is denied by"
             } else {
                 "the rule allows nothing, because its traffic is denied by"
             };
-            return Some(format!("{what} {}", place(other)));
+            return Some(format!("{reason} {}", location(other)));
         }
-        let other = if denies { None } else { covered_by(false) }?;
-        Some(format!("the same traffic is allowed by {}", place(other)))
+        if denies {
+            return None;
+        }
+
+        let other = self.covering_rule(&allow_rules)?;
+        Some(format!(
+            "the same traffic is allowed by {}",
+            location(other)
+        ))
     }
 
     /// Whether this rule matches all traffic of `part`, which is a piece of the rule `other`.
@@ -272,7 +297,7 @@ fn single_peers(rule: &PolicyRule) -> Vec<PolicyRule> {
     }
 }
 
-/// Whether all pods of `narrow` are also pods of `wide`.
+/// Whether the selector `wide` matches every pod that the selector `narrow` matches.
 fn implies(narrow: &Selector, wide: &Selector) -> bool {
     wide.expressions.iter().all(|wide| {
         narrow
@@ -305,6 +330,7 @@ fn condition_implies(narrow: &LabelExpression, wide: &LabelExpression) -> bool {
         }
 }
 
+/// Whether the rule `wide` matches every peer that the rule `narrow` matches.
 fn peers_cover(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
     if wide.peers.is_none() && wide.services.is_empty() {
         return true;
@@ -364,12 +390,16 @@ pub(super) fn contains(range: &IpPrefix, inner: &IpPrefix) -> bool {
     range.len() <= inner.len() && range.contains(inner.network())
 }
 
+/// Whether the rule `wide` matches every port and ICMP type of the rule `narrow`, so that removing
+/// `narrow` would not change how traffic on those ports is handled.
 fn ports_cover(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
-    // An L7 rule allows less than its ports do, and produces L7 flows even if all requests are allowed.
+    // L7 rules restrict requests and produce L7 flow logs, so an allow rule only covers a rule with
+    // the same L7 rules.
     if wide.layer7 != narrow.layer7 && !wide.deny {
         return false;
     }
-    // Even if all queries are already allowed, a DNS rule is what lets the node see the answers.
+    // A DNS rule lets the node observe DNS responses, so only an identical DNS rule or a deny rule
+    // for all ports makes it redundant.
     if narrow.dns.is_some() && !wide.deny {
         return wide.dns == narrow.dns;
     }
@@ -377,9 +407,12 @@ fn ports_cover(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
         return wide.ports.is_none();
     }
 
-    if wide.ports.is_none() && wide.port_names.is_empty() && wide.icmp_types.is_empty() {
+    let matches_all_ports =
+        wide.ports.is_none() && wide.port_names.is_empty() && wide.icmp_types.is_empty();
+    if matches_all_ports {
         return true;
     }
+
     let Some(ports) = narrow.own_ports() else {
         return false;
     };

@@ -12,22 +12,22 @@ use crate::source::PolicyManifest;
 /// fields have hidden.
 const MAX_ROUNDS: usize = 16;
 
-/// Returns all gaps, which are the policy fields that cannot be evaluated. `first` holds the
+/// Returns all gaps, which are the policy fields that cannot be evaluated. `parser_warnings` holds the
 /// warnings of the parser, which stops at the first gap in each part of a policy.
-pub(super) fn all_gaps(policy: &PolicyManifest, first: Warnings) -> Warnings {
+pub(super) fn all_gaps(policy: &PolicyManifest, parser_warnings: Warnings) -> Warnings {
     let mut object = policy.object.clone();
-    let mut gaps = first;
-    let mut checked = 0;
+    let mut gaps = parser_warnings;
+    let mut checked_gaps = 0;
 
     for _ in 0..MAX_ROUNDS {
         let mut has_changed = false;
-        for gap in gaps[checked..]
+        for gap in gaps[checked_gaps..]
             .iter()
             .filter(|gap| Effect::of(gap).is_some())
         {
             has_changed |= remove(&mut object, &gap.path).is_some();
         }
-        checked = gaps.len();
+        checked_gaps = gaps.len();
 
         let mut new_gaps = Warnings::new();
         if !has_changed || policy.read(&object, &mut new_gaps).is_err() {
@@ -40,7 +40,8 @@ pub(super) fn all_gaps(policy: &PolicyManifest, first: Warnings) -> Warnings {
     gaps
 }
 
-/// Removes a field. List elements are never removed, so that their siblings keep their paths.
+/// Removes the field at `path` from a manifest. List elements are never removed, so that their
+/// siblings keep their paths.
 fn remove(object: &mut Value, path: &FieldPath) -> Option<Value> {
     let segments: Vec<_> = path.segments().collect();
     let (field, parents) = segments.split_last()?;
@@ -56,12 +57,14 @@ fn remove(object: &mut Value, path: &FieldPath) -> Option<Value> {
 /// Describes which workloads lose which traffic because the policy field in `gap` cannot be
 /// evaluated. Returns `None` if no traffic is lost.
 pub(super) fn loss(policy: &PolicyManifest, gap: &FieldError) -> Option<String> {
+    // Find the policy spec that contains the invalid field.
     let segments: Vec<_> = gap.path.segments().collect();
-    let (spec, rest) = match segments[..] {
-        ["spec", ref rest @ ..] => (&policy.object["spec"], rest),
-        ["specs", index, ref rest @ ..] => {
-            (&policy.object["specs"][index.parse::<usize>().ok()?], rest)
-        }
+    let (spec, path_in_spec) = match segments[..] {
+        ["spec", ref path_in_spec @ ..] => (&policy.object["spec"], path_in_spec),
+        ["specs", index, ref path_in_spec @ ..] => (
+            &policy.object["specs"][index.parse::<usize>().ok()?],
+            path_in_spec,
+        ),
         _ => return None,
     };
 
@@ -69,28 +72,26 @@ pub(super) fn loss(policy: &PolicyManifest, gap: &FieldError) -> Option<String> 
         .as_str()
         .unwrap_or("default");
     let namespace = (!policy.id.is_cluster_scoped()).then_some(namespace);
-    let subject = match (
-        spec.get("endpointSelector")
-            .or_else(|| spec.get("podSelector")),
-        spec.get("nodeSelector"),
-    ) {
-        (None, Some(nodes)) => selected("nodes", nodes, None),
-        (pods, _) => selected("pods", pods.unwrap_or(&Value::Null), namespace),
-    };
+    let subject = describe_subject(spec, namespace);
 
-    let field = rest.first().copied().unwrap_or_default();
+    // The path of a rule starts with its list and index, such as `ingressDeny` and `0`.
+    let field = path_in_spec.first().copied().unwrap_or_default();
     let direction = field.trim_end_matches("Deny");
+    let is_allow_rule = field == direction;
+    let denies_by_default = spec["enableDefaultDeny"][direction] != false;
+
     match Effect::of(gap)? {
         Effect::PodsAreClosed | Effect::NodesAreClosed | Effect::PolicyAllowsNothing => {
             Some(format!("{subject} lose all traffic"))
         }
         Effect::RuleDeniesAll => Some(format!("{subject} lose all {direction} traffic")),
         Effect::PartAllowsNothing | Effect::PartMatchesNothing | Effect::RuleAllowsNothing
-            if field == direction && spec["enableDefaultDeny"][direction] != false =>
+            if is_allow_rule && denies_by_default =>
         {
-            let rule = &spec[field][rest.get(1)?.parse::<usize>().ok()?];
-            let peers = peers(rule, &rest[2..], namespace);
-            let ports = ports(rule, &rest[2..]);
+            let rule = &spec[field][path_in_spec.get(1)?.parse::<usize>().ok()?];
+            let path_in_rule = &path_in_spec[2..];
+            let peers = peers(rule, path_in_rule, namespace);
+            let ports = ports(rule, path_in_rule);
             let (clients, servers) = if direction == "ingress" {
                 (peers, subject)
             } else {
@@ -104,8 +105,20 @@ pub(super) fn loss(policy: &PolicyManifest, gap: &FieldError) -> Option<String> 
     }
 }
 
-/// Returns the element of the list `field` that contains `gap`, with the rest of the gap's path. If
-/// the gap is not in the list, returns all elements.
+/// Describes the pods or nodes that a policy spec applies to.
+fn describe_subject(spec: &Value, namespace: Option<&str>) -> String {
+    let pod_selector = spec
+        .get("endpointSelector")
+        .or_else(|| spec.get("podSelector"));
+    match (pod_selector, spec.get("nodeSelector")) {
+        (None, Some(nodes)) => selected("nodes", nodes, None),
+        (pods, _) => selected("pods", pods.unwrap_or(&Value::Null), namespace),
+    }
+}
+
+/// Returns the elements of the list `field` that are affected by the invalid field at the path
+/// `gap`. If the path leads into one element, returns that element with the rest of the path.
+/// Otherwise, returns all elements.
 fn concerned<'a>(
     parent: &'a Value,
     field: &str,
@@ -150,7 +163,8 @@ fn peers(rule: &Value, gap: &[&str], namespace: Option<&str>) -> String {
     }
 }
 
-/// Describes one peer in `field`. `kind` is the field name without its `from` or `to` prefix.
+/// Describes one peer of a policy rule for a lint message. `kind` is the name of the peer's `field`
+/// without the `from` or `to` prefix.
 fn describe_peer(field: &str, kind: &str, peer: &Value, namespace: Option<&str>) -> String {
     const NAME_POINTERS: [&str; 5] = [
         "/cidr",
@@ -206,11 +220,13 @@ fn ports(rule: &Value, gap: &[&str]) -> String {
     }
 }
 
-/// Describes a selector, for example as `pods with app=web in namespace shop`.
+/// Describes a label selector, for example as `pods with app=web in namespace shop`. `namespace` is
+/// the default that is shown unless the selector has its own condition on the namespace.
 fn selected(noun: &str, selector: &Value, mut namespace: Option<&str>) -> String {
     let mut conditions = Vec::new();
     let mut selected_namespace = None;
     for (key, value) in selector["matchLabels"].as_object().into_iter().flatten() {
+        // Strip the label's source prefix, such as `k8s:`.
         match key.rsplit(':').next().unwrap_or(key) {
             NAMESPACE_LABEL => selected_namespace = Some(text(value)),
             key => conditions.push(format!("{key}={}", text(value))),

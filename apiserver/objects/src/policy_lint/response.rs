@@ -11,7 +11,7 @@ use crate::source::{PolicyManifest, PolicyManifests, Position, UnreadableManifes
 /// Maximum number of findings in a response. Further findings are only counted.
 const MAX_FINDINGS: usize = 1000;
 
-/// Finds the mistakes in files that do not depend on a cluster. `clusterctl` calls it directly.
+/// Lints policy files with only the checks that need no cluster, for offline use by `clusterctl`.
 #[expect(clippy::missing_panics_doc, reason = "the name is valid")]
 pub fn lint_files(files: &[File]) -> LintResponse {
     let cluster = ClusterName::new("own").expect("a valid name");
@@ -25,7 +25,8 @@ pub fn lint_files(files: &[File]) -> LintResponse {
     lint_manifests(&PolicyManifests::of_files(files), &[], &facts)
 }
 
-/// Finds the mistakes in `manifests`. Their rules are also compared with the rules of `others`.
+/// Lints the policies in `manifests`. The policies in `others` are only used for comparison, for
+/// example to find redundant rules.
 pub fn lint_manifests(
     manifests: &PolicyManifests,
     others: &[PolicyManifest],

@@ -185,7 +185,7 @@ fn a_rule_that_matches_nothing_is_reported() {
     only(
         &rule("{fromCIDR: [10.1.3.0/24]}"),
         "M0604 spec.ingress[0]:",
-        "10.1.3.0/24 has addresses of pods",
+        "10.1.3.0/24 contains pod IPs",
     );
     only(
         &rule("{fromEndpoints: [{}], toPorts: [{ports: [{port: '80'}], listener: {}}]}"),

@@ -15,7 +15,7 @@ use crate::model::{Objects, Pod, Service, in_namespace};
 /// The labels of a pod that are not part of its security identity.
 type OtherLabels = BTreeMap<String, String>;
 
-/// Pods with the same identity.
+/// A group of pods that have the same security identity.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Workload {
     pub cluster: ClusterName,
@@ -43,13 +43,14 @@ impl Workloads {
         }
     }
 
-    /// Adds the pods and Gateways of the policies' own cluster.
+    /// Records the nodes, pods and Gateways of the local cluster, so that policy selectors can be
+    /// checked against their labels. Terminated pods are left out.
     pub fn add_own(&mut self, objects: &Objects, cluster: &ClusterName, filter: &LabelFilter) {
         self.nodes
             .extend(objects.nodes.values().map(|node| node.labels.clone()));
 
-        let mut labels_of_namespaces = BTreeMap::new();
-        // A Gateway has the same labels on each node.
+        // Policies see a Gateway as a pod on each node. These pods all have the same labels, so one
+        // pod on a placeholder node is enough.
         let plan = Plan::new(objects, true);
         let node = ObjectName::new("any").ok();
         let gateways = plan
@@ -58,6 +59,7 @@ impl Workloads {
             .filter_map(|gateway| gateway.pod(node.as_ref()?, &[], true));
         let gateways: Vec<_> = gateways.collect();
 
+        let mut labels_of_namespaces = BTreeMap::new();
         for pod in objects
             .pods
             .values()
@@ -79,22 +81,18 @@ impl Workloads {
                 host_network: pod.host_network,
                 global_service: global_service(objects, pod),
             };
-            let other_labels = pod
+            let non_identity_labels: OtherLabels = pod
                 .labels
                 .iter()
-                .filter(|(key, _)| !filter.is_relevant(key));
-            self.add(
-                workload,
-                Some(
-                    other_labels
-                        .map(|(key, value)| (key.to_owned(), value.to_owned()))
-                        .collect(),
-                ),
-            );
+                .filter(|(key, _)| !filter.is_relevant(key))
+                .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                .collect();
+            self.add(workload, Some(non_identity_labels));
         }
     }
 
-    /// Adds a pod. For pods in connected clusters, only the identity labels are known.
+    /// Records a pod as a member of `workload`. For pods in connected clusters, only the labels of the
+    /// security identity are known.
     pub fn add(&mut self, workload: Workload, other_labels: Option<OtherLabels>) {
         let namespace = workload
             .labels
@@ -120,7 +118,7 @@ impl Workloads {
         })
     }
 
-    /// Returns the workloads in the namespaces of a selector.
+    /// Returns the workloads in all namespaces that `selector` can match.
     fn candidates<'a>(
         &'a self,
         selector: &Selector,
@@ -132,34 +130,36 @@ impl Workloads {
         namespaces.flat_map(|(_, workloads)| workloads)
     }
 
-    /// Says why a selector selects no pod.
+    /// Explains why a selector matches no pod. The explanation is the first that applies: the selected
+    /// namespace and cluster have no pods, the matching pods are in another namespace, or no pod has
+    /// a required label.
     pub(super) fn missing(&self, selector: &Selector) -> String {
         let limited_to = |noun, key| match values(selector, key) {
             Some(values) => format!("{noun} {}", values.join(" or ")),
             None => format!("any {noun}"),
         };
-        let place = format!(
+        let scope = format!(
             "{} of {}",
             limited_to("namespace", NAMESPACE_LABEL),
             limited_to("cluster", CLUSTER_LABEL)
         );
 
-        let is_place = |expression: &LabelExpression| {
+        let is_scope = |expression: &LabelExpression| {
             matches!(expression.key.key.as_str(), NAMESPACE_LABEL | CLUSTER_LABEL)
         };
-        let in_place = Selector {
+        let scope_selector = Selector {
             expressions: selector
                 .expressions
                 .iter()
-                .filter(|expression| is_place(expression))
+                .filter(|expression| is_scope(expression))
                 .cloned()
                 .collect(),
         };
-        if self.selected_by(&in_place).next().is_none() {
-            return format!("there are no pods in {place}");
+        if self.selected_by(&scope_selector).next().is_none() {
+            return format!("there are no pods in {scope}");
         }
 
-        let elsewhere = Selector {
+        let any_namespace_selector = Selector {
             expressions: selector
                 .expressions
                 .iter()
@@ -167,26 +167,27 @@ impl Workloads {
                 .cloned()
                 .collect(),
         };
-        let elsewhere = self
-            .selected_by(&elsewhere)
+        let other_namespace = self
+            .selected_by(&any_namespace_selector)
             .find_map(|workload| workload.labels.get(NAMESPACE_LABEL));
-        if let Some(namespace) = elsewhere {
+        if let Some(namespace) = other_namespace {
             let namespace = namespace.value();
-            return format!("such pods are not in {place}, but in namespace {namespace}");
+            return format!("such pods are not in {scope}, but in namespace {namespace}");
         }
 
+        // Try each label condition on its own, to find a condition that no pod in scope meets.
         let mut conditions = selector
             .expressions
             .iter()
-            .filter(|expression| !is_place(expression));
-        let unmet = conditions.find(|condition| {
-            let mut expressions = in_place.expressions.clone();
+            .filter(|expression| !is_scope(expression));
+        let unmet_condition = conditions.find(|condition| {
+            let mut expressions = scope_selector.expressions.clone();
             expressions.push((*condition).clone());
             self.selected_by(&Selector { expressions }).next().is_none()
         });
-        match unmet {
-            Some(condition) => format!("no pod in {place} has {}", describe(condition)),
-            None => format!("no pod in {place} has all of its labels"),
+        match unmet_condition {
+            Some(condition) => format!("no pod in {scope} has {}", describe(condition)),
+            None => format!("no pod in {scope} has all of its labels"),
         }
     }
 }
@@ -199,7 +200,7 @@ fn holds(expression: &LabelExpression, workload: &Workload, pods: &BTreeSet<Othe
     }
 }
 
-/// Returns the values of a label that a selector is limited to.
+/// Returns the values that `selector` allows for the label `key`, if it has an `In` condition on it.
 fn values<'a>(selector: &'a Selector, key: &str) -> Option<&'a [String]> {
     let mut expressions = selector.expressions.iter();
     let condition = expressions
@@ -222,7 +223,7 @@ fn describe(
             "the label {key} with one of the values {}",
             values.join(", ")
         ),
-        (LabelOperator::NotIn, _) => format!("another value of {key} than {}", values.join(", ")),
+        (LabelOperator::NotIn, _) => format!("a value of {key} other than {}", values.join(", ")),
         (LabelOperator::Exists, _) => format!("the label {key}"),
         (LabelOperator::DoesNotExist, _) => format!("no label {key}"),
     }

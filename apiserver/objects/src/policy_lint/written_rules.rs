@@ -88,26 +88,28 @@ const DIRECTIONS: [(&str, Direction); 4] = [
 /// The names of the rule fields that contain pod selectors.
 const PEERS: [&str; 4] = ["fromEndpoints", "toEndpoints", "from", "to"];
 
-/// Returns the entries of a policy's `spec` and `specs` that apply to pods.
+/// Parses a policy's `spec` and each element of its `specs` separately, keeping the manifest path
+/// of every rule. A spec that cannot be parsed is skipped.
 pub(super) fn written_specs(policy: &PolicyManifest, facts: &Facts<'_>) -> Vec<WrittenSpec> {
     let object = &policy.object;
-    let single = object
+    let single_spec = object
         .get("spec")
         .map(|spec| (FieldPath::of(&["spec"]), spec));
-    let list = object
+    let listed_specs = object
         .get("specs")
         .and_then(Value::as_array)
         .into_iter()
         .flatten()
         .enumerate();
-    let list = list.map(|(index, spec)| (FieldPath::of(&["specs"]).index(index), spec));
+    let listed_specs =
+        listed_specs.map(|(index, spec)| (FieldPath::of(&["specs"]).index(index), spec));
 
-    let specs = single.into_iter().chain(list);
+    let specs = single_spec.into_iter().chain(listed_specs);
     specs
         .filter_map(|(path, spec)| {
             let fields = spec.as_object()?;
-            let others = fields.iter().filter(|(name, _)| !is_direction(name));
-            let others = others
+            let non_rule_fields = fields.iter().filter(|(name, _)| !is_direction(name));
+            let non_rule_fields = non_rule_fields
                 .map(|(name, value)| (name.clone(), value.clone()))
                 .collect();
             Reader {
@@ -115,11 +117,18 @@ pub(super) fn written_specs(policy: &PolicyManifest, facts: &Facts<'_>) -> Vec<W
                 facts,
                 path,
                 fields,
-                others,
+                non_rule_fields,
             }
             .read()
         })
         .collect()
+}
+
+fn rules_of(policy: Policy, direction: Direction) -> Vec<PolicyRule> {
+    match direction {
+        Direction::Ingress => policy.ingress.unwrap_or_default(),
+        Direction::Egress => policy.egress.unwrap_or_default(),
+    }
 }
 
 fn is_direction(field: &str) -> bool {
@@ -132,7 +141,7 @@ struct Reader<'a> {
     path: FieldPath,
     fields: &'a Map<String, Value>,
     /// The fields of the policy specification other than its rule lists.
-    others: Map<String, Value>,
+    non_rule_fields: Map<String, Value>,
 }
 
 impl Reader<'_> {
@@ -164,6 +173,7 @@ impl Reader<'_> {
         })
     }
 
+    /// Parses one rule from the rule list `field`, such as `ingressDeny`, in isolation.
     fn rule(
         &self,
         path: FieldPath,
@@ -171,47 +181,33 @@ impl Reader<'_> {
         direction: Direction,
         rule: &Value,
     ) -> Option<WrittenRule> {
-        let read = |rule: &Value| {
-            let policy = self.policy_with(Some((field, rule)))?;
-            let has_unknown_labels =
-                labels_of_other_clusters(&policy, self.facts.identity_labels, self.facts.cluster)
-                    .next()
-                    .is_some();
-            let rules = match direction {
-                Direction::Ingress => policy.ingress,
-                Direction::Egress => policy.egress,
-            };
-            Some((rules.unwrap_or_default(), has_unknown_labels))
-        };
-        let (rules, has_unknown_labels) = read(rule)?;
+        let policy = self.policy_with(Some((field, rule)))?;
+        let has_unknown_labels =
+            labels_of_other_clusters(&policy, self.facts.identity_labels, self.facts.cluster)
+                .next()
+                .is_some();
+        let rules = rules_of(policy, direction);
 
-        let lists = PEERS
-            .iter()
-            .filter_map(|field| Some((*field, rule.get(field)?.as_array()?)));
-        let selectors = lists.flat_map(|(field, list)| {
-            let path = path.field(field);
-            list.iter()
-                .enumerate()
-                .map(move |(index, peer)| (field, path.index(index), peer))
-        });
-        let peers = selectors.filter_map(|(field, path, peer)| {
-            let mut single_peer_rule = rule.clone();
-            single_peer_rule[field] = json!([peer]);
-            let (rules, _) = read(&single_peer_rule)?;
-            let peer_of_rule = rules
-                .into_iter()
-                .flat_map(|rule| rule.peers.unwrap_or_default())
-                .next()?;
-            let PolicyPeer::Pods(selector) = peer_of_rule else {
-                return None;
+        // Parse a copy of the rule for each peer, to match each pod selector to its manifest path.
+        let mut peers = Vec::new();
+        for peers_field in PEERS {
+            let Some(written_peers) = rule.get(peers_field).and_then(Value::as_array) else {
+                continue;
             };
-            Some(WrittenPeer {
-                path,
-                selector,
-                names_clusters: peer.to_string().contains(CLUSTER_LABEL),
-            })
-        });
-        let peers = peers.collect();
+            for (index, peer) in written_peers.iter().enumerate() {
+                let mut single_peer_rule = rule.clone();
+                single_peer_rule[peers_field] = json!([peer]);
+                if let Some(PolicyPeer::Pods(selector)) =
+                    self.first_peer(field, direction, &single_peer_rule)
+                {
+                    peers.push(WrittenPeer {
+                        path: path.field(peers_field).index(index),
+                        selector,
+                        names_clusters: peer.to_string().contains(CLUSTER_LABEL),
+                    });
+                }
+            }
+        }
 
         Some(WrittenRule {
             path,
@@ -222,9 +218,18 @@ impl Reader<'_> {
         })
     }
 
-    /// Reads the policy with a single rule, or with none.
+    /// Parses one rule from the rule list `field`, and returns the rule's first peer.
+    fn first_peer(&self, field: &str, direction: Direction, rule: &Value) -> Option<PolicyPeer> {
+        let policy = self.policy_with(Some((field, rule)))?;
+        rules_of(policy, direction)
+            .into_iter()
+            .flat_map(|rule| rule.peers.unwrap_or_default())
+            .next()
+    }
+
+    /// Parses a copy of the policy spec that contains only the given rule, or no rules at all.
     fn policy_with(&self, rule: Option<(&str, &Value)>) -> Option<Policy> {
-        let mut spec = self.others.clone();
+        let mut spec = self.non_rule_fields.clone();
         spec.extend(rule.map(|(field, rule)| (field.to_owned(), json!([rule]))));
         let object = json!({ "metadata": self.policy.object["metadata"], "spec": spec });
         let read = self.policy.read(&object, &mut Warnings::new()).ok()?;
