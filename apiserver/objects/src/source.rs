@@ -62,13 +62,13 @@ const MAX_DEBOUNCE_TIME: Duration = Duration::from_millis(500);
 /// The interval of periodic scans, which are needed because not every file system reports changes.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Problems of manifests, sorted by file and line.
+/// The problems found in the manifests, sorted by file and line.
 pub type Problems = Arc<[Problem]>;
 
-/// Result of [`validate`].
+/// The valid objects and the problems that [`validate`] found in a manifest directory.
 #[derive(Clone, Debug)]
 pub struct Validated {
-    /// The valid objects.
+    /// The objects in the manifest directory that passed validation.
     pub objects: Objects,
     pub problems: Problems,
 }
@@ -97,7 +97,8 @@ pub struct Source {
 }
 
 impl Source {
-    /// Reads the directory, and watches it from then on. Problems of manifests are not an error.
+    /// Reads a manifest directory, and spawns a task that watches it for changes. Invalid manifests
+    /// do not cause an error, but are reported through [`Source::problems`].
     ///
     /// # Errors
     /// [`DirectoryError`] if the directory cannot be read.
@@ -144,12 +145,12 @@ impl Source {
         self.problems.clone()
     }
 
-    /// Returns a handle for requesting the immediate removal of missing objects that are being held.
+    /// Returns the handle through which `clusterctl prune` confirms a delayed mass removal of objects.
     pub fn prune_requests(&self) -> PruneRequests {
         self.prune.clone()
     }
 
-    /// Waits until the task has ended, which it does only after it was stopped.
+    /// Waits for the task that watches the objects, which only exits after it has been cancelled.
     pub async fn ended(self) {
         if let Err(error) = self.task.await {
             std::panic::resume_unwind(error.into_panic());
@@ -177,7 +178,8 @@ impl DirectoryWatcher {
                 biased;
                 () = stop.cancelled() => return,
                 Ok(()) = self.prune.changed() => {
-                    // Scan first, in case the deletion that is being confirmed has not been seen yet.
+                    // Rescan first, because `clusterctl prune` may confirm the deletion of files
+                    // that no scan has noticed yet.
                     self.reload().await;
                     self.brake.release();
                 }
@@ -189,6 +191,8 @@ impl DirectoryWatcher {
         }
     }
 
+    /// Rescans the manifest directory and publishes the result. The previous objects stay in use if
+    /// the scan fails, or for a grace period if many objects disappear at once.
     async fn reload(&mut self) {
         let dir = self.dir.clone();
         let (mut objects, mut problems) = match blocking(move || scan::scan(&dir)).await {
@@ -214,6 +218,11 @@ impl DirectoryWatcher {
             problems.push(Problem::of_source(message, HELD));
         }
 
+        self.publish(objects, problems);
+    }
+
+    /// Notifies subscribers if the objects or problems have changed, and logs each new problem.
+    fn publish(&self, objects: Objects, problems: Vec<Problem>) {
         self.problems.send_if_modified(|current_problems| {
             let is_new = **current_problems != *problems;
             if is_new {
@@ -238,7 +247,7 @@ impl DirectoryWatcher {
     }
 }
 
-/// Waits until there were no changes for [`DEBOUNCE_TIME`].
+/// Waits until no file has changed for [`DEBOUNCE_TIME`], but at most for [`MAX_DEBOUNCE_TIME`].
 async fn debounce(changes: &mut mpsc::Receiver<()>) {
     let deadline = Instant::now() + MAX_DEBOUNCE_TIME;
     loop {
@@ -250,7 +259,7 @@ async fn debounce(changes: &mut mpsc::Receiver<()>) {
     }
 }
 
-/// Sends to `change` after each change, until the watcher is dropped.
+/// Watches `dir` recursively, and notifies `change` of file changes until the watcher is dropped.
 ///
 /// `None` if the kernel cannot watch the directory. Then only the regular scan finds changes.
 fn watch_directory(dir: &Path, change: mpsc::Sender<()>) -> Option<RecommendedWatcher> {

@@ -9,11 +9,11 @@ use super::locate::locate;
 use super::{DirectoryError, manifest, scan};
 use crate::model::{FieldPath, ObjectId};
 
-/// A file before and after the change.
+/// The content of a manifest file before and after an annotation is set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AnnotatedFile {
     pub path: PathBuf,
-    /// Line of the change, counted from 1.
+    /// The line number at which the annotation was set, counted from 1.
     pub line: usize,
     pub before: String,
     /// The file content after the change. It equals `before` if the annotation already has the
@@ -37,7 +37,8 @@ pub enum AnnotationError {
     },
 }
 
-/// Finds an object in a directory, and sets its annotation in a copy of the text.
+/// Finds an object in a manifest directory, and returns the content of its file with the annotation
+/// set. The file itself is not modified.
 ///
 /// # Errors
 /// [`AnnotationError`] if the object is not found, or its text cannot be changed safely.
@@ -103,42 +104,58 @@ fn annotated_text(
     }
 
     let mut lines: Vec<String> = text.split_inclusive('\n').map(str::to_owned).collect();
+    let changed_line =
+        write_annotation(&mut lines, &object.document, annotations, annotation, value)?;
+
+    // Editing lines only works for block-style YAML, so verify the result by parsing it.
+    let new_text = lines.concat();
+    if has_only_changed(text, &new_text, id, annotation, value) {
+        Some(Ok((changed_line, new_text)))
+    } else {
+        Some(Err(metadata_line))
+    }
+}
+
+/// Edits the `lines` of a YAML file to set an annotation on the object in `document`, which currently
+/// has `annotations`. Returns the number of the first changed line, counted from 1.
+fn write_annotation(
+    lines: &mut Vec<String>,
+    document: &Document,
+    annotations: &Value,
+    annotation: &str,
+    value: &str,
+) -> Option<usize> {
+    let metadata = FieldPath::of(&["metadata"]);
+    let line_of = |path: &FieldPath| line(document, path);
     let quoted_value = json!(value);
-    let changed_line = if annotations.get(annotation).is_some() {
+
+    if annotations.get(annotation).is_some() {
         // Replace the value of the existing annotation.
         let line = line_of(&metadata.field("annotations").field(annotation))?;
         let key_end = lines.get(line - 1)?.find(annotation)? + annotation.len();
-        // The key may be quoted.
+        // Search for the colon, because a closing quote may follow the annotation key.
         let colon = key_end + lines[line - 1][key_end..].find(':')?;
         lines[line - 1] = format!("{}: {quoted_value}\n", &lines[line - 1][..colon]);
-        line
+        Some(line)
     } else if annotations.is_object() {
         // Add an entry to the existing annotations.
         let annotations_line = line_of(&metadata.field("annotations"))?;
-        let indent = child_indent(&lines, annotations_line);
+        let indent = child_indent(lines, annotations_line);
         lines.insert(
             annotations_line,
             format!("{indent}{annotation}: {quoted_value}\n"),
         );
-        annotations_line + 1
+        Some(annotations_line + 1)
     } else {
-        // The object has no annotations yet.
-        let indent = child_indent(&lines, metadata_line);
+        // The object has no annotations yet, so add an `annotations` map below `metadata`.
+        let metadata_line = line_of(&metadata)?;
+        let indent = child_indent(lines, metadata_line);
         lines.insert(
             metadata_line,
             format!("{indent}annotations:\n{indent}  {annotation}: {quoted_value}\n"),
         );
-        metadata_line + 1
-    };
-
-    // Editing lines only works for block-style YAML, so verify the result by parsing it.
-    let new_text = lines.concat();
-    let is_safe = has_only_changed(text, &new_text, id, annotation, value);
-    Some(if is_safe {
-        Ok((changed_line, new_text))
-    } else {
-        Err(metadata_line)
-    })
+        Some(metadata_line + 1)
+    }
 }
 
 fn line(document: &Document, path: &FieldPath) -> Option<usize> {
@@ -156,7 +173,8 @@ fn child_indent(lines: &[String], parent: usize) -> String {
     indent.unwrap_or_default()
 }
 
-/// Whether both texts have the same objects, except for the annotation.
+/// Verifies an edit of a manifest file: `new_text` must parse to the same objects as `old_text`,
+/// except that the object `id` now has `annotation` set to `value`.
 fn has_only_changed(
     old_text: &str,
     new_text: &str,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-/// How long missing objects are kept.
+/// How long objects stay in use after many of them have disappeared from the source at once.
 pub const HOLD_TIME: Duration = Duration::from_secs(30);
 /// The minimum number of missing objects of one kind that counts as a mass removal.
 const MIN_OBJECTS: usize = 10;
@@ -27,7 +27,8 @@ pub struct Removal {
 }
 
 impl Removal {
-    /// Whether the removal reaches the minimum count and affects more than a fifth of the objects.
+    /// Whether enough objects have disappeared to delay their removal: at least the minimum count,
+    /// and more than a fifth of all objects of their kind.
     const fn is_mass_removal(&self) -> bool {
         let min = if self.are_nodes {
             MIN_NODES
@@ -38,17 +39,18 @@ impl Removal {
     }
 }
 
-/// Decides whether missing objects are kept for now. It does no I/O.
+/// Decides whether to delay the removal of objects when many disappear from the source at once.
 #[derive(Debug, Default)]
 pub struct Brake {
     /// When the current mass removal was first seen.
     since: Option<Instant>,
-    /// Whether an administrator has confirmed the removal.
+    /// Whether an administrator has confirmed the mass removal with `clusterctl prune`.
     is_released: bool,
 }
 
 impl Brake {
-    /// Returns whether to keep the missing objects for now.
+    /// Returns whether objects that have disappeared from the source should stay in use for now.
+    /// They do after a mass removal, until [`HOLD_TIME`] has passed or the removal is confirmed.
     pub fn holds(&mut self, removals: impl IntoIterator<Item = Removal>, now: Instant) -> bool {
         if removals
             .into_iter()

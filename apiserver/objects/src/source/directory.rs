@@ -19,9 +19,9 @@ const NOT_USED: &str = "it is not used";
 #[derive(Debug, Default)]
 pub(super) struct ManifestDir {
     files: BTreeMap<PathBuf, File>,
-    /// Whether any scan found manifests.
+    /// Whether any scan of the directory since startup has found manifest files.
     had_manifests: bool,
-    /// Whether the last scan found no manifest.
+    /// Whether the latest scan of the directory found no manifest files.
     is_empty_dir: bool,
 }
 
@@ -39,7 +39,8 @@ struct File {
 }
 
 impl ManifestDir {
-    /// Updates all files. An empty directory changes nothing, because it may not be mounted.
+    /// Applies a directory scan by parsing the changed files and forgetting deleted files. An empty
+    /// directory removes no objects, because its volume may just not be mounted.
     pub(super) fn update(&mut self, files: Files) {
         self.is_empty_dir = files.is_empty();
         if self.is_empty_dir {
@@ -68,6 +69,7 @@ impl ManifestDir {
         let mut objects = Objects::default();
         let mut problems = Vec::new();
         if self.is_empty_dir {
+            // The directory may not be mounted, so its objects are only known from an earlier scan.
             objects.is_complete = self.had_manifests;
             problems.push(self.empty_dir_problem());
         }
@@ -116,39 +118,43 @@ impl File {
     /// Replaces the file's objects. An unreadable, malformed or empty file keeps its previous objects.
     fn update(&mut self, path: &Path, content: &Result<String, String>) {
         let previous_file = std::mem::take(self);
-        let keep_previous_objects = |error: ManifestError| {
-            let hint = match previous_file.objects.len() {
-                0 if previous_file.may_have_unknown_objects => DELETES_NOTHING.to_owned(),
-                0 => "no object of the file is in use".to_owned(),
-                count => format!("its {count} earlier objects stay in use"),
-            };
-            Self {
-                checksum: None,
-                objects: previous_file.objects.clone(),
-                problems: vec![problem(path, None, error, hint)],
-                may_have_unknown_objects: previous_file.may_have_unknown_objects,
-                unreadable_policies: previous_file.unreadable_policies.clone(),
+        match Self::read_replacement(path, content, &previous_file) {
+            Ok(file) => *self = file,
+            Err(error) => {
+                let hint = match previous_file.objects.len() {
+                    0 if previous_file.may_have_unknown_objects => DELETES_NOTHING.to_owned(),
+                    0 => "no object of the file is in use".to_owned(),
+                    count => format!("its {count} earlier objects stay in use"),
+                };
+                *self = Self {
+                    checksum: None,
+                    problems: vec![problem(path, None, error, hint)],
+                    ..previous_file
+                };
             }
-        };
+        }
+    }
 
-        *self = match content {
-            Err(error) => keep_previous_objects(ManifestError {
+    /// Parses the new content of a manifest file. Fails if the file is unreadable or malformed, or if
+    /// it used to have objects and is now empty.
+    fn read_replacement(
+        path: &Path,
+        content: &Result<String, String>,
+        previous_file: &Self,
+    ) -> Result<Self, ManifestError> {
+        let text = content.as_ref().map_err(|error| ManifestError {
+            position: None,
+            message: format!("cannot read the file: {error}"),
+        })?;
+
+        let file = Self::read(path, text, previous_file)?;
+        if file.is_empty() && !previous_file.objects.is_empty() {
+            return Err(ManifestError {
                 position: None,
-                message: format!("cannot read the file: {error}"),
-            }),
-            Ok(text) => match Self::read(path, text, &previous_file) {
-                Ok(file) if file.is_empty() && !previous_file.objects.is_empty() => {
-                    let message =
-                        "the file is empty, delete the file to delete its objects".to_owned();
-                    keep_previous_objects(ManifestError {
-                        position: None,
-                        message,
-                    })
-                }
-                Ok(file) => file,
-                Err(error) => keep_previous_objects(error),
-            },
-        };
+                message: "the file is empty, delete the file to delete its objects".to_owned(),
+            });
+        }
+        Ok(file)
     }
 
     fn is_empty(&self) -> bool {
@@ -198,7 +204,8 @@ impl File {
             return UNREADABLE_POLICY;
         }
         if previous_file.may_have_unknown_objects && id.is_cluster_scoped() {
-            // Many pods depend on a node or namespace, and only administrators write them.
+            // An invalid node or namespace suspends all deletions, because many pods depend on it.
+            // Tenants cannot abuse this, because only administrators write such objects.
             self.may_have_unknown_objects = true;
             return DELETES_NOTHING;
         }

@@ -6,7 +6,7 @@ use serde_saphyr::{Location, Spanned};
 
 use super::problem::Position;
 
-/// One document of a file, or one object of a list.
+/// The text of one YAML document in a manifest file, or of one item of a Kubernetes list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Document {
     pub(super) text: String,
@@ -16,12 +16,14 @@ pub(super) struct Document {
 
 impl Document {
     pub(super) fn parse<T: serde::de::DeserializeOwned>(&self) -> Result<T, serde_saphyr::Error> {
-        // By default, serde-saphyr 2.1 refuses more than 32 lines of comments before an item of a list.
+        // Lift the parser's limit on comments. By default, serde-saphyr 2.1 rejects more than 32
+        // comment lines before a list item.
         let options = serde_saphyr::options! { budget: serde_saphyr::budget! { max_buffered_comment_events: usize::MAX } };
         serde_saphyr::from_str_with_options(&self.text, options)
     }
 
-    /// Returns the position in the file, or `None` if it is unknown.
+    /// Converts a location within this YAML document to a line and column in the whole file. Returns
+    /// `None` if the parser does not know the location.
     pub(super) fn position(&self, location: Location) -> Option<Position> {
         let line = location.line() + self.lines_before as u64;
         (location.line() > 0).then(|| Position {
@@ -30,7 +32,7 @@ impl Document {
         })
     }
 
-    /// Returns the objects in the field `items`.
+    /// Splits a Kubernetes list into one document for each object in its `items` field.
     ///
     /// # Errors
     /// The parser's error, if the field is not a list.
@@ -66,7 +68,8 @@ impl Document {
     }
 }
 
-/// Returns the length of a block mapping. It ends at the first line with less indentation.
+/// Returns the length in bytes of the YAML block mapping at the start of `text`. The mapping ends
+/// before the first content line that is indented by less than `indent`.
 fn block_len(text: &str, indent: usize) -> usize {
     let mut len = 0;
     for line in text.split_inclusive('\n') {
@@ -107,9 +110,10 @@ fn flow_len(text: &str) -> usize {
 /// A line that starts with `---` is always a marker, because scalars cannot contain it (YAML 1.2.2, sections
 /// 6.7 and 9.1.2).
 pub(super) fn split(text: &str) -> Vec<Document> {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text); // a byte order mark
+    // Skip the byte order mark at the start of the file, if there is one.
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut documents = Vec::new();
-    let mut current = Document::default();
+    let mut current_document = Document::default();
     let mut has_content = false;
 
     for (line_index, line) in text.split_inclusive('\n').enumerate() {
@@ -118,17 +122,17 @@ pub(super) fn split(text: &str) -> Vec<Document> {
                 text: String::new(),
                 lines_before: line_index,
             };
-            let finished = std::mem::replace(&mut current, next);
+            let finished = std::mem::replace(&mut current_document, next);
             if has_content {
                 documents.push(finished);
             }
             has_content = false;
         }
         has_content |= is_content(line);
-        current.text.push_str(line);
+        current_document.text.push_str(line);
     }
     if has_content {
-        documents.push(current);
+        documents.push(current_document);
     }
     documents
 }

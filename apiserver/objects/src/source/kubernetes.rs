@@ -43,7 +43,7 @@ pub(super) use kinds::list_policy_objects;
 /// The minimum time between two published versions of the objects. An isolated change is published
 /// immediately, while the changes of a rollout are batched.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(5);
-/// How often old errors are removed from the problems.
+/// How often to expire old watch errors, and objects whose removal has been delayed.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Source {
@@ -130,6 +130,8 @@ impl KubernetesWatcher {
         }
     }
 
+    /// Notifies subscribers if the problems or objects have changed, and logs each new problem.
+    /// Objects are only published once every kind has been listed.
     fn publish(&self) {
         self.problems.send_if_modified(|current_problems| {
             let problems = [&self.observed.problems()[..], &self.crd_problems].concat();

@@ -10,7 +10,8 @@ use super::document::Document;
 use super::problem::Position;
 use crate::model::FieldPath;
 
-/// Returns the position of the field, or of its innermost existing parent.
+/// Returns the line and column of a field in a YAML document. If the field does not exist, returns
+/// the position of its closest existing parent.
 pub(super) fn locate(document: &Document, path: &FieldPath) -> Option<Position> {
     let root: Spanned<Tree> = document.parse().ok()?;
     let mut location = root.referenced;
@@ -26,7 +27,7 @@ pub(super) fn locate(document: &Document, path: &FieldPath) -> Option<Position> 
     document.position(location)
 }
 
-/// The structure of a document, without its scalars.
+/// The nested maps and lists of a YAML document with their locations, without the scalar values.
 enum Tree {
     Map(Vec<(Spanned<String>, Spanned<Tree>)>),
     Seq(Vec<Spanned<Tree>>),

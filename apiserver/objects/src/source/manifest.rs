@@ -18,7 +18,7 @@ use crate::model::{FieldError, FieldPath, Kind, Object, ObjectId, Reader, Warnin
 pub(super) enum Manifest {
     /// A valid object and its warnings. The object is `None` if Landbridge does not use it.
     Valid(ObjectId, Option<Box<Object>>, Vec<ManifestError>),
-    /// An invalid object.
+    /// An object that could be identified by kind and name, but failed validation.
     Invalid(ObjectId, ManifestError),
     /// The document cannot be parsed, so it may contain any object.
     Unreadable(ManifestError),
@@ -39,7 +39,7 @@ struct Header {
     api_version: Option<String>,
     kind: Option<String>,
     metadata: Option<Metadata>,
-    /// Only `Chart.yaml` of a Helm chart has a name at the top level.
+    /// A top-level `name` field, which identifies the document as the `Chart.yaml` of a Helm chart.
     name: Option<IgnoredAny>,
 }
 
@@ -65,14 +65,14 @@ struct Metadata {
     namespace: Option<String>,
 }
 
-/// Version and kind of an object.
+/// The `apiVersion` and `kind` of a Kubernetes object.
 #[derive(Clone)]
 struct TypeMeta {
     api_version: String,
     kind: String,
 }
 
-/// An object as its document declares it.
+/// An object in a manifest whose type and name have been read, but that is not validated yet.
 pub(super) struct DeclaredObject<'a> {
     /// A document that contains only this object, even if the object was an item of a list.
     pub(super) document: Cow<'a, Document>,
@@ -80,7 +80,7 @@ pub(super) struct DeclaredObject<'a> {
     metadata: Metadata,
 }
 
-/// Parses a document. It has several objects if it is a list.
+/// Parses and validates the object in a YAML document, or each object if the document is a list.
 pub(super) fn read(document: &Document) -> Vec<Manifest> {
     let objects = declared_objects(document).into_iter();
     objects
@@ -181,18 +181,20 @@ impl DeclaredObject<'_> {
                 .map_or_else(String::new, |(group, _)| group.to_owned())
         };
         if group(version) != group(api_version) {
-            return Ok(None); // a kind of another project with the same name
+            // Ignore a kind from another API group that merely has the same name.
+            return Ok(None);
         }
 
-        // These older API versions have the same schema as the supported versions.
+        // Also accept these older API versions, which have the same schema as the supported
+        // versions, and any version of the Gateway API.
         let compatible_versions = [
             (Kind::CiliumCidrGroup, "cilium.io/v2alpha1"),
             (Kind::ServiceExport, "multicluster.x-k8s.io/v1alpha1"),
         ];
-        if version != api_version
-            && group(version) != gateway::GROUP
-            && !compatible_versions.contains(&(supported_kind, api_version.as_str()))
-        {
+        let is_supported_version = version == api_version
+            || group(version) == gateway::GROUP
+            || compatible_versions.contains(&(supported_kind, api_version.as_str()));
+        if !is_supported_version {
             let message = format!("unsupported version {api_version} of {kind}, use {version}");
             return Err(ManifestError {
                 position: None,
@@ -233,6 +235,8 @@ impl DeclaredObject<'_> {
     }
 }
 
+/// Validates one object of a manifest according to its kind, and adds file positions to the errors
+/// and warnings. Objects of unsupported kinds are ignored.
 fn read_object(object: &DeclaredObject<'_>) -> Manifest {
     let DeclaredObject {
         document,
@@ -289,7 +293,7 @@ impl Metadata {
     }
 }
 
-/// Reads the object of a document.
+/// A [`Reader`] that deserializes and validates an object from a YAML document.
 struct ReadDocument<'a> {
     document: &'a Document,
     warnings: &'a mut Warnings,

@@ -12,7 +12,8 @@ use crate::source::brake::{Brake, Removal};
 pub(super) const HELD: &str =
     "they stay in use for 30 seconds; run `clusterctl prune` to remove them now";
 
-/// Removals within this time are added up, because a checkout deletes files one by one.
+/// The period over which removed objects are added up to detect a mass removal, because a Git
+/// checkout deletes files one by one.
 const WINDOW: Duration = Duration::from_secs(10);
 
 /// Delays mass removals from a manifest directory, even if they are spread over several scans.
@@ -22,23 +23,27 @@ pub(super) struct DirectoryBrake {
     window: Option<RemovalWindow>,
 }
 
-/// A period in which removals are added up. It starts with the first removal.
+/// A period in which removed objects count towards one mass removal. The first removal starts it.
 #[derive(Debug)]
 struct RemovalWindow {
     started_at: Instant,
-    /// The objects before the first removal.
+    /// The objects that existed before the first removal of the period.
     initial_objects: Arc<Objects>,
 }
 
 impl DirectoryBrake {
-    /// If too many of the `known` objects are missing from `next`, copies them back into `next` and
-    /// returns their number.
+    /// Delays a mass removal: if too many of the `known` objects are missing from the new scan in
+    /// `next`, copies them back into `next` and returns their number.
+    ///
+    /// Removals are counted both since the previous scan and over a time window, so that deleting
+    /// many files one by one is also detected.
     pub(super) fn hold(
         &mut self,
         known: &Arc<Objects>,
         next: &mut Objects,
         now: Instant,
     ) -> Option<usize> {
+        // The window expires after `WINDOW`, unless a removal is currently being delayed.
         let was_holding = self.brake.is_holding();
         let window = self
             .window
@@ -50,19 +55,12 @@ impl DirectoryBrake {
             None => latest_removals.clone(),
         };
 
-        // For each kind that is still shrinking, also check the total for the window. The lower
-        // threshold for nodes does not apply to it, because administrators remove nodes one by one.
-        let ongoing_removals = window_removals
-            .iter()
-            .zip(&latest_removals)
-            .filter(|(_, latest)| latest.missing > 0)
-            .map(|(total, _)| Removal {
-                are_nodes: false,
-                ..*total
-            });
-        let all_removals = latest_removals.iter().copied().chain(ongoing_removals);
-        let is_holding = self.brake.holds(all_removals, now);
+        let is_holding = self
+            .brake
+            .holds(removals_to_check(&latest_removals, &window_removals), now);
 
+        // Keep the window open while objects are missing. Close it when a delay has just ended, so
+        // that the same removals do not trigger another delay.
         let has_removals = window_removals.iter().any(|removal| removal.missing > 0);
         if is_holding || (!was_holding && has_removals) {
             self.window = Some(window.unwrap_or_else(|| RemovalWindow {
@@ -82,6 +80,23 @@ impl DirectoryBrake {
     pub(super) fn release(&mut self) {
         self.brake.release();
     }
+}
+
+/// Returns the removal counts to test for a mass removal: the counts of the latest scan, and the
+/// totals of the time window for each kind of object that is still shrinking.
+fn removals_to_check(latest_removals: &[Removal], window_removals: &[Removal]) -> Vec<Removal> {
+    let mut removals = latest_removals.to_vec();
+    for (total, latest) in window_removals.iter().zip(latest_removals) {
+        if latest.missing > 0 {
+            // Do not apply the lower mass-removal threshold for nodes to a total over several scans,
+            // because administrators routinely remove nodes one by one.
+            removals.push(Removal {
+                are_nodes: false,
+                ..*total
+            });
+        }
+    }
+    removals
 }
 
 pub(super) fn addresses<'a>(pods: impl IntoIterator<Item = &'a Pod>) -> HashSet<IpAddr> {

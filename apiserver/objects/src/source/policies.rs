@@ -1,4 +1,4 @@
-//! Policies as their authors wrote them, for `clusterctl policy lint`.
+//! Loads unvalidated policies from files or from the Kubernetes API, for `clusterctl policy lint`.
 
 use std::path::Path;
 
@@ -14,7 +14,7 @@ use super::problem::Position;
 use super::{DirectoryError, scan};
 use crate::model::{FieldError, FieldPath, NamedPolicy, ObjectId, PolicyKind, Warnings};
 
-/// A policy in a manifest, or in the Kubernetes API.
+/// An unvalidated network policy from a manifest file or from the Kubernetes API.
 #[derive(Clone, Debug)]
 pub struct PolicyManifest {
     pub id: ObjectId,
@@ -49,13 +49,15 @@ pub struct PolicyManifests {
 }
 
 impl PolicyManifest {
-    /// Returns the file, and the position of a field in it.
+    /// Returns the name of the policy's file and the line and column of the field at `path`. Returns
+    /// `None` for a policy from the Kubernetes API.
     pub fn position(&self, path: &FieldPath) -> Option<(&str, Option<Position>)> {
         let place = self.place.as_ref()?;
         Some((&place.file, locate(&place.document, path)))
     }
 
-    /// Validates `object`, which is this policy or an edited version of it, exactly as the source does.
+    /// Validates `object`, which is this policy or an edited copy, with the same parser that the
+    /// apiserver uses for enforced policies.
     ///
     /// # Errors
     /// [`FieldError`] if the pods that the policy selects cannot be determined.
@@ -73,7 +75,7 @@ impl PolicyManifest {
 }
 
 impl PolicyManifests {
-    /// Reads the policies in the files of a request.
+    /// Reads the policies from the files that a user has submitted.
     pub fn of_files(files: &[File]) -> Self {
         let mut manifests = Self::default();
         for File { name, text } in files {

@@ -1,4 +1,4 @@
-//! Problems of manifests.
+//! Describes errors and warnings about the cluster's objects in a form that can be shown to users.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use crate::model::ObjectId;
 pub(super) const UNREADABLE_POLICY: &str =
     "its published version stays in use; without one, all pods that it may select are isolated";
 
-/// One problem of a manifest.
+/// An error or warning about a manifest file, an object, or the source of the objects.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Problem {
     /// The path relative to the manifest directory. It is empty if the problem is not about a file.

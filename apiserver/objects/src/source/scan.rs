@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use super::problem::Problem;
 
 const MAX_BYTES: u64 = 8 << 20;
-/// Maximum depth of subdirectories.
+/// The maximum depth of subdirectories that are searched for manifests.
 const MAX_DEPTH: usize = 16;
 
 /// Content of each file, or the error of reading it, by relative path.
@@ -57,12 +57,16 @@ pub(super) fn scan(dir: &Path) -> Result<Files, DirectoryError> {
             } else if is_manifest(&entry) {
                 let path = entry.path();
                 let name = path.strip_prefix(dir).unwrap_or(&path).to_path_buf();
-                match read(&path) {
-                    // The file was deleted after the listing. A dangling link is an error instead: it may be
-                    // fixed in a moment.
-                    Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => {
-                    }
-                    content => drop(files.insert(name, content.map_err(|error| error.to_string()))),
+                let content = read(&path);
+
+                // Skip a file that was deleted after the directory was listed. Report a dangling
+                // symlink as an error instead, because its target may reappear in a moment.
+                let is_not_found = content
+                    .as_ref()
+                    .is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+                let was_deleted = is_not_found && !path.is_symlink();
+                if !was_deleted {
+                    files.insert(name, content.map_err(|error| error.to_string()));
                 }
             }
         }

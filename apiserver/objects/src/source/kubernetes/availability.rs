@@ -10,7 +10,8 @@ use tokio::time::{sleep, timeout};
 const INTERVAL: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Updates `is_available` until the future is dropped.
+/// Polls `/readyz` of the Kubernetes API and reports the result in `is_available`, until the future
+/// is dropped.
 ///
 /// # Errors
 /// If the request cannot be created, which does not happen.

@@ -24,7 +24,8 @@ pub async fn connect(kubeconfig: Option<&Path>) -> anyhow::Result<Client> {
         .context("cannot create a client of the Kubernetes API")
 }
 
-/// Returns the addresses that [`connect`] uses. Empty if the name of the API cannot be resolved in time.
+/// Resolves the addresses of the Kubernetes API server. Returns an empty set if the lookup fails or
+/// times out.
 pub async fn addresses(kubeconfig: Option<&Path>) -> BTreeSet<SocketAddr> {
     let resolve = async {
         let url = config(kubeconfig).await.ok()?.cluster_url;

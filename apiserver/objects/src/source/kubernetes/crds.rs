@@ -42,7 +42,7 @@ async fn check_crds(api: &Api<DynamicObject>) -> Vec<Problem> {
         if let Ok(installed_crd) = api.get(name).await
             && let Some(message) = lacking_fields(&bundled_crd, &installed_crd.data)
         {
-            let hint = "apply the one in deploy/crds, or that of a newer Cilium";
+            let hint = "apply the CRD from deploy/crds, or from a newer Cilium version";
             problems.push(Problem::of_source(message, hint));
         }
     }

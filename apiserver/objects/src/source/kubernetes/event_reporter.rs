@@ -15,12 +15,12 @@ const MAX_WAITING: usize = 100;
 /// Maximum length of the text of an Event (Kubernetes, `events.k8s.io/v1`).
 const MAX_NOTE_BYTES: usize = 1024;
 
-/// Shortens a message for an Event.
+/// Truncates a message to the maximum length of a Kubernetes Event note.
 pub fn event_note(message: &str) -> String {
     message[..message.floor_char_boundary(MAX_NOTE_BYTES)].to_owned()
 }
 
-/// Sends Events, one at a time.
+/// Queues Kubernetes Events about invalid objects, and sends them one at a time in the background.
 #[derive(Debug)]
 pub(super) struct EventReporter(mpsc::Sender<ObjectProblem>);
 

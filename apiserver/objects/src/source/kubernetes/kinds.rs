@@ -1,4 +1,4 @@
-//! One watch for each kind of object.
+//! Runs one Kubernetes API watch for each kind of object, and validates the received objects.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::model::{FieldError, FieldPath, Kind, Object, ObjectId, PolicyKind, Reader, Warnings};
 
-/// An event of the watch of one kind.
+/// A change reported by the Kubernetes watch for one kind of object.
 #[derive(Debug)]
 pub(super) struct KindEvent {
     pub(super) kind: Kind,
@@ -29,17 +29,17 @@ pub(super) struct KindEvent {
 pub(super) enum Change {
     /// The watch has started to list all objects of the kind.
     ListStarted,
-    /// The list is complete. Objects that were not in it are gone.
+    /// The watch has listed all objects of its kind. Any object that was not listed no longer exists.
     ListEnded,
     Applied(Box<Applied>),
     Deleted(ObjectId),
-    /// The cluster does not have this kind.
+    /// The Kubernetes API does not serve this optional kind, for example because its CRD is missing.
     Missing,
     /// The watch failed and will be tried again.
     Failed(String),
 }
 
-/// A new or changed object.
+/// An object that was created or updated in Kubernetes, with the result of its validation.
 #[derive(Debug)]
 pub(super) struct Applied {
     pub(super) id: ObjectId,
@@ -134,6 +134,8 @@ impl Reader for Watch {
     }
 }
 
+/// Watches all objects of one kind, and translates the watch events and errors into [`KindEvent`]s.
+/// `convert` validates each created or updated object.
 fn watch<K>(
     api: Api<K>,
     kind: Kind,
@@ -144,7 +146,7 @@ where
     K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
     K::DynamicType: Clone + Send + 'static,
 {
-    let change = move |event: watcher::Result<Event<K>>| match event {
+    let to_change = move |event: watcher::Result<Event<K>>| match event {
         Ok(Event::Init) => Change::ListStarted,
         Ok(Event::InitDone) => Change::ListEnded,
         Ok(Event::InitApply(object) | Event::Apply(object)) => {
@@ -167,7 +169,7 @@ where
     events(api, kind)
         .map(move |event| KindEvent {
             kind,
-            change: change(event),
+            change: to_change(event),
         })
         .boxed()
 }
@@ -195,48 +197,92 @@ fn events<K>(api: Api<K>, kind: Kind) -> BoxStream<'static, watcher::Result<Even
 where
     K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
 {
-    let start = move |streams_lists: bool| {
+    unfold(RelistingWatch::start(api, kind), |mut watch| async move {
+        let event = watch.next_event().await?;
+        Some((event, watch))
+    })
+    .boxed()
+}
+
+/// How a watch fetches the objects that already exist when it starts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ListMode {
+    Streaming,
+    Regular,
+}
+
+/// A Kubernetes watch that restarts periodically, so that all objects are listed again.
+struct RelistingWatch<K> {
+    api: Api<K>,
+    kind: Kind,
+    list_mode: ListMode,
+    relist_at: Instant,
+    stream: BoxStream<'static, watcher::Result<Event<K>>>,
+}
+
+impl<K> RelistingWatch<K>
+where
+    K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
+{
+    fn start(api: Api<K>, kind: Kind) -> Self {
+        let list_mode = ListMode::Streaming;
+        let stream = Self::open_stream(&api, kind, list_mode);
+        Self {
+            api,
+            kind,
+            list_mode,
+            relist_at: next_relist_time(),
+            stream,
+        }
+    }
+
+    fn open_stream(
+        api: &Api<K>,
+        kind: Kind,
+        list_mode: ListMode,
+    ) -> BoxStream<'static, watcher::Result<Event<K>>> {
         let mut config = Config::default();
         if kind == Kind::Secret {
             config = config.fields("type=kubernetes.io/tls");
         }
-        if streams_lists {
+        if list_mode == ListMode::Streaming {
             config = config.streaming_lists();
         }
         StreamBackoff::new(watcher(api.clone(), config), DefaultBackoff::default()).boxed()
-    };
-    let next_relist_time = || Instant::now() + RELIST_INTERVAL.mul_f64(1.0 + fastrand::f64());
+    }
 
-    let streams_lists = true;
-    let stream = start(streams_lists);
-    unfold(
-        (stream, streams_lists, next_relist_time(), start),
-        move |(mut stream, mut streams_lists, mut relist_at, start)| async move {
-            loop {
-                let event = tokio::select! {
-                    event = stream.next() => event?,
-                    () = sleep_until(relist_at) => {
-                        stream = start(streams_lists);
-                        relist_at = next_relist_time();
-                        continue;
-                    }
-                };
+    fn restart(&mut self) {
+        self.stream = Self::open_stream(&self.api, self.kind, self.list_mode);
+    }
 
-                // An API server without streaming lists rejects the request as invalid.
-                if streams_lists
-                    && event
-                        .as_ref()
-                        .is_err_and(|error| matches!(status_code(error), Some(400 | 422)))
-                {
-                    streams_lists = false;
-                    stream = start(streams_lists);
+    async fn next_event(&mut self) -> Option<watcher::Result<Event<K>>> {
+        loop {
+            let event = tokio::select! {
+                event = self.stream.next() => event?,
+                () = sleep_until(self.relist_at) => {
+                    self.restart();
+                    self.relist_at = next_relist_time();
                     continue;
                 }
-                return Some((event, (stream, streams_lists, relist_at, start)));
+            };
+
+            // An API server without streaming lists rejects the request as invalid, so fall back to
+            // a regular list request.
+            let is_invalid_request = event
+                .as_ref()
+                .is_err_and(|error| matches!(status_code(error), Some(400 | 422)));
+            if self.list_mode == ListMode::Streaming && is_invalid_request {
+                self.list_mode = ListMode::Regular;
+                self.restart();
+                continue;
             }
-        },
-    )
-    .boxed()
+            return Some(event);
+        }
+    }
+}
+
+fn next_relist_time() -> Instant {
+    Instant::now() + RELIST_INTERVAL.mul_f64(1.0 + fastrand::f64())
 }
 
 /// Returns the HTTP status of an error response.
@@ -263,7 +309,7 @@ fn failure(kind: Kind, error: &watcher::Error) -> String {
             format!("the Kubernetes API refuses the credentials for {resource}; check --kubeconfig")
         }
         Some(403) => format!(
-            "the Kubernetes API does not allow to read {resource}; grant list and watch in a ClusterRole"
+            "the Kubernetes API does not allow reading {resource}; grant list and watch in a ClusterRole"
         ),
         _ => format!(
             "cannot read {resource} from the Kubernetes API: {}",

@@ -22,14 +22,14 @@ const ERROR_LIFETIME: Duration = Duration::from_secs(70);
 /// The maximum number of warnings per object. They are limited because any tenant can cause them.
 const MAX_WARNINGS: usize = 10;
 
-/// A problem of an object, to be reported as an Event about it.
+/// A validation problem that is to be reported as a Kubernetes Event on the affected object.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ObjectProblem {
     pub(super) reference: ObjectReference,
     pub(super) message: String,
 }
 
-/// Objects of the cluster with their problems.
+/// The objects that the Kubernetes watches have reported, and their validation problems.
 #[derive(Debug)]
 pub(super) struct ObservedObjects {
     objects: Objects,
@@ -39,9 +39,9 @@ pub(super) struct ObservedObjects {
 
 #[derive(Debug, Default)]
 struct KindState {
-    /// Whether the kind was listed completely.
+    /// Whether the watch has listed all objects of this kind at least once.
     is_synced: bool,
-    /// Objects that were known when the current list started, and are not in it so far.
+    /// The previously known objects that the ongoing relist has not returned yet.
     unlisted: BTreeSet<ObjectId>,
     /// Objects that were missing from the last list, but are kept for now because too many
     /// disappeared at once.
@@ -71,12 +71,13 @@ impl ObservedObjects {
         }
     }
 
-    /// Returns the kinds that have to be watched.
+    /// Returns the kinds of Kubernetes objects that have to be watched.
     pub(super) fn kinds(&self) -> Vec<Kind> {
         self.kinds.keys().copied().collect()
     }
 
-    /// Updates the objects. Returns the problem of a changed object, if it has one.
+    /// Applies one watch event to the known objects. If a created or updated object has a validation
+    /// problem, returns the problem so that it can be reported as a Kubernetes Event.
     pub(super) fn apply(
         &mut self,
         KindEvent { kind, change }: KindEvent,
@@ -93,16 +94,19 @@ impl ObservedObjects {
 
         match change {
             Change::ListStarted => {
+                // A relist reports no deletions, so track which known objects it has not returned.
                 let known_ids = self.ids(kind);
                 self.kind(kind).unlisted = known_ids;
             }
             Change::ListEnded => {
+                // Objects that the list did not return are removed, after a delay if there are many.
                 let state = self.kind(kind);
                 state.held = std::mem::take(&mut state.unlisted);
                 state.is_synced = true;
                 self.remove_missing(kind, now);
             }
             Change::Missing => {
+                // The API does not serve this kind, which is equivalent to an empty list.
                 self.ids(kind).iter().for_each(|id| self.remove(id));
                 self.kind(kind).is_synced = true;
             }
@@ -137,6 +141,7 @@ impl ObservedObjects {
                 self.remove(&id);
             }
         } else if kind == Kind::Pod {
+            // Do not keep a missing pod whose IP has been reassigned to a pod that still exists.
             let held_pods: BTreeSet<_> = state
                 .held
                 .iter()
@@ -181,7 +186,8 @@ impl ObservedObjects {
         self.kinds.entry(kind).or_default()
     }
 
-    /// Stores a new or changed object and its problems. Returns the last problem, for an Event.
+    /// Stores a created or updated object, and replaces its recorded validation problems. Returns the
+    /// last of these problems, so that it can be reported as a Kubernetes Event.
     fn insert(&mut self, applied: Applied) -> Option<ObjectProblem> {
         let Applied {
             id,
@@ -189,7 +195,6 @@ impl ObservedObjects {
             warnings,
             reference,
         } = applied;
-        let policy = id.policy_name();
         let problem = |message: String, hint: &str| Problem {
             file: PathBuf::new(),
             position: None,
@@ -212,28 +217,9 @@ impl ObservedObjects {
         }
 
         match object {
-            Ok(object) => {
-                if let Some(policy) = &policy {
-                    self.objects.unreadable_policies.remove(policy);
-                }
-                match object {
-                    Some(object) => {
-                        if let Object::Pod(pod) = &object {
-                            self.release_addresses(&addresses([&**pod]));
-                        }
-                        self.objects.insert(object);
-                    }
-                    None => self.objects.remove(&id),
-                }
-            }
+            Ok(object) => self.store_valid(&id, object),
             Err(error) => {
-                self.objects.remove(&id);
-                let hint = if let Some(policy) = policy {
-                    self.objects.unreadable_policies.insert(policy);
-                    UNREADABLE_POLICY
-                } else {
-                    "it is not used"
-                };
+                let hint = self.discard_invalid(&id);
                 problems.push(problem(error.to_string(), hint));
             }
         }
@@ -248,6 +234,34 @@ impl ObservedObjects {
             self.problems.insert(id, problems);
         }
         event_problem
+    }
+
+    /// Stores an object that passed validation. `None` means that Landbridge does not need the
+    /// object, so any earlier version is removed.
+    fn store_valid(&mut self, id: &ObjectId, object: Option<Object>) {
+        if let Some(policy) = id.policy_name() {
+            self.objects.unreadable_policies.remove(&policy);
+        }
+        let Some(object) = object else {
+            self.objects.remove(id);
+            return;
+        };
+
+        if let Object::Pod(pod) = &object {
+            self.release_addresses(&addresses([&**pod]));
+        }
+        self.objects.insert(object);
+    }
+
+    /// Removes an object that failed validation. Returns a hint that tells the user the consequence.
+    fn discard_invalid(&mut self, id: &ObjectId) -> &'static str {
+        self.objects.remove(id);
+        if let Some(policy) = id.policy_name() {
+            self.objects.unreadable_policies.insert(policy);
+            UNREADABLE_POLICY
+        } else {
+            "it is not used"
+        }
     }
 
     fn remove(&mut self, id: &ObjectId) {
@@ -265,7 +279,7 @@ impl ObservedObjects {
         self.objects.ids(kind).into_iter().chain(unusable).collect()
     }
 
-    /// Removes all missing objects at once.
+    /// Immediately removes all objects whose removal was delayed because many disappeared at once.
     pub(super) fn prune(&mut self, now: Instant) {
         self.kinds
             .values_mut()
@@ -273,7 +287,7 @@ impl ObservedObjects {
         self.expire(now);
     }
 
-    /// Removes errors that did not happen again, and objects that were missing for long enough.
+    /// Clears watch errors that have not recurred, and removes objects whose removal delay is over.
     pub(super) fn expire(&mut self, now: Instant) {
         for kind in self.kinds() {
             if self.kind(kind).held.is_empty() {
@@ -290,7 +304,7 @@ impl ObservedObjects {
         }
     }
 
-    /// Returns the objects. `None` until each kind was listed once.
+    /// Returns the cluster's objects, or `None` until every watch has completed its initial list.
     pub(super) fn objects(&self) -> Option<&Objects> {
         self.kinds
             .values()
