@@ -8,7 +8,8 @@
 //! completed  new                new         new             new
 //! ```
 //!
-//! The first certificate is that of the CA in use. It signs clients; the last one with a key signs servers.
+//! The first certificate belongs to the current CA, which signs client certificates. The last CA
+//! that still has a key signs server certificates.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -26,7 +27,7 @@ const CERTIFICATES: &str = "ca.crt";
 const KEYS: &str = "ca.key";
 const REPLACED: &str = "ca.replaced";
 
-/// The files of the CA, which are also in a Secret and in the store.
+/// The content of the CA's files. Copies are kept in a Kubernetes Secret and in the store.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorityFiles {
     /// Certificates of all trusted CAs in PEM format. The CA in use comes first.
@@ -51,12 +52,12 @@ pub struct Authority {
     pub(super) files: AuthorityFiles,
     /// The certificates of all trusted CAs. Never empty.
     pub(super) trusted: Vec<Certificate>,
-    /// The CAs with a key, in the order of `trusted`. Not empty.
+    /// The trusted CAs whose private key is available, in the order of `trusted`. Never empty.
     pub(super) signers: Vec<Signer>,
 }
 
 impl AuthorityFiles {
-    /// Reads the files of the directory `pki`.
+    /// Reads the CA certificates and keys from the directory `pki`.
     ///
     /// # Errors
     /// If certificates or keys cannot be read.
@@ -74,7 +75,8 @@ impl AuthorityFiles {
         })
     }
 
-    /// Writes the files in such an order that the CA in use has its key even after an interruption.
+    /// Writes the CA files to the directory `pki`. The old keys are removed last, so that the current
+    /// CA certificate has its key on disk even after a crash.
     ///
     /// # Errors
     /// If a file cannot be written.
@@ -99,7 +101,8 @@ impl AuthorityFiles {
             return false;
         };
 
-        // Each later step of the same replacement removes a key or a certificate.
+        // Each step of a CA replacement removes a key or a certificate, so for the same current CA,
+        // the files with fewer PEM blocks are newer.
         let block_count =
             |files: &Self| blocks(&files.certificates).count() + blocks(&files.keys).count();
         if own_ca == other_ca {
@@ -111,7 +114,8 @@ impl AuthorityFiles {
 }
 
 impl Authority {
-    /// Parses the files of `cluster`, which are in `pki`.
+    /// Parses and validates the CA certificates and keys of `cluster`. The directory `pki` is only
+    /// used for the paths in errors.
     ///
     /// # Errors
     /// [`PkiError`] if a file is invalid, the CA in use has no key or is not valid now, or belongs to another cluster.
@@ -121,27 +125,28 @@ impl Authority {
         cluster: &ClusterName,
         now: SystemTime,
     ) -> Result<Self, PkiError> {
-        let certificates = pki.join(CERTIFICATES);
-        let keys = pki.join(KEYS);
+        let certificates_path = pki.join(CERTIFICATES);
+        let keys_path = pki.join(KEYS);
 
-        let parsed: Result<Vec<_>, _> = blocks(&files.keys).map(KeyPair::from_pem).collect();
-        let mut unused_keys = parsed.ok().filter(|keys| !keys.is_empty());
-        let unused_keys = unused_keys
-            .as_mut()
-            .ok_or(PkiError::InvalidKey { path: keys.clone() })?;
+        let parsed_keys: Result<Vec<_>, _> = blocks(&files.keys).map(KeyPair::from_pem).collect();
+        let Some(keys) = parsed_keys.ok().filter(|keys| !keys.is_empty()) else {
+            return Err(PkiError::InvalidKey { path: keys_path });
+        };
 
         let invalid = |source| PkiError::InvalidCa {
-            path: certificates.clone(),
+            path: certificates_path.clone(),
             source,
         };
         let trusted: Result<Vec<_>, _> = blocks(&files.certificates)
             .map(Certificate::from_pem)
             .collect();
         let trusted = trusted.map_err(invalid)?;
-        let current = trusted
+
+        // The first certificate is the current CA. Only this CA must be valid now and have a key.
+        let current_ca = trusted
             .first()
             .ok_or_else(|| invalid(CertificateError::Malformed))?;
-        current.check_ca(now).map_err(invalid)?;
+        current_ca.check_ca(now).map_err(invalid)?;
 
         let expected = issue::ca_name(cluster);
         if let Some(other) = trusted
@@ -150,35 +155,19 @@ impl Authority {
         {
             let found = other.common_name().unwrap_or_default().to_owned();
             return Err(PkiError::OtherCluster {
-                path: certificates,
+                path: certificates_path,
                 found,
                 expected,
             });
         }
-        if !unused_keys.iter().any(|key| current.has_key(key)) {
+        if !keys.iter().any(|key| current_ca.has_key(key)) {
             return Err(PkiError::Mismatch {
-                certificate: certificates,
-                key: keys,
+                certificate: certificates_path,
+                key: keys_path,
             });
         }
 
-        let mut signers = Vec::new();
-        for ca in &trusted {
-            let Some(index) = unused_keys.iter().position(|key| ca.has_key(key)) else {
-                continue;
-            };
-            let key = unused_keys.swap_remove(index);
-            let sealing_key = SealingKey::derive(&key.serialize_der());
-            let workloads = WorkloadCa::derive(cluster, ca, &key.serialize_der())?;
-            let issuer = Issuer::from_ca_cert_pem(ca.pem(), key)?;
-            signers.push(Signer {
-                ca: ca.clone(),
-                issuer,
-                sealing_key,
-                workloads,
-            });
-        }
-
+        let signers = signers_for(cluster, &trusted, keys)?;
         Ok(Self {
             files,
             trusted,
@@ -197,7 +186,8 @@ impl Authority {
             .expect("there is a key for the CA in use")
     }
 
-    /// Starts to replace the CA by a new one.
+    /// Creates a new CA, and returns the CA files for the first step of a CA replacement, in which
+    /// both the old and the new CA are trusted.
     ///
     /// # Errors
     /// If no certificate can be created.
@@ -215,7 +205,7 @@ impl Authority {
         })
     }
 
-    /// Returns the files for the step in which the new CA signs server certificates too.
+    /// Returns the CA files for the replacement step in which the new CA also signs server certificates.
     pub(super) fn switched(&self) -> AuthorityFiles {
         let keys = blocks(&self.files.keys)
             .next()
@@ -227,13 +217,39 @@ impl Authority {
         }
     }
 
-    /// Returns the files for the last step, in which only the new CA is trusted.
+    /// Returns the CA files for the last replacement step, in which only the new CA is trusted.
     pub(super) fn completed(&self) -> AuthorityFiles {
         AuthorityFiles {
             certificates: self.trusted[0].pem().to_owned(),
             ..self.switched()
         }
     }
+}
+
+/// Pairs each trusted CA with its private key. CAs without a key are skipped.
+fn signers_for(
+    cluster: &ClusterName,
+    trusted: &[Certificate],
+    mut unused_keys: Vec<KeyPair>,
+) -> Result<Vec<Signer>, PkiError> {
+    let mut signers = Vec::new();
+    for ca in trusted {
+        let Some(index) = unused_keys.iter().position(|key| ca.has_key(key)) else {
+            continue;
+        };
+
+        let key = unused_keys.swap_remove(index);
+        let sealing_key = SealingKey::derive(&key.serialize_der());
+        let workloads = WorkloadCa::derive(cluster, ca, &key.serialize_der())?;
+        let issuer = Issuer::from_ca_cert_pem(ca.pem(), key)?;
+        signers.push(Signer {
+            ca: ca.clone(),
+            issuer,
+            sealing_key,
+            workloads,
+        });
+    }
+    Ok(signers)
 }
 
 /// Creates a CA, and returns its certificate and private key in PEM format.

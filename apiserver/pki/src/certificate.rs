@@ -1,4 +1,4 @@
-//! X.509 certificates: parsing, and checks before one is used.
+//! Parses X.509 certificates, and checks that they are valid for their purpose.
 
 use std::net::IpAddr;
 use std::time::SystemTime;
@@ -16,7 +16,7 @@ use x509_parser::x509::AttributeTypeAndValue;
 use super::request::{RequestError, public_key};
 use crate::checksum::sha256;
 
-/// Maximum size of a certificate or a request, in bytes.
+/// The maximum size of a PEM-encoded certificate or certificate signing request, in bytes.
 pub(super) const MAX_PEM_BYTES: usize = 16 << 10;
 
 /// An X.509 certificate.
@@ -47,7 +47,8 @@ impl Certificate {
             .collect();
         let common_name = match names[..] {
             [Ok(name)] => Some(name.to_owned()),
-            // Several common names are ambiguous: another program could pick a different name.
+            // Use no common name if there are several, because another program could pick a different
+            // name from the same certificate.
             _ => None,
         };
         Ok(Self {
@@ -62,12 +63,12 @@ impl Certificate {
         &self.pem
     }
 
-    /// SHA-256 of the DER encoding, as lower-case hex.
+    /// Returns the SHA-256 hash of the DER-encoded certificate, as lower-case hex.
     pub fn fingerprint(&self) -> String {
         sha256(&self.der)
     }
 
-    /// The serial number, as hex.
+    /// Returns the certificate's serial number, as hex.
     pub fn serial_number(&self) -> String {
         self.parsed().raw_serial_as_string()
     }
@@ -96,7 +97,7 @@ impl Certificate {
         }
     }
 
-    /// End of the validity, in seconds since 1970.
+    /// Returns when the certificate expires, in seconds since the Unix epoch.
     pub fn expires(&self) -> i64 {
         self.validity().until
     }
@@ -107,7 +108,7 @@ impl Certificate {
         self.validity().is_due_for_renewal(unix_seconds(now))
     }
 
-    /// Whether the certificate is for `key`.
+    /// Whether the certificate contains the public key of `key`.
     pub fn has_key(&self, key: &impl PublicKeyData) -> bool {
         self.parsed().public_key().raw == key.subject_public_key_info()
     }
@@ -147,7 +148,7 @@ impl Certificate {
         self.check_signed_by(self, now)
     }
 
-    /// Whether `ca` has signed the certificate. It may have expired.
+    /// Whether `ca` has signed the certificate. The validity period is not checked.
     pub(super) fn is_signed_by(&self, ca: &Self) -> bool {
         let parsed = self.parsed();
         let signer = ca.parsed();

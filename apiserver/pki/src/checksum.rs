@@ -1,4 +1,4 @@
-//! Checksums as text.
+//! Computes SHA-256 checksums as hexadecimal strings.
 
 use std::fmt::Write;
 

@@ -1,4 +1,4 @@
-//! Signs with a CA that is not ours, such as that of a Cilium cluster.
+//! Signs certificates with a CA that Landbridge does not manage, such as a Cilium cluster's CA.
 
 use std::time::SystemTime;
 
@@ -11,10 +11,39 @@ use rustls::sign::Signer;
 
 use super::{RequestError, issue, request};
 
-/// A key in any of the usual formats. Helm writes PKCS #1, which rcgen does not read with ring.
+/// The private key of an external CA. It signs through rustls, because Helm writes PKCS #1 keys,
+/// which rcgen cannot read with the ring backend.
 struct ForeignKey {
     signer: Box<dyn Signer>,
     algorithm: &'static SignatureAlgorithm,
+}
+
+impl ForeignKey {
+    /// Parses an RSA, ECDSA or Ed25519 private key, and picks the matching signature algorithm.
+    fn from_pem(pem: &str) -> Result<Self, rcgen::Error> {
+        let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())
+            .map_err(|_| rcgen::Error::CouldNotParseKeyPair)?;
+        let key = any_supported_type(&key).map_err(|_| rcgen::Error::CouldNotParseKeyPair)?;
+
+        let schemes = [
+            (SignatureScheme::RSA_PKCS1_SHA256, &rcgen::PKCS_RSA_SHA256),
+            (
+                SignatureScheme::ECDSA_NISTP256_SHA256,
+                &rcgen::PKCS_ECDSA_P256_SHA256,
+            ),
+            (
+                SignatureScheme::ECDSA_NISTP384_SHA384,
+                &rcgen::PKCS_ECDSA_P384_SHA384,
+            ),
+            (SignatureScheme::ED25519, &rcgen::PKCS_ED25519),
+        ];
+        for (scheme, algorithm) in schemes {
+            if let Some(signer) = key.choose_scheme(&[scheme]) {
+                return Ok(Self { signer, algorithm });
+            }
+        }
+        Err(rcgen::Error::UnsupportedSignatureAlgorithm)
+    }
 }
 
 impl PublicKeyData for ForeignKey {
@@ -50,31 +79,7 @@ pub fn sign_with_foreign_ca(
 ) -> Result<String, RequestError> {
     let public_key = request::public_key(request)?;
     let sign = || {
-        let key = PrivateKeyDer::from_pem_slice(ca_key.as_bytes())
-            .map_err(|_| rcgen::Error::CouldNotParseKeyPair)?;
-        let key = any_supported_type(&key).map_err(|_| rcgen::Error::CouldNotParseKeyPair)?;
-
-        let schemes = [
-            (SignatureScheme::RSA_PKCS1_SHA256, &rcgen::PKCS_RSA_SHA256),
-            (
-                SignatureScheme::ECDSA_NISTP256_SHA256,
-                &rcgen::PKCS_ECDSA_P256_SHA256,
-            ),
-            (
-                SignatureScheme::ECDSA_NISTP384_SHA384,
-                &rcgen::PKCS_ECDSA_P384_SHA384,
-            ),
-            (SignatureScheme::ED25519, &rcgen::PKCS_ED25519),
-        ];
-        let key = schemes.into_iter().find_map(|(scheme, algorithm)| {
-            Some(ForeignKey {
-                signer: key.choose_scheme(&[scheme])?,
-                algorithm,
-            })
-        });
-
-        let issuer =
-            Issuer::from_ca_cert_pem(ca, key.ok_or(rcgen::Error::UnsupportedSignatureAlgorithm)?)?;
+        let issuer = Issuer::from_ca_cert_pem(ca, ForeignKey::from_pem(ca_key)?)?;
         let mut params = issue::client(user, issue::CA_VALIDITY, now)?;
         params.use_authority_key_identifier_extension = false;
         params.signed_by(&public_key, &issuer)

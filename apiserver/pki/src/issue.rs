@@ -1,4 +1,4 @@
-//! Content of the certificates that the CA signs.
+//! Defines the subject, validity period and key usage of each kind of certificate that the CA signs.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
@@ -20,7 +20,7 @@ const SERVER_VALIDITY: Duration = DAY.saturating_mul(365);
 pub const ADMIN_VALIDITY: Duration = DAY.saturating_mul(365);
 /// Validity of certificates for agents on Kubernetes, which renew them every day.
 pub const AGENT_VALIDITY: Duration = DAY.saturating_mul(30);
-/// Validity of certificates for peers.
+/// The validity period of the client certificates that are issued to peer clusters.
 pub const PEER_VALIDITY: Duration = DAY.saturating_mul(90);
 
 /// Certificates are valid from an hour before their creation, for machines whose clock is behind.
@@ -40,7 +40,8 @@ pub(super) fn ca(cluster: &ClusterName, now: SystemTime) -> Result<CertificatePa
     Ok(params)
 }
 
-/// The server certificate of the store. Clients cannot use it.
+/// Returns the parameters of the store's server certificate, which is not valid for client
+/// authentication.
 pub(super) fn server(
     cluster: &ClusterName,
     hosts: &[String],
@@ -51,8 +52,8 @@ pub(super) fn server(
     Ok(params)
 }
 
-/// The certificate for connections between the stores of replicas. The CA signs many clients, so its name says
-/// that it belongs to a replica.
+/// Returns the parameters of the certificate with which store replicas authenticate each other. The
+/// same CA signs all client certificates, so the common name is what identifies a replica.
 pub(super) fn replica(
     cluster: &ClusterName,
     hosts: &[String],
@@ -66,13 +67,13 @@ pub(super) fn replica(
     Ok(params)
 }
 
-/// Common name of the certificates of replicas. No user has it.
+/// Returns the common name of the store replicas' certificates, which differs from every user name.
 pub fn replica_user(cluster: &ClusterName) -> String {
     format!("replica-{cluster}")
 }
 
-/// The certificate of a user. An agent's certificate is also a server certificate, because Hubble
-/// Relay connects to agents.
+/// Returns the parameters of a user's client certificate. An agent's certificate is also a server
+/// certificate, because Hubble Relay connects to agents.
 pub(super) fn user(
     cluster: &ClusterName,
     user: &User,
@@ -96,7 +97,7 @@ pub(super) fn user(
     Ok(params)
 }
 
-/// A client certificate. Its common name is the user.
+/// Returns the parameters of a client certificate whose common name is `user`.
 pub(super) fn client(
     user: &str,
     validity: Duration,
@@ -111,7 +112,7 @@ pub(super) fn client(
 ///
 /// The result is sorted and has no duplicates. Unspecified addresses such as `0.0.0.0` are omitted.
 pub(super) fn server_hosts(cluster: &ClusterName, hosts: &[String]) -> Vec<String> {
-    let always = [
+    let default_hosts = [
         "localhost",
         "127.0.0.1",
         "::1",
@@ -119,11 +120,12 @@ pub(super) fn server_hosts(cluster: &ClusterName, hosts: &[String]) -> Vec<Strin
         "*.hubble-relay.cilium.io",
     ]
     .map(str::to_owned);
-    let all = hosts
+    let all_hosts = hosts
         .iter()
         .cloned()
-        .chain(always)
+        .chain(default_hosts)
         .chain([store_name(cluster)]);
+
     let is_host = |host: &String| {
         !host
             .parse()
@@ -134,10 +136,11 @@ pub(super) fn server_hosts(cluster: &ClusterName, hosts: &[String]) -> Vec<Strin
         host.parse()
             .map_or(host, |address: IpAddr| address.to_string())
     };
-    let mut all: Vec<_> = all.filter(is_host).map(canonical).collect();
-    all.sort();
-    all.dedup();
-    all
+
+    let mut all_hosts: Vec<_> = all_hosts.filter(is_host).map(canonical).collect();
+    all_hosts.sort();
+    all_hosts.dedup();
+    all_hosts
 }
 
 pub(super) fn params(

@@ -87,7 +87,8 @@ impl Pki {
         let ca_path = dir.join("ca.crt");
         let key_path = dir.join("ca.key");
 
-        // The certificate is written last. Without it, the CA has not signed anything.
+        // Create a CA if its certificate is missing. The certificate is written last, so a key that
+        // an interrupted attempt left behind has signed nothing and can be overwritten.
         if !ca_path.exists() {
             if dir.join("server.crt").exists() {
                 return Err(PkiError::Lost { path: ca_path });
@@ -113,7 +114,7 @@ impl Pki {
         })
     }
 
-    /// Limits the validity of all certificates except for that of the CA.
+    /// Caps the validity period of all issued certificates. The CA certificate is not affected.
     #[must_use]
     pub fn limit_validity(self, max_validity: Option<Duration>) -> Self {
         Self {
@@ -142,12 +143,13 @@ impl Pki {
         self.authority.subscribe()
     }
 
-    /// Whether a former CA is trusted, too.
+    /// Whether a CA replacement is in progress, during which the previous CA is still trusted.
     pub fn is_being_replaced(&self) -> bool {
         self.current().trusted.len() > 1
     }
 
-    /// Whether the CA in use signs the certificates of servers.
+    /// Whether the current CA signs server certificates. Early in a CA replacement, the previous CA
+    /// still signs them.
     pub fn signs_servers(&self) -> bool {
         self.current().signers.len() == 1
     }
@@ -192,7 +194,7 @@ impl Pki {
         Ok(true)
     }
 
-    /// Returns the client certificate of the apiserver, with the CA in use as the only trusted one.
+    /// Returns the apiserver's client certificate, with a CA file that contains only the current CA.
     ///
     /// # Errors
     /// [`PkiError`] if the certificate cannot be issued, or its files cannot be read or written.
@@ -209,7 +211,8 @@ impl Pki {
         Arc::clone(&self.authority.borrow())
     }
 
-    /// Deletes the certificate of [`Pki::replica`], which is not renewed without replicas.
+    /// Deletes the certificate for connections between store replicas. Nothing renews it while the
+    /// store is not replicated.
     ///
     /// # Errors
     /// [`PkiError::File`] if a file cannot be deleted.
@@ -217,7 +220,8 @@ impl Pki {
         Ok(remove_file(&self.dir.join("replica.crt"))?)
     }
 
-    /// Returns the certificates of this apiserver that exist, and those that were issued by hand, by name.
+    /// Returns the CA certificate, this apiserver's certificates and the manually issued user
+    /// certificates, each with a display name.
     pub fn certificates(&self) -> Vec<(String, Certificate)> {
         let read = |name: &str| {
             let text = read_text(&self.dir.join(format!("{name}.crt"))).ok()?;
@@ -292,8 +296,8 @@ impl Pki {
         })
     }
 
-    /// Signs a request of the cluster `peer`. Returns a certificate for the user `remote-<peer>`, in PEM
-    /// format.
+    /// Signs a certificate signing request from the cluster `peer`. Returns a certificate for the
+    /// user `remote-<peer>`, in PEM format.
     ///
     /// # Errors
     /// [`RequestError`] if the request is malformed, not signed with its own key, or has an unsupported type
@@ -308,7 +312,7 @@ impl Pki {
     }
 
     /// Like [`Pki::sign_request`], for a peer that cannot renew its certificate. The certificate
-    /// stays valid until it is revoked or the CA ends.
+    /// stays valid until it is revoked or the CA expires or is replaced.
     ///
     /// # Errors
     /// [`RequestError`] as for [`Pki::sign_request`].
@@ -326,8 +330,8 @@ impl Pki {
         )
     }
 
-    /// Signs a request of the agent of `node`. Returns a certificate for the user `agent-<node>`, in PEM
-    /// format.
+    /// Signs a certificate signing request from the agent of `node`. Returns a certificate for the
+    /// user `agent-<node>`, in PEM format.
     ///
     /// # Errors
     /// [`RequestError`] as for [`Pki::sign_request`].
@@ -341,12 +345,13 @@ impl Pki {
         self.sign(&User::Agent(node.clone()), validity, request, now)
     }
 
-    /// Encrypts a secret for the record `name`. Only apiservers of this cluster can open it.
+    /// Encrypts a secret for the store record `name`. Only this cluster's apiservers can decrypt it.
     ///
     /// # Errors
     /// [`SealError`] if the encryption fails.
     pub fn seal(&self, name: &str, secret: &[u8]) -> Result<String, SealError> {
-        // During a CA replacement, replicas that lack the new CA still have the key that signs servers.
+        // Encrypt with the key of the CA that signs server certificates. During a CA replacement,
+        // even replicas that have not received the new CA have this key.
         self.current().for_servers().sealing_key.seal(name, secret)
     }
 
@@ -420,13 +425,13 @@ impl Pki {
             path: paths.key.clone(),
         })?;
 
-        let current = read_text(&paths.certificate).ok();
-        let current = current.and_then(|pem| Certificate::from_pem(&pem).ok());
-        let is_valid = current.is_some_and(|current| {
-            current.has_key(&key)
-                && current.check_signed_by(&signer.ca, now).is_ok()
-                && current.covers(hosts)
-                && !current.is_due_for_renewal(now)
+        let certificate = read_text(&paths.certificate).ok();
+        let certificate = certificate.and_then(|pem| Certificate::from_pem(&pem).ok());
+        let is_valid = certificate.is_some_and(|certificate| {
+            certificate.has_key(&key)
+                && certificate.check_signed_by(&signer.ca, now).is_ok()
+                && certificate.covers(hosts)
+                && !certificate.is_due_for_renewal(now)
         });
         if !is_valid {
             let certificate = self.limit(params()?, now).signed_by(&key, &signer.issuer)?;

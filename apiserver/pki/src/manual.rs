@@ -12,7 +12,7 @@ use crate::user::User;
 const FOLDER: &str = "manual";
 
 impl Pki {
-    /// Keeps a copy of a `certificate` (PEM) of [`Pki::issue_client`].
+    /// Saves a copy of a manually issued certificate (PEM), so that the status can report its expiry.
     ///
     /// # Errors
     /// [`PkiError::File`] if the copy cannot be written.
@@ -30,7 +30,7 @@ impl Pki {
         Ok(())
     }
 
-    /// Deletes the copy of a certificate that is revoked.
+    /// Deletes the saved copy of a manually issued certificate that has been revoked.
     ///
     /// # Errors
     /// [`PkiError::File`] if the copy cannot be read or deleted.
@@ -42,7 +42,7 @@ impl Pki {
         Ok(())
     }
 
-    /// Whether a CA that is trusted has signed a certificate. It may have expired.
+    /// Whether any trusted CA has signed `certificate`. The validity period is not checked.
     pub fn has_signed(&self, certificate: &Certificate) -> bool {
         self.current()
             .trusted

@@ -33,7 +33,7 @@ fn failed<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) ->
     move |source| FileError::new(action, path, source)
 }
 
-/// Creates a directory with mode 0700, and its parents. An existing one gets this mode.
+/// Creates a directory and its parents with mode 0700. If the directory exists, sets its mode.
 ///
 /// # Errors
 /// If the directory cannot be created, or its mode cannot be set.
@@ -73,7 +73,8 @@ pub fn remove_file(path: &Path) -> Result<(), FileError> {
     }
 }
 
-/// Waits for the lock of `dir`. It is released when the file is dropped or the process ends.
+/// Blocks until it acquires an exclusive lock on `dir`. The lock is released when the returned file
+/// is dropped or the process exits.
 ///
 /// # Errors
 /// If the lock file cannot be opened or locked.
@@ -109,7 +110,7 @@ pub fn write_private(path: &Path, content: &[u8]) -> Result<(), FileError> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let unique = COUNTER.fetch_add(1, Ordering::Relaxed);
     let temporary = path.with_file_name(format!(".{name}.{}.{unique}.tmp", std::process::id()));
-    // An earlier process with the same ID may have crashed during a write.
+    // Remove any temporary file that a crashed process with the same PID has left behind.
     let _ = std::fs::remove_file(&temporary);
 
     let write = || {

@@ -1,4 +1,4 @@
-//! Certificate requests (PKCS #10, RFC 2986): creates them, and validates those of peers.
+//! Creates and validates certificate signing requests (PKCS #10, RFC 2986).
 
 use rcgen::{
     CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384,
@@ -18,7 +18,8 @@ pub struct KeyRequest {
 }
 
 impl KeyRequest {
-    /// Creates a key. The request contains only the public key, because the CA chooses all other fields.
+    /// Generates a key and a certificate signing request. The request contains only the public key,
+    /// because the CA chooses all other fields.
     ///
     /// # Errors
     /// [`rcgen::Error`] if no random numbers are available.
@@ -49,7 +50,7 @@ pub fn request_for(key: &KeyPair) -> Result<String, rcgen::Error> {
     params.serialize_request(key)?.pem()
 }
 
-/// Returns the public key of a request that is signed with its private key.
+/// Verifies the key type and signature of a certificate signing request, and returns its public key.
 pub(super) fn public_key(request: &str) -> Result<SubjectPublicKeyInfo, RequestError> {
     let der = der_of(request, "CERTIFICATE REQUEST").ok_or(RequestError::Malformed)?;
     let (rest, request) =
@@ -57,6 +58,7 @@ pub(super) fn public_key(request: &str) -> Result<SubjectPublicKeyInfo, RequestE
     if !rest.is_empty() {
         return Err(RequestError::Malformed);
     }
+
     let key = &request.certification_request_info.subject_pki;
     let public_key = SubjectPublicKeyInfo::from_der(key.raw).map_err(|_| RequestError::KeyType)?;
     let accepted = [
@@ -67,6 +69,7 @@ pub(super) fn public_key(request: &str) -> Result<SubjectPublicKeyInfo, RequestE
     if !accepted.contains(&public_key.algorithm()) {
         return Err(RequestError::KeyType);
     }
+
     request
         .verify_signature()
         .map_err(|_| RequestError::Signature)?;

@@ -1,4 +1,5 @@
-//! Encrypts secrets of the apiserver for the store, so that neither its users nor its copies can read them.
+//! Encrypts the secrets that the apiserver keeps in the store, so that they cannot be read by other
+//! store clients or from backups.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -21,12 +22,13 @@ impl SealingKey {
         Self(LessSafeKey::new(UnboundKey::from(key)))
     }
 
-    /// Encrypts `secret`, and returns it as text. It can only be opened with the same `name`.
+    /// Encrypts `secret`, and returns it in Base64. Decryption requires the same record `name`.
     pub(super) fn seal(&self, name: &str, secret: &[u8]) -> Result<String, SealError> {
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new()
             .fill(&mut nonce)
             .map_err(|_| SealError::NoRandomness)?;
+
         let mut sealed = secret.to_vec();
         let aad = Aad::from(name.as_bytes());
         let nonce_used = Nonce::assume_unique_for_key(nonce);
@@ -44,6 +46,7 @@ impl SealingKey {
             .split_at_checked(NONCE_LEN)
             .ok_or(SealError::OtherKey)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| SealError::OtherKey)?;
+
         let mut secret = sealed.to_vec();
         let opened = self
             .0
@@ -57,7 +60,7 @@ impl SealingKey {
 /// Why a secret cannot be encrypted or decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
-    #[error("the kernel has no random numbers")]
+    #[error("cannot get random numbers from the kernel")]
     NoRandomness,
     #[error("a secret of {bytes} bytes is too long")]
     TooLong { bytes: usize },

@@ -1,8 +1,10 @@
 //! The CA of the cluster's workloads, and their certificates (X.509-SVIDs).
 //!
-//! - It has its own key, and no store trusts it. So the certificate of a pod gives no access to a store, and the reverse.
-//! - Its key is derived from that of the store's CA, one way. So all replicas have it, it survives the loss of the store, and it is
-//!   replaced together with that CA. Ed25519 signs without randomness: each replica makes the same certificate, byte for byte.
+//! - The workload CA has its own key, and no store trusts it. A pod's certificate therefore gives no
+//!   access to a store, and a store certificate cannot impersonate a pod.
+//! - The key is derived from the store CA's key with a one-way function. It is therefore available
+//!   to all replicas, survives the loss of the store, and is replaced together with the store CA.
+//! - Ed25519 signatures are deterministic, so each replica creates an identical CA certificate.
 
 use std::time::{Duration, SystemTime};
 
@@ -47,6 +49,8 @@ impl WorkloadCa {
             .map_err(|_| Error::RingUnspecified)?;
         let key = KeyPair::try_from([&PKCS8_PREFIX[..], &seed].concat())?;
 
+        // Every replica must create the same certificate, so replace the validity period and the
+        // random serial number of the default CA parameters with deterministic values.
         let time = |seconds: i64| {
             SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.max(0).unsigned_abs())
         };
@@ -55,7 +59,9 @@ impl WorkloadCa {
         params.not_before = time(validity.from).into();
         params.not_after = time(validity.until).into();
         params.serial_number = Some(SerialNumber::from(1));
-        // Two CAs of a cluster must differ in name or serial number (RFC 5280, section 4.1.2.2).
+
+        // Put the store CA's serial number into the subject, because successive workload CAs must
+        // differ in name or serial number (RFC 5280, section 4.1.2.2).
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(
             DnType::CommonName,
@@ -85,7 +91,8 @@ impl Pki {
             .collect()
     }
 
-    /// Signs a request for the pods with a numeric identity. Returns a certificate for clients and servers, in PEM format.
+    /// Signs a certificate signing request for the pods with the security identity `identity`.
+    /// Returns a PEM certificate that is valid for both client and server authentication.
     ///
     /// # Errors
     /// [`RequestError`] as for [`Pki::sign_request`].
@@ -107,7 +114,7 @@ impl Pki {
                 ExtendedKeyUsagePurpose::ServerAuth,
                 ExtendedKeyUsagePurpose::ClientAuth,
             ];
-            // A new CA signs only when all peers trust it.
+            // During a CA replacement, keep signing with the old CA until all peers trust the new CA.
             self.limit(params, now)
                 .signed_by(&public_key, &self.current().for_servers().workloads.issuer)
         };
