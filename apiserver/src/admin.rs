@@ -96,8 +96,8 @@ pub struct AdminContext {
     pub pki: Arc<Pki>,
     /// Client of the local store.
     pub store: KvClient,
-    /// Client for records that only the publisher writes. The store rejects its writes once this
-    /// replica has lost the publisher lock.
+    /// The store client for records that only the publisher (the elected leader among the apiserver
+    /// replicas) writes. The store rejects its writes once this replica has lost the publisher lock.
     pub publishers_store: KvClient,
     /// The members of the replicated store, one per apiserver replica.
     pub members: StoreMembers,
@@ -106,9 +106,9 @@ pub struct AdminContext {
     pub keys: SharedKeys,
     pub agents: AgentConnections,
     pub peer_states: PeerStates,
-    /// Whether this replica holds the publisher lock.
+    /// Whether this replica is the publisher, which is the elected leader of the apiserver replicas.
     pub is_publisher: watch::Receiver<bool>,
-    /// Problems of the published objects, one sentence each.
+    /// Errors and warnings about the cluster's manifests or Kubernetes objects, one sentence each.
     pub source_problems: watch::Receiver<Vec<String>>,
     pub store_space: watch::Receiver<StoreSpace>,
     pub backup: BackupState,
@@ -174,7 +174,8 @@ async fn serve(
 
     tokio::select! {
         served = async { tokio::try_join!(admin, reader, port_server) } => served.map(drop),
-        // A client that has stopped reading its flow stream would otherwise block the shutdown.
+        // Stop waiting after a timeout, because a client that no longer reads its flow stream would
+        // block a graceful shutdown forever.
         () = async { stop.cancelled().await; sleep(STOP_TIMEOUT).await } => Ok(()),
     }
 }
@@ -196,7 +197,8 @@ fn add_services(routes: &mut RoutesBuilder, context: &Arc<AdminContext>) {
         .add_service(JoinServer::new(join::ForwardedJoin::default()));
 }
 
-/// Publishes where peers reach the store, and the CA to verify it with, until the future is dropped.
+/// Keeps the store record up to date that tells peer clusters the store's URLs and CA certificates.
+/// Only the leading replica (the publisher) writes the record. Runs until the future is dropped.
 async fn publish_store_endpoints(context: Arc<AdminContext>) {
     let mut ticks = interval(ENDPOINTS_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -216,12 +218,8 @@ async fn publish_store_endpoints(context: Arc<AdminContext>) {
         .encode();
 
         let published = async {
-            if context
-                .store
-                .get(&key)
-                .await?
-                .is_none_or(|known| *known.value != *record)
-            {
+            let stored_record = context.store.get(&key).await?;
+            if stored_record.is_none_or(|stored_record| *stored_record.value != *record) {
                 context.publishers_store.put(&key, record, None).await?;
             }
             Ok::<_, ClientError>(())
@@ -235,8 +233,11 @@ async fn publish_store_endpoints(context: Arc<AdminContext>) {
     }
 }
 
-/// Deletes unconfirmed peers and readers (clusters with read access) at their deadline, and
-/// finalizes gradual traffic shifts that have ended. Runs until the future is dropped.
+/// Runs the periodic housekeeping of the admin API until the future is dropped.
+///
+/// The leading replica (the publisher) deletes expired invites and cluster connections that were not
+/// confirmed in time, finalizes gradual traffic shifts, and sets the node CIDRs of peers. Every
+/// replica deletes its key files for former peers.
 async fn remove_expired(context: Arc<AdminContext>) {
     let mut ticks = interval(EXPIRY_CHECK_INTERVAL);
     let mut key_checks = interval(KEYS_CHECK_INTERVAL);
@@ -251,6 +252,7 @@ async fn remove_expired(context: Arc<AdminContext>) {
             Ok(()) = peers.changed() => true,
         };
 
+        // Check for leadership before each step, because it can be lost while a step is running.
         let now = SystemTime::now();
         if *context.is_publisher.borrow()
             && let Err(error) = context.remove_expired(now).await

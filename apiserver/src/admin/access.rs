@@ -3,7 +3,7 @@
 //! | way in | role | caller in the log |
 //! |---|---|---|
 //! | `--admin-socket`, `--reader-socket` | administrator, reader | user and process ID, from the kernel |
-//! | `--admin-port` | that of the token's service account | the account and the ID of the token, from Kubernetes |
+//! | `--admin-port` | the role of the token's service account | the account and the ID of the token, from Kubernetes |
 //!
 //! Every call that is not listed as read-only counts as a change.
 
@@ -64,6 +64,8 @@ pub(super) fn for_caller(routes: Routes, caller: Caller) -> Routes {
         .into()
 }
 
+/// Authorizes and audits an admin API call. Read-only calls pass through. Any other call is rejected
+/// if the caller has read-only access, and is otherwise written to the audit log and executed.
 async fn check(
     State(Caller { role, login }): State<Caller>,
     request: Request,
@@ -81,7 +83,7 @@ async fn check(
             .map(ToString::to_string)
     };
     let caller = login.as_deref().map(str::to_owned).or_else(local_client);
-    // The client chooses its user agent, so the length is limited.
+    // Truncate the user agent before logging it, because the client controls its length.
     let client = head
         .headers
         .get(USER_AGENT)
@@ -97,14 +99,15 @@ async fn check(
         return Status::permission_denied(message).into_http();
     }
 
+    // Buffer the request body, so that the gRPC message can be both logged and passed on.
     let Ok(body) = to_bytes(body, MAX_REQUEST_BYTES).await else {
         return Status::invalid_argument("the request is incomplete, or too large").into_http();
     };
-    let request = shortened(
-        &describe(&call, body.get(HEADER_BYTES..).unwrap_or_default()).unwrap_or_default(),
-    );
+    let grpc_message = body.get(HEADER_BYTES..).unwrap_or_default();
+    let request = shortened(&describe(&call, grpc_message).unwrap_or_default());
 
-    // Log before the call, because a client that disconnects cancels the call halfway.
+    // Write the audit log entry before running the call, because a client that disconnects cancels
+    // the call, possibly after a partial change.
     info!(caller, client, call, request, "change requested");
     let response = next.run(Request::from_parts(head, Body::from(body))).await;
     if let Some(status) =

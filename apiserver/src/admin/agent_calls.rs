@@ -24,13 +24,13 @@ impl AdminContext {
         let channel = self.agents.channel(&name);
         let channel = channel.map_err(|error| Status::not_found(error.to_string()))?;
 
-        let called = timeout(AGENT_TIMEOUT, call(channel)).await;
+        let call_result = timeout(AGENT_TIMEOUT, call(channel)).await;
         let no_response = |reason: String| {
             Status::unavailable(format!(
                 "the agent of node {node} does not respond at port 4244{reason}; check that it runs"
             ))
         };
-        match called {
+        match call_result {
             Err(_) => Err(no_response(format!(
                 " within {} s",
                 AGENT_TIMEOUT.as_secs()

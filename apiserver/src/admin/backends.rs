@@ -13,7 +13,7 @@ use super::AdminContext;
 use super::error::AdminError;
 use crate::store::backends::{Backends, UnreachableNodes};
 
-/// Maximum number of peers whose records are read concurrently.
+/// The maximum number of peer clusters whose services and nodes are read from the store at once.
 const CONCURRENT_PEERS: usize = 16;
 
 impl AdminContext {
@@ -27,34 +27,43 @@ impl AdminContext {
     ) -> Result<Backends, AdminError> {
         let unreachable = UnreachableNodes::new(reports);
         let mut backends = Backends::own(self.config.cluster(), services, &unreachable);
-        let global = services.iter().filter(|(_, service)| service.global);
-        let global = &global
+
+        // Map the name under which clusters share each global service to its name in this cluster.
+        let global_services = &services
+            .iter()
+            .filter(|(_, service)| service.global)
             .map(|(name, _)| (name.shared_name().into_owned(), name))
             .collect();
 
         let mut reads = Vec::new();
         for (name, peer) in peers {
-            let max = self.config.origin.cluster_id.max_clusters();
-            let Ok(cluster_id) = ClusterId::new(peer.id.into(), max) else {
+            let max_clusters = self.config.origin.cluster_id.max_clusters();
+            let Ok(cluster_id) = ClusterId::new(peer.id.into(), max_clusters) else {
                 continue;
             };
             let origin = Origin {
                 keyspace: Keyspace::cache(name.clone()),
                 cluster_id,
             };
-            // Read nodes only if needed: the nodes of all peers would be most of a status request's data.
-            let needs_nodes = unreachable.has_any_of(name)
-                || traffic
-                    .drains
-                    .get(name)
-                    .is_some_and(|drains| !drains.nodes.is_empty());
+
+            // Node records are large, so only read a peer's nodes if some of them are unreachable or
+            // drained.
+            let has_drained_nodes = traffic
+                .drains
+                .get(name)
+                .is_some_and(|drains| !drains.nodes.is_empty());
+            let needs_nodes = unreachable.has_any_of(name) || has_drained_nodes;
             reads.push(async move {
                 let nodes = if needs_nodes {
                     self.nodes_of(&origin).await?
                 } else {
                     Vec::new()
                 };
-                Ok::<_, AdminError>((name, self.services_of(&origin, global).await?, nodes))
+                Ok::<_, AdminError>((
+                    name,
+                    self.services_of(&origin, global_services).await?,
+                    nodes,
+                ))
             });
         }
 
@@ -68,11 +77,11 @@ impl AdminContext {
     /// Reads the backend addresses of a peer from the local copies of its records, which were
     /// validated when they were copied. Unreadable records are skipped, as they are by agents.
     ///
-    /// `global` maps the shared name of each global service to its name in this cluster.
+    /// `global_services` maps the shared name of each global service to its name in this cluster.
     async fn services_of(
         &self,
         origin: &Origin,
-        global: &BTreeMap<NamespacedName, &NamespacedName>,
+        global_services: &BTreeMap<NamespacedName, &NamespacedName>,
     ) -> Result<Vec<(NamespacedName, Vec<IpAddr>)>, AdminError> {
         let records = self
             .store
@@ -83,7 +92,7 @@ impl AdminContext {
         let services = records.iter().filter_map(|record| {
             match origin.keyspace.parse(record.key.as_bytes()) {
                 Ok(RecordName::Service(name)) => {
-                    let local_name = *global.get(&name)?;
+                    let local_name = *global_services.get(&name)?;
                     let service = ClusterService::decode(origin, &name, &record.value).ok()?;
                     Some((local_name.clone(), service.backends.into_keys().collect()))
                 }

@@ -6,6 +6,9 @@
 //!                                                           peer
 //! ```
 //!
+//! A *peer* is a cluster whose store this cluster reads. A *reader* is a cluster that may read this
+//! cluster's store.
+//!
 //! - Each step repeats the checks that it depends on. It does not trust the checks of an earlier step.
 //! - A failed step changes nothing that is in use. Unconfirmed peers and readers are deleted at their
 //!   deadline.
@@ -41,17 +44,20 @@ use crate::peers::{copied_nodes, mirrored_clusters};
 use crate::store::revocation;
 use landbridge_kvstore_schema::Addresses;
 
-/// Default time to confirm a new connection between clusters, after which its peer and reader
-/// records are deleted.
+/// The default time within which a new connection between clusters must be confirmed. Otherwise,
+/// the connection is removed in both directions.
 const CONFIRM_TIMEOUT_SECONDS: u32 = 120;
 const MAX_CONFIRM_TIMEOUT_SECONDS: u32 = 3600;
-/// `RemovePeer` waits this long for the peer's records to be purged.
+/// How long `RemovePeer` waits for the local copies of the peer's records to be deleted.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(10);
 const PURGE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// `DescribeCluster` waits this long for the nodes of a new cluster. Its callers give up after 10 s.
+/// How long `DescribeCluster` waits for a newly started cluster to publish its first nodes. This is
+/// shorter than the callers' timeout of 10 s.
 const FIRST_NODES_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl AdminContext {
+    /// Returns what another cluster needs to connect to this cluster and to check for conflicts: its
+    /// name and ID, store URLs, CA certificate, address ranges and network settings.
     pub(super) async fn describe(
         &self,
         now: SystemTime,
@@ -81,8 +87,8 @@ impl AdminContext {
             store_endpoints: self.store_endpoints(),
             ca_certificate: self.pki.ca().pem().to_owned(),
             ca_fingerprint: self.pki.ca().fingerprint(),
-            // Peers accept only the configured pod CIDRs, even if a node declares a CIDR outside of
-            // them.
+            // Advertise only the configured pod CIDRs, so that peers accept no other range even if a
+            // node declares one.
             pod_cidrs: self
                 .config
                 .cidrs
@@ -149,14 +155,17 @@ impl AdminContext {
         self.config.cidrs.ipam == Ipam::Chained
     }
 
-    /// Creates a key for the store of `peer`, and returns the request for its certificate.
+    /// Creates a client key for accessing the store of `peer`, and returns a certificate signing
+    /// request for that key.
     pub(super) async fn request_certificate(&self, peer: &str) -> Result<String, AdminError> {
         let peer = self.parse_peer(peer)?;
         let _lock = self.connect_lock.lock().await;
         Ok(self.keys.request(&peer).await?)
     }
 
-    /// Grants `peer` read access to this cluster. The access expires unless it is confirmed.
+    /// Grants the cluster `peer` read access to this cluster's store by signing its certificate
+    /// `request`. New access expires unless it is confirmed in time. `is_lasting` selects a
+    /// long-lived certificate, for a peer that cannot renew certificates.
     pub(super) async fn sign_certificate(
         &self,
         peer: &str,
@@ -176,7 +185,7 @@ impl AdminContext {
 
         let _lock = self.connect_lock.lock().await;
         let key = Grantee::key(&peer).to_string();
-        let existing = self
+        let existing_reader = self
             .store
             .get(&key)
             .await?
@@ -184,8 +193,8 @@ impl AdminContext {
             .transpose()?;
         // A cluster whose read access is already confirmed is only renewing its certificate, so its
         // access must not get a new deadline.
-        let reader = existing
-            .filter(|existing| existing.unconfirmed_until.is_none())
+        let reader = existing_reader
+            .filter(|existing_reader| existing_reader.unconfirmed_until.is_none())
             .unwrap_or_else(|| {
                 let unconfirmed_until = Some(deadline(now, CONFIRM_TIMEOUT_SECONDS));
                 Grantee {
@@ -194,6 +203,7 @@ impl AdminContext {
                 }
             });
 
+        // Record the client key too, so that it can be revoked when the cluster is disconnected.
         let client_key = Certificate::from_pem(&certificate)
             .expect("the CA has just signed it")
             .client_key();
@@ -203,7 +213,9 @@ impl AdminContext {
         Ok(certificate)
     }
 
-    /// Adds a peer, which expires unless it is confirmed. With `dry_run`, only checks for conflicts.
+    /// Starts reading another cluster: checks that it is compatible, installs the client certificate
+    /// for its store, and writes its peer record. A new peer expires unless it is confirmed in time.
+    /// Adding a confirmed peer again renews the connection. A dry run only performs the checks.
     pub(super) async fn add_peer(
         &self,
         request: AddPeerRequest,
@@ -226,6 +238,8 @@ impl AdminContext {
         self.update_node_addresses(&mut known_peers).await?;
         let mut peer_conflicts = conflicts(&self.local_cluster()?, &known_peers, &peer);
 
+        // If the caller may replace a different cluster of the same name, a dry run reports that a
+        // replacement is needed, instead of failing with that conflict.
         let needs_replacement = request.dry_run
             && request.may_replace
             && peer_conflicts.iter().any(Conflict::is_other_cluster);
@@ -239,7 +253,8 @@ impl AdminContext {
             return Err(AdminError::Conflicts(peer_conflicts));
         }
 
-        // A renewal must not widen the node CIDRs, because the peer may list any address by now.
+        // When a confirmed connection is renewed, keep its allowed node CIDRs. Deriving them again
+        // would let the peer widen them by listing arbitrary node IPs.
         let existing_peer = known_peers.get(&peer.name);
         let confirmed_peer = existing_peer.filter(|record| record.unconfirmed_until.is_none());
         let node_cidrs = match confirmed_peer.and_then(|record| record.node_cidrs.as_ref()) {
@@ -260,12 +275,7 @@ impl AdminContext {
             .install(&peer.name, &user, &request.certificate, &peer.ca, now)
             .await?;
 
-        let encryption = if request.encrypt {
-            confirmed_peer.map_or(EncryptionMode::On, |record| record.encryption)
-        } else {
-            // A rerun of an interrupted command does not ask for encryption, and must not disable it.
-            existing_peer.map_or(EncryptionMode::Off, |record| record.encryption)
-        };
+        let confirm_deadline = deadline(now, timeout_seconds);
         let record = Peer {
             id: u16::try_from(peer.id).expect("`conflicts` has checked the ID"),
             endpoints: peer.endpoints,
@@ -273,10 +283,8 @@ impl AdminContext {
             pod_cidrs: peer.addresses.pod_cidrs,
             node_cidrs: Some(node_cidrs),
             node_addresses: peer.addresses.nodes.into_iter().collect(),
-            unconfirmed_until: confirmed_peer
-                .is_none()
-                .then(|| deadline(now, timeout_seconds)),
-            encryption,
+            unconfirmed_until: confirmed_peer.is_none().then_some(confirm_deadline),
+            encryption: encryption_mode(&request, existing_peer),
             is_cilium: description.is_cilium,
             given_urls: if description.is_cilium {
                 self.store_endpoints()
@@ -285,12 +293,12 @@ impl AdminContext {
             },
             flow_relays: known_peers
                 .remove(&peer.name)
-                .map(|known| known.flow_relays)
+                .map(|old_record| old_record.flow_relays)
                 .unwrap_or_default(),
         };
 
-        self.extend_reader(&peer.name, deadline(now, timeout_seconds))
-            .await?;
+        // Both directions are confirmed together, so the peer's read access must not expire first.
+        self.extend_reader(&peer.name, confirm_deadline).await?;
         let revision = self
             .store
             .put(&Peer::key(&peer.name).to_string(), record.encode(), None)
@@ -351,9 +359,8 @@ impl AdminContext {
         Ok(())
     }
 
-    /// Makes the connection with a cluster permanent in both directions by removing the deadlines
-    /// from its peer and reader records. If `allow_flows` is set, it grants or revokes the
-    /// cluster's access to flows.
+    /// Makes the connection with a cluster permanent in both directions by removing its confirmation
+    /// deadlines. If `allow_flows` is set, also grants or revokes the cluster's access to flow logs.
     pub(super) async fn confirm_peer(
         &self,
         peer: &str,
@@ -368,7 +375,7 @@ impl AdminContext {
 
         let _lock = self.connect_lock.lock().await;
         let confirm_peer = |peer: &mut Peer| peer.unconfirmed_until = None;
-        let as_peer = self
+        let is_peer = self
             .change_record(&name, &Peer::key(&name).to_string(), confirm_peer)
             .await?;
 
@@ -376,11 +383,11 @@ impl AdminContext {
             reader.unconfirmed_until = None;
             reader.reads_flows = allow_flows.unwrap_or(reader.reads_flows);
         };
-        let as_reader = self
+        let is_reader = self
             .change_record(&name, &Grantee::key(&name).to_string(), confirm_reader)
             .await?;
 
-        if as_peer || as_reader {
+        if is_peer || is_reader {
             Ok(())
         } else {
             Err(AdminError::NoPeer { name })
@@ -412,25 +419,23 @@ impl AdminContext {
         let is_expired =
             |deadline: Option<i64>| deadline.is_some_and(|deadline| deadline <= now_seconds);
 
-        // Check the watched records first, which needs no request. They may be stale, so the decision to
-        // delete is based on a fresh read from the store.
-        let watched = self
+        // Look for an expired deadline in the watch cache first, to avoid store requests. The cache
+        // may be stale, so peers and readers are read from the store again before any deletion.
+        let cached_records = self
             .records
             .peers
             .borrow()
             .clone()
             .zip(self.records.readers.borrow().clone());
-        let is_due = watched.is_none_or(|(peers, readers)| {
-            peers
+        let may_have_expired = cached_records.is_none_or(|(peers, readers)| {
+            let peer_deadlines = peers.records.values().map(|peer| peer.unconfirmed_until);
+            let reader_deadlines = readers
                 .records
                 .values()
-                .any(|peer| is_expired(peer.unconfirmed_until))
-                || readers
-                    .records
-                    .values()
-                    .any(|reader| is_expired(reader.unconfirmed_until))
+                .map(|reader| reader.unconfirmed_until);
+            peer_deadlines.chain(reader_deadlines).any(is_expired)
         });
-        if !is_due {
+        if !may_have_expired {
             return Ok(());
         }
 
@@ -453,7 +458,7 @@ impl AdminContext {
         Ok(())
     }
 
-    /// Deletes the local files with keys of clusters that are not peers.
+    /// Deletes this replica's client key files for clusters that are no longer peers.
     pub(super) fn remove_abandoned_keys(&self, now: SystemTime) -> Result<(), AdminError> {
         let Some(peers) = self.records.peers.borrow().clone() else {
             return Ok(());
@@ -465,8 +470,8 @@ impl AdminContext {
         Ok(self.keys.files.remove_abandoned(is_peer, now)?)
     }
 
-    /// Deletes the peer and reader records of a cluster, then the client key for its store. The
-    /// caller holds `connect_lock`.
+    /// Deletes the store records of both directions of the connection with a cluster, then the client
+    /// key for its store. Returns whether a connection existed. The caller holds `connect_lock`.
     async fn delete_records(
         &self,
         store: &KvClient,
@@ -516,7 +521,7 @@ impl AdminContext {
         Ok(true)
     }
 
-    /// Reads the current records under `prefix`. Skips those that cannot be decoded.
+    /// Reads the store records under `prefix`, keyed by cluster name. Invalid records are skipped.
     pub(super) async fn list_records<T: LandbridgeRecord>(
         &self,
         prefix: &KeyPrefix,
@@ -555,7 +560,8 @@ impl AdminContext {
         } else {
             endpoints
         };
-        // The store's members do not have their URLs until the first start is complete.
+        // Fall back to the configured URLs, because store members have no client URLs until their
+        // first start is complete.
         if endpoints.is_empty() {
             self.config.store.advertise.clone()
         } else {
@@ -589,7 +595,8 @@ impl AdminContext {
         })
     }
 
-    /// Returns the URLs of a port of the store's Service, if other clusters can use it.
+    /// Returns the URLs at which other clusters reach `port` of the store's Kubernetes Service. The
+    /// list is empty outside Kubernetes, or if public URLs are configured explicitly.
     pub(super) fn service_urls(&self, port: u16) -> Vec<String> {
         match (&self.config.source, self.objects.borrow().clone()) {
             (ObjectSource::Kubernetes { namespace, .. }, Some(objects))
@@ -626,6 +633,19 @@ impl AdminContext {
         } else {
             Ok(name)
         }
+    }
+}
+
+/// Chooses the encryption mode for a peer that is being added or renewed.
+///
+/// A confirmed peer keeps its mode. An unconfirmed peer also keeps its mode unless encryption is
+/// requested, because the rerun of an interrupted command does not request it again.
+fn encryption_mode(request: &AddPeerRequest, existing_peer: Option<&Peer>) -> EncryptionMode {
+    let is_confirmed = existing_peer.is_some_and(|peer| peer.unconfirmed_until.is_none());
+    if request.encrypt && !is_confirmed {
+        EncryptionMode::On
+    } else {
+        existing_peer.map_or(EncryptionMode::Off, |peer| peer.encryption)
     }
 }
 

@@ -25,20 +25,21 @@ impl AdminContext {
         }
 
         let _lock = self.connect_lock.lock().await;
-        if !self
-            .change_record(&name, &Peer::key(&name).to_string(), |peer: &mut Peer| {
-                peer.encryption = mode;
-            })
-            .await?
-        {
+        let set_mode = |peer: &mut Peer| peer.encryption = mode;
+        let peer_exists = self
+            .change_record(&name, &Peer::key(&name).to_string(), set_mode)
+            .await?;
+        if !peer_exists {
             return Err(AdminError::NoPeer { name });
         }
         info!(cluster = %name, mode = mode.name(), "set the encryption with a peer");
         Ok(())
     }
 
-    /// Marks the current WireGuard keys of nodes as retired. Because the keys themselves are recorded,
-    /// a node that is down replaces its key exactly once when it comes back.
+    /// Asks the requested nodes, or all nodes if none is named, to replace their WireGuard keys.
+    ///
+    /// The nodes' current public keys are recorded in the store as retired, so a node that is down
+    /// replaces its key exactly once when it comes back. Returns the retired key of each node.
     pub(super) async fn rotate_keys(
         &self,
         request: &RotateKeysRequest,
@@ -56,6 +57,7 @@ impl AdminContext {
             )
         });
         let mut node_keys: BTreeMap<_, _> = node_keys.collect();
+
         if let Some(name) = request
             .nodes
             .iter()
@@ -69,7 +71,7 @@ impl AdminContext {
             });
         }
 
-        let in_use: BTreeSet<_> = node_keys.values().flatten().copied().collect();
+        let keys_in_use: BTreeSet<_> = node_keys.values().flatten().copied().collect();
         node_keys.retain(|name, _| {
             request.nodes.is_empty() || request.nodes.iter().any(|node| node == name)
         });
@@ -81,24 +83,23 @@ impl AdminContext {
             .as_ref()
             .and_then(|stored| RetiredKeys::decode(&key, &stored.value).ok())
             .unwrap_or_default();
+
+        // Keep a previously retired key only while a node still uses it, so the record stays small.
         let mut retired = RetiredKeys {
-            keys: &old_record.keys & &in_use,
-            forced: &old_record.forced & &in_use,
+            keys: &old_record.keys & &keys_in_use,
+            forced: &old_record.forced & &keys_in_use,
         };
         retired.keys.extend(node_keys.values().flatten());
         if request.force {
             retired.forced.extend(node_keys.values().flatten());
         }
 
-        if !self
+        let expected_revision = stored.map_or(0, |stored| stored.mod_revision);
+        let is_written = self
             .store
-            .replace(
-                &key,
-                retired.encode(),
-                stored.map_or(0, |stored| stored.mod_revision),
-            )
-            .await?
-        {
+            .replace(&key, retired.encode(), expected_revision)
+            .await?;
+        if !is_written {
             return Err(AdminError::Contended { key });
         }
 

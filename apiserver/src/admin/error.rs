@@ -56,7 +56,7 @@ pub enum AdminError {
          `clusterctl invite --node-cidr`"
     )]
     InvitedNodes { name: ClusterName, cidrs: String },
-    #[error("the mode of encryption is off, prepared or on")]
+    #[error("the encryption mode must be off, prepared or on")]
     EncryptionMode,
     #[error("a cluster behind another CNI cannot encrypt: use --encryption off")]
     Chained,
@@ -82,7 +82,7 @@ pub enum AdminError {
     ServiceName { name: String },
     #[error("an invite is valid for at most 7 days")]
     InviteValidity,
-    #[error("the system has no random numbers")]
+    #[error("cannot get random numbers from the operating system")]
     NoRandomness,
     #[error(
         "cluster {cluster} has a connection with {name} already: an invite cannot change it. Use `clusterctl disconnect` first, or \
@@ -114,9 +114,9 @@ pub enum AdminError {
     NoLeader,
     #[error("only the cluster of a backend can close its connections; drain it for all clusters")]
     ClosePeer,
-    #[error("others change {key} all the time; try again")]
+    #[error("{key} is being modified concurrently; try again")]
     Contended { key: String },
-    /// Another client changed the record during the call.
+    /// Another client modified a cluster's store record while the admin API call was updating it.
     #[error("the record of cluster {name} was changed at the same time; try again")]
     Changed { name: ClusterName },
     #[error("the apiserver is starting and has not read its store yet; try again in a moment")]
@@ -151,6 +151,7 @@ pub enum AdminError {
 }
 
 impl AdminError {
+    /// Returns the gRPC status code with which the admin API reports this error.
     const fn code(&self) -> Code {
         match self {
             Self::Missing { .. }

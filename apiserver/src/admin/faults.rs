@@ -1,7 +1,8 @@
-//! Faults for drills, `landbridge.faults.v1`: the agents of all nodes inject them.
+//! Implements `landbridge.faults.v1`, which injects faults on all nodes for failure drills.
 //!
-//! There is no record of a running fault. Each call goes to all agents, and a caller extends the lease by repeating it. So a fault
-//! ends in time if the caller, this apiserver or an agent stops, and new nodes get it with the next call.
+//! A fault on the nodes is not recorded in the store. Each call is forwarded to all agents, and the
+//! caller extends the fault's lease by repeating the call. A fault therefore ends on its own if the
+//! caller, this apiserver or an agent stops, and new nodes receive the fault with the next call.
 
 mod store_leader;
 
@@ -38,6 +39,9 @@ pub(super) struct FaultService(pub(super) Arc<AdminContext>);
 
 #[tonic::async_trait]
 impl Faults for FaultService {
+    /// Starts a fault for a failure drill, or extends its lease. The apiserver isolates the store
+    /// leader itself, and forwards all other faults to every agent. The response lists the nodes
+    /// that failed to inject the fault.
     async fn inject(
         &self,
         request: Request<InjectRequest>,
@@ -45,13 +49,7 @@ impl Faults for FaultService {
         let request = request.into_inner();
         let fault = request.checked().map_err(Status::invalid_argument)?;
 
-        // Use a short timeout, because the injected fault may be an unresponsive store.
-        let stopped = timeout(
-            STORE_TIMEOUT,
-            self.0.store.get(&stopped_fault_key(&fault.id).to_string()),
-        )
-        .await;
-        if matches!(stopped, Ok(Ok(Some(_)))) {
+        if self.was_stopped(&fault.id).await {
             return Err(Status::aborted("somebody has stopped the drill"));
         }
 
@@ -80,38 +78,25 @@ impl Faults for FaultService {
                 Box::pin(async move { agent.inject(request).await })
             })
             .await?;
-        let missing = responses.into_iter().filter_map(|(node, response)| {
+        let missing_nodes = responses.into_iter().filter_map(|(node, response)| {
             Some(MissingNode {
                 node: node.to_string(),
                 reason: response.err()?.message().to_owned(),
             })
         });
         Ok(Response::new(InjectResponse {
-            missing_nodes: missing.collect(),
+            missing_nodes: missing_nodes.collect(),
         }))
     }
 
+    /// Ends a fault. With `stop`, also prevents the running drill from injecting the fault again.
     async fn remove(
         &self,
         request: Request<RemoveRequest>,
     ) -> Result<Response<RemoveResponse>, Status> {
         let request = request.into_inner();
         if request.stop {
-            let name = ObjectName::new(&request.id)
-                .map_err(|error| Status::invalid_argument(error.to_string()))?;
-            // The lease is never renewed, so the stop marker expires after `STOP_TTL`.
-            let lease = self
-                .0
-                .store
-                .keep_lease(STOP_TTL)
-                .await
-                .map_err(AdminError::from)?;
-            let key = stopped_fault_key(name.as_str()).to_string();
-            self.0
-                .store
-                .put(&key, Vec::new(), Some(lease.id()))
-                .await
-                .map_err(AdminError::from)?;
+            self.mark_stopped(&request.id).await?;
         }
 
         if self.0.end_isolation(&request.id, SystemTime::now()).await? {
@@ -123,7 +108,7 @@ impl Faults for FaultService {
                 Box::pin(async move { agent.remove(request).await })
             })
             .await?;
-        // On nodes that did not respond, the fault ends when its lease expires.
+        // Ignore nodes that did not respond, because the fault ends there when its lease expires.
         let removed = responses
             .iter()
             .any(|(_, response)| response.as_ref().is_ok_and(|reply| reply.removed));
@@ -149,7 +134,31 @@ impl Faults for FaultService {
 }
 
 impl FaultService {
-    /// Calls the agents of all nodes.
+    /// Whether a user has recently stopped the fault. Returns false if the store is unavailable.
+    async fn was_stopped(&self, fault_id: &str) -> bool {
+        let key = stopped_fault_key(fault_id).to_string();
+        // Use a short timeout, because the injected fault may be an unresponsive store.
+        let stop_marker = timeout(STORE_TIMEOUT, self.0.store.get(&key)).await;
+        matches!(stop_marker, Ok(Ok(Some(_))))
+    }
+
+    /// Records in the store that a fault was stopped, which blocks its injection for [`STOP_TTL`].
+    async fn mark_stopped(&self, fault_id: &str) -> Result<(), Status> {
+        let name = ObjectName::new(fault_id)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+
+        // The store lease is never renewed, so the record of the stopped fault expires on its own.
+        let store = &self.0.store;
+        let lease = store.keep_lease(STOP_TTL).await.map_err(AdminError::from)?;
+        let key = stopped_fault_key(name.as_str()).to_string();
+        store
+            .put(&key, Vec::new(), Some(lease.id()))
+            .await
+            .map_err(AdminError::from)?;
+        Ok(())
+    }
+
+    /// Sends `request` to the agents of all nodes concurrently, and returns each node's result.
     async fn call_all<R: Clone + Send + Sync, T: Send>(
         &self,
         request: &R,
@@ -176,10 +185,11 @@ impl FaultService {
 type Call<R, T> = fn(FaultsClient<Channel>, R) -> BoxFuture<'static, Result<Response<T>, Status>>;
 
 impl AdminContext {
-    /// Checks that the target of a fault exists.
+    /// Checks that the cluster that a fault targets exists, as well as the node and service if named.
     async fn check_target(&self, target: &Remote) -> Result<(), AdminError> {
         let local_cluster = self.config.cluster();
         let cluster = ClusterName::new(&target.cluster)?;
+        // For a peer cluster, look at the copies of its records that are cached in the local store.
         let keyspace = if cluster == *local_cluster {
             Keyspace::state(local_cluster.clone())
         } else {

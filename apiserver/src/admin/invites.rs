@@ -1,4 +1,4 @@
-//! Invites: they let one other cluster connect to this one, without credentials of this cluster.
+//! Manages invites, each of which lets one other cluster connect without this cluster's credentials.
 //!
 //! ```text
 //! clusterctl invite b ─► b: Invite record with the hash of a secret ─► token, a text to pass on
@@ -35,9 +35,9 @@ use super::{AdminContext, node_cidrs};
 use crate::store::has_record;
 use landbridge_kvstore_peers::node_cidrs::merged;
 
-/// Makes an invite token recognizable to someone who comes across it.
+/// The prefix of every invite token, which makes the token recognizable to someone who finds it.
 const TOKEN_PREFIX: &str = "landbridge-invite-";
-/// Size limit of a token, which contains a CA certificate and a few addresses.
+/// The size limit of an invite token, which contains a CA certificate and a few URLs.
 const MAX_TOKEN_BYTES: usize = 16 << 10;
 const SECRET_BYTES: usize = 32;
 const DEFAULT_VALID_SECONDS: u32 = 15 * 60;
@@ -49,11 +49,11 @@ const PORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The decoded content of an invite token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Token {
-    /// The inviting cluster.
+    /// The name of the cluster that issued the invite.
     pub(super) cluster: ClusterName,
     /// Candidate URLs of the inviting cluster's `Join` service.
     pub(super) urls: Vec<String>,
-    /// CA certificate of the cluster, PEM.
+    /// The CA certificate of the inviting cluster, in PEM format.
     pub(super) ca: String,
     pub(super) id: ObjectName,
     pub(super) secret: String,
@@ -88,6 +88,8 @@ fn random<const N: usize>() -> Result<[u8; N], AdminError> {
 }
 
 impl AdminContext {
+    /// Creates an invite, and returns the token with which another cluster can join. Only the token
+    /// contains the invite's secret; the store keeps just a hash of it.
     async fn create_invite(
         &self,
         request: &CreateRequest,

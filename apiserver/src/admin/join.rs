@@ -1,4 +1,4 @@
-//! The service `Join`: what an invited cluster may call, and how the administrators of that cluster call it.
+//! Implements the `Join` gRPC service, through which an invited cluster connects to this cluster.
 //!
 //! ```text
 //! clusterctl ─► ForwardedJoin (admin API of the invited cluster) ── TLS ──► port 2391 ─► InvitedJoin ─► AdminContext
@@ -42,14 +42,14 @@ const TOKEN: &str = "landbridge-invite";
 const CLUSTER: &str = "landbridge-cluster";
 /// The invited cluster has to confirm the connection within this time.
 const MAX_CONFIRM_SECONDS: u32 = 1800;
-/// Maximum number of certificates per invite. Each failed attempt leaves a permanent record of its
-/// revoked key.
+/// The maximum number of certificates signed per invite. It is limited because each failed attempt
+/// to join leaves a permanent record of a revoked key in the store.
 const MAX_CERTIFICATES: u32 = 16;
 
 /// Implements the `Join` gRPC service for clusters that present an invite token.
 struct InvitedJoin(Arc<AdminContext>);
 
-/// An invited cluster.
+/// A cluster that has presented a valid invite token.
 struct Guest {
     name: ClusterName,
     invite: ObjectName,
@@ -57,7 +57,16 @@ struct Guest {
     node_cidrs: Vec<IpPrefix>,
 }
 
-/// Returns a header as text.
+/// Whether a `Join` call reserves the invite for the calling cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum InviteUse {
+    /// The call changes nothing, so it does not reserve the invite.
+    ReadOnly,
+    /// The call makes a change, after which no other cluster can use the invite.
+    Bind,
+}
+
+/// Returns the value of a gRPC metadata key, or an empty string if it is missing or not text.
 fn header<'a>(metadata: &'a MetadataMap, name: &str) -> &'a str {
     metadata
         .get(name)
@@ -66,9 +75,9 @@ fn header<'a>(metadata: &'a MetadataMap, name: &str) -> &'a str {
 }
 
 impl InvitedJoin {
-    /// Checks the invite token of a call. If `binds` is set, binds the invite to the calling
-    /// cluster, so that no other cluster can use it.
-    async fn admit(&self, metadata: &MetadataMap, binds: bool) -> Result<Guest, Status> {
+    /// Authenticates a `Join` call by its invite token, and returns the calling cluster. Rejects an
+    /// unknown or expired invite, an invite for another cluster, and an already connected cluster.
+    async fn admit(&self, metadata: &MetadataMap, invite_use: InviteUse) -> Result<Guest, Status> {
         let context = &self.0;
         let name = context.parse_peer(header(metadata, CLUSTER))?;
         let refused = || {
@@ -88,9 +97,8 @@ impl InvitedJoin {
             .map_err(AdminError::from)?
             .ok_or_else(refused)?;
         let invite = Invite::decode(&key, &stored.value).map_err(AdminError::from)?;
-        if invite.secret_hash != token.secret_hash()
-            || invite.expires <= deadline(SystemTime::now(), 0)
-        {
+        let is_expired = invite.expires <= deadline(SystemTime::now(), 0);
+        if invite.secret_hash != token.secret_hash() || is_expired {
             return Err(refused());
         }
 
@@ -100,16 +108,18 @@ impl InvitedJoin {
                     "the invite is for cluster {invited}, not for {name}"
                 )));
             }
-            None if binds => {
+            None if invite_use == InviteUse::Bind => {
+                // Reserve the invite for the calling cluster. The write is conditional on the
+                // revision, so only one of several racing clusters succeeds.
                 let _lock = context.connect_lock.lock().await;
                 self.check_unknown(&name).await?;
-                let bound = Invite {
+                let bound_invite = Invite {
                     cluster: Some(name.clone()),
                     ..invite.clone()
                 };
                 let replaced = context
                     .store
-                    .replace(&key, bound.encode(), stored.mod_revision)
+                    .replace(&key, bound_invite.encode(), stored.mod_revision)
                     .await;
                 if !replaced.map_err(AdminError::from)? {
                     return Err(AdminError::Changed { name }.into());
@@ -175,8 +185,8 @@ impl InvitedJoin {
         }
     }
 
-    /// Fails if any peer or reader has this name, even if unconfirmed, because an administrator may be
-    /// connecting that cluster right now. The caller holds `connect_lock`.
+    /// Fails if a cluster with this name has any connection, even an unconfirmed one, because an
+    /// administrator may be connecting that cluster right now. The caller holds `connect_lock`.
     async fn check_unknown(&self, name: &ClusterName) -> Result<(), AdminError> {
         for key in [Peer::key(name), Grantee::key(name)] {
             if self.0.store.get(&key.to_string()).await?.is_some() {
@@ -200,7 +210,7 @@ impl Join for InvitedJoin {
         &self,
         request: Request<DescribeClusterRequest>,
     ) -> Result<Response<DescribeClusterResponse>, Status> {
-        self.admit(request.metadata(), false).await?;
+        self.admit(request.metadata(), InviteUse::ReadOnly).await?;
         let description = self.0.describe(SystemTime::now()).await?;
         Ok(Response::new(without_peers(description)))
     }
@@ -209,7 +219,7 @@ impl Join for InvitedJoin {
         &self,
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
-        let guest = self.admit(request.metadata(), false).await?;
+        let guest = self.admit(request.metadata(), InviteUse::ReadOnly).await?;
         let status_request = GetStatusRequest {
             without_paths: false,
             without_services: true,
@@ -225,7 +235,7 @@ impl Join for InvitedJoin {
         &self,
         request: Request<RequestCertificateRequest>,
     ) -> Result<Response<RequestCertificateResponse>, Status> {
-        let guest = self.admit(request.metadata(), true).await?;
+        let guest = self.admit(request.metadata(), InviteUse::Bind).await?;
         let certificate_request = self.0.request_certificate(guest.name.as_str()).await?;
         Ok(Response::new(RequestCertificateResponse {
             certificate_request,
@@ -236,15 +246,16 @@ impl Join for InvitedJoin {
         &self,
         request: Request<SignCertificateRequest>,
     ) -> Result<Response<SignCertificateResponse>, Status> {
-        let guest = self.admit(request.metadata(), true).await?;
+        let guest = self.admit(request.metadata(), InviteUse::Bind).await?;
         self.count_certificate(&guest).await?;
         let certificate_request = &request.get_ref().certificate_request;
+        let is_lasting = false;
         let signed = self
             .0
             .sign_certificate(
                 guest.name.as_str(),
                 certificate_request,
-                false,
+                is_lasting,
                 SystemTime::now(),
             )
             .await;
@@ -253,21 +264,27 @@ impl Join for InvitedJoin {
         }))
     }
 
+    /// Adds the invited cluster as a peer. The request must describe the calling cluster itself.
     async fn add_peer(
         &self,
         request: Request<AddPeerRequest>,
     ) -> Result<Response<AddPeerResponse>, Status> {
-        let binds = !request.get_ref().dry_run;
-        let guest = self.admit(request.metadata(), binds).await?;
+        let invite_use = if request.get_ref().dry_run {
+            InviteUse::ReadOnly
+        } else {
+            InviteUse::Bind
+        };
+        let guest = self.admit(request.metadata(), invite_use).await?;
+
         let mut request = request.into_inner();
-        let described = request
+        let peer_name = request
             .peer
             .as_ref()
             .map(|peer| peer.name.as_str())
             .unwrap_or_default();
-        if described != guest.name.as_str() {
+        if peer_name != guest.name.as_str() {
             return Err(Status::permission_denied(format!(
-                "the invite is used by cluster {}, and cannot connect {described:?}",
+                "the invite is used by cluster {}, and cannot connect {peer_name:?}",
                 guest.name
             )));
         }
@@ -284,7 +301,7 @@ impl Join for InvitedJoin {
         &self,
         request: Request<ConfirmPeerRequest>,
     ) -> Result<Response<ConfirmPeerResponse>, Status> {
-        let Guest { name, invite, .. } = self.admit(request.metadata(), true).await?;
+        let Guest { name, invite, .. } = self.admit(request.metadata(), InviteUse::Bind).await?;
         // An invited cluster gets no access to flows, because only this cluster's administrators
         // may grant it.
         self.0.confirm_peer(name.as_str(), None).await?;
@@ -301,7 +318,7 @@ impl Join for InvitedJoin {
         &self,
         request: Request<RemovePeerRequest>,
     ) -> Result<Response<RemovePeerResponse>, Status> {
-        let guest = self.admit(request.metadata(), true).await?;
+        let guest = self.admit(request.metadata(), InviteUse::Bind).await?;
         let removed = self.0.remove_peer(guest.name.as_str()).await?;
         Ok(Response::new(RemovePeerResponse { removed }))
     }

@@ -1,4 +1,5 @@
-//! Isolates the leader of the store. See [`Isolation`] for how replicas do it.
+//! Cuts the store's leader off from the other members, for a failure drill. [`Isolation`] describes
+//! how the replicas enforce this.
 
 use std::time::{Duration, SystemTime};
 
@@ -18,8 +19,9 @@ const MIN_MEMBERS: usize = 3;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl AdminContext {
-    /// Isolates the current leader, or extends a running isolation, for `lease` milliseconds. If
-    /// `lease` is `None`, only checks that an isolation is possible.
+    /// Cuts the store's leader off from the other members for `lease` milliseconds, by writing an
+    /// isolation record that the replicas enforce. Repeating the call with the same `fault` ID extends
+    /// the isolation. If `lease` is `None`, only checks that an isolation is possible.
     pub(super) async fn isolate_store_leader(
         &self,
         fault: &str,
@@ -48,6 +50,8 @@ impl AdminContext {
                 fault: other.fault.clone(),
             });
         }
+
+        // When extending an isolation, keep the same member even if a new leader has been elected.
         let member = isolation
             .map(|isolation| isolation.member)
             .or_else(|| self.members.leader());
