@@ -9,7 +9,8 @@
 //!                          clusterctl ─ admin ─┘    └─► agents, with the permissions in `store::users`
 //! ```
 
-// Layers, from the top. A module uses only lower layers, and `cargo xtask check` enforces that.
+// The modules are listed in layers, highest first. A module may only use lower layers, which
+// `cargo xtask check` enforces.
 
 pub mod serve;
 

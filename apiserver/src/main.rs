@@ -56,7 +56,7 @@ struct PkiArgs {
 }
 
 impl PkiArgs {
-    /// Returns the cluster of the data directory, and its CA.
+    /// Loads the cluster name and the cluster's CA from the data directory.
     fn load(&self, now: SystemTime) -> anyhow::Result<(ClusterName, Pki)> {
         let (cluster, _) = cluster_of(&self.data_dir)?;
         let pki = Pki::load(&self.data_dir.join("pki"), &cluster, now)?;
@@ -149,7 +149,7 @@ fn main() -> ExitCode {
 
 #[tokio::main]
 async fn serve(args: ServeArgs) -> anyhow::Result<()> {
-    // The store derives its connection limit from the open file limit.
+    // Raise the open file limit first, because the store derives its connection limit from it.
     raise_open_files();
     let delay = *args.shutdown_delay;
     let config = Config::try_from(args)?;
@@ -192,23 +192,26 @@ fn certificate(args: &CertificateArgs) -> anyhow::Result<()> {
     Ok(pki.keep_manual(&user, &credentials.certificate)?)
 }
 
+/// Runs the `revoke` command: checks that the certificate can safely be revoked, and records its
+/// key as revoked in the running store.
 #[tokio::main(flavor = "current_thread")]
 async fn revoke(args: RevokeArgs) -> anyhow::Result<()> {
     let now = SystemTime::now();
     let (cluster, pki) = args.pki.load(now)?;
 
-    let file = format!("--certificate: {}", args.certificate.display());
-    let certificate = read_certificate(&args.certificate).context(file.clone())?;
+    let error_prefix = format!("--certificate: {}", args.certificate.display());
+    let certificate = read_certificate(&args.certificate).context(error_prefix.clone())?;
     ensure!(
         pki.has_signed(&certificate),
-        "{file} is not signed by the CA of cluster {cluster}, which refuses it already"
+        "{error_prefix} is not signed by the CA of cluster {cluster}, which refuses it already"
     );
+
     let key = certificate.client_key();
-    let user = User::parse(&cluster, &key.user).context(file.clone())?;
+    let user = User::parse(&cluster, &key.user).context(error_prefix.clone())?;
     let admin = pki.admin(now)?;
     ensure!(
         read_certificate(&admin.certificate)?.client_key() != key,
-        "{file} is the certificate of this apiserver, which cannot run without it; replace the CA instead"
+        "{error_prefix} is the certificate of this apiserver, which cannot run without it; replace the CA instead"
     );
 
     let tls = Some(client_files(admin, Some(store_name(&cluster))));

@@ -1,4 +1,4 @@
-//! Metrics of the apiserver, read from the latest states on each scrape.
+//! The Prometheus metrics of the apiserver. Values are read from its components on each scrape.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -29,7 +29,7 @@ use landbridge_kvstore_peers::state::PeerState;
 pub(crate) struct MetricSources {
     pub(crate) store: StoreMembers,
     pub(crate) store_space: watch::Receiver<StoreSpace>,
-    /// The problems of the published objects, one sentence each.
+    /// Messages that describe what is wrong with the cluster's Kubernetes objects.
     pub(crate) invalid_objects: watch::Receiver<Vec<String>>,
     pub(crate) backup: BackupState,
     pub(crate) publisher: watch::Receiver<PublisherState>,
@@ -64,7 +64,7 @@ impl MetricSources {
     }
 }
 
-/// Reads the metrics on each scrape. There are none until the apiserver has started and set the sources.
+/// Collects the apiserver's metrics on each scrape. It reports no metrics until startup completes.
 #[derive(Debug)]
 pub(crate) struct ApiserverMetrics(pub(crate) Arc<OnceLock<MetricSources>>);
 
@@ -77,7 +77,20 @@ impl Collector for ApiserverMetrics {
 }
 
 impl MetricSources {
+    /// Encodes all apiserver metrics for one scrape.
     fn encode(&self, encoder: &mut DescriptorEncoder<'_>, now: Instant) -> fmt::Result {
+        self.encode_publishing_state(encoder)?;
+        self.encode_store_space(encoder)?;
+        encode_certificates(encoder, &self.certificates())?;
+        self.encode_reconcile_duration(encoder)?;
+        self.store.encode(encoder)?;
+        self.encode_problems(encoder)?;
+        self.encode_traffic(encoder, unix_millis(SystemTime::now()))?;
+        self.encode_peers(encoder, now)
+    }
+
+    /// Encodes the store revision, and whether this replica is the publisher and has synced.
+    fn encode_publishing_state(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let publisher = self.publisher.borrow().clone();
         for (name, help, value) in [
             (
@@ -98,7 +111,11 @@ impl MetricSources {
         ] {
             encode_samples(encoder, name, help, None, [([], ConstGauge::new(value))])?;
         }
+        Ok(())
+    }
 
+    /// Encodes the current size of the store and its size limit.
+    fn encode_store_space(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let StoreSpace { used, limit, .. } = *self.store_space.borrow();
         for (name, help, bytes) in [
             (
@@ -115,8 +132,10 @@ impl MetricSources {
             let bytes = ConstGauge::new(i64::try_from(bytes).unwrap_or(i64::MAX));
             encode_samples(encoder, name, help, Some(&Unit::Bytes), [([], bytes)])?;
         }
+        Ok(())
+    }
 
-        encode_certificates(encoder, &self.certificates())?;
+    fn encode_reconcile_duration(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let help = "Duration of reconciling the cluster's objects into the store";
         let duration = [([], self.publisher_pass_seconds.clone())];
         encode_samples(
@@ -125,12 +144,7 @@ impl MetricSources {
             help,
             Some(&Unit::Seconds),
             duration,
-        )?;
-
-        self.store.encode(encoder)?;
-        self.encode_problems(encoder)?;
-        self.encode_traffic(encoder, unix_millis(SystemTime::now()))?;
-        self.encode_peers(encoder, now)
+        )
     }
 
     /// Returns the validity of all certificates that this replica uses, with the names that `clusterctl certs` prints.
@@ -176,32 +190,47 @@ impl MetricSources {
         )
     }
 
-    /// Encodes the drains and weights that this cluster has decided.
-    #[expect(
-        clippy::cast_precision_loss,
-        reason = "a time in milliseconds has fewer than 52 bits"
-    )]
+    /// Encodes the traffic drains and service weights that are configured in this cluster. `now` is
+    /// in milliseconds since the Unix epoch.
     fn encode_traffic(&self, encoder: &mut DescriptorEncoder<'_>, now: i64) -> fmt::Result {
         let local_drains = self.drains.borrow().clone();
-        let clients = self.client_traffic.borrow().clone();
-        let clients = || clients.iter().flat_map(|view| view.records.values());
+        let client_traffic = self.client_traffic.borrow().clone();
+        let traffic_records = client_traffic.iter().flat_map(|view| view.records.values());
+
+        // Pair each set of drains with its `peer` label, which is empty for the local cluster.
         let local_drains = local_drains
             .iter()
             .flat_map(|view| view.records.values())
             .map(|drains| (String::new(), drains));
-        let peer_drains = clients()
-            .flat_map(|clients| &clients.peers)
+        let peer_drains = traffic_records
+            .clone()
+            .flat_map(|traffic| &traffic.peers)
             .map(|(peer, drains)| (peer.to_string(), drains));
         let all_drains: Vec<_> = local_drains.chain(peer_drains).collect();
 
+        Self::encode_drains(encoder, &all_drains, now)?;
+        Self::encode_weights(encoder, traffic_records, now)
+    }
+
+    /// Encodes how much traffic each drain target still receives, and how long ago its drain began.
+    /// `all_drains` pairs each set of drains with the value of its `peer` label.
+    #[expect(
+        clippy::cast_precision_loss,
+        reason = "a time in milliseconds has fewer than 52 bits"
+    )]
+    fn encode_drains(
+        encoder: &mut DescriptorEncoder<'_>,
+        all_drains: &[(String, &Drains)],
+        now: i64,
+    ) -> fmt::Result {
         let labels = |peer: &String, part: &dyn fmt::Display| {
             [("peer", peer.clone()), ("part", part.to_string())]
         };
-        let share = |ramp: &Ramp| ConstGauge::new(f64::from(ramp.at(now)) / f64::from(Ramp::ALL));
+
         let shares = all_drains.iter().flat_map(|(peer, drains)| {
             drains
                 .parts()
-                .map(|(part, ramp)| (labels(peer, &part), share(ramp)))
+                .map(|(part, ramp)| (labels(peer, &part), traffic_ratio(ramp, now)))
         });
         let help = "Fraction of its normal new connections that a drain target receives. The peer label is empty for local targets";
         encode_samples(encoder, "landbridge_drain_share_ratio", help, None, shares)?;
@@ -219,22 +248,26 @@ impl MetricSources {
             "Time since a drain began",
             Some(&Unit::Seconds),
             ages,
-        )?;
+        )
+    }
 
-        let weights =
-            clients()
-                .flat_map(|clients| &clients.weights)
-                .flat_map(|(service, weights)| {
-                    weights.iter().map(|(cluster, ramp)| {
-                        (
-                            [
-                                ("global_service", service.to_string()),
-                                ("to_cluster", cluster.to_string()),
-                            ],
-                            share(ramp),
-                        )
-                    })
-                });
+    /// Encodes the configured fraction of each global service's traffic that goes to each cluster.
+    fn encode_weights<'a>(
+        encoder: &mut DescriptorEncoder<'_>,
+        traffic_records: impl Iterator<Item = &'a ClientTraffic>,
+        now: i64,
+    ) -> fmt::Result {
+        let services = traffic_records.flat_map(|traffic| &traffic.weights);
+        let weights = services.flat_map(|(service, cluster_weights)| {
+            cluster_weights.iter().map(move |(cluster, ramp)| {
+                let labels = [
+                    ("global_service", service.to_string()),
+                    ("to_cluster", cluster.to_string()),
+                ];
+                (labels, traffic_ratio(ramp, now))
+            })
+        });
+
         let help =
             "Operator-configured share of a service's traffic that local clients send to a cluster";
         encode_samples(
@@ -246,18 +279,28 @@ impl MetricSources {
         )
     }
 
+    /// Encodes the metrics of each connected cluster.
     fn encode_peers(&self, encoder: &mut DescriptorEncoder<'_>, now: Instant) -> fmt::Result {
         let states = self.peers.borrow().clone();
         let peers: Vec<(String, PeerState)> = states
             .iter()
             .map(|(name, state)| (name.to_string(), state.borrow().clone()))
             .collect();
-        let label = |name: &String| ("peer", name.clone());
 
+        Self::encode_peer_states(encoder, &peers)?;
+        Self::encode_peer_lag(encoder, &peers, now)?;
+        Self::encode_refused_records(encoder, &peers)
+    }
+
+    /// Encodes one gauge per peer and connection state, which is 1 for the peer's current state.
+    fn encode_peer_states(
+        encoder: &mut DescriptorEncoder<'_>,
+        peers: &[(String, PeerState)],
+    ) -> fmt::Result {
         let states = peers.iter().flat_map(|(name, peer)| {
             let current = peer.name();
             let sample = move |state: &'static str| {
-                let labels = [label(name), ("state", state.to_owned())];
+                let labels = [peer_label(name), ("state", state.to_owned())];
                 (labels, ConstGauge::new(i64::from(state == current)))
             };
             PeerState::NAMES.map(sample)
@@ -268,11 +311,19 @@ impl MetricSources {
             "1 for the current state of a peer",
             None,
             states,
-        )?;
+        )
+    }
 
+    /// Encodes how far the local copy lags behind each peer: the peer's store revision, the
+    /// revision copied so far, and the time since the peer last responded.
+    fn encode_peer_lag(
+        encoder: &mut DescriptorEncoder<'_>,
+        peers: &[(String, PeerState)],
+        now: Instant,
+    ) -> fmt::Result {
         let revisions = peers
             .iter()
-            .map(|(name, peer)| ([label(name)], ConstGauge::new(peer.revision)));
+            .map(|(name, peer)| ([peer_label(name)], ConstGauge::new(peer.revision)));
         encode_samples(
             encoder,
             "landbridge_apiserver_peer_revision",
@@ -280,9 +331,10 @@ impl MetricSources {
             None,
             revisions,
         )?;
+
         let mirrored = peers
             .iter()
-            .map(|(name, peer)| ([label(name)], ConstGauge::new(peer.mirrored_revision)));
+            .map(|(name, peer)| ([peer_label(name)], ConstGauge::new(peer.mirrored_revision)));
         let help = "Latest revision of a peer's store that is synced to the local store";
         encode_samples(
             encoder,
@@ -294,7 +346,7 @@ impl MetricSources {
 
         let ages = peers.iter().filter_map(|(name, peer)| {
             let age = now.saturating_duration_since(peer.last_response?);
-            Some(([label(name)], ConstGauge::new(age.as_secs_f64())))
+            Some(([peer_label(name)], ConstGauge::new(age.as_secs_f64())))
         });
         let help = "Time since the last response of a peer's store";
         encode_samples(
@@ -303,13 +355,19 @@ impl MetricSources {
             help,
             Some(&Unit::Seconds),
             ages,
-        )?;
+        )
+    }
 
+    /// Encodes how many records of each peer this cluster rejects, by reason.
+    fn encode_refused_records(
+        encoder: &mut DescriptorEncoder<'_>,
+        peers: &[(String, PeerState)],
+    ) -> fmt::Result {
         let refused = peers.iter().flat_map(|(name, peer)| {
             peer.counts.refused.iter().map(move |(reason, records)| {
                 let records = i64::try_from(*records).unwrap_or(i64::MAX);
                 (
-                    [label(name), ("reason", (*reason).to_owned())],
+                    [peer_label(name), ("reason", (*reason).to_owned())],
                     ConstGauge::new(records),
                 )
             })
@@ -323,6 +381,16 @@ impl MetricSources {
             refused,
         )
     }
+}
+
+fn peer_label(name: &str) -> (&'static str, String) {
+    ("peer", name.to_owned())
+}
+
+/// Returns a gauge with the fraction of traffic, from 0 to 1, that a gradual traffic shift has
+/// reached at `now`.
+fn traffic_ratio(ramp: &Ramp, now: i64) -> ConstGauge<f64> {
+    ConstGauge::new(f64::from(ramp.at(now)) / f64::from(Ramp::ALL))
 }
 
 #[cfg(test)]

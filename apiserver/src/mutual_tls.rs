@@ -34,32 +34,35 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 16 << 10;
 /// calls do not block other calls.
 const CONNECTION_WINDOW_BYTES: u32 = 256 * STREAM_WINDOW_BYTES;
 
-/// Returns a channel that calls `connect` for each new connection.
+/// Returns a gRPC channel that calls `connect` for each new connection.
 ///
-/// It has one connection at a time, which it opens for the first call, and again for the first call after a failure.
+/// The channel keeps one connection, which is opened by the first call and reopened after a
+/// failure. After a connect timeout, calls fail immediately for `TIMEOUT_BACKOFF`.
 pub(crate) fn channel<F>(connect: impl Fn() -> F + Send + 'static) -> Channel
 where
     F: Future<Output = io::Result<TlsStream<TcpStream>>> + Send + 'static,
 {
-    let silent_since = Arc::new(Mutex::new(None::<Instant>));
+    let last_timeout = Arc::new(Mutex::new(None::<Instant>));
     let connector = service_fn(move |_: Uri| {
-        let is_silent = lock(&silent_since).is_some_and(|since| since.elapsed() < TIMEOUT_BACKOFF);
-        let connected = (!is_silent).then(&connect);
-        let silent_since = Arc::clone(&silent_since);
+        let is_backing_off =
+            lock(&last_timeout).is_some_and(|since| since.elapsed() < TIMEOUT_BACKOFF);
+        let attempt = (!is_backing_off).then(&connect);
+        let last_timeout = Arc::clone(&last_timeout);
         async move {
-            let Some(connected) = connected else {
+            let Some(attempt) = attempt else {
                 return Err(io::ErrorKind::TimedOut.into());
             };
-            let connected = connected.await;
-            let is_silent = connected
+
+            let connected = attempt.await;
+            let has_timed_out = connected
                 .as_ref()
                 .is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
-            *lock(&silent_since) = is_silent.then(Instant::now);
+            *lock(&last_timeout) = has_timed_out.then(Instant::now);
             connected.map(TokioIo::new)
         }
     });
 
-    // The endpoint needs a URL, but the connector ignores it.
+    // This URL is a placeholder: tonic requires a URL, but the custom connector ignores it.
     Endpoint::from_static("http://landbridge.io")
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(PING_INTERVAL)

@@ -6,11 +6,11 @@
 //! ```
 //!
 //! - Peers are not trusted: [`landbridge_kvstore_peers::admission`] decides which of their records are copied.
-//! - The record of a peer has its endpoints; the client key for them is on the disk of each replica
-//!   (`key_files`).
+//! - A peer's record lists its store endpoints. The client key for that store is on the disk of
+//!   each replica (`key_files`).
 //! - The records of an unreachable peer stay. They are purged only after the peer's own record was deleted.
 //! - Only the replica that holds the publisher lock writes to the store.
-//! - Watchers report the node addresses of their peers. `node_owners` decides which peer has each.
+//! - Each watcher reports the node IPs of its peer. `node_owners` decides which peer owns each IP.
 
 pub mod compatibility;
 mod direct;
@@ -59,7 +59,7 @@ use landbridge_kvstore_peers::node_owners::NodeOwners;
 pub(crate) use landbridge_kvstore_peers::node_owners::copied_nodes;
 use landbridge_kvstore_peers::pace::Pace;
 pub(crate) use landbridge_kvstore_peers::pace::interval_for;
-use landbridge_kvstore_peers::shared_view::SharedWatcher;
+use landbridge_kvstore_peers::shared_view::{SharedView, SharedWatcher};
 use landbridge_kvstore_peers::state::{PeerState, Phase};
 use landbridge_kvstore_peers::watcher::PeerWatcher;
 pub(crate) use landbridge_kvstore_peers::watcher::mirrored_config;
@@ -90,7 +90,7 @@ pub struct PeersContext {
     pub is_publisher: watch::Receiver<bool>,
 }
 
-/// The latest state of each peer.
+/// The latest connection and sync state of each connected cluster.
 pub type PeerStates = watch::Receiver<BTreeMap<ClusterName, watch::Receiver<PeerState>>>;
 
 /// Watches all peers until the future is dropped.
@@ -108,6 +108,10 @@ pub async fn run(
     }
 }
 
+/// Keeps one watcher task running for each connected cluster, and reports their states to `states`.
+///
+/// Every replica runs the watchers, but they write to the local store only while this replica holds
+/// the publisher lock.
 async fn watch_peers(
     context: PeersContext,
     states: watch::Sender<BTreeMap<ClusterName, watch::Receiver<PeerState>>>,
@@ -122,19 +126,7 @@ async fn watch_peers(
         .await
         .context(NODES_NOT_WATCHED)?;
 
-    let mut watchers = PeerWatchers {
-        context,
-        running: BTreeMap::new(),
-        states,
-        is_purge_due: true,
-        direct: DirectRecords::default(),
-        clusters: Arc::default(),
-        node_owners: Arc::default(),
-        peers: None,
-        may_write: watch::Sender::new(false),
-        peer_count: watch::Sender::new(0),
-        start: tokio::time::Instant::now(),
-    };
+    let mut watchers = PeerWatchers::new(context, states);
     let mut ticks = interval_at(watchers.start, CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
@@ -160,6 +152,7 @@ async fn watch_peers(
             changed = nodes.changed() => changed.context(NODES_NOT_WATCHED)?,
             changed = is_publisher.changed() => {
                 changed.context("the publisher ended")?;
+                // The previous publisher may have left records of a disconnected cluster behind.
                 watchers.is_purge_due = true;
                 if !*is_publisher.borrow() {
                     watchers.may_write.send_replace(false);
@@ -184,9 +177,9 @@ struct PeerWatchers {
     /// The peers for which the record admission rules and node IP owners were last computed. `None`
     /// if they have to be computed again.
     peers: Option<Arc<Records<ClusterName, Peer>>>,
-    /// Whether the watchers write to the local store.
+    /// Whether the peer watchers may write the records that they copy to the local store.
     may_write: watch::Sender<bool>,
-    /// The number of peers, which determines the [`Pace`] of the watchers.
+    /// The number of peers. The more peers there are, the less often each watcher polls its peer.
     peer_count: watch::Sender<usize>,
     start: tokio::time::Instant,
 }
@@ -196,7 +189,7 @@ struct RunningWatcher {
     peer: Peer,
     rules: watch::Sender<AdmissionRules>,
     state: watch::Receiver<PeerState>,
-    /// Node addresses that the peer publishes. `None` until they are known.
+    /// The node IPs that the peer publishes, or `None` until its nodes have been listed.
     claimed_nodes: watch::Receiver<Option<BTreeSet<IpAddr>>>,
     task: JoinHandle<()>,
 }
@@ -208,6 +201,25 @@ impl Drop for RunningWatcher {
 }
 
 impl PeerWatchers {
+    fn new(
+        context: PeersContext,
+        states: watch::Sender<BTreeMap<ClusterName, watch::Receiver<PeerState>>>,
+    ) -> Self {
+        Self {
+            context,
+            running: BTreeMap::new(),
+            states,
+            is_purge_due: true,
+            direct: DirectRecords::default(),
+            clusters: Arc::default(),
+            node_owners: Arc::default(),
+            peers: None,
+            may_write: watch::Sender::new(false),
+            peer_count: watch::Sender::new(0),
+            start: tokio::time::Instant::now(),
+        }
+    }
+
     /// Updates the peer watchers and the copied records to match the configured peers. This is
     /// cheap if nothing has changed.
     async fn reconcile(
@@ -223,26 +235,29 @@ impl PeerWatchers {
             bail!("the watcher of cluster {name} ended unexpectedly");
         }
 
+        // Every change to the peer records creates a new snapshot, so comparing pointers is enough.
         let has_new_peers = self
             .peers
             .replace(Arc::clone(peers))
-            .is_none_or(|known| !Arc::ptr_eq(&known, peers));
+            .is_none_or(|previous_peers| !Arc::ptr_eq(&previous_peers, peers));
         if has_new_peers {
             self.stop_outdated(peers).await;
             self.peer_count.send_replace(peers.records.len());
         }
 
+        // Which records a watcher accepts depends on the addresses of all clusters, so update the
+        // watchers when any of these addresses change.
         let has_new_owners = self.update_node_owners(&peers.records, has_new_peers);
         let objects = self.context.objects.borrow().clone();
-        let local = local_addresses(
+        let current_addresses = local_addresses(
             &self.context.cidrs,
             objects.as_deref(),
             nodes.records.values(),
         );
         let has_new_addresses =
-            self.clusters.get(&self.context.origin.keyspace.cluster) != Some(&local);
+            self.clusters.get(&self.context.origin.keyspace.cluster) != Some(&current_addresses);
         if has_new_peers || has_new_owners || has_new_addresses {
-            self.update_watchers(peers, local);
+            self.update_watchers(peers, current_addresses);
         }
 
         self.direct
@@ -284,16 +299,17 @@ impl PeerWatchers {
         }
     }
 
-    /// Ensures that each peer has a watcher with current rules for which records to accept. `local`
+    /// Ensures that each peer has a watcher with current rules for which records to accept. `local_addresses`
     /// holds the addresses of this cluster.
-    fn update_watchers(&mut self, peers: &Records<ClusterName, Peer>, local: Addresses) {
+    fn update_watchers(&mut self, peers: &Records<ClusterName, Peer>, local_addresses: Addresses) {
         let clusters = peers
             .records
             .iter()
             .map(|(name, peer)| (name.clone(), Addresses::of_peer(peer)));
         let local_name = self.context.origin.keyspace.cluster.clone();
-        let clusters: BTreeMap<_, _> = clusters.chain([(local_name, local)]).collect();
-        // Keep the `Arc` if nothing has changed, so that rules can be compared by pointer.
+        let clusters: BTreeMap<_, _> = clusters.chain([(local_name, local_addresses)]).collect();
+        // Keep the existing `Arc` if no cluster's addresses have changed, so that the admission
+        // rules that hold it can be compared by pointer.
         if clusters != **self.clusters {
             self.clusters = Arc::new(clusters.into());
         }
@@ -321,6 +337,12 @@ impl PeerWatchers {
             }
         }
 
+        self.publish_states();
+    }
+
+    /// Publishes the state channel of each running peer watcher. Subscribers are only notified if a
+    /// watcher was added, removed or restarted.
+    fn publish_states(&self) {
         let states: BTreeMap<_, _> = self
             .running
             .iter()
@@ -339,63 +361,64 @@ impl PeerWatchers {
     /// Restores the owners of node IPs from the copied node records, which reflect the decisions of
     /// the previous publisher.
     async fn read_node_owners(&mut self, peers: &BTreeMap<ClusterName, Peer>) {
-        let mut copied = BTreeMap::new();
+        let mut copied_ips = BTreeMap::new();
         for (name, peer) in peers {
             let Ok(cluster_id) = self.cluster_id(peer) else {
                 continue;
             };
             match copied_nodes(&self.context.local_store, name, cluster_id).await {
-                Ok(nodes) => drop(copied.insert(name.clone(), nodes)),
+                Ok(nodes) => drop(copied_ips.insert(name.clone(), nodes)),
                 Err(error) => {
                     warn!(cluster = %name, error = chain(&error), "cannot read the nodes of a peer");
-                    copied.insert(name.clone(), self.node_owners.of(name).collect());
+                    copied_ips.insert(name.clone(), self.node_owners.of(name).collect());
                 }
             }
         }
 
-        // Copied records may be missing, so add the owners that this replica already knows.
-        let mut known = copied.clone();
-        for (name, nodes) in &mut known {
+        // Some node records may not have been copied, so add the node IPs that this replica has
+        // already assigned to each peer.
+        let mut known_ips = copied_ips.clone();
+        for (name, nodes) in &mut known_ips {
             nodes.extend(self.node_owners.of(name));
         }
         let now = Instant::now();
         self.node_owners = Arc::new(
             NodeOwners::default()
-                .update(&copied, now)
-                .update(&known, now),
+                .update(&copied_ips, now)
+                .update(&known_ips, now),
         );
         self.peers = None;
     }
 
-    /// Gives each node address to the peer that has published it first. Returns whether the owners have changed.
+    /// Assigns each node IP to the peer that published it first. Returns whether any owner changed.
     fn update_node_owners(
         &mut self,
         peers: &BTreeMap<ClusterName, Peer>,
         has_new_peers: bool,
     ) -> bool {
         let now = Instant::now();
-        let mut is_new = has_new_peers || self.node_owners.is_update_due(now);
+        let mut needs_update = has_new_peers || self.node_owners.is_update_due(now);
         for running in self.running.values_mut() {
-            is_new |= running.claimed_nodes.has_changed().unwrap_or(false);
+            needs_update |= running.claimed_nodes.has_changed().unwrap_or(false);
             running.claimed_nodes.mark_unchanged();
         }
-        if !is_new {
+        if !needs_update {
             return false;
         }
 
         let claims = peers.iter().map(|(name, peer)| {
-            let claimed = self
+            let claimed_ips = self
                 .running
                 .get(name)
                 .and_then(|running| running.claimed_nodes.borrow().clone());
             // Until a peer's nodes have been listed, the peer keeps its known node IPs.
-            let known = || {
+            let known_ips = || {
                 self.node_owners
                     .of(name)
                     .chain(peer.node_addresses.iter().copied())
                     .collect()
             };
-            (name.clone(), claimed.unwrap_or_else(known))
+            (name.clone(), claimed_ips.unwrap_or_else(known_ips))
         });
 
         let owners = self.node_owners.update(&claims.collect(), now);
@@ -418,6 +441,7 @@ impl PeerWatchers {
         let (claimed_sender, claimed_nodes) = watch::channel(None);
         let (rules, rules_receiver) = watch::channel(rules);
         let (state_sender, state) = watch::channel(PeerState::new());
+
         // Verify the store by name: the endpoint may be a load balancer whose address is not in the
         // server certificate.
         let tls = client_files(self.context.keys.files.of(name), Some(store_name(name)));
@@ -434,6 +458,9 @@ impl PeerWatchers {
                     start: self.start,
                     peer_id: peer.id,
                 };
+
+                // One watcher reads the records that the peer shares with this cluster. The
+                // certificate renewal, record copier and endpoint updater all use its results.
                 let (view, shared) = watch::channel(None);
                 let shared_watcher = SharedWatcher {
                     peer: name.clone(),
@@ -444,41 +471,10 @@ impl PeerWatchers {
                     pace: pace.clone(),
                 };
 
-                let renewal = Renewal {
-                    cluster: self.context.origin.keyspace.cluster.clone(),
-                    peer: name.clone(),
-                    local_store: self.context.local_store.clone(),
-                    shared: shared.clone(),
-                    readers: self.context.records.readers.clone(),
-                    keys: self.context.keys.through(&self.context.local_store),
-                    is_publisher: self.context.is_publisher.clone(),
-                    pace: pace.clone(),
-                    may_have_request: true,
-                    may_have_answer: true,
-                    may_be_unshared: true,
-                    confirmed_ca: String::new(),
-                    verified: None,
-                };
-
-                let copier = RecordCopier {
-                    peer: name.clone(),
-                    local_store: self.context.local_store.clone(),
-                    shared: shared.clone(),
-                    may_write: self.may_write.subscribe(),
-                    state: state_sender.clone(),
-                };
-                let last_response = LastResponse {
-                    peer: name.clone(),
-                    local_store: self.context.local_store.clone(),
-                    may_write: self.may_write.subscribe(),
-                    state: state_sender.clone(),
-                };
-                let staleness = Staleness {
-                    peer: name.clone(),
-                    local_store: self.context.local_store.clone(),
-                    may_write: self.may_write.subscribe(),
-                    state: state_sender.subscribe(),
-                };
+                let renewal = self.certificate_renewal(name, &shared, &pace);
+                let copier = self.record_copier(name, &shared, &state_sender);
+                let last_response = self.last_response_tracker(name, &state_sender);
+                let staleness = self.staleness_tracker(name, &state_sender);
 
                 let watcher = PeerWatcher {
                     name: name.clone(),
@@ -502,6 +498,7 @@ impl PeerWatchers {
                     is_publisher: self.context.is_publisher.clone(),
                 };
 
+                // Run all parts in one task, so that aborting it stops all work for this peer.
                 tokio::spawn(async {
                     tokio::join!(
                         last_response.run(),
@@ -515,6 +512,8 @@ impl PeerWatchers {
                 })
             }
             Err(error) => {
+                // Report the invalid endpoint in the peer's status. The task must stay alive,
+                // because a finished watcher task is treated as a fatal error.
                 let waiting_for = format!("a valid endpoint: {}", chain(&error));
                 tokio::spawn(async move {
                     state_sender
@@ -530,6 +529,61 @@ impl PeerWatchers {
             state,
             claimed_nodes,
             task,
+        }
+    }
+
+    fn certificate_renewal(&self, name: &ClusterName, shared: &SharedView, pace: &Pace) -> Renewal {
+        Renewal {
+            cluster: self.context.origin.keyspace.cluster.clone(),
+            peer: name.clone(),
+            local_store: self.context.local_store.clone(),
+            shared: shared.clone(),
+            readers: self.context.records.readers.clone(),
+            keys: self.context.keys.through(&self.context.local_store),
+            is_publisher: self.context.is_publisher.clone(),
+            pace: pace.clone(),
+            may_have_request: true,
+            may_have_answer: true,
+            may_be_unshared: true,
+            confirmed_ca: String::new(),
+            verified: None,
+        }
+    }
+
+    fn record_copier(
+        &self,
+        name: &ClusterName,
+        shared: &SharedView,
+        state: &watch::Sender<PeerState>,
+    ) -> RecordCopier {
+        RecordCopier {
+            peer: name.clone(),
+            local_store: self.context.local_store.clone(),
+            shared: shared.clone(),
+            may_write: self.may_write.subscribe(),
+            state: state.clone(),
+        }
+    }
+
+    fn last_response_tracker(
+        &self,
+        name: &ClusterName,
+        state: &watch::Sender<PeerState>,
+    ) -> LastResponse {
+        LastResponse {
+            peer: name.clone(),
+            local_store: self.context.local_store.clone(),
+            may_write: self.may_write.subscribe(),
+            state: state.clone(),
+        }
+    }
+
+    fn staleness_tracker(&self, name: &ClusterName, state: &watch::Sender<PeerState>) -> Staleness {
+        Staleness {
+            peer: name.clone(),
+            local_store: self.context.local_store.clone(),
+            may_write: self.may_write.subscribe(),
+            state: state.subscribe(),
         }
     }
 

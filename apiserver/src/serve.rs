@@ -41,7 +41,8 @@ pub struct Apiserver {
 }
 
 impl Apiserver {
-    /// Starts all parts.
+    /// Starts the apiserver's components in dependency order: the status port, the object source,
+    /// the store, the publisher and controllers, the peer watchers, the backup and the admin API.
     ///
     /// # Errors
     /// Returns the error of the first part that cannot start. No part is left running.
@@ -57,8 +58,9 @@ impl Apiserver {
         let (source, kubernetes) =
             cluster::start_source(settings, publishing_tasks.stop_token()).await?;
 
-        // The store needs the list of replicas and the CA, which may both come from Kubernetes.
-        let copies = backup::locate_copies(settings, kubernetes.as_ref());
+        // Look up the replicas and the CA before starting the store, which needs both. They may
+        // come from Kubernetes.
+        let backup_copies = backup::locate_copies(settings, kubernetes.as_ref());
         let placement = store::place_replicas(
             &mut settings.store,
             kubernetes.as_ref(),
@@ -67,11 +69,12 @@ impl Apiserver {
         )
         .await?;
         let settings = &config.cluster;
-        backup::obtain_ca(settings, &copies).await?;
+        backup::obtain_ca(settings, &backup_copies).await?;
         let data_dir = DataDir::open(&settings.store.data_dir, &settings.origin)?;
         let pki = certificates::open_pki(settings.cluster(), &config.issuer, &data_dir)?;
 
-        // The store may wait for a quorum indefinitely, so a failed task must end the wait.
+        // Start the store and restore lost records from the backup. The store may wait for a quorum
+        // indefinitely, so give up if a background task fails.
         let replicas = placement.current_replicas;
         let store_start = Box::pin(async {
             let store = store::start(
@@ -82,18 +85,20 @@ impl Apiserver {
                 replicas,
             )
             .await?;
-            backup::restore_records(settings, &data_dir, store, copies.clone()).await
+            backup::restore_records(settings, &data_dir, store, backup_copies.clone()).await
         });
         let (store, backup) = tokio::select! {
             started = store_start => started?,
             error = status.tasks.failed() => return Err(error),
         };
+
         placement.running_store.send_replace(Some(store.members()));
         let leader_check = follow_leader(store.members(), status.has_leader);
         status
             .tasks
             .spawn_cancellable("leader of the store", leader_check);
 
+        // Load the mesh configuration from the store, because all later components depend on it.
         let mut record_tasks = Tasks::new();
         let client = store.client().clone();
         store::start_certificate_renewal(&settings.store, &pki, client, &mut record_tasks);
@@ -117,7 +122,8 @@ impl Apiserver {
 
         let mut peer_tasks = Tasks::new();
         let peers = peers::start(&cluster, &config.peers, role, &mut peer_tasks)?;
-        let peer_reports = copies.report_peers(peers.states.clone(), role.is_publisher.clone());
+        let peer_reports =
+            backup_copies.report_peers(peers.states.clone(), role.is_publisher.clone());
         peer_tasks.spawn_cancellable("status of MeshPeers", peer_reports);
 
         let backup = backup::start(
@@ -157,7 +163,7 @@ impl Apiserver {
         })
     }
 
-    /// Addresses of /healthz, /readyz and /metrics.
+    /// Returns the addresses at which `/healthz`, `/readyz` and `/metrics` are served.
     pub fn status_addresses(&self) -> &[SocketAddr] {
         &self.status_addresses
     }
@@ -186,7 +192,8 @@ impl Apiserver {
     }
 }
 
-/// Fails if an address cannot be used, before anything has changed.
+/// Checks that the configured listen addresses and admin sockets are available, so that startup
+/// can fail before it changes anything.
 fn check_addresses(config: &Config) -> anyhow::Result<()> {
     check_listen("--listen", config.cluster.store.listen)?;
     if let Some(address) = config.admin.hubble_relay_listen {

@@ -29,7 +29,7 @@ pub(crate) struct StatusArgs {
     pub(crate) status_address: Vec<SocketAddr>,
 }
 
-/// The port for probes and metrics.
+/// The running HTTP server for health probes and metrics.
 pub(crate) struct StatusPort {
     pub(crate) tasks: Tasks,
     pub(crate) addresses: Vec<SocketAddr>,
@@ -80,7 +80,7 @@ pub(crate) async fn follow_leader(
         if members.has_leader() {
             ready.set(Ok(()));
         } else {
-            ready.set(Err("this replica reaches no majority".to_owned()));
+            ready.set(Err("this replica cannot reach a quorum".to_owned()));
         }
     }
 }

@@ -42,7 +42,7 @@ pub(crate) fn start(cluster: &ClusterContext<'_>, publishing: &Publishing, tasks
     controllers.start_node_cidrs();
 }
 
-/// Starts the controllers that write to Kubernetes.
+/// The clients, settings and channels needed to start the controllers that write to Kubernetes.
 struct Controllers<'a> {
     settings: &'a ClusterSettings,
     kubernetes: kube::Client,

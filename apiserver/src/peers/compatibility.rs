@@ -20,7 +20,7 @@ use landbridge_kvstore_schema::Addresses;
 use landbridge_objects::addresses::{comma_separated, overlap, url_host};
 use landbridge_pki::Certificate;
 
-/// This cluster, with everything that must not conflict with a peer.
+/// The name, ID, CA and addresses of the local cluster, which a new peer must not conflict with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalCluster {
     pub name: ClusterName,
@@ -65,7 +65,7 @@ pub enum Conflict {
         local: ClusterName,
         local_max: u16,
     },
-    /// Each cluster would accept the users of the other one as its own.
+    /// The two clusters have the same CA, so each would accept the other's users as its own.
     #[error(
         "clusters {peer} and {local} have the same CA; if one data directory is a copy of the other, delete \
          the directory pki in the copy"
@@ -134,16 +134,17 @@ pub enum Conflict {
 }
 
 impl Conflict {
-    /// Whether the peer is not the cluster that is connected under its name, for example because it was rebuilt.
+    /// Returns whether the conflict shows that a different cluster is already connected under the
+    /// peer's name, for example because the peer was rebuilt.
     pub const fn is_other_cluster(&self) -> bool {
         matches!(self, Self::IdChanged { .. } | Self::CaChanged { .. })
     }
 }
 
-/// Returns all reasons against connecting `peer`.
+/// Returns all conflicts that prevent connecting the cluster `peer`.
 ///
-/// `peer` may be connected already. Then its ID and CA must be the same; its addresses and endpoints may be
-/// new.
+/// If `peer` is already connected, its ID and CA must be unchanged, but its addresses and endpoints
+/// may differ.
 pub fn conflicts(
     local: &LocalCluster,
     peers: &BTreeMap<ClusterName, Peer>,
@@ -157,22 +158,10 @@ pub fn conflicts(
     }
 
     check_id(local, peers, peer, &mut reasons);
-    if peer.ca.fingerprint() == local.ca_fingerprint {
-        reasons.push(Conflict::SameCa {
-            peer: peer.name.clone(),
-            local: local.name.clone(),
-        });
-    }
-    if let Some(known) = peers.get(&peer.name) {
-        let known_ca = Certificate::from_pem(&known.ca_certificate);
-        if known_ca.is_ok_and(|known| known.fingerprint() != peer.ca.fingerprint()) {
-            reasons.push(Conflict::CaChanged {
-                peer: peer.name.clone(),
-            });
-        }
-    }
-
+    check_ca(local, peers, peer, &mut reasons);
     reasons.extend(family_conflict(local, peer));
+
+    // The peer's addresses must be unique in the mesh, so compare them with every other cluster.
     check_addresses(&local.name, &local.addresses, peer, &mut reasons);
     for (name, other) in peers.iter().filter(|(name, _)| **name != peer.name) {
         let nodes = other.node_addresses.iter().copied().collect();
@@ -187,6 +176,37 @@ pub fn conflicts(
         );
     }
 
+    check_self_overlap(peer, &mut reasons);
+    reasons
+}
+
+/// Adds a conflict if `peer` uses the local cluster's CA, or was connected with a different CA.
+fn check_ca(
+    local: &LocalCluster,
+    peers: &BTreeMap<ClusterName, Peer>,
+    peer: &ClusterDescription,
+    reasons: &mut Vec<Conflict>,
+) {
+    if peer.ca.fingerprint() == local.ca_fingerprint {
+        reasons.push(Conflict::SameCa {
+            peer: peer.name.clone(),
+            local: local.name.clone(),
+        });
+    }
+
+    if let Some(connected_peer) = peers.get(&peer.name) {
+        let known_ca = Certificate::from_pem(&connected_peer.ca_certificate);
+        if known_ca.is_ok_and(|ca| ca.fingerprint() != peer.ca.fingerprint()) {
+            reasons.push(Conflict::CaChanged {
+                peer: peer.name.clone(),
+            });
+        }
+    }
+}
+
+/// Adds a conflict if the pod CIDRs of `peer` overlap each other or contain one of its node IPs.
+/// With CNI chaining, nodes and pods may share a subnet.
+fn check_self_overlap(peer: &ClusterDescription, reasons: &mut Vec<Conflict>) {
     let Addresses {
         pod_cidrs, nodes, ..
     } = &peer.addresses;
@@ -204,10 +224,10 @@ pub fn conflicts(
             cidrs: comma_separated(pod_cidrs),
         });
     }
-    reasons
 }
 
-/// Returns a conflict if the nodes of two clusters send packets in incompatible ways.
+/// Returns a conflict if two clusters have incompatible tunnel settings. A tunnel port of 0 means
+/// that the cluster uses no tunnels.
 pub fn network_conflict(clusters: [&DescribeClusterResponse; 2]) -> Option<Conflict> {
     let names = clusters.map(|cluster| cluster.name.clone());
     let ports = clusters.map(|cluster| cluster.tunnel_port);
@@ -237,6 +257,8 @@ pub fn network_conflict(clusters: [&DescribeClusterResponse; 2]) -> Option<Confl
     (ports[0] != ports[1]).then_some(Conflict::TunnelPort { names, ports })
 }
 
+/// Adds the conflicts that concern the cluster ID of `peer`: a different ID range, an ID that is
+/// out of range or already taken, or an ID that has changed since the peer was connected.
 fn check_id(
     local: &LocalCluster,
     peers: &BTreeMap<ClusterName, Peer>,
@@ -261,17 +283,19 @@ fn check_id(
     }
 
     let has_id = |id: u16| u32::from(id) == peer.id;
-    let others = peers
-        .iter()
-        .filter(|(name, other)| **name != peer.name && has_id(other.id));
-    let owners = others
-        .map(|(name, _)| name)
-        .chain(has_id(local.id.get()).then_some(&local.name));
-    reasons.extend(owners.map(|other| Conflict::Id {
+    let duplicate_id = |other: &ClusterName| Conflict::Id {
         peer: peer.name.clone(),
         id: peer.id,
         other: other.clone(),
-    }));
+    };
+    for (name, other_peer) in peers {
+        if *name != peer.name && has_id(other_peer.id) {
+            reasons.push(duplicate_id(name));
+        }
+    }
+    if has_id(local.id.get()) {
+        reasons.push(duplicate_id(&local.name));
+    }
 
     if let Some(known) = peers.get(&peer.name).filter(|known| !has_id(known.id)) {
         reasons.push(Conflict::IdChanged {
@@ -282,19 +306,12 @@ fn check_id(
     }
 }
 
-/// Finds out whether the clusters need an IP family that one of them does not have.
+/// Returns a conflict if the pods or the nodes of the two clusters have no IP family in common, or
+/// if local nodes lack the IP family of the peer's store.
 fn family_conflict(local: &LocalCluster, peer: &ClusterDescription) -> Option<Conflict> {
     let pod_families =
         |addresses: &Addresses| families(addresses.pod_cidrs.iter().map(IpPrefix::network));
     let node_families = |addresses: &Addresses| families(addresses.nodes.iter().copied());
-    // A cluster without nodes has no known IP family.
-    let missing = |local_families: &BTreeSet<&str>, peer_families: &BTreeSet<&'static str>| {
-        if !local_families.is_empty() && local_families.is_disjoint(peer_families) {
-            peer_families.first().copied()
-        } else {
-            None
-        }
-    };
 
     let local_node_families = node_families(&local.addresses);
     for (what, local_families, peer_families) in [
@@ -309,7 +326,7 @@ fn family_conflict(local: &LocalCluster, peer: &ClusterDescription) -> Option<Co
             node_families(&peer.addresses),
         ),
     ] {
-        if let Some(family) = missing(local_families, &peer_families) {
+        if let Some(family) = missing_family(local_families, &peer_families) {
             return Some(Conflict::NoCommonFamily {
                 what,
                 peer: peer.name.clone(),
@@ -319,21 +336,35 @@ fn family_conflict(local: &LocalCluster, peer: &ClusterDescription) -> Option<Co
         }
     }
 
-    // Skip the check if an endpoint is a DNS name, which can resolve to both IP families.
-    let store: Option<Vec<IpAddr>> = peer
+    // Skip the IP family check for the peer's store if an endpoint is a DNS name, which can resolve
+    // to both families.
+    let store_ips: Option<Vec<IpAddr>> = peer
         .endpoints
         .iter()
         .map(|url| url_host(url)?.parse().ok())
         .collect();
-    let family = missing(
+    let family = missing_family(
         &local_node_families,
-        &families(store.unwrap_or_default().into_iter()),
+        &families(store_ips.unwrap_or_default().into_iter()),
     )?;
     Some(Conflict::StoreFamily {
         peer: peer.name.clone(),
         family,
         local: local.name.clone(),
     })
+}
+
+/// Returns the peer's IP family if the two clusters have no family in common. A local cluster
+/// without addresses, such as a cluster without nodes, is compatible with every family.
+fn missing_family(
+    local_families: &BTreeSet<&'static str>,
+    peer_families: &BTreeSet<&'static str>,
+) -> Option<&'static str> {
+    if !local_families.is_empty() && local_families.is_disjoint(peer_families) {
+        peer_families.first().copied()
+    } else {
+        None
+    }
 }
 
 fn families(addresses: impl Iterator<Item = IpAddr>) -> BTreeSet<&'static str> {

@@ -1,4 +1,5 @@
-//! Writes what agents need to read the stores of peers themselves, or deletes it if they should not.
+//! Publishes the endpoints and credentials with which agents read the stores of peers directly.
+//! These records are deleted if `--direct-peers` is off.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +16,8 @@ use super::key_files::PeerKey;
 /// The desired store values by key. A value of `None` leaves the existing record unchanged.
 type Records = BTreeMap<String, Option<Vec<u8>>>;
 
-/// The records for direct agent access to peer stores that this replica has written since it became
-/// the publisher.
+/// Remembers the peer endpoints and credentials that this replica last published for agents, so
+/// that unchanged records are not written again.
 #[derive(Default)]
 pub(super) struct DirectRecords(Option<Records>);
 
@@ -30,72 +31,78 @@ impl DirectRecords {
         clusters: &AddressesByCluster,
         node_owners: &NodeOwners,
     ) {
-        let written = self.0.take();
+        // Forget what was written until this call succeeds, so that the store is checked again
+        // after a failed write or a change of publisher.
+        let written_records = self.0.take();
         if !*context.is_publisher.borrow() {
             return;
         }
 
-        let mut desired = Records::new();
+        let mut desired_records = Records::new();
         if context.has_direct_peers {
             let local_addresses = clusters.get(&context.origin.keyspace.cluster);
-            desired.insert(
+            desired_records.insert(
                 Addresses::key().to_string(),
                 local_addresses.map(Addresses::encode),
             );
             for (name, peer) in peers {
-                // A new replica may not have the client key for this peer yet.
-                let record = context.keys.files.get(name).map(
-                    |PeerKey {
-                         key,
-                         certificate,
-                         ca,
-                     }| {
-                        let peer = Peer {
-                            node_addresses: node_owners.of(name).collect(),
-                            ..peer.clone()
-                        };
-                        DirectPeer {
-                            peer,
-                            ca,
-                            certificate,
-                            key,
-                        }
-                        .encode()
-                    },
-                );
-                desired.insert(DirectPeer::key(name).to_string(), record);
+                // A new replica may not have the client key for this peer yet. In that case, `None`
+                // leaves the stored record unchanged.
+                let record = context.keys.files.get(name).map(|peer_key| {
+                    let PeerKey {
+                        key,
+                        certificate,
+                        ca,
+                    } = peer_key;
+                    let peer = Peer {
+                        node_addresses: node_owners.of(name).collect(),
+                        ..peer.clone()
+                    };
+                    DirectPeer {
+                        peer,
+                        ca,
+                        certificate,
+                        key,
+                    }
+                    .encode()
+                });
+                desired_records.insert(DirectPeer::key(name).to_string(), record);
             }
         }
 
-        if written.as_ref() != Some(&desired)
-            && let Err(error) = replace(&context.local_store, &desired).await
+        if written_records.as_ref() != Some(&desired_records)
+            && let Err(error) = replace(&context.local_store, &desired_records).await
         {
             return warn!(
                 error = chain(&error),
                 "cannot tell the agents how to read the peers"
             );
         }
-        self.0 = Some(desired);
+        self.0 = Some(desired_records);
     }
 }
 
-async fn replace(store: &KvClient, desired: &Records) -> Result<(), ClientError> {
-    let actual = store.list(DirectPeer::prefix().as_str()).await?.key_values;
-    let actual: BTreeMap<_, _> = actual
+async fn replace(store: &KvClient, desired_records: &Records) -> Result<(), ClientError> {
+    let stored_records = store.list(DirectPeer::prefix().as_str()).await?.key_values;
+    let stored_records: BTreeMap<_, _> = stored_records
         .into_iter()
         .map(|record| (record.key, record.value))
         .collect();
 
-    let puts = desired.iter().filter_map(|(key, value)| {
-        let value = value
-            .as_ref()
-            .filter(|value| actual.get(key).is_none_or(|actual| actual != *value))?;
+    let puts = desired_records.iter().filter_map(|(key, value)| {
+        let value = value.as_ref().filter(|value| {
+            stored_records
+                .get(key)
+                .is_none_or(|stored_value| stored_value != *value)
+        })?;
         Some(Write::Put {
             key: key.clone(),
             value: value.clone(),
         })
     });
-    let stale = actual.keys().filter(|key| !desired.contains_key(*key));
+    let stale = stored_records
+        .keys()
+        .filter(|key| !desired_records.contains_key(*key));
     let writes: Vec<_> = puts
         .chain(stale.map(|key| Write::Delete { key: key.clone() }))
         .collect();

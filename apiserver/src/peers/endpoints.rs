@@ -54,6 +54,8 @@ impl EndpointUpdater {
         }
     }
 
+    /// Updates the local record of the peer with the CA, store URLs and flow relay URLs that the
+    /// peer currently publishes. New CAs and store URLs are tested before they are used.
     async fn update(&self) -> Result<(), SharedKeysError> {
         let key = StoreEndpoints::key().to_string();
         let published =
@@ -81,20 +83,22 @@ impl EndpointUpdater {
         if !ca_certificates.is_empty() {
             self.update_cas(&ca_certificates, &peer.endpoints).await?;
         }
-        // While the peer has two CAs, keep the old CA in its record: the peer could still be
-        // connected with that CA.
+        // Only record the peer's CA if it has exactly one. During a CA replacement it has two, and
+        // the peer could still be connected with the old CA.
         if let [ca] = &self.keys.files.cas(&self.peer)?[..] {
             ca.pem().clone_into(&mut peer.ca_certificate);
         }
 
         let urls = usable(urls);
         if is_outdated(&peer.endpoints, &urls) && self.responds(&urls, self.tls.clone()).await {
-            info!(cluster = %self.peer, addresses = comma_separated(&urls), "the peer's store has other addresses");
+            info!(cluster = %self.peer, addresses = comma_separated(&urls), "the peer's store endpoints have changed");
             peer.endpoints = urls;
         }
 
+        // Use the peer's flow relay only if the peer allows this cluster to read its flows.
         let flow_relay = flow_relay.filter(|relay| relay.readers.contains(&self.cluster));
         peer.flow_relays = usable(flow_relay.unwrap_or_default().urls);
+
         if peer != known_peer {
             self.replace(&known_peer, &peer).await?;
         }
@@ -163,8 +167,8 @@ fn usable(mut urls: Vec<String>) -> Vec<String> {
     urls
 }
 
-/// Returns whether too few `known` endpoints are still published: fewer than the peer has, and
-/// fewer than `MIN_VALID_ENDPOINTS`.
+/// Returns whether the `known` store endpoints of a peer must be replaced. They are kept if they
+/// include all `published` endpoints, or at least `MIN_VALID_ENDPOINTS` of them.
 fn is_outdated(known: &[String], published: &[String]) -> bool {
     let valid = published.iter().filter(|url| known.contains(url)).count();
     valid < published.len().min(MIN_VALID_ENDPOINTS)

@@ -21,14 +21,16 @@ use self::tally::Tally;
 use super::PeersContext;
 use crate::store::RecordFeed;
 
-/// Minimum time between two updates of epochs and their confirmations. The pause grows with the
-/// mesh, because every peer watches the confirmations for all peers.
+/// Minimum time between two writes of the records that confirm how far local nodes have synced. The
+/// pause grows with the mesh, because every peer watches the confirmations for all peers.
 const MIN_PAUSE: Duration = Duration::from_millis(300);
 const PAUSE_PER_CLUSTER: Duration = Duration::from_millis(100);
-/// Time until epochs are checked again if no node reports progress, or after an error.
+/// How long to wait before checking the sync progress of nodes again, after an error or if no node
+/// reports progress.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How far in the future a requested epoch may be: one century. Nodes may remember epochs from a
-/// clock that ran ahead, but an unbounded request would exhaust the epoch numbers.
+/// How far in the future a node may request an epoch (a sync marker numbered by timestamp): one
+/// century. Nodes may remember epochs from a clock that ran ahead, but an unbounded request would
+/// exhaust the epoch numbers.
 const MAX_CLOCK_ERROR_MILLIS: u64 = 100 * 365 * 86_400_000;
 
 /// Writes epochs (markers in the record stream), and confirmations that local nodes have applied
@@ -57,8 +59,7 @@ pub async fn run(context: PeersContext) -> anyhow::Result<()> {
     }
 }
 
-/// A node's record of the epochs that it wants and has applied, with the node name from the store
-/// key.
+/// A node's report of the epochs (markers in the record stream) that it requests and has applied.
 #[derive(PartialEq)]
 struct NodeRecord {
     node: ObjectName,
@@ -103,7 +104,7 @@ async fn follow_nodes(context: &PeersContext) -> Result<Infallible, ClientError>
 struct EpochWriter<'a> {
     context: &'a PeersContext,
     epoch: Epoch,
-    /// For this cluster and each peer, tracks which of its epochs the local nodes have applied.
+    /// Tracks how far the local nodes have applied the changes of this cluster and of each peer.
     tallies: BTreeMap<ClusterName, Tally>,
 }
 
@@ -114,7 +115,7 @@ impl EpochWriter<'_> {
         let Some(nodes) = self.context.records.nodes.borrow().clone() else {
             return Ok(());
         };
-        let removed: Vec<&ObjectName> = records
+        let removed_nodes: Vec<&ObjectName> = records
             .iter()
             .map(|record| &record.node)
             .filter(|node| !nodes.records.contains_key(node))
@@ -127,32 +128,38 @@ impl EpochWriter<'_> {
             .filter(|requested_epoch| *requested_epoch < now + MAX_CLOCK_ERROR_MILLIS)
             .max()
             .unwrap_or_default();
+
         let is_first = self.epoch.number == 0;
-        if !is_first && requested_epoch <= self.epoch.number && removed.is_empty() {
+        let needs_new_epoch =
+            is_first || requested_epoch > self.epoch.number || !removed_nodes.is_empty();
+        if !needs_new_epoch {
             return Ok(());
         }
 
+        // The marker's number is the current time in milliseconds, but always increases and is
+        // never below a number that a node has requested.
         self.epoch.number = self
             .epoch
             .number
             .saturating_add(1)
             .max(now)
             .max(requested_epoch);
-        // A rebuilt store does not know which nodes were removed before.
-        if is_first || !removed.is_empty() {
+        // Treat the first marker like a node removal, because a rebuilt store does not know which
+        // nodes were removed earlier.
+        if is_first || !removed_nodes.is_empty() {
             self.epoch.after_node_removal = self.epoch.number;
         }
 
         let store = &self.context.local_store;
         store.put(Epoch::KEY, self.epoch.encode(), None).await?;
-        for node in removed {
+        for node in removed_nodes {
             store.delete(&NodeEpochs::key(node).to_string()).await?;
         }
         Ok(())
     }
 
-    /// Writes the records that tell each cluster which of its epochs the local nodes have applied,
-    /// if they have changed.
+    /// Tells each cluster which of its epochs (markers in its record stream) the local nodes have
+    /// applied. A confirmation record is only written if it has changed.
     async fn confirm(&mut self, records: &[&NodeRecord]) -> Result<(), ClientError> {
         let Some(peers) = self.context.records.peers.borrow().clone() else {
             return Ok(());
@@ -161,6 +168,8 @@ impl EpochWriter<'_> {
         let mut earlier_tallies = std::mem::take(&mut self.tallies);
 
         for cluster in peers.records.keys().chain([local_cluster]) {
+            // Peers copy their confirmation record from this store. The local cluster needs no such
+            // step, so its confirmation is written directly to the key for copies.
             let key = if cluster == local_cluster {
                 Confirmations::copy_key(local_cluster).to_string()
             } else {
@@ -171,11 +180,11 @@ impl EpochWriter<'_> {
                 None => Tally::new(read(self.context, &key).await?),
             };
 
-            let applied = records
+            let applied_epochs = records
                 .iter()
                 .filter_map(|record| Some((&record.node, *record.epochs.applied.get(cluster)?)))
                 .collect();
-            if let Some(confirmations) = tally.update(&applied, Instant::now()) {
+            if let Some(confirmations) = tally.update(&applied_epochs, Instant::now()) {
                 self.context
                     .local_store
                     .put(&key, confirmations.encode(), None)
@@ -187,7 +196,8 @@ impl EpochWriter<'_> {
     }
 }
 
-/// Reads what an earlier publisher has written. Returns the default if the record is missing or invalid.
+/// Reads the record at `key` from the local store. Returns the default value if the record is
+/// missing or invalid.
 async fn read<T: LandbridgeRecord + Default>(
     context: &PeersContext,
     key: &str,

@@ -44,7 +44,7 @@ pub struct PeerKey {
     pub(super) ca: String,
 }
 
-/// The directory with the keys for all peers.
+/// The directory that holds the TLS client keys for the stores of all peers.
 #[derive(Clone, Debug)]
 pub struct KeyFiles {
     dir: PathBuf,
@@ -53,7 +53,8 @@ pub struct KeyFiles {
 }
 
 impl KeyFiles {
-    /// Opens or creates the directory `dir`, and removes what an interrupted change left.
+    /// Opens or creates the key directory `dir`, and removes temporary directories that an
+    /// interrupted key replacement has left behind.
     ///
     /// # Errors
     /// If a file or directory cannot be read or changed.
@@ -88,10 +89,11 @@ impl KeyFiles {
         Certificate::from_pem(&text).ok()
     }
 
-    /// The CAs that `peer` uses. There are two while it replaces its CA, first the new one.
+    /// Returns the CA certificates of `peer`. During a CA replacement there are two, with the new
+    /// CA first.
     ///
     /// # Errors
-    /// [`KeyFilesError`] if they cannot be read.
+    /// [`KeyFilesError`] if the CA file cannot be read or parsed.
     pub fn cas(&self, peer: &ClusterName) -> Result<Vec<Certificate>, KeyFilesError> {
         let text = read_text(&self.of(peer).ca)?;
         Ok(blocks(&text)
@@ -116,19 +118,19 @@ impl KeyFiles {
         if cas.len() > MAX_CAS {
             return Err(CertificateError::Malformed.into());
         }
-        let used = cas.first().ok_or(CertificateError::Malformed)?;
+        let active_ca = cas.first().ok_or(CertificateError::Malformed)?;
         let text: String = cas.iter().map(Certificate::pem).collect();
         if text == read_text(&self.of(peer).ca)? {
             return Ok(None);
         }
 
-        used.check_ca(now)?;
+        active_ca.check_ca(now)?;
         let path = self.dir.join(peer.as_str()).join(NEW_CA);
         write_private(&path, text.as_bytes())?;
         Ok(Some(path))
     }
 
-    /// Puts the CAs of [`KeyFiles::stage_cas`] into use.
+    /// Starts trusting the peer's CA certificates that [`KeyFiles::stage_cas`] has written.
     ///
     /// # Errors
     /// If the file cannot be renamed.
@@ -139,7 +141,8 @@ impl KeyFiles {
             .map_err(|error| FileError::new("cannot replace", &current, error))
     }
 
-    /// The key that is in use for `peer`. `None` if a file is missing.
+    /// Reads the active client key, certificate and CA for `peer`. Returns `None` if a file is
+    /// missing.
     pub fn get(&self, peer: &ClusterName) -> Option<PeerKey> {
         let _lock = self.lock();
         let CertificateFiles {
@@ -175,9 +178,9 @@ impl KeyFiles {
         write_private(&dir.join(NEW_KEY), key.as_bytes())
     }
 
-    /// Creates a key for `peer` and the request for its certificate.
+    /// Creates a client key for the store of `peer`, and a certificate signing request for the key.
     ///
-    /// It replaces an earlier key that has no certificate yet. The key in use stays.
+    /// The key replaces any earlier key that has no certificate yet. The active key is unchanged.
     ///
     /// # Errors
     /// [`KeyFilesError`] if the key cannot be created or saved.
@@ -240,7 +243,8 @@ impl KeyFiles {
             write_private(&next.join(name), text.as_bytes())?;
         }
 
-        // An atomic exchange requires both the current and the new key directory to exist.
+        // Create the peer's key directory if it is missing, because an atomic exchange requires
+        // both directories to exist.
         create_private_dir(&current)?;
         renameat_with(CWD, &next, CWD, &current, RenameFlags::EXCHANGE)
             .map_err(|error| FileError::new("cannot rename to", &current, error.into()))?;
@@ -321,7 +325,7 @@ impl KeyFiles {
         Ok(())
     }
 
-    /// Deletes all keys for `peer`.
+    /// Deletes the client keys and certificates for the store of `peer` from the disk.
     ///
     /// # Errors
     /// If a file or directory cannot be read or changed.

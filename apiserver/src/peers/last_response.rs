@@ -31,7 +31,7 @@ impl LastResponse {
     /// Keeps the peer's last response time in the store up to date until the future is dropped.
     pub(super) async fn run(self) {
         let mut states = self.state.subscribe();
-        let mut handled = None;
+        let mut handled_situation = None;
         // Each probe of the peer updates its state and wakes this loop, so failed store requests
         // are retried.
         while states.changed().await.is_ok() {
@@ -44,17 +44,18 @@ impl LastResponse {
                 last_response.is_some(),
                 *self.may_write.borrow(),
             ));
-            if handled != situation {
+            if handled_situation != situation {
                 match self.update(is_unreachable, last_response).await {
-                    Ok(()) => handled = situation,
+                    Ok(()) => handled_situation = situation,
                     Err(error) => {
-                        debug!(cluster = %self.peer, error = chain(&error), "cannot remember an outage");
+                        debug!(cluster = %self.peer, error = chain(&error), "cannot sync the peer's last response time");
                     }
                 }
             }
         }
     }
 
+    /// Synchronizes the peer's last response time between memory and the local store.
     async fn update(
         &self,
         is_unreachable: bool,
@@ -64,6 +65,8 @@ impl LastResponse {
         let may_write = *self.may_write.borrow();
 
         match last_response {
+            // The peer has not responded since its watcher started, so restore the start of the
+            // outage from the store.
             None if is_unreachable => {
                 if let Some(last_response) = self
                     .local_store
@@ -75,6 +78,7 @@ impl LastResponse {
                         .send_modify(|state| state.extend_outage(last_response));
                 }
             }
+            // The peer has become unreachable, so save its last response time for a restart.
             Some(last_response) if is_unreachable && may_write => {
                 self.local_store
                     .put(
@@ -84,6 +88,7 @@ impl LastResponse {
                     )
                     .await?;
             }
+            // The peer is responding, so delete the record of any earlier outage.
             Some(_) if may_write => drop(self.local_store.delete(&key).await?),
             _ => {}
         }

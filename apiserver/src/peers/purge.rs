@@ -1,11 +1,11 @@
 //! Deletes the records of a cluster that is no longer a peer.
 //!
 //! ```text
-//! mark ─► cluster config ─► canaries ─► records ─► unmark
+//! write purge marker ─► delete cluster config, sync canaries, records ─► delete purge marker
 //! ```
 //!
-//! Agents forget a cluster as soon as its config is deleted, so they never act on half of its records. The
-//! mark tells the next publisher that an interrupted purge is not complete.
+//! Agents forget a cluster as soon as its config is deleted, so they never act on half of its
+//! records. The purge marker is a key that tells the next publisher to finish an interrupted purge.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,8 @@ use tracing::info;
 
 use super::last_response::last_response_key;
 
-/// Key segment that marks a purge in progress. The old name is kept because existing stores use it.
+/// The segment of the store key that exists while a former peer's records are being deleted. Its
+/// value is historical, and is kept because existing stores use it.
 const MARK: &str = "draining";
 
 /// Returns the clusters whose records are copied in the local store, or whose record deletion was
@@ -40,12 +41,16 @@ pub(crate) async fn mirrored_clusters(
     Ok(clusters)
 }
 
-/// Deletes all records of `peer`.
+/// Deletes all records of the former peer `peer` from the local store. A marker key exists during
+/// the deletion, so that the next publisher can finish it after an interruption.
 pub(super) async fn purge(local_store: &KvClient, peer: &ClusterName) -> Result<(), ClientError> {
-    let mark = LandbridgeKey::new(Area::Config, &[MARK, peer.as_str()])
+    let marker_key = LandbridgeKey::new(Area::Config, &[MARK, peer.as_str()])
         .expect("a cluster name is a valid segment of a key");
-    local_store.put(&mark.to_string(), Vec::new(), None).await?;
+    local_store
+        .put(&marker_key.to_string(), Vec::new(), None)
+        .await?;
 
+    // Delete the cluster config first, so that agents never act on half of the peer's records.
     local_store.delete(&cluster_config_key(peer)).await?;
     local_store
         .delete_prefix(synced_prefix(peer).as_str())
@@ -75,7 +80,7 @@ pub(super) async fn purge(local_store: &KvClient, peer: &ClusterName) -> Result<
         local_store.delete(&key.to_string()).await?;
     }
 
-    local_store.delete(&mark.to_string()).await?;
+    local_store.delete(&marker_key.to_string()).await?;
     info!(cluster = %peer, records, "deleted the records of a former peer");
     Ok(())
 }

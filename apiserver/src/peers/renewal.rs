@@ -7,9 +7,10 @@
 //! peers/<peer>/certificate.pem  ◄── checks ◄─────────────────────────────┘
 //! ```
 //!
-//! - A certificate is requested when two thirds of its validity are over, or the peer replaces its CA. The key stays.
-//! - Only a confirmed reader gets a certificate, with the rights that it has already.
-//! - Each record is deleted by the cluster that wrote it, after the other one no longer needs it.
+//! - A new certificate for the same key is requested after two thirds of the validity period, or
+//!   when the peer replaces its CA.
+//! - Only a peer whose read access is confirmed gets a certificate. Its permissions do not change.
+//! - Each cluster deletes its own request or certificate record once the peer no longer needs it.
 
 use std::time::SystemTime;
 
@@ -59,7 +60,8 @@ pub(super) struct Renewal {
 impl Renewal {
     /// Renews the certificates between this cluster and the peer until the future is dropped.
     pub(super) async fn run(mut self) {
-        // Wait for the peer's shared records, so that the first check has data to work with.
+        // Wait briefly for the records that the peer shares, so that the first renewal check can
+        // see the peer's certificate request.
         let _ = timeout(
             CHECK_INTERVAL,
             shared_view::wait_until_current(&mut self.shared),
@@ -73,8 +75,8 @@ impl Renewal {
             let started = Instant::now();
             next_check = started + CHECK_INTERVAL;
 
-            // Another replica may have written a certificate request or a signed certificate in the
-            // meantime.
+            // After a change of publisher, check the store again: another replica may have written
+            // a certificate request or a signed certificate in the meantime.
             if self.is_publisher.has_changed().unwrap_or(true) {
                 self.may_have_request = true;
                 self.may_have_answer = true;
@@ -84,6 +86,8 @@ impl Renewal {
                 continue;
             }
 
+            // Renew this cluster's certificate and sign the peer's request, even if one of the two
+            // fails. Only the first failure in a row is logged.
             let now = SystemTime::now();
             let result = self.renew(now).await.and(self.sign(now).await);
             if let Err(error) = &result
@@ -93,39 +97,48 @@ impl Renewal {
                 warn!(cluster = %self.peer, error, "cannot renew a certificate between clusters, retrying");
             }
             is_failing = result.is_err();
+
+            // Check less often in a large mesh, unless a certificate request is pending.
             if !self.may_have_request {
                 next_check = self.pace.next_check(started);
             }
         }
     }
 
-    /// Renews this cluster's certificate for the store of the peer, if it is due.
+    /// Renews this cluster's client certificate for the peer's store, if renewal is due.
+    ///
+    /// Renewal takes several calls: one call writes a signing request to the local store, a later
+    /// call installs the certificate that the peer has signed, and the next deletes the request.
     async fn renew(&mut self, now: SystemTime) -> Result<(), RenewalError> {
-        let Some(current) = self.keys.files.certificate(&self.peer) else {
+        let Some(current_certificate) = self.keys.files.certificate(&self.peer) else {
             return Ok(());
         };
-        let key = certificate_request_key(&self.peer);
-        let requested = self.read_own(&key, self.may_have_request).await?;
-        self.share().await?;
+        let request_key = certificate_request_key(&self.peer);
+        let stored_request = self.read_own(&request_key, self.may_have_request).await?;
+        self.share_with_replicas().await?;
 
-        if !current.is_due_for_renewal(now)
-            && let Some(ca) = self.used_ca(&current, now)
+        // No renewal is needed if the certificate is recent and signed by the peer's current CA.
+        if !current_certificate.is_due_for_renewal(now)
+            && let Some(ca) = self.used_ca(&current_certificate, now)
         {
             self.confirm_ca(ca.serial_number()).await?;
-            self.delete(&key, requested.as_ref()).await?;
+            self.delete(&request_key, stored_request.as_ref()).await?;
             self.may_have_request = false;
             return Ok(());
         }
 
         self.may_have_request = true;
-        if !requested.is_some_and(|request| current.answers(&request).unwrap_or(false)) {
+        let has_request_for_current_key = stored_request
+            .is_some_and(|request| current_certificate.answers(&request).unwrap_or(false));
+        if !has_request_for_current_key {
             let request = self.keys.files.renewal_request(&self.peer)?;
             self.local_store
-                .put(&key.to_string(), request, None)
+                .put(&request_key.to_string(), request, None)
                 .await?;
             info!(cluster = %self.peer, "requested a new client certificate for the peer's store");
         }
 
+        // Install the renewed certificate if the peer has already published it.
         let Some(shared) = shared_view::current(&self.shared) else {
             return Ok(());
         };
@@ -139,10 +152,10 @@ impl Renewal {
             info!(cluster = %self.peer, "renewed the client certificate for the peer's store");
             self.may_be_unshared = true;
         }
-        self.share().await
+        self.share_with_replicas().await
     }
 
-    async fn share(&mut self) -> Result<(), RenewalError> {
+    async fn share_with_replicas(&mut self) -> Result<(), RenewalError> {
         if self.may_be_unshared {
             self.keys.share_if_newer(&self.peer).await?;
             self.may_be_unshared = false;
@@ -177,15 +190,16 @@ impl Renewal {
         Ok(())
     }
 
-    /// Signs the certificate that the peer requests for the store of this cluster.
+    /// Signs the peer's request for a client certificate for this cluster's store, and writes the
+    /// certificate to the local store. Deletes the certificate once the peer withdraws its request.
     async fn sign(&mut self, now: SystemTime) -> Result<(), RenewalError> {
         let Some(shared) = shared_view::current(&self.shared) else {
             return Ok(());
         };
         let key = signed_certificate_key(&self.peer);
-        let signed = self.read_own(&key, self.may_have_answer).await?;
+        let stored_certificate = self.read_own(&key, self.may_have_answer).await?;
         let Some(request) = shared.certificate_request.as_deref().map(text) else {
-            self.delete(&key, signed.as_ref()).await?;
+            self.delete(&key, stored_certificate.as_ref()).await?;
             self.may_have_answer = false;
             return Ok(());
         };
@@ -194,16 +208,20 @@ impl Renewal {
         if !self.is_confirmed_reader() {
             return Ok(());
         }
-        let signed = signed.and_then(|signed| Certificate::from_pem(&signed).ok());
-        if let Some(signed) = signed
-            && signed.answers(&request)?
-            && self.keys.pki.is_current(&signed, now)
+
+        // Do not sign again if the store already has a current certificate for this request.
+        let stored_certificate = stored_certificate
+            .and_then(|stored_certificate| Certificate::from_pem(&stored_certificate).ok());
+        if let Some(stored_certificate) = stored_certificate
+            && stored_certificate.answers(&request)?
+            && self.keys.pki.is_current(&stored_certificate, now)
         {
             return Ok(());
         }
 
         let certificate = self.keys.pki.sign_request(&self.peer, &request, now)?;
-        // Record the issued key, so that disconnecting the peer can revoke it.
+        // Record the issued key, so that disconnecting the peer can revoke it. The peer may have
+        // only one key, so a request for a different key is refused.
         let client_key = Certificate::from_pem(&certificate)
             .expect("the CA has just signed it")
             .client_key();

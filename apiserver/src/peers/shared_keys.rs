@@ -85,7 +85,8 @@ impl SharedKeys {
         Ok(())
     }
 
-    /// Writes the key in use, its certificate and the CA for the other replicas.
+    /// Writes the active client key, certificate and CA for `peer` to the store, encrypted, so that
+    /// the other replicas can use them.
     ///
     /// # Errors
     /// [`SharedKeysError`] if a key file or the store cannot be used.
@@ -113,10 +114,10 @@ impl SharedKeys {
         }
     }
 
-    /// Deletes all keys for `peer`.
+    /// Deletes the client keys for `peer` from the store and from this replica's disk.
     ///
     /// # Errors
-    /// [`SharedKeysError`]. Then some may be left.
+    /// [`SharedKeysError`] if the store or a key file cannot be changed. Some keys may then remain.
     pub async fn remove(&self, peer: &ClusterName) -> Result<(), SharedKeysError> {
         for key in [peer_key_key(peer), requested_peer_key_key(peer)] {
             self.store.delete(&key.to_string()).await?;
@@ -131,8 +132,8 @@ impl SharedKeys {
         while let Some(event) = feed.next().await {
             let result = match event {
                 FeedEvent::Upsert(record) => self.receive(&record).await,
-                // Keys are missing from the store after an upgrade from a version without replicas,
-                // or after the store lost its data.
+                // Upload the client keys that the store lacks, as it does after data loss or after
+                // an upgrade from a version without replicas.
                 FeedEvent::Synced { .. } => self.share_missing(&mut peers).await,
                 _ => Ok(()),
             };

@@ -39,12 +39,13 @@ enum Record {
     Confirmations,
 }
 
-/// Copies the records of one peer.
+/// Copies one peer's cluster-wide records, such as its traffic drains and mTLS trust bundle, into
+/// the local store.
 pub(super) struct RecordCopier {
     pub peer: ClusterName,
     pub local_store: KvClient,
     pub shared: SharedView,
-    /// Whether this replica writes the copies, because it holds the publisher lock.
+    /// Whether this replica holds the publisher lock, and may therefore write to the local store.
     pub may_write: watch::Receiver<bool>,
     pub state: watch::Sender<PeerState>,
 }
@@ -62,8 +63,8 @@ impl RecordCopier {
         );
     }
 
-    /// Keeps the peer's view of this cluster's drains in the peer state. An invalid view counts as
-    /// missing, so it confirms no drain.
+    /// Copies the peer's report on this cluster's traffic drains into the peer's in-memory state.
+    /// An invalid report is treated as missing, so it confirms no drain.
     async fn follow_clients(&self) {
         let mut shared = self.shared.clone();
         let mut last_published = None;
@@ -86,12 +87,14 @@ impl RecordCopier {
         }
     }
 
+    /// Copies one of the peer's records to the local store whenever the record changes, while this
+    /// replica holds the publisher lock. Failed writes are retried with backoff.
     async fn follow(&self, kind: Record) {
         let mut shared = self.shared.clone();
         let mut may_write = self.may_write.clone();
         let mut backoff = Backoff::default();
         // The value that the peer's record had when it was last copied.
-        let mut copied: Option<SharedValue> = None;
+        let mut copied_value: Option<SharedValue> = None;
 
         loop {
             let published = shared
@@ -104,34 +107,42 @@ impl RecordCopier {
                     Record::AuthenticationRules => shared.authentication_rules.clone(),
                     Record::Confirmations => shared.confirmations.clone(),
                 });
+            let is_already_copied = match (&copied_value, &published) {
+                (Some(old_value), Some(new_value)) => {
+                    is_same(old_value.as_ref(), new_value.as_ref())
+                }
+                _ => false,
+            };
+
             let is_writer = *may_write.borrow();
             if is_writer
                 && let Some(published) = published
-                && !copied
-                    .as_ref()
-                    .is_some_and(|copied| is_same(copied.as_ref(), published.as_ref()))
+                && !is_already_copied
             {
                 if let Err(error) = self.copy(kind, published.as_deref()).await {
                     warn!(cluster = %self.peer, record = ?kind, error = chain(&error), "cannot copy a record of a peer");
-                    // The write may have succeeded despite the error, so the value of the local
-                    // copy is unknown.
-                    copied = None;
+                    // Forget the last copied value, because the write may have succeeded despite
+                    // the error.
+                    copied_value = None;
                     sleep(backoff.failed()).await;
                     continue;
                 }
-                copied = Some(published);
+                copied_value = Some(published);
                 backoff = Backoff::default();
             }
 
             tokio::select! {
                 Ok(()) = shared.changed() => {}
-                // Another replica may have written the copy meanwhile.
-                Ok(()) = may_write.changed() => copied = None,
+                // Copy the peer's record again after a change of publisher, because another replica
+                // may have overwritten the local copy.
+                Ok(()) = may_write.changed() => copied_value = None,
                 else => return,
             }
         }
     }
 
+    /// Validates one of the peer's records and updates its copy in the local store. `published` is
+    /// `None` if the peer has no such record, which normally deletes the copy.
     async fn copy(&self, kind: Record, published: Option<&[u8]>) -> Result<(), ClientError> {
         let (key, admitted) = match kind {
             Record::Drains => {
@@ -150,8 +161,8 @@ impl RecordCopier {
                 WantedLabels::copy_key(&self.peer),
                 published.map(admit_wanted_labels).transpose(),
             ),
-            // Keep the copy: the peer's store may have been rebuilt, and its nodes know no more than
-            // they confirmed before.
+            // If the peer's record of how far its nodes have synced is missing, keep the local copy.
+            // The peer's store may have been rebuilt, and the last confirmation still applies.
             Record::Confirmations if published.is_none() => return Ok(()),
             Record::Confirmations => (
                 Confirmations::copy_key(&self.peer),
@@ -168,20 +179,24 @@ impl RecordCopier {
         };
 
         let key = key.to_string();
-        let copied = self.local_store.get(&key).await?;
+        let local_copy = self.local_store.get(&key).await?;
         match admitted {
-            Ok(Some(value)) if copied.as_ref().is_none_or(|copied| *copied.value != *value) => {
+            Ok(Some(value))
+                if local_copy
+                    .as_ref()
+                    .is_none_or(|local_copy| *local_copy.value != *value) =>
+            {
                 self.local_store.put(&key, value, None).await.map(drop)
             }
-            Ok(None) if copied.is_some() => self.local_store.delete(&key).await.map(drop),
+            Ok(None) if local_copy.is_some() => self.local_store.delete(&key).await.map(drop),
             // If the peer's record is invalid, keep the last valid copy.
             Ok(_) | Err(_) => Ok(()),
         }
     }
 }
 
-/// Returns whether both values come from the same write. Pointers are compared, because comparing
-/// large values after each small change would be expensive.
+/// Returns whether two values of a peer's record come from the same write. Pointers are compared,
+/// because comparing large values after each small change would be expensive.
 fn is_same(left: Option<&Arc<[u8]>>, right: Option<&Arc<[u8]>>) -> bool {
     match (left, right) {
         (Some(left), Some(right)) => Arc::ptr_eq(left, right),

@@ -24,11 +24,12 @@ pub(super) struct Staleness {
 }
 
 impl Staleness {
-    /// Marks the peer as stale or current in the store until the future is dropped.
+    /// Writes the peer's [`StalePeer`] record once the peer has been out of sync for `STALE_AFTER`,
+    /// and deletes it when the peer is synced again. Runs until the future is dropped.
     pub(super) async fn run(mut self) {
         let key = StalePeer::key(&self.peer).to_string();
         let mut last_current = Instant::now();
-        let mut written = None;
+        let mut stored_staleness = None;
 
         // Each probe of the peer updates its state, so the loop needs no timer.
         while self.state.changed().await.is_ok() {
@@ -37,13 +38,14 @@ impl Staleness {
                 last_current = Instant::now();
             }
             if !*self.may_write.borrow() {
-                written = None;
+                stored_staleness = None;
                 continue;
             }
 
             // Keep the previous publisher's record until the peer is known to be current or stale.
             let is_stale = last_current.elapsed() >= STALE_AFTER;
-            if !(is_current || is_stale) || written == Some(is_stale) {
+            let is_undecided = !is_current && !is_stale;
+            if is_undecided || stored_staleness == Some(is_stale) {
                 continue;
             }
 
@@ -52,7 +54,7 @@ impl Staleness {
             } else {
                 self.local_store.delete(&key).await.map(drop)
             };
-            written = outcome.is_ok().then_some(is_stale);
+            stored_staleness = outcome.is_ok().then_some(is_stale);
             if let Err(error) = outcome {
                 debug!(cluster = %self.peer, error = chain(&error), "staleness of a peer not written, retrying");
             }

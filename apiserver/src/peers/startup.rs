@@ -1,4 +1,4 @@
-//! The flags for connected clusters, and the start of the tasks that watch those clusters.
+//! Defines the command-line flags for connected clusters, and starts the tasks that watch them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

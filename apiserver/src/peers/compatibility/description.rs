@@ -36,7 +36,7 @@ pub struct ClusterDescription {
 }
 
 impl ClusterDescription {
-    /// Validates the response of another cluster.
+    /// Parses and validates the description that another cluster has sent of itself.
     ///
     /// # Errors
     /// [`InvalidDescription`] with the first invalid field.
@@ -44,107 +44,12 @@ impl ClusterDescription {
         response: &DescribeClusterResponse,
         now: SystemTime,
     ) -> Result<Self, InvalidDescription> {
-        let invalid = |field: &'static str, value: &str| InvalidDescription::Field {
-            field,
-            value: value.chars().take(MAX_QUOTED_CHARS).collect(),
-        };
-        let name = ClusterName::new(&response.name).map_err(|_| invalid("name", &response.name))?;
-        if response.store_endpoints.is_empty() {
-            return Err(InvalidDescription::Missing {
-                field: "store_endpoints",
-                cluster: name,
-            });
-        }
-        if response.pod_cidrs.is_empty() {
-            return Err(InvalidDescription::Missing {
-                field: "pod_cidrs",
-                cluster: name,
-            });
-        }
-
-        let lists = [
-            &response.store_endpoints,
-            &response.pod_cidrs,
-            &response.node_addresses,
-            &response.node_cidrs,
-        ];
-        if lists.iter().any(|list| list.len() > MAX_ITEMS) {
-            return Err(invalid("pod_cidrs", "too many"));
-        }
-        for endpoint in &response.store_endpoints {
-            if url_host(endpoint).is_none() {
-                return Err(invalid("store_endpoints", endpoint));
-            }
-        }
-
-        let cidr = |text: &String| {
-            text.parse::<IpPrefix>()
-                .ok()
-                .filter(is_host_range)
-                .ok_or_else(|| invalid("pod_cidrs", text))
-        };
-        let node = |text: &String| {
-            let address = text
-                .parse::<IpAddr>()
-                .ok()
-                .map(|address| address.to_canonical());
-            address
-                .filter(|address| is_host_range(&IpPrefix::host(*address)))
-                .ok_or_else(|| invalid("node_addresses", text))
-        };
-        let addresses = Addresses {
-            pod_cidrs: response
-                .pod_cidrs
-                .iter()
-                .map(cidr)
-                .collect::<Result<_, _>>()?,
-            service_cidrs: Vec::new(),
-            nodes: response
-                .node_addresses
-                .iter()
-                .map(node)
-                .collect::<Result<BTreeSet<_>, _>>()?,
-        };
-
-        let subnet = |text: &String| {
-            let cidr = text.parse::<IpPrefix>().ok();
-            cidr.filter(|cidr| cidr.len() >= min_len(cidr.network()))
-                .ok_or_else(|| invalid("node_cidrs", text))
-        };
-        let mut node_cidrs: Vec<_> = response
-            .node_cidrs
-            .iter()
-            .map(subnet)
-            .collect::<Result<_, _>>()?;
-        // Older versions do not report node CIDRs, so derive them from the node IPs.
-        if node_cidrs.is_empty() {
-            node_cidrs.extend(
-                addresses
-                    .nodes
-                    .iter()
-                    .map(|address| default_cidr(*address, &[])),
-            );
-        }
-
-        let unusable = |source| InvalidDescription::Ca {
-            cluster: name.clone(),
-            source,
-        };
-        let ca = Certificate::from_pem(&response.ca_certificate).map_err(unusable)?;
-        ca.check_ca(now).map_err(unusable)?;
-        let fingerprint = ca.fingerprint();
-        if fingerprint != response.ca_fingerprint {
-            let expected = response
-                .ca_fingerprint
-                .chars()
-                .take(MAX_QUOTED_CHARS)
-                .collect();
-            return Err(InvalidDescription::Fingerprint {
-                cluster: name,
-                fingerprint,
-                expected,
-            });
-        }
+        let name =
+            ClusterName::new(&response.name).map_err(|_| invalid_field("name", &response.name))?;
+        check_lists(response, &name)?;
+        let addresses = parse_addresses(response)?;
+        let node_cidrs = parse_node_cidrs(response, &addresses)?;
+        let ca = parse_ca(response, &name, now)?;
 
         Ok(Self {
             name,
@@ -157,6 +62,142 @@ impl ClusterDescription {
             is_chained: response.is_chained,
         })
     }
+}
+
+fn invalid_field(field: &'static str, value: &str) -> InvalidDescription {
+    InvalidDescription::Field {
+        field,
+        value: value.chars().take(MAX_QUOTED_CHARS).collect(),
+    }
+}
+
+/// Checks that a cluster description has valid store URLs and at least one pod CIDR, and that none
+/// of its lists is longer than `MAX_ITEMS`.
+fn check_lists(
+    response: &DescribeClusterResponse,
+    name: &ClusterName,
+) -> Result<(), InvalidDescription> {
+    if response.store_endpoints.is_empty() {
+        return Err(InvalidDescription::Missing {
+            field: "store_endpoints",
+            cluster: name.clone(),
+        });
+    }
+    if response.pod_cidrs.is_empty() {
+        return Err(InvalidDescription::Missing {
+            field: "pod_cidrs",
+            cluster: name.clone(),
+        });
+    }
+
+    let lists = [
+        &response.store_endpoints,
+        &response.pod_cidrs,
+        &response.node_addresses,
+        &response.node_cidrs,
+    ];
+    if lists.iter().any(|list| list.len() > MAX_ITEMS) {
+        return Err(invalid_field("pod_cidrs", "too many"));
+    }
+
+    for endpoint in &response.store_endpoints {
+        if url_host(endpoint).is_none() {
+            return Err(invalid_field("store_endpoints", endpoint));
+        }
+    }
+    Ok(())
+}
+
+/// Parses the pod CIDRs and node IPs of a cluster description.
+fn parse_addresses(response: &DescribeClusterResponse) -> Result<Addresses, InvalidDescription> {
+    let parse_pod_cidr = |text: &String| {
+        text.parse::<IpPrefix>()
+            .ok()
+            .filter(is_host_range)
+            .ok_or_else(|| invalid_field("pod_cidrs", text))
+    };
+    let parse_node_ip = |text: &String| {
+        let address = text
+            .parse::<IpAddr>()
+            .ok()
+            .map(|address| address.to_canonical());
+        address
+            .filter(|address| is_host_range(&IpPrefix::host(*address)))
+            .ok_or_else(|| invalid_field("node_addresses", text))
+    };
+
+    Ok(Addresses {
+        pod_cidrs: response
+            .pod_cidrs
+            .iter()
+            .map(parse_pod_cidr)
+            .collect::<Result<_, _>>()?,
+        service_cidrs: Vec::new(),
+        nodes: response
+            .node_addresses
+            .iter()
+            .map(parse_node_ip)
+            .collect::<Result<BTreeSet<_>, _>>()?,
+    })
+}
+
+/// Parses the node subnets of a cluster description, and rejects subnets that are too large.
+fn parse_node_cidrs(
+    response: &DescribeClusterResponse,
+    addresses: &Addresses,
+) -> Result<Vec<IpPrefix>, InvalidDescription> {
+    let subnet = |text: &String| {
+        let cidr = text.parse::<IpPrefix>().ok();
+        cidr.filter(|cidr| cidr.len() >= min_len(cidr.network()))
+            .ok_or_else(|| invalid_field("node_cidrs", text))
+    };
+    let mut node_cidrs: Vec<_> = response
+        .node_cidrs
+        .iter()
+        .map(subnet)
+        .collect::<Result<_, _>>()?;
+
+    // Older versions do not report node CIDRs, so derive them from the node IPs.
+    if node_cidrs.is_empty() {
+        node_cidrs.extend(
+            addresses
+                .nodes
+                .iter()
+                .map(|address| default_cidr(*address, &[])),
+        );
+    }
+    Ok(node_cidrs)
+}
+
+/// Parses the CA certificate of a cluster description, and checks that it is a valid CA with the
+/// fingerprint that the description states.
+fn parse_ca(
+    response: &DescribeClusterResponse,
+    name: &ClusterName,
+    now: SystemTime,
+) -> Result<Certificate, InvalidDescription> {
+    let unusable = |source| InvalidDescription::Ca {
+        cluster: name.clone(),
+        source,
+    };
+    let ca = Certificate::from_pem(&response.ca_certificate).map_err(unusable)?;
+    ca.check_ca(now).map_err(unusable)?;
+
+    let fingerprint = ca.fingerprint();
+    if fingerprint != response.ca_fingerprint {
+        let expected = response
+            .ca_fingerprint
+            .chars()
+            .take(MAX_QUOTED_CHARS)
+            .collect();
+        return Err(InvalidDescription::Fingerprint {
+            cluster: name.clone(),
+            fingerprint,
+            expected,
+        });
+    }
+
+    Ok(ca)
 }
 
 /// Why the description of a cluster is invalid.

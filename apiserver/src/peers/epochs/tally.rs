@@ -1,8 +1,8 @@
 //! Combines the epochs (markers in a cluster's record stream) that the nodes have applied into one
 //! small record. This module does no I/O.
 //!
-//! The record waits for nodes that are only a little behind. A node that makes no progress is listed by name instead, so that it
-//! cannot keep its whole cluster away from the pods with reused addresses.
+//! An epoch is not confirmed while a node is only slightly behind. A node that makes no progress is
+//! listed by name instead, so that it cannot block its whole cluster from pods with reused IPs.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,19 +16,19 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// cluster.
 pub(super) struct Tally {
     confirmations: Confirmations,
-    /// The nodes that have not yet applied the newest epoch that another node has applied.
+    /// The nodes that have applied fewer of the cluster's changes than the most advanced node.
     lagging: BTreeMap<ObjectName, Lag>,
 }
 
 #[derive(Clone, Copy)]
 struct Lag {
     epoch: u64,
-    /// When the node was first seen lagging behind at its current epoch.
+    /// When the node was first seen lagging behind. The time is reset when the node makes progress.
     since: Instant,
 }
 
 impl Tally {
-    /// Creates a tally that starts from the epoch confirmations already in the store.
+    /// Starts tracking the sync progress of nodes from the confirmation record that is in the store.
     pub(super) const fn new(confirmations: Confirmations) -> Self {
         Self {
             confirmations,
@@ -36,20 +36,23 @@ impl Tally {
         }
     }
 
-    /// Updates the tally with the latest epoch applied by each node that holds records of the
-    /// cluster. Returns the confirmation record if it has changed.
+    /// Recomputes the epoch (a marker in the cluster's record stream) that the local nodes confirm,
+    /// from the latest epoch that each node has `applied`. Returns the record if it has changed.
+    ///
+    /// The confirmed epoch is the oldest epoch among the nodes that are making progress. Nodes
+    /// that are further behind are listed as stalled.
     pub(super) fn update(
         &mut self,
         applied: &BTreeMap<&ObjectName, u64>,
         now: Instant,
     ) -> Option<&Confirmations> {
-        let newest = *applied.values().max()?;
+        let newest_epoch = *applied.values().max()?;
         let patience = PATIENCE + NodeEpochs::write_interval(applied.len());
         let earlier_lags = std::mem::take(&mut self.lagging);
 
-        let mut confirmed = newest;
+        let mut confirmed_epoch = newest_epoch;
         for (&node, &epoch) in applied {
-            if epoch == newest {
+            if epoch == newest_epoch {
                 continue;
             }
             let lag = match earlier_lags.get(node) {
@@ -58,21 +61,23 @@ impl Tally {
             };
             self.lagging.insert(node.clone(), lag);
 
-            // A single lagging node never lowers the confirmed epoch, because that would cut the
-            // established connections of other nodes.
-            if epoch >= self.confirmations.epoch && now < lag.since + patience {
-                confirmed = confirmed.min(epoch);
+            // Do not wait for a node that is behind the progress already confirmed. Withdrawing a
+            // confirmation would cut the established connections of other nodes.
+            let has_confirmed_epoch = epoch >= self.confirmations.epoch;
+            let is_making_progress = now < lag.since + patience;
+            if has_confirmed_epoch && is_making_progress {
+                confirmed_epoch = confirmed_epoch.min(epoch);
             }
         }
 
         let stalled = self
             .lagging
             .iter()
-            .filter(|(_, lag)| lag.epoch < confirmed)
+            .filter(|(_, lag)| lag.epoch < confirmed_epoch)
             .map(|(node, lag)| (node.clone(), lag.epoch))
             .collect();
         let confirmations = Confirmations {
-            epoch: confirmed,
+            epoch: confirmed_epoch,
             stalled,
         }
         .limited();
