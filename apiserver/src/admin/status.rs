@@ -1,11 +1,12 @@
-//! The status of the cluster, from reports of the agents that carry its traffic.
+//! Builds the cluster status, mainly from the reports that the node agents write to the store.
 //!
 //! ```text
 //! local store: nodes, reports, services, peers' records ─┐
 //! peer watchers: state, revisions, round trips ──────────┴─ collect ─► StatusSnapshot ─► GetStatusResponse
 //! ```
 //!
-//! `response` is pure. `problems` derives the list of problems from the snapshot.
+//! Only `collect` and its helpers do I/O. The response and its list of problems are computed from
+//! the collected snapshot.
 
 pub(super) mod collect;
 mod crashes;
@@ -44,41 +45,33 @@ fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> GetStatusRe
     let mut warnings = crashes::warnings(snapshot);
     warnings.extend(service_health::unknown_clusters(snapshot));
 
+    let nodes = snapshot.nodes.values().map(|node| {
+        let report = snapshot.reports.get(&node.name);
+        node_status(node, report, request.without_paths)
+    });
+    let peers = snapshot
+        .peers
+        .iter()
+        .map(|(name, peer)| peer_status(name, peer, snapshot.now));
+
+    // Global services without healthy backends are listed even if the client asks to omit services.
+    let services = snapshot
+        .services
+        .iter()
+        .map(|(name, service)| service_status(snapshot, name, service))
+        .filter(|service| !request.without_services || is_without_backends(service));
+    let global_services = snapshot.services.values().filter(|service| service.global);
+
     let mut response = GetStatusResponse {
         cluster: snapshot.cluster.to_string(),
         id: snapshot.id.get().into(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         revision: snapshot.revision.clone().unwrap_or_default(),
         publisher: snapshot.is_publisher,
-        nodes: snapshot
-            .nodes
-            .values()
-            .map(|node| {
-                node_status(
-                    node,
-                    snapshot.reports.get(&node.name),
-                    request.without_paths,
-                )
-            })
-            .collect(),
-        peers: snapshot
-            .peers
-            .iter()
-            .map(|(name, peer)| peer_status(name, peer, snapshot.now))
-            .collect(),
-        services: snapshot
-            .services
-            .iter()
-            .map(|(name, service)| service_status(snapshot, name, service))
-            .filter(|service| !request.without_services || is_without_backends(service))
-            .collect(),
-        global_services: count(
-            snapshot
-                .services
-                .values()
-                .filter(|service| service.global)
-                .count(),
-        ),
+        nodes: nodes.collect(),
+        peers: peers.collect(),
+        services: services.collect(),
+        global_services: count(global_services.count()),
         replicas: snapshot.replicas.clone(),
         certificates: certificates(snapshot),
         drains,
@@ -111,6 +104,8 @@ fn certificates(snapshot: &StatusSnapshot) -> Vec<CertificateStatus> {
     apiserver.chain(agents).chain(peers).map(status).collect()
 }
 
+/// Builds a node's status from its record and its agent's report, which is `None` if the agent does
+/// not report. `without_paths` omits the per-peer and per-path details and the drop counts.
 fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) -> NodeStatus {
     let internal_ip = node
         .addresses
@@ -202,19 +197,15 @@ fn drops(report: &NodeReport) -> Vec<DropCount> {
     drops.collect()
 }
 
+/// Builds a peer's status from its configuration and from the state of the connection to its store.
 fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerStatus {
     let state = &peer.state;
     let records = |kind| {
-        count(
-            state
-                .counts
-                .admitted
-                .get(&kind)
-                .copied()
-                .unwrap_or_default(),
-        )
+        let admitted_records = state.counts.admitted.get(&kind);
+        count(admitted_records.copied().unwrap_or_default())
     };
-    let age = state.last_response.map_or(u128::MAX, |last_response| {
+    // A peer that has never responded is reported with the maximum age.
+    let response_age_millis = state.last_response.map_or(u128::MAX, |last_response| {
         now.saturating_duration_since(last_response).as_millis()
     });
     let round_trip = state
@@ -230,7 +221,7 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
         confirmed: peer.record.unconfirmed_until.is_none(),
         revision: state.revision,
         mirrored_revision: state.mirrored_revision,
-        heard_millis_ago: u64::try_from(age).unwrap_or(u64::MAX),
+        heard_millis_ago: u64::try_from(response_age_millis).unwrap_or(u64::MAX),
         round_trip_micros: u32::try_from(round_trip).unwrap_or(u32::MAX),
         nodes: records(Kind::Nodes),
         identities: records(Kind::Identities),
@@ -251,26 +242,43 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
     }
 }
 
+/// Returns whether a backend runs on a node of `cluster` that is fully drained.
+fn is_on_drained_node(snapshot: &StatusSnapshot, cluster: &ClusterName, backend: &Backend) -> bool {
+    let Some(node) = &backend.node else {
+        return false;
+    };
+    snapshot
+        .traffic
+        .drains
+        .get(cluster)
+        .and_then(|drains| drains.nodes.get(node))
+        .is_some_and(|ramp| ramp.at(snapshot.now_seconds * 1000) == 0)
+}
+
+fn service_ports(service: &LocalService) -> Vec<ServicePort> {
+    let ports = service.ports.iter().map(|port| ServicePort {
+        name: port.name.clone(),
+        protocol: port.protocol.to_string(),
+        port: port.port.get().into(),
+        node_port: port.node_port.map_or(0, |port| port.get().into()),
+    });
+    ports.collect()
+}
+
+/// Builds a service's status, including the number of healthy backends in each cluster.
+///
+/// Drained backends normally remain a last resort, so they are counted, and backends on drained
+/// nodes are also reported in `on_drained_nodes`. After a forced drain, they are left out of both
+/// counts.
 fn service_status(
     snapshot: &StatusSnapshot,
     name: &NamespacedName,
     service: &LocalService,
 ) -> ServiceStatus {
-    let is_drained = |cluster: &ClusterName, backend: &Backend| {
-        let nodes = snapshot
-            .traffic
-            .drains
-            .get(cluster)
-            .map(|drains| &drains.nodes);
-        let ramp = nodes
-            .zip(backend.node.as_ref())
-            .and_then(|(nodes, node)| nodes.get(node));
-        ramp.is_some_and(|ramp| ramp.at(snapshot.now_seconds * 1000) == 0)
-    };
     let by_name = |(cluster, count): (ClusterName, u32)| (cluster.to_string(), count);
-
     let traffic = &snapshot.traffic;
     let now = snapshot.now_seconds * 1000;
+
     let mut healthy = snapshot.backends.healthy(name);
     let is_forced = healthy
         .any(|(cluster, backend)| traffic.removes(name, cluster, backend.node.as_ref(), now));
@@ -286,7 +294,7 @@ fn service_status(
         .collect();
 
     let drained = snapshot.backends.count(name, |cluster, backend| {
-        !is_forced && is_drained(cluster, backend)
+        !is_forced && is_on_drained_node(snapshot, cluster, backend)
     });
     let drained = drained.into_iter().filter(|(_, count)| *count > 0);
 
@@ -295,7 +303,7 @@ fn service_status(
         .healthy(name)
         .filter(|(cluster, _)| **cluster == snapshot.cluster);
     let local_backends = local_backends
-        .filter(|(cluster, backend)| !is_drained(cluster, backend))
+        .filter(|(cluster, backend)| !is_on_drained_node(snapshot, cluster, backend))
         .map(|(_, backend)| backend);
 
     ServiceStatus {
@@ -304,16 +312,7 @@ fn service_status(
         cluster_addresses: service.addresses.iter().map(ToString::to_string).collect(),
         global: service.global,
         backends,
-        ports: service
-            .ports
-            .iter()
-            .map(|port| ServicePort {
-                name: port.name.clone(),
-                protocol: port.protocol.to_string(),
-                port: port.port.get().into(),
-                node_port: port.node_port.map_or(0, |port| port.get().into()),
-            })
-            .collect(),
+        ports: service_ports(service),
         external_addresses: service
             .external
             .addresses

@@ -7,6 +7,7 @@ use landbridge_api::admin::{GetStatusRequest, GetStatusResponse};
 use landbridge_checks::{self as checks, Problem};
 use landbridge_daemon::{chain, latest};
 use landbridge_kvstore_client::KvClient;
+use landbridge_kvstore_peers::state::PeerState;
 use landbridge_kvstore_schema::unix_time::unix_seconds;
 use landbridge_kvstore_schema::{
     Area, ClusterName, LandbridgeKey, LandbridgeRecord, LocalService, NamespacedName, NodeReport,
@@ -20,31 +21,18 @@ use super::snapshot::{PeerSnapshot, StatusSnapshot};
 use crate::publish::problems_key;
 
 impl AdminContext {
-    /// Returns the current status of the cluster.
+    /// Reads the store and the state of this apiserver into a snapshot, and builds the cluster
+    /// status from the snapshot. Unreadable records are reported as problems instead of failing the
+    /// request.
     pub(in super::super) async fn status(
         &self,
         clock: SystemTime,
         now: Instant,
         request: GetStatusRequest,
     ) -> Result<GetStatusResponse, AdminError> {
-        let nodes = self
-            .records
-            .nodes
-            .borrow()
-            .clone()
-            .ok_or(AdminError::Starting)?;
-        let peers = self
-            .records
-            .peers
-            .borrow()
-            .clone()
-            .ok_or(AdminError::Starting)?;
-        let readers = self
-            .records
-            .readers
-            .borrow()
-            .clone()
-            .ok_or(AdminError::Starting)?;
+        let nodes = latest(&self.records.nodes).ok_or(AdminError::Starting)?;
+        let peers = latest(&self.records.peers).ok_or(AdminError::Starting)?;
+        let readers = latest(&self.records.readers).ok_or(AdminError::Starting)?;
 
         let unreadable = nodes
             .unreadable
@@ -63,23 +51,11 @@ impl AdminContext {
                 .get(name)
                 .map(|state| state.borrow().clone())
                 .unwrap_or_default();
-            let certificate = self
-                .keys
-                .files
-                .certificate(name)
-                .map(|certificate| certificate.validity());
-            let reads_flows = readers
-                .records
-                .get(name)
-                .is_some_and(|reader| reader.reads_flows);
+            let reader = readers.records.get(name);
+            let reads_flows = reader.is_some_and(|reader| reader.reads_flows);
             (
                 name.clone(),
-                PeerSnapshot {
-                    record: record.clone(),
-                    state,
-                    reads_flows,
-                    certificate,
-                },
+                self.peer_snapshot(name, record, state, reads_flows),
             )
         };
 
@@ -97,30 +73,23 @@ impl AdminContext {
         let certificates = self.pki.certificates().into_iter();
 
         let mut other_problems = self.other_problems();
-        if !*self.is_publisher.borrow()
-            && let Some(record) = self.store.get(&problems_key()).await?
-        {
-            other_problems.extend(
-                String::from_utf8_lossy(&record.value)
-                    .lines()
-                    .map(|text| Problem::new(&checks::OBJECTS, text)),
-            );
-        }
+        other_problems.extend(self.problems_from_publisher().await?);
         other_problems.extend(
             unreadable
                 .into_iter()
                 .map(|text| Problem::new(&checks::RECORDS, text)),
         );
 
+        let revision = self
+            .store
+            .probe()
+            .await
+            .map(|probe| probe.revision)
+            .map_err(|error| chain(&error));
         let snapshot = StatusSnapshot {
             cluster: self.config.cluster().clone(),
             id: self.config.origin.cluster_id,
-            revision: self
-                .store
-                .probe()
-                .await
-                .map(|probe| probe.revision)
-                .map_err(|error| chain(&error)),
+            revision,
             is_publisher: latest(&self.is_publisher),
             encryption: self.config.encryption,
             replicas,
@@ -139,6 +108,39 @@ impl AdminContext {
             now,
         };
         Ok(response(&snapshot, request))
+    }
+
+    fn peer_snapshot(
+        &self,
+        name: &ClusterName,
+        record: &Peer,
+        state: PeerState,
+        reads_flows: bool,
+    ) -> PeerSnapshot {
+        let certificate = self.keys.files.certificate(name);
+        PeerSnapshot {
+            record: record.clone(),
+            state,
+            reads_flows,
+            certificate: certificate.map(|certificate| certificate.validity()),
+        }
+    }
+
+    /// Reads the problems with the cluster's objects that the publishing replica has written to the
+    /// store. Returns nothing on the publishing replica itself, which has these problems in memory.
+    async fn problems_from_publisher(&self) -> Result<Vec<Problem>, AdminError> {
+        if latest(&self.is_publisher) {
+            return Ok(Vec::new());
+        }
+        let Some(record) = self.store.get(&problems_key()).await? else {
+            return Ok(Vec::new());
+        };
+
+        let text = String::from_utf8_lossy(&record.value);
+        Ok(text
+            .lines()
+            .map(|line| Problem::new(&checks::OBJECTS, line))
+            .collect())
     }
 
     /// Returns the problems that other parts of the apiserver have found.
@@ -162,6 +164,7 @@ impl AdminContext {
     }
 }
 
+/// Reads each node's status report from the store. Unreadable reports are described in `problems`.
 pub(in super::super) async fn reports(
     store: &KvClient,
     problems: &mut Vec<String>,
@@ -183,6 +186,7 @@ pub(in super::super) async fn reports(
     Ok(reports)
 }
 
+/// Reads this cluster's services from the store. Unreadable services are described in `problems`.
 pub(in super::super) async fn services(
     store: &KvClient,
     problems: &mut Vec<String>,

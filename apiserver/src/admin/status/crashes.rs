@@ -34,7 +34,7 @@ pub(super) fn warnings(snapshot: &StatusSnapshot) -> Vec<String> {
 }
 
 fn describe(node: &ObjectName, program: &str, crashes: RecentCrashes, now_seconds: i64) -> String {
-    // The node's clock may be ahead of the apiserver's clock.
+    // Clamp the age at zero, because the node's clock may be ahead of the apiserver's clock.
     let age = match now_seconds.saturating_sub(crashes.last_at).max(0) {
         seconds @ ..120 => format!("{seconds} s"),
         seconds => format!("{} min", seconds / 60),

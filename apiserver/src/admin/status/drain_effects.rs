@@ -1,4 +1,5 @@
-//! The effect of drains, as the nodes of all client clusters report it.
+//! Reports whether drains have taken effect: which nodes and clusters have yet to apply a drain,
+//! and how many connections to the drained backends are still open.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -6,7 +7,7 @@ use std::sync::Arc;
 use landbridge_api::admin::{DrainEffect, DrainStatus, ServiceUser};
 use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{
-    ClientView, ClusterName, DrainNote, DrainedPart, Drains, NamespacedName,
+    ClientView, ClusterName, DrainNote, DrainedPart, Drains, NamespacedName, NodeReport,
 };
 
 use super::snapshot::StatusSnapshot;
@@ -15,8 +16,8 @@ use crate::admin::traffic::{confirmations, needed_by_cilium};
 /// A finished drain is reported as a problem if the nodes have not confirmed it within this time.
 const CONFIRMATION_MILLIS: i64 = 10_000;
 
-/// What each cluster with clients reports about the drains that this cluster has started for one
-/// target cluster.
+/// The progress reports for the drains that this cluster has started for one target cluster. There
+/// is one report from each cluster whose clients have to stop using the drained backends.
 pub(super) struct ClientViews<'a> {
     snapshot: &'a StatusSnapshot,
     cluster: &'a ClusterName,
@@ -25,6 +26,10 @@ pub(super) struct ClientViews<'a> {
 }
 
 impl<'a> ClientViews<'a> {
+    /// Collects the progress reports for the `drains` of `cluster`.
+    ///
+    /// `only_here` means that this cluster has drained a peer for its own clients only, so only the
+    /// local nodes have to confirm. Otherwise, every peer has to confirm as well.
     pub(super) fn new(
         snapshot: &'a StatusSnapshot,
         cluster: &'a ClusterName,
@@ -44,6 +49,7 @@ impl<'a> ClientViews<'a> {
                 }
             },
         );
+
         let mut views = vec![(&snapshot.cluster, Some(Arc::new(local_view)))];
         if !only_here {
             let peers = snapshot.peers.iter();
@@ -77,7 +83,12 @@ impl<'a> ClientViews<'a> {
         effect
     }
 
-    /// Adds what keeps the client cluster `name` from confirming the drain generation `complete_in`.
+    /// Adds to `effect` the reasons why clients in cluster `name` may still use the drained
+    /// backends: the cluster or some of its nodes have not applied the drain, or a service has no
+    /// other backends.
+    ///
+    /// `view` is the cluster's progress report. `complete_in` is the generation (version) of the
+    /// drain record in which the drain became complete.
     fn add_client_cluster(
         &self,
         name: &ClusterName,
@@ -104,6 +115,7 @@ impl<'a> ClientViews<'a> {
         };
 
         for (node, applied_generation) in &view.behind {
+            // A node without a report has the generation `None`, which is less than any `Some`.
             if *applied_generation < Some(complete_in) {
                 let state = if applied_generation.is_none() {
                     " (its agent does not report)"
@@ -130,6 +142,9 @@ impl<'a> ClientViews<'a> {
             }));
     }
 
+    /// Adds to `effect` the services for which a Cilium peer still needs the drained backends.
+    /// Cilium does not report on drains, so these services are derived from the peer's service
+    /// records.
     fn add_cilium(&self, peer: &ClusterName, part: &DrainedPart, effect: &mut DrainEffect) {
         let StatusSnapshot {
             services,
@@ -154,58 +169,74 @@ impl<'a> ClientViews<'a> {
         effect.cilium_clusters.push(peer.to_string());
     }
 
-    /// Adds the connections at the drained backends. For a peer, these are the connections of this cluster's clients.
+    /// Counts the open connections to the drained backends per service, and stores the result in
+    /// `effect`. If a peer is drained, only the connections of this cluster's clients are counted.
     fn count_connections(&self, part: &DrainedPart, complete_in: i64, effect: &mut DrainEffect) {
         let StatusSnapshot {
-            cluster: local_cluster,
             nodes,
             reports,
             services,
             ..
         } = self.snapshot;
-        let nodes = nodes
-            .keys()
-            .filter(|node| !matches!(part, DrainedPart::Node(drained) if drained != *node));
-        let mut open: HashMap<String, u64> = HashMap::new();
-        for node in nodes {
-            let counted: Option<Vec<(&NamespacedName, &u64)>> =
-                reports.get(node).and_then(|report| {
-                    if self.cluster == local_cluster {
-                        let counted = report
-                            .drained_connections
-                            .as_ref()
-                            .filter(|counted| counted.generation >= complete_in)?;
-                        return Some(counted.by_service.iter().collect());
-                    }
-                    Some(
-                        report
-                            .services
-                            .iter()
-                            .filter_map(|(name, service)| {
-                                Some((name, service.open.get(self.cluster)?))
-                            })
-                            .collect(),
-                    )
-                });
-            let Some(counted) = counted else {
+        let is_node_drain = matches!(part, DrainedPart::Node(_));
+
+        let mut open_connections: HashMap<String, u64> = HashMap::new();
+        for node in nodes.keys() {
+            if matches!(part, DrainedPart::Node(drained_node) if drained_node != node) {
+                continue;
+            }
+
+            let counts = reports
+                .get(node)
+                .and_then(|report| self.reported_connections(report, complete_in));
+            let Some(counts) = counts else {
                 effect.uncounted_nodes.push(node.to_string());
                 continue;
             };
 
-            let is_global = |name| services.get(name).is_some_and(|service| service.global);
-            for (name, count) in counted {
-                if part.contains(name, Some(node))
-                    && (is_global(name) || matches!(part, DrainedPart::Node(_)))
-                {
-                    *open.entry(name.to_string()).or_default() += count;
+            for (name, count) in counts {
+                // A node drain affects all services. Other drains only affect global services.
+                let is_global = services.get(name).is_some_and(|service| service.global);
+                if part.contains(name, Some(node)) && (is_global || is_node_drain) {
+                    *open_connections.entry(name.to_string()).or_default() += count;
                 }
             }
         }
-        effect.open = open;
+        effect.open = open_connections;
+    }
+
+    /// Returns a node's open connections to the drained cluster's backends, per service. Returns
+    /// `None` for a local drain if the node has not counted its connections since the drain became
+    /// complete.
+    fn reported_connections<'r>(
+        &self,
+        report: &'r NodeReport,
+        complete_in: i64,
+    ) -> Option<Vec<(&'r NamespacedName, &'r u64)>> {
+        if *self.cluster == self.snapshot.cluster {
+            let connections = report.drained_connections.as_ref()?;
+            let is_current = connections.generation >= complete_in;
+            return is_current.then(|| connections.by_service.iter().collect());
+        }
+
+        let counts = report
+            .services
+            .iter()
+            .filter_map(|(name, service)| Some((name, service.open.get(self.cluster)?)));
+        Some(counts.collect())
     }
 }
 
-/// Reports a problem for each drain that has not taken effect.
+/// A drained cluster, node or service that clients still use, because they have no other backends.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LastResortUse {
+    drain_target: String,
+    service: String,
+    client_cluster: String,
+}
+
+/// Reports a problem for each drain that has not taken effect, either because nodes have not
+/// confirmed the drain in time, or because clients have no other backends.
 pub(super) fn problems(
     snapshot: &StatusSnapshot,
     drains: &[DrainStatus],
@@ -217,36 +248,37 @@ pub(super) fn problems(
         DrainedPart::Service(service) => format!("service {service} in cluster {cluster}"),
     };
 
-    let mut parts_in_use = BTreeSet::new();
+    // Local nodes report their use of drained backends, whichever cluster has started the drain.
+    let mut last_resort_uses = BTreeSet::new();
     for (cluster, applied) in snapshot.reports.values().flat_map(|report| &report.drains) {
         for (part, services) in &applied.last_resort {
-            parts_in_use.extend(services.iter().map(|service| {
-                (
-                    describe(cluster.as_str(), part),
-                    service.to_string(),
-                    snapshot.cluster.to_string(),
-                )
+            last_resort_uses.extend(services.iter().map(|service| LastResortUse {
+                drain_target: describe(cluster.as_str(), part),
+                service: service.to_string(),
+                client_cluster: snapshot.cluster.to_string(),
             }));
         }
     }
 
-    for (drain, effect) in drains
-        .iter()
-        .filter_map(|drain| Some((drain, drain.effect.as_ref()?)))
-    {
+    // For drains that this cluster has started, also check what the peers report.
+    for drain in drains {
+        let Some(effect) = &drain.effect else {
+            continue;
+        };
         let Some((part, note)) = note_of(snapshot, drain) else {
             continue;
         };
+
         let name = describe(&drain.cluster, part);
-        parts_in_use.extend(
-            effect
-                .last_resort
-                .iter()
-                .map(|user| (name.clone(), user.service.clone(), user.cluster.clone())),
-        );
-        if !effect.waiting_for.is_empty()
-            && snapshot.now_seconds * 1000 > note.complete_in.saturating_add(CONFIRMATION_MILLIS)
-        {
+        last_resort_uses.extend(effect.last_resort.iter().map(|user| LastResortUse {
+            drain_target: name.clone(),
+            service: user.service.clone(),
+            client_cluster: user.cluster.clone(),
+        }));
+
+        let deadline_millis = note.complete_in.saturating_add(CONFIRMATION_MILLIS);
+        let is_overdue = snapshot.now_seconds * 1000 > deadline_millis;
+        if !effect.waiting_for.is_empty() && is_overdue {
             let text = format!(
                 "{name} is drained, but may still get new connections from {}",
                 effect.waiting_for.join(", ")
@@ -255,10 +287,17 @@ pub(super) fn problems(
         }
     }
 
-    let texts = parts_in_use.into_iter().map(|(part, service, clients)| {
-        format!("{part} is drained, but clients in cluster {clients} still use it for {service}, which has no other backends")
-    });
-    problems.extend(texts.map(|text| Problem::new(&checks::DRAINS, text)));
+    for LastResortUse {
+        drain_target,
+        service,
+        client_cluster,
+    } in last_resort_uses
+    {
+        let text = format!(
+            "{drain_target} is drained, but clients in cluster {client_cluster} still use it for {service}, which has no other backends"
+        );
+        problems.push(Problem::new(&checks::DRAINS, text));
+    }
 }
 
 fn note_of<'a>(

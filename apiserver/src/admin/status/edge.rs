@@ -6,7 +6,8 @@ use landbridge_api::admin::{EdgeStatus, UplinkStatus};
 use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{EdgeReport, NodeReport, ObjectName, UplinkReport};
 
-/// Returns a node's status for external traffic, or `None` if it uses none of these features.
+/// Returns a node's status for external traffic, or `None` if the node reports nothing about XDP,
+/// direct server return or pacing.
 pub(super) fn status(report: &EdgeReport) -> Option<EdgeStatus> {
     let uplink = |(name, UplinkReport { xdp, pacing }): (&String, &UplinkReport)| UplinkStatus {
         name: name.clone(),

@@ -1,4 +1,4 @@
-//! What the reports of nodes say about WireGuard.
+//! Derives the WireGuard status and encryption problems from the reports of the node agents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,8 @@ pub(super) fn paths(report: &NodeReport) -> Vec<EncryptedPaths> {
     paths.collect()
 }
 
-/// Returns whether the nodes encrypt their traffic with a cluster, and with which kinds of devices.
+/// Returns whether the local nodes encrypt their traffic to `cluster` ("on", "off" or "partly"),
+/// and the kinds of WireGuard devices that the encrypting nodes use.
 pub(super) fn of_link(
     reports: &BTreeMap<ObjectName, NodeReport>,
     cluster: &ClusterName,
@@ -44,16 +45,16 @@ pub(super) fn of_link(
             .get(cluster)
             .is_some_and(|paths| paths.mode == EncryptionMode::On)
     };
-    let (on, off): (Vec<_>, Vec<_>) = reports
+    let (encrypting_nodes, plaintext_nodes): (Vec<_>, Vec<_>) = reports
         .values()
         .filter(|report| report.paths.contains_key(cluster))
         .partition(is_on);
 
-    let kinds: BTreeSet<_> = on
+    let kinds: BTreeSet<_> = encrypting_nodes
         .iter()
         .filter_map(|report| report.encryption.device)
         .collect();
-    let state = match (on.len(), off.len()) {
+    let state = match (encrypting_nodes.len(), plaintext_nodes.len()) {
         (0, _) => "off",
         (_, 0) => "on",
         _ => "partly",
@@ -68,30 +69,26 @@ pub(super) fn of_link(
 }
 
 pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
+    agent_problems(snapshot, problems);
+    session_problems(snapshot, problems);
+    incomplete_switch_problems(snapshot, problems);
+}
+
+/// Reports the agents' encryption problems and blocked key rotations, grouping identical problems.
+fn agent_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     let mut nodes_by_problem: BTreeMap<Problem, BTreeSet<&ObjectName>> = BTreeMap::new();
-    let mut missing: BTreeMap<&ClusterName, (BTreeSet<&ObjectName>, BTreeSet<&String>)> =
-        BTreeMap::new();
     for (node, NodeReport { encryption, .. }) in &snapshot.reports {
-        let waits_for = (!encryption.key_waits_for.is_empty()).then(|| {
+        for problem in encryption.problems.iter().cloned() {
+            nodes_by_problem.entry(problem).or_default().insert(node);
+        }
+
+        if !encryption.key_waits_for.is_empty() {
             let text = format!(
                 "the next WireGuard key waits for {}: check the agents there, and that their cluster reads this one",
                 encryption.key_waits_for.join(", ")
             );
-            Problem::new(&checks::ENCRYPTION, text)
-        });
-        for problem in encryption.problems.iter().cloned().chain(waits_for) {
+            let problem = Problem::new(&checks::ENCRYPTION, text);
             nodes_by_problem.entry(problem).or_default().insert(node);
-        }
-
-        for (cluster, paths) in &encryption.clusters {
-            if encryption.device.is_some()
-                && !paths.missing.is_empty()
-                && paths.oldest_handshake_seconds >= HANDSHAKE_SECONDS
-            {
-                let (from, to) = missing.entry(cluster).or_default();
-                from.insert(node);
-                to.extend(&paths.missing);
-            }
         }
     }
 
@@ -101,21 +98,50 @@ pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
             problems.push(Problem { code, text });
         }
     }
+}
 
-    let sessions = missing.into_iter().filter_map(|(cluster, (from, to))| {
-        Some(format!(
-            "{}: no WireGuard session with cluster {cluster}: {}",
-            nodes(&from)?,
-            comma_separated(to.iter().take(MAX_LISTED_NODES))
-        ))
-    });
-    let switches = snapshot.peers.iter().filter(|(_, peer)| peer.record.encryption == EncryptionMode::Prepared).map(|(peer, _)| {
-        format!(
-            "the traffic with cluster {peer} is not encrypted, because a switch is not complete; finish it with clusterctl connect {} \
-             {peer} --encryption on, or off",
-            snapshot.cluster
-        )
-    });
-    let texts = sessions.chain(switches);
-    problems.extend(texts.map(|text| Problem::new(&checks::ENCRYPTION, text)));
+/// The nodes at both ends of the WireGuard sessions that are missing with one cluster.
+#[derive(Default)]
+struct MissingSessions<'a> {
+    local_nodes: BTreeSet<&'a ObjectName>,
+    remote_nodes: BTreeSet<&'a String>,
+}
+
+/// Reports one problem for each cluster with which WireGuard sessions were not established in time.
+fn session_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
+    let mut sessions_by_cluster: BTreeMap<&ClusterName, MissingSessions<'_>> = BTreeMap::new();
+    for (node, NodeReport { encryption, .. }) in &snapshot.reports {
+        for (cluster, paths) in &encryption.clusters {
+            let is_overdue = paths.oldest_handshake_seconds >= HANDSHAKE_SECONDS;
+            if encryption.device.is_some() && !paths.missing.is_empty() && is_overdue {
+                let sessions = sessions_by_cluster.entry(cluster).or_default();
+                sessions.local_nodes.insert(node);
+                sessions.remote_nodes.extend(&paths.missing);
+            }
+        }
+    }
+
+    for (cluster, sessions) in sessions_by_cluster {
+        if let Some(local_nodes) = nodes(&sessions.local_nodes) {
+            let remote_nodes = comma_separated(sessions.remote_nodes.iter().take(MAX_LISTED_NODES));
+            let text = format!(
+                "{local_nodes}: no WireGuard session with cluster {cluster}: {remote_nodes}"
+            );
+            problems.push(Problem::new(&checks::ENCRYPTION, text));
+        }
+    }
+}
+
+/// Reports the peers for which turning encryption on or off was started but not completed.
+fn incomplete_switch_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
+    for (name, peer) in &snapshot.peers {
+        if peer.record.encryption == EncryptionMode::Prepared {
+            let text = format!(
+                "the traffic with cluster {name} is not encrypted, because a switch is not complete; finish it with clusterctl connect {} \
+                 {name} --encryption on, or off",
+                snapshot.cluster
+            );
+            problems.push(Problem::new(&checks::ENCRYPTION, text));
+        }
+    }
 }

@@ -1,4 +1,5 @@
-//! Services whose preferred clusters do not get all connections, as the agents report them.
+//! Reports the services that are failing over, which means that agents send some of their
+//! connections to clusters other than the preferred clusters.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Names the Gateways that depend on a node whose agent is down.
+//! Reports a problem for each Gateway that depends on a node whose agent is down.
 
 use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{LocalService, NamespacedName, ObjectName};

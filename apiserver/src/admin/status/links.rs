@@ -15,8 +15,20 @@ const TUNNEL_BYTES: u32 = 50;
 /// Bytes that agents reserve for WireGuard.
 const WIREGUARD_BYTES: u32 = 80;
 
-/// A path from a node of this cluster to another node.
-type Path<'a> = (&'a ObjectName, &'a ObjectName, &'a PathReport);
+/// The probed network path from a node of this cluster to another node.
+struct Path<'a> {
+    source: &'a ObjectName,
+    destination: &'a ObjectName,
+    report: &'a PathReport,
+}
+
+/// The node-to-node paths to one cluster that have the same fault. The nodes at both ends are
+/// formatted for a problem message.
+struct FaultyPaths<'a> {
+    from: String,
+    to: String,
+    reports: Vec<&'a PathReport>,
+}
 
 /// The probed node-to-node paths from this cluster to one destination cluster.
 #[derive(Default)]
@@ -28,20 +40,50 @@ struct Link<'a> {
     unreachable: u32,
 }
 
+impl<'a> Link<'a> {
+    /// Returns the paths to `cluster` whose probe results match `is_faulty`, if there are any.
+    fn faulty_paths(
+        &self,
+        cluster: &ClusterName,
+        is_faulty: fn(&PathReport) -> bool,
+    ) -> Option<FaultyPaths<'a>> {
+        let paths: Vec<_> = self
+            .paths
+            .iter()
+            .filter(|path| is_faulty(path.report))
+            .collect();
+        let sources = nodes(&paths.iter().map(|path| path.source).collect())?;
+        let destinations = nodes(&paths.iter().map(|path| path.destination).collect())?;
+        Some(FaultyPaths {
+            from: sources,
+            to: format!("{destinations} of cluster {cluster}"),
+            reports: paths.iter().map(|path| path.report).collect(),
+        })
+    }
+}
+
+/// Groups the probed paths of all local nodes by destination cluster, and adds up the paths that
+/// the node reports only count.
 fn by_cluster(reports: &BTreeMap<ObjectName, NodeReport>) -> BTreeMap<&ClusterName, Link<'_>> {
     let mut links: BTreeMap<_, Link<'_>> = BTreeMap::new();
-    for (from, report) in reports {
+    for (source, report) in reports {
         for (cluster, paths) in &report.paths {
             let link = links.entry(cluster).or_default();
             link.paths
-                .extend(paths.iter().map(|(to, path)| (from, to, path)));
+                .extend(paths.iter().map(|(destination, report)| Path {
+                    source,
+                    destination,
+                    report,
+                }));
+
             let omitted = report
                 .omitted_paths
                 .get(cluster)
                 .copied()
                 .unwrap_or_default();
-            // A silent node may just be new. Reports list unreachable paths first, so if every listed path is
-            // reachable, no omitted path is unreachable.
+            // A node that does not reply to probes may just be new. Reports list unreachable paths
+            // first, so if every listed path is reachable, count the omitted silent paths as
+            // working.
             let unreachable = if paths.values().all(|path| path.reachable) {
                 0
             } else {
@@ -57,9 +99,11 @@ fn by_cluster(reports: &BTreeMap<ObjectName, NodeReport>) -> BTreeMap<&ClusterNa
     links
 }
 
+/// Summarizes the probed paths to each cluster: the number of paths with each fault, the highest
+/// packet loss, the median round-trip time and the smallest reported MTU.
 pub(super) fn links(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<LinkStatus> {
     let status = |(cluster, link): (&ClusterName, Link<'_>)| {
-        let paths = || link.paths.iter().map(|(.., path)| *path);
+        let paths = || link.paths.iter().map(|path| path.report);
         let count_fault = |fault| count(paths().filter(|path| path.fault == Some(fault)).count());
         let mut round_trips: Vec<u32> = paths()
             .filter(|path| path.is_replying())
@@ -98,86 +142,89 @@ pub(super) fn links(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<LinkStatu
     by_cluster(reports).into_iter().map(status).collect()
 }
 
+/// Reports the node-to-node paths that are unreachable, lossy or slow, or whose MTU is too small.
 pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Vec<Problem>) {
     for (cluster, link) in by_cluster(reports) {
-        let paths_where = |is_bad: fn(&PathReport) -> bool| {
-            let bad: Vec<_> = link
-                .paths
-                .iter()
-                .filter(|(.., path)| is_bad(path))
-                .collect();
-            let from = nodes(&bad.iter().map(|(from, ..)| *from).collect())?;
-            let to = nodes(&bad.iter().map(|(_, to, _)| *to).collect())?;
-            Some((
-                from,
-                format!("{to} of cluster {cluster}"),
-                bad.into_iter().map(|(.., path)| *path),
-            ))
-        };
-
-        if let Some((from, to, _)) = paths_where(|path| !path.reachable) {
-            let more = if link.unreachable > 0 {
-                format!(", and {} more paths to it fail", link.unreachable)
-            } else {
-                String::new()
-            };
-            problems.push(Problem::new(
-                &checks::PATHS,
-                format!("{from} cannot reach {to}{more}"),
-            ));
-        }
-
-        if let Some((from, to, paths)) = paths_where(|path| path.fault == Some(PathFault::Lossy)) {
-            let loss = match paths.map(|path| path.loss_percent).max() {
-                None | Some(0) => "have lost probes a moment ago".to_owned(),
-                Some(percent) => format!("lose up to {percent} % of the probes"),
-            };
-            problems.push(Problem::new(
-                &checks::PATH_QUALITY,
-                format!("paths from {from} to {to} {loss}"),
-            ));
-        }
-
-        if let Some((from, to, paths)) = paths_where(|path| path.fault == Some(PathFault::Slow)) {
-            let millis = paths
-                .map(|path| path.round_trip_micros / 1000)
-                .max()
-                .unwrap_or_default();
-            problems.push(Problem::new(
-                &checks::PATH_QUALITY,
-                format!("round trips from {from} to {to} take up to {millis} ms"),
-            ));
-        }
-
-        if let Some((from, to, paths)) = paths_where(|path| path.mtu > 0) {
-            let mtu = paths.map(|path| path.mtu).min().unwrap_or_default();
-            let advice = if encryption::of_link(reports, cluster).0 == "off" {
-                format!(
-                    "{} for all agents, or {mtu} with direct routing",
-                    mtu.saturating_add(TUNNEL_BYTES)
-                )
-            } else {
-                format!(
-                    "{} for all agents",
-                    mtu.saturating_add(TUNNEL_BYTES + WIREGUARD_BYTES)
-                )
-            };
-            problems.push(Problem::new(&checks::MTU, format!(
-                "packets from {from} to {to} do not fit into the path if they have more than {mtu} bytes; set --mtu {advice}"
-            )));
-        }
+        problems.extend(reachability_problem(cluster, &link));
+        problems.extend(loss_problem(cluster, &link));
+        problems.extend(latency_problem(cluster, &link));
+        problems.extend(mtu_problem(cluster, &link, reports));
     }
 
-    let at_fault = reports
+    let faulty_nodes = reports
         .iter()
         .filter(|(_, report)| report.has_own_path_fault)
         .map(|(node, _)| node);
-    let text = |nodes| {
-        format!(
+    if let Some(nodes) = nodes(&faulty_nodes.collect()) {
+        let text = format!(
             "nearly all paths of {nodes} are lossy or slow, also within the cluster; check load and interfaces there"
+        );
+        problems.push(Problem::new(&checks::PATH_QUALITY, text));
+    }
+}
+
+fn reachability_problem(cluster: &ClusterName, link: &Link<'_>) -> Option<Problem> {
+    let FaultyPaths { from, to, .. } = link.faulty_paths(cluster, |path| !path.reachable)?;
+    let more = if link.unreachable > 0 {
+        format!(", and {} more paths to it fail", link.unreachable)
+    } else {
+        String::new()
+    };
+    let text = format!("{from} cannot reach {to}{more}");
+    Some(Problem::new(&checks::PATHS, text))
+}
+
+fn loss_problem(cluster: &ClusterName, link: &Link<'_>) -> Option<Problem> {
+    let FaultyPaths { from, to, reports } =
+        link.faulty_paths(cluster, |path| path.fault == Some(PathFault::Lossy))?;
+    let loss = match reports.iter().map(|path| path.loss_percent).max() {
+        None | Some(0) => "have lost probes a moment ago".to_owned(),
+        Some(percent) => format!("lose up to {percent} % of the probes"),
+    };
+    let text = format!("paths from {from} to {to} {loss}");
+    Some(Problem::new(&checks::PATH_QUALITY, text))
+}
+
+fn latency_problem(cluster: &ClusterName, link: &Link<'_>) -> Option<Problem> {
+    let FaultyPaths { from, to, reports } =
+        link.faulty_paths(cluster, |path| path.fault == Some(PathFault::Slow))?;
+    let millis = reports
+        .iter()
+        .map(|path| path.round_trip_micros / 1000)
+        .max()
+        .unwrap_or_default();
+    let text = format!("round trips from {from} to {to} take up to {millis} ms");
+    Some(Problem::new(&checks::PATH_QUALITY, text))
+}
+
+/// Reports the paths to `cluster` that drop large packets. Suggests an `--mtu` value, which is the
+/// largest packet size that fits plus the overhead of the tunnel and of encryption.
+fn mtu_problem(
+    cluster: &ClusterName,
+    link: &Link<'_>,
+    node_reports: &BTreeMap<ObjectName, NodeReport>,
+) -> Option<Problem> {
+    let FaultyPaths { from, to, reports } = link.faulty_paths(cluster, |path| path.mtu > 0)?;
+    let mtu = reports
+        .iter()
+        .map(|path| path.mtu)
+        .min()
+        .unwrap_or_default();
+
+    let (encryption_state, _) = encryption::of_link(node_reports, cluster);
+    let advice = if encryption_state == "off" {
+        format!(
+            "{} for all agents, or {mtu} with direct routing",
+            mtu.saturating_add(TUNNEL_BYTES)
+        )
+    } else {
+        format!(
+            "{} for all agents",
+            mtu.saturating_add(TUNNEL_BYTES + WIREGUARD_BYTES)
         )
     };
-    if let Some(nodes) = nodes(&at_fault.collect()) {
-        problems.push(Problem::new(&checks::PATH_QUALITY, text(nodes)));
-    }
+    let text = format!(
+        "packets from {from} to {to} do not fit into the path if they have more than {mtu} bytes; set --mtu {advice}"
+    );
+    Some(Problem::new(&checks::MTU, text))
 }

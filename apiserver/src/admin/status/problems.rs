@@ -43,7 +43,8 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Vec
     problems
 }
 
-/// Reports a store or replica that does not respond, and a cluster without a publisher.
+/// Reports a problem if the store or an apiserver replica does not respond, or if no replica holds
+/// the lock for publishing the cluster's objects.
 fn control_plane_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     if let Err(error) = &snapshot.revision {
         problems.push(Problem::new(
@@ -112,6 +113,8 @@ fn drill_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     problems.extend(texts.map(|text| Problem::new(&checks::DRILL, text)));
 }
 
+/// Reports the problems of each node: a missing agent, an expiring certificate, a stopped proxy,
+/// policies in audit mode, full BPF maps, and peers that are not synced.
 fn node_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     for node in snapshot.nodes.keys() {
         let Some(report) = snapshot.reports.get(node) else {
@@ -245,6 +248,33 @@ fn agent_report_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>)
     }
 }
 
+/// Describes why a peer's records are not synced, with advice if the cause is known.
+fn unsynced_peer_problem(
+    snapshot: &StatusSnapshot,
+    name: &ClusterName,
+    peer: &PeerSnapshot,
+) -> Problem {
+    let state = peer.state.name();
+    let message = peer.state.message(snapshot.now);
+    let outage = peer.state.outage.as_ref();
+
+    let is_denied_by_cilium = peer.record.is_cilium && message.contains("permission denied");
+    let hint = if is_denied_by_cilium {
+        "; after an upgrade of Cilium's chart, run clusterctl connect again"
+    } else if outage.is_some_and(|outage| outage.is_untrusted) {
+        "; if that cluster was rebuilt, run clusterctl connect again"
+    } else if outage.is_some() {
+        "; after 15 s, clients prefer the backends of other clusters"
+    } else {
+        ""
+    };
+    Problem::new(
+        &checks::PEER_SYNC,
+        format!("cluster {name} is {state}: {message}{hint}"),
+    )
+}
+
+/// Reports all problems with one peer: its connection, its records and its client certificate.
 fn peer_problems(
     snapshot: &StatusSnapshot,
     name: &ClusterName,
@@ -252,31 +282,14 @@ fn peer_problems(
     problems: &mut Vec<Problem>,
 ) {
     if !peer.state.is_synced() {
-        let state = peer.state.name();
-        let message = peer.state.message(snapshot.now);
-        let outage = peer.state.outage.as_ref();
-        let is_forgotten = peer.record.is_cilium && message.contains("permission denied");
-        let hint = if is_forgotten {
-            "; after an upgrade of Cilium's chart, run clusterctl connect again"
-        } else if outage.is_some_and(|outage| outage.is_untrusted) {
-            "; if that cluster was rebuilt, run clusterctl connect again"
-        } else if outage.is_some() {
-            "; after 15 s, clients prefer the backends of other clusters"
-        } else {
-            ""
-        };
-        problems.push(Problem::new(
-            &checks::PEER_SYNC,
-            format!("cluster {name} is {state}: {message}{hint}"),
-        ));
+        problems.push(unsynced_peer_problem(snapshot, name, peer));
     }
 
     let given_urls = &peer.record.given_urls;
-    if !given_urls.is_empty()
-        && !given_urls
-            .iter()
-            .any(|url| snapshot.store_urls.contains(url))
-    {
+    let knows_current_url = given_urls
+        .iter()
+        .any(|url| snapshot.store_urls.contains(url));
+    if !given_urls.is_empty() && !knows_current_url {
         problems.push(Problem::new(&checks::PEER_ADDRESSES, format!(
             "cluster {name} gets no changes, because it knows our store only at {}; run clusterctl connect again",
             given_urls.join(", ")
@@ -290,6 +303,12 @@ fn peer_problems(
         )));
     }
 
+    peer_record_problems(name, peer, problems);
+    peer_certificate_problems(snapshot, name, peer, problems);
+}
+
+/// Reports the records in a peer's store that this cluster has rejected or cannot copy.
+fn peer_record_problems(name: &ClusterName, peer: &PeerSnapshot, problems: &mut Vec<Problem>) {
     let refused: u64 = peer.state.counts.refused.values().sum();
     if refused > 0 {
         let example = peer
@@ -317,7 +336,15 @@ fn peer_problems(
              landbridge/shared/; delete those of other programs"
         )));
     }
+}
 
+/// Reports a missing or expiring client certificate for a peer's store.
+fn peer_certificate_problems(
+    snapshot: &StatusSnapshot,
+    name: &ClusterName,
+    peer: &PeerSnapshot,
+    problems: &mut Vec<Problem>,
+) {
     match peer.certificate {
         None => {
             problems.push(Problem::new(
@@ -341,10 +368,12 @@ fn peer_problems(
 /// Describes when a certificate expires, if less than a third of its validity is left.
 fn expiry(validity: Validity, now: i64) -> Option<String> {
     const HOUR: i64 = 3600;
+    const TWO_DAYS: i64 = 48 * HOUR;
+
     let seconds_left = validity.until - now;
     validity.is_overdue(now).then(|| match seconds_left {
         ..=0 => "has expired".to_owned(),
-        1..172_800 => format!("expires in {} hours", seconds_left / HOUR),
+        1..TWO_DAYS => format!("expires in {} hours", seconds_left / HOUR),
         _ => format!("expires in {} days", seconds_left / (24 * HOUR)),
     })
 }

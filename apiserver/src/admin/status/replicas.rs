@@ -17,7 +17,8 @@ use crate::store::client_files;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 impl AdminContext {
-    /// Returns the status of all replicas, sorted by name. Empty if there is only one.
+    /// Returns the status of all apiserver replicas, sorted by name, or nothing for a single
+    /// apiserver.
     pub(super) async fn replicas(&self, now: SystemTime) -> Result<Vec<ReplicaStatus>, AdminError> {
         let members = self.members.list();
         if members.len() < 2 {
@@ -38,7 +39,7 @@ impl AdminContext {
         };
 
         let mut replicas = join_all(members.into_iter().map(status)).await;
-        replicas.sort_by(|one, other| one.name.cmp(&other.name));
+        replicas.sort_by(|left, right| left.name.cmp(&right.name));
         Ok(replicas)
     }
 
@@ -56,7 +57,8 @@ impl AdminContext {
         });
         match client {
             Ok(client) => client.probe().await.is_ok(),
-            // A member that has never started has no URL.
+            // A store member that has never started has no URL to connect to, so it counts as
+            // unresponsive.
             Err(_) => false,
         }
     }

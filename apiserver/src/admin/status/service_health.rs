@@ -31,6 +31,7 @@ fn sums(reports: &BTreeMap<ObjectName, NodeReport>) -> BTreeMap<&NamespacedName,
     sums
 }
 
+/// Returns each service's connection counts, errors and ejected backends, summed over all nodes.
 pub(super) fn service_health(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<ServiceHealth> {
     let by_name = |counts: BTreeMap<ClusterName, u64>| -> HashMap<_, _> {
         counts
@@ -71,6 +72,7 @@ pub(super) fn service_health(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<
     health.collect()
 }
 
+/// Reports the services that have too many connection errors or have ejected backends.
 pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Vec<Problem>) {
     for (name, sum) in sums(reports) {
         if sum.has_too_many_errors {
@@ -112,7 +114,7 @@ fn describe_effect(report: &ServiceReport) -> String {
     let all = errors.failed.saturating_add(accepted.max(errors.stalled));
 
     match errors.failed.saturating_add(errors.stalled) {
-        0 => "second tries saved all connections".to_owned(),
+        0 => "retries saved all connections".to_owned(),
         failed => format!("{failed} of {all} connections failed"),
     }
 }
@@ -121,7 +123,7 @@ fn describe_cause(errors: &ConnectErrors) -> String {
     let mut causes = Vec::new();
     if errors.refused > 0 || errors.unanswered > 0 {
         causes.push(format!(
-            "{} tries were refused and {} not answered",
+            "{} attempts were refused and {} not answered",
             errors.refused, errors.unanswered
         ));
     }
@@ -146,24 +148,41 @@ fn describe_cause(errors: &ConnectErrors) -> String {
 /// because the clusters may be connected later.
 pub(super) fn unknown_clusters(snapshot: &StatusSnapshot) -> Vec<String> {
     const MAX_WARNINGS: usize = 20;
+    if snapshot.peers.is_empty() {
+        return Vec::new();
+    }
+
     let is_known =
         |name: &ClusterName| *name == snapshot.cluster || snapshot.peers.contains_key(name);
-    let warnings = snapshot
+    let global_services = snapshot
         .services
         .iter()
-        .filter(|(_, service)| service.global && !snapshot.peers.is_empty());
-    let warnings = warnings.filter_map(|(name, service)| {
-        let order =
-            service.balance.failover.order.iter().filter(|cluster| cluster.as_str() != Failover::LOCAL);
-        let unknown = order.chain(service.balance.weights.keys()).filter(|cluster| !is_known(cluster));
-        let unknown: Vec<&str> =
-            unknown.map(ClusterName::as_str).collect::<BTreeSet<_>>().into_iter().collect();
-        (!unknown.is_empty()).then(|| {
-            format!(
-                "the order or the weights of service {name} name {}, but no such cluster is connected",
-                unknown.join(", ")
-            )
-        })
-    });
-    warnings.take(MAX_WARNINGS).collect()
+        .filter(|(_, service)| service.global);
+
+    let mut warnings = Vec::new();
+    for (name, service) in global_services {
+        let balance = &service.balance;
+        let unknown_names: BTreeSet<&str> = balance
+            .failover
+            .order
+            .iter()
+            .filter(|cluster| cluster.as_str() != Failover::LOCAL)
+            .chain(balance.weights.keys())
+            .filter(|cluster| !is_known(cluster))
+            .map(ClusterName::as_str)
+            .collect();
+        if unknown_names.is_empty() {
+            continue;
+        }
+
+        let unknown_names = unknown_names.into_iter().collect::<Vec<_>>().join(", ");
+        let warning = format!(
+            "the order or the weights of service {name} name {unknown_names}, but no such cluster is connected"
+        );
+        warnings.push(warning);
+        if warnings.len() == MAX_WARNINGS {
+            break;
+        }
+    }
+    warnings
 }

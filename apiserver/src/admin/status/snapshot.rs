@@ -18,7 +18,7 @@ use crate::store::backends::Backends;
 pub(super) struct StatusSnapshot {
     pub(super) cluster: ClusterName,
     pub(super) id: ClusterId,
-    /// Revision of the local store, or the error of the request.
+    /// The current revision of the local store, or the error message if the store did not respond.
     pub(super) revision: Result<i64, String>,
     pub(super) is_publisher: bool,
     /// The encryption mode for traffic within the cluster.
@@ -32,7 +32,7 @@ pub(super) struct StatusSnapshot {
     pub(super) services: BTreeMap<NamespacedName, LocalService>,
     pub(super) backends: Backends,
     pub(super) traffic: TrafficRecords,
-    /// Certificates of this apiserver.
+    /// The name and validity period of each certificate that this apiserver manages.
     pub(super) certificates: Vec<(String, Validity)>,
     /// The problems that other parts of the apiserver have found.
     pub(super) other_problems: Vec<Problem>,

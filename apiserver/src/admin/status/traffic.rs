@@ -13,8 +13,8 @@ use super::super::error::AdminError;
 use super::drain_effects::ClientViews;
 use super::snapshot::StatusSnapshot;
 
-/// Returns all drains that this cluster's clients follow. Drains that this cluster started also
-/// include their observed effect.
+/// Returns the status of all drains that apply to this cluster's clients. Drains that this cluster
+/// started also include their observed effect.
 pub(super) fn drain_statuses(snapshot: &StatusSnapshot) -> Vec<DrainStatus> {
     let TrafficRecords {
         drains: published,
@@ -61,7 +61,8 @@ pub(super) fn weight_statuses(traffic: &TrafficRecords, now: i64) -> Vec<WeightS
 }
 
 impl AdminContext {
-    /// Reads the records that say where operators have shifted traffic.
+    /// Reads the drains of this cluster and its peers, and the operator-set service weights, from
+    /// the store.
     pub(in super::super) async fn traffic(&self) -> Result<TrafficRecords, AdminError> {
         let mut drains: BTreeMap<ClusterName, Drains> =
             self.list_records(&Drains::copies()).await?;
@@ -96,6 +97,9 @@ pub(in super::super) fn drain_status(
     parts(cluster, drains, only_here, now).map(|(_, status)| status)
 }
 
+/// Returns the status of each drain target (the cluster, a node or a service) that is not fully in
+/// service at `now`, in Unix milliseconds. `only_here` marks drains that only apply to local
+/// clients.
 fn parts(
     cluster: &ClusterName,
     drains: &Drains,
@@ -104,7 +108,8 @@ fn parts(
 ) -> impl Iterator<Item = (DrainedPart, DrainStatus)> {
     let drained_parts = drains
         .parts()
-        .filter(move |(_, ramp)| (ramp.at(now), ramp.to) != (Ramp::ALL, Ramp::ALL));
+        .filter(move |(_, ramp)| ramp.at(now) != Ramp::ALL || ramp.to != Ramp::ALL);
+
     drained_parts.map(move |(part, ramp)| {
         let DrainNote {
             author,
@@ -117,6 +122,7 @@ fn parts(
             DrainedPart::Node(node) => (node.to_string(), String::new()),
             DrainedPart::Service(service) => (String::new(), service.to_string()),
         };
+
         let status = DrainStatus {
             cluster: cluster.to_string(),
             node,
