@@ -6,8 +6,8 @@
 //! SetWeights ───────┘
 //! ```
 //!
-//! A drain begins only if no cluster needs the part ([`guard`]), and counts as complete when all nodes have confirmed it
-//! ([`client_views`]).
+//! A drain only begins if no cluster depends on the backends to be drained ([`guard`]). It counts
+//! as complete when all nodes have confirmed it ([`client_views`]).
 //!
 //! A cluster only controls its own backends and its own clients. No cluster can take another
 //! cluster out of service, but the other clusters can still avoid a cluster that is down.
@@ -47,15 +47,53 @@ const MAX_ATTEMPTS: usize = 10;
 
 /// The outcome of updating a record in the store.
 struct RecordUpdate<T> {
-    /// The value that the change function returned.
+    /// The return value of the closure that modified the record.
     result: T,
     /// Whether the record changed or, in a dry run, would have changed.
     is_changed: bool,
 }
 
+/// The outcome of applying a drain or undrain request to a copy of a cluster's drain record.
+struct DrainPlan {
+    /// The cluster's drain record with the request applied.
+    drains: Drains,
+    /// The Unix time in milliseconds at which the traffic shift ends.
+    complete_millis: i64,
+    is_changed: bool,
+}
+
+impl DrainPlan {
+    /// Shifts the traffic of the drain target `part` over `duration` milliseconds, starting at
+    /// `now`. The drain is marked as forced for `stranded_services`, which lose their last
+    /// backends.
+    fn new(
+        current_drains: &Drains,
+        request: &DrainRequest,
+        part: &Part,
+        stranded_services: &[NamespacedName],
+        now: i64,
+        duration: i64,
+    ) -> Self {
+        let target_share = if request.undrain { Ramp::ALL } else { 0 };
+        let mut drains = current_drains.clone();
+        part.force(&mut drains, stranded_services);
+        let ramp = part.shift(&mut drains, target_share, now, duration);
+
+        let is_changed = drains != *current_drains;
+        Self {
+            drains,
+            complete_millis: ramp.end,
+            is_changed,
+        }
+    }
+}
+
 impl AdminContext {
     /// Drains a whole cluster, a node or a service, or returns it to service. The target may be in
     /// this cluster or in a peer.
+    ///
+    /// A drain that would remove the last backends of a service is refused unless it is forced. The
+    /// response lists such services in both cases.
     pub(super) async fn drain(
         &self,
         request: &DrainRequest,
@@ -68,54 +106,35 @@ impl AdminContext {
         } else {
             Some(self.parse_known_peer(&request.peer)?)
         };
-        let part = Part {
-            cluster: peer
-                .clone()
-                .unwrap_or_else(|| self.config.cluster().clone()),
-            node: self.parse_node(request, peer.is_some())?,
-            service: (!request.service.is_empty())
-                .then(|| parse_service(&request.service))
-                .transpose()?,
-        };
+        let part = self.parse_drain_target(request, peer.as_ref())?;
         let note = note(request, now, duration, peer.is_some())?;
 
+        // Propose the drain first, to learn which services it would leave without backends.
         let guard = if request.undrain {
             Guard::default()
         } else {
             self.guard(&part, request.dry_run).await?
         };
-        let stranded_services: BTreeSet<_> = guard
-            .needed_by
-            .iter()
-            .map(|(service, _)| service.clone())
-            .collect();
-        let stranded_services: Vec<_> = stranded_services.into_iter().collect();
+        let stranded_services = guard.stranded_services();
         let is_refused = !stranded_services.is_empty() && !request.force;
 
-        let target = if request.undrain { Ramp::ALL } else { 0 };
         let change = |drains: &mut Drains| {
+            // Withdraw the proposal even if the drain is refused or is a dry run.
             if !request.undrain {
                 drains.proposals.remove(&part.key());
             }
-            let mut changed = drains.clone();
-            part.force(&mut changed, &stranded_services);
-            let ramp = part.shift(&mut changed, target, now, duration);
-            let is_changed = changed != *drains;
+
+            let plan = DrainPlan::new(drains, request, &part, &stranded_services, now, duration);
             if !is_refused && !request.dry_run {
-                drains.clone_from(&changed);
+                drains.clone_from(&plan.drains);
                 if !request.undrain {
-                    amend(
-                        drains
-                            .notes
-                            .entry(part.key())
-                            .or_insert_with(|| note.clone()),
-                        &note,
-                    );
+                    let note_entry = drains.notes.entry(part.key());
+                    amend(note_entry.or_insert_with(|| note.clone()), &note);
                 }
             }
-            (ramp, is_changed, changed)
+            plan
         };
-        let (ramp, is_changed, drains) = self.change_drains(&part.cluster, now, change).await?;
+        let plan = self.change_drains(&part.cluster, now, change).await?;
 
         let guard_response = DrainResponse {
             last_backends: stranded_services.iter().map(ToString::to_string).collect(),
@@ -124,21 +143,42 @@ impl AdminContext {
         if is_refused {
             return Ok(guard_response);
         }
-        if is_changed && !request.dry_run {
+        if plan.is_changed && !request.dry_run {
             info!(%part, undrain = request.undrain, duration_ms = duration, "traffic is shifted by an operator");
         }
 
         let remaining = if request.undrain {
-            self.remaining_drains(&part.cluster, &drains, peer.as_ref(), now)
+            self.remaining_drains(&part.cluster, &plan.drains, peer.as_ref(), now)
                 .await?
         } else {
             Vec::new()
         };
         Ok(DrainResponse {
-            changed: is_changed,
-            complete_millis: ramp.end,
+            changed: plan.is_changed,
+            complete_millis: plan.complete_millis,
             remaining,
             ..guard_response
+        })
+    }
+
+    /// Parses the cluster, node or service to drain. The target is in `peer`, or else in this
+    /// cluster.
+    fn parse_drain_target(
+        &self,
+        request: &DrainRequest,
+        peer: Option<&ClusterName>,
+    ) -> Result<Part, AdminError> {
+        let cluster = peer.unwrap_or(self.config.cluster()).clone();
+        let node = self.parse_node(request, peer.is_some())?;
+        let service = if request.service.is_empty() {
+            None
+        } else {
+            Some(parse_service(&request.service)?)
+        };
+        Ok(Part {
+            cluster,
+            node,
+            service,
         })
     }
 
@@ -166,7 +206,8 @@ impl AdminContext {
         Ok(remaining)
     }
 
-    /// Changes this cluster's own drains or, for a peer, the drains that only local clients follow.
+    /// Applies `change` to the stored drains of `cluster`. This cluster's own drains are shared
+    /// with all peers, while the drains that it sets for a peer only apply to local clients.
     async fn change_drains<T>(
         &self,
         cluster: &ClusterName,
@@ -197,7 +238,9 @@ impl AdminContext {
             .result)
     }
 
-    /// Sets the weights of a service for the clients of this cluster.
+    /// Sets how this cluster's clients split a global service's traffic between clusters. Traffic
+    /// moves to the new weights over the requested duration. A request without weights removes the
+    /// weights.
     pub(super) async fn set_weights(
         &self,
         request: &SetWeightsRequest,
@@ -218,6 +261,8 @@ impl AdminContext {
         };
         let weights = self.parse_weights(request)?;
 
+        // If no weights are set yet, the gradual shift starts from the service's usual traffic
+        // split.
         let targets = thousandths(&weights);
         let usual = usual_shares(
             service,
@@ -290,7 +335,8 @@ impl AdminContext {
         })
     }
 
-    /// Makes completed traffic shifts independent of node clocks, and removes drains of former peers.
+    /// Replaces finished gradual traffic shifts with their final values, so that they no longer
+    /// depend on node clocks. Also removes the drains of clusters that are no longer peers.
     pub(super) async fn settle_traffic(&self, now: SystemTime) -> Result<(), AdminError> {
         let now = unix_millis(now);
         let peers = self
@@ -335,7 +381,9 @@ impl AdminContext {
         Ok(())
     }
 
-    /// Changes a record that other replicas may change at the same time.
+    /// Reads a store record, applies `change`, and writes it back with compare-and-swap. Retries if
+    /// another replica has modified the record in between, so `change` may run several times. A
+    /// missing record starts from its default value, and a dry run writes nothing.
     async fn update<R: LandbridgeRecord + Default + Clone + PartialEq, T>(
         &self,
         key: &LandbridgeKey,
@@ -359,6 +407,7 @@ impl AdminContext {
                     is_changed: record != old_record,
                 });
             }
+
             let revision = stored.map_or(0, |stored| stored.mod_revision);
             if self.store.replace(&key, record.encode(), revision).await? {
                 return Ok(RecordUpdate {
@@ -409,7 +458,7 @@ impl AdminContext {
         }
     }
 
-    /// Parses the node of a request. To return a node to service, it need not exist any more.
+    /// Parses the node name of a drain request. The node must exist, except for an undrain request.
     fn parse_node(
         &self,
         request: &DrainRequest,
@@ -440,8 +489,8 @@ impl AdminContext {
     }
 }
 
-/// Returns the descriptive note that is stored with a drain that begins now and takes `duration`
-/// milliseconds.
+/// Builds the metadata that is stored with a drain: its author, its reason, and the period in which
+/// remaining connections are closed. The drain begins at `now` and takes `duration` milliseconds.
 fn note(
     request: &DrainRequest,
     now: i64,
@@ -453,17 +502,18 @@ fn note(
         return Err(AdminError::ClosePeer);
     }
 
+    // The delay before connections are closed counts from the end of the drain.
     let start = request
         .close_after_millis
         .map(self::duration)
         .transpose()?
         .map(|after| now + duration + after);
-    let over = self::duration(request.close_over_millis)?;
+    let close_duration = self::duration(request.close_over_millis)?;
     let author = request.author.chars().take(MAX_CHARS).collect();
     let reason = request.reason.chars().take(MAX_CHARS).collect();
     let close = start.map(|start| Ramp {
         start,
-        end: start + over,
+        end: start + close_duration,
         from: Ramp::ALL,
         to: 0,
     });
@@ -476,7 +526,8 @@ fn note(
     })
 }
 
-/// Updates the note of a drain from a repeated command, keeping the original start time.
+/// Updates a drain's author, reason and schedule for closing connections when the drain command is
+/// repeated. The drain keeps its original start time.
 fn amend(note: &mut DrainNote, new: &DrainNote) {
     if !new.reason.is_empty() {
         note.author.clone_from(&new.author);
@@ -498,7 +549,8 @@ fn duration(millis: u64) -> Result<i64, AdminError> {
     i64::try_from(millis).map_err(|_| AdminError::Duration)
 }
 
-/// Converts weights to shares in thousandths. A positive weight gets at least one thousandth.
+/// Converts cluster weights to fractions of the traffic, in thousandths. A positive weight results
+/// in at least one thousandth.
 fn thousandths(weights: &BTreeMap<ClusterName, u32>) -> BTreeMap<ClusterName, u32> {
     let sum: u64 = weights.values().map(|weight| u64::from(*weight)).sum();
     let share = |weight: u32| {
@@ -521,12 +573,14 @@ fn usual_shares(
     if service.balance.weights.values().any(|weight| *weight > 0) {
         return thousandths(&service.balance.weights);
     }
+
     healthy.retain(|_, count| *count > 0);
-    let best = healthy
+    let best_preference = healthy
         .keys()
         .map(|cluster| service.preference(local_cluster, cluster))
         .min();
-    healthy.retain(|cluster, _| Some(service.preference(local_cluster, cluster)) == best);
+    healthy
+        .retain(|cluster, _| Some(service.preference(local_cluster, cluster)) == best_preference);
     thousandths(&healthy)
 }
 

@@ -1,4 +1,5 @@
-//! Tells each peer what its drains mean for the clients of this cluster, and which nodes have applied them.
+//! Tells each peer how its drains affect this cluster's clients, and which local nodes have applied
+//! the drains.
 //!
 //! ```text
 //! copy of the peer's Drains ─┬─► ClientView ─► landbridge/shared/clients/<peer> ─► the peer's status, and its guard
@@ -11,12 +12,13 @@ use std::time::Duration;
 
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{
-    AppliedDrains, ClientView, ClusterName, Drains, LandbridgeRecord, NodeReport, ObjectName,
+    AppliedDrains, ClientView, ClusterName, DrainedPart, Drains, LandbridgeRecord, NamespacedName,
+    NodeReport, ObjectName,
 };
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use super::last_backends::{Part, last_backends};
+use super::last_backends::{Part, ServiceState, last_backends};
 use crate::admin::AdminContext;
 use crate::admin::error::AdminError;
 use crate::admin::status::collect::reports;
@@ -24,11 +26,11 @@ use crate::store::has_record;
 
 /// How often the node reports are checked while a peer has drains.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// After an update, pause for this multiple of its duration, up to [`MAX_PAUSE`], so that a peer
-/// cannot keep the apiserver busy.
+/// After updating the drain reports for peers, pause for this multiple of the time that the update
+/// took, up to [`MAX_PAUSE`], so that a peer cannot keep the apiserver busy.
 const PAUSE_RATIO: u32 = 4;
 const MAX_PAUSE: Duration = Duration::from_secs(2);
-/// Maximum number of drain proposals per peer that one update answers.
+/// Maximum number of a peer's proposed drains that are checked for their effect on local clients.
 const MAX_PROPOSALS: usize = 32;
 /// Maximum number of services listed in the answer to a proposed drain. `--force` only applies to
 /// the listed services.
@@ -38,7 +40,7 @@ const MAX_SERVICES: usize = 1000;
 /// while this replica is the publisher. Runs until the future is dropped.
 pub(crate) async fn publish_client_views(context: Arc<AdminContext>) {
     let mut copies = context.records.peer_drains.clone();
-    // A previous publisher may have left `ClientView` records in the store.
+    // Update at least once, to clean up `ClientView` records that a previous publisher left behind.
     let mut may_have_views = true;
     loop {
         let begin = Instant::now();
@@ -63,10 +65,12 @@ pub(crate) async fn publish_client_views(context: Arc<AdminContext>) {
 }
 
 impl AdminContext {
-    /// Writes the changed `ClientView` records, and deletes the records for peers without drains.
-    /// Returns whether any such record is left.
+    /// Writes a `ClientView` record for each peer with drains, and deletes the records for other
+    /// peers. The record tells the peer which local nodes have applied its drains, and which
+    /// services depend on backends that it proposes to drain. Returns whether any such record is
+    /// left.
     async fn update_client_views(&self) -> Result<bool, AdminError> {
-        let mut stored: BTreeMap<ClusterName, ClientView> =
+        let mut stored_views: BTreeMap<ClusterName, ClientView> =
             self.list_records(&ClientView::prefix()).await?;
         let mut drains: BTreeMap<ClusterName, Drains> =
             self.list_records(&Drains::copies()).await?;
@@ -85,9 +89,11 @@ impl AdminContext {
             reports(&self.store, &mut Vec::new()).await?
         };
 
+        // The services and backends are loaded at most once, and only if a proposal needs an
+        // answer.
         let mut state = None;
         for (peer, drains) in &drains {
-            let old_view = stored.remove(peer);
+            let old_view = stored_views.remove(peer);
             let mut view = confirmations(
                 peer,
                 drains.generation,
@@ -95,6 +101,9 @@ impl AdminContext {
                 &reports,
                 |applied| applied.generation,
             );
+
+            // Reuse the answers to the peer's proposed drains until the peer changes its drain
+            // record.
             if let Some(old_view) = old_view
                 .as_ref()
                 .filter(|old_view| old_view.generation == drains.generation)
@@ -105,14 +114,7 @@ impl AdminContext {
                     Some(state) => state,
                     none => none.insert(self.service_state().await?),
                 };
-                let answers = drains.proposals.keys().take(MAX_PROPOSALS).map(|part| {
-                    let services = last_backends(state, &Part::new(peer.clone(), part.clone()));
-                    (
-                        part.clone(),
-                        services.into_iter().take(MAX_SERVICES).collect(),
-                    )
-                });
-                view.last_backends = answers.collect();
+                view.last_backends = answer_proposals(state, peer, drains);
             }
 
             if old_view.as_ref() != Some(&view) {
@@ -122,7 +124,7 @@ impl AdminContext {
             }
         }
 
-        for peer in stored.keys() {
+        for peer in stored_views.keys() {
             self.publishers_store
                 .delete(&ClientView::key(peer).to_string())
                 .await?;
@@ -131,8 +133,28 @@ impl AdminContext {
     }
 }
 
-/// Returns how far `nodes` have applied the drains of `cluster`, which are at `generation`.
-/// `applied` selects the generation to compare from a node's report.
+/// Returns, for each drain that `peer` proposes, the services that would lose their last backends.
+fn answer_proposals(
+    state: &ServiceState,
+    peer: &ClusterName,
+    drains: &Drains,
+) -> BTreeMap<DrainedPart, BTreeSet<NamespacedName>> {
+    let mut answers = BTreeMap::new();
+    for part in drains.proposals.keys().take(MAX_PROPOSALS) {
+        let services = last_backends(state, &Part::new(peer.clone(), part.clone()));
+        answers.insert(
+            part.clone(),
+            services.into_iter().take(MAX_SERVICES).collect(),
+        );
+    }
+    answers
+}
+
+/// Returns which of `nodes` have not yet applied the drains of `cluster`, and which services still
+/// use drained backends as a last resort.
+///
+/// `generation` is the current version of the cluster's drain record. `applied` reads the version
+/// that a node has applied from the node's report.
 pub(in crate::admin) fn confirmations<'a>(
     cluster: &ClusterName,
     generation: i64,
@@ -144,33 +166,33 @@ pub(in crate::admin) fn confirmations<'a>(
         generation,
         ..ClientView::default()
     };
-    let mut behind = BTreeSet::new();
+    // Sort lagging nodes by the version they have applied, so that truncation keeps the nodes that
+    // are furthest behind. Nodes without a report sort first.
+    let mut lagging_nodes = BTreeSet::new();
     for node in nodes {
-        let drains = reports.get(node).map(|report| report.drains.get(cluster));
-        let reached = drains.map(|drains| drains.map_or(0, &applied));
-        if reached < Some(generation) {
-            behind.insert((reached, node));
+        let Some(report) = reports.get(node) else {
+            lagging_nodes.insert((None, node));
+            continue;
+        };
+
+        let drains = report.drains.get(cluster);
+        let applied_generation = drains.map_or(0, &applied);
+        if applied_generation < generation {
+            lagging_nodes.insert((Some(applied_generation), node));
         }
 
-        for (part, services) in drains
-            .flatten()
-            .into_iter()
-            .flat_map(|drains| &drains.last_resort)
-        {
-            let known = view.last_resort.entry(part.clone()).or_default();
-            known.extend(
-                services
-                    .iter()
-                    .take(ClientView::MAX_NODES.saturating_sub(known.len()))
-                    .cloned(),
-            );
+        let Some(drains) = drains else { continue };
+        for (part, services) in &drains.last_resort {
+            let listed_services = view.last_resort.entry(part.clone()).or_default();
+            let space_left = ClientView::MAX_NODES.saturating_sub(listed_services.len());
+            listed_services.extend(services.iter().take(space_left).cloned());
         }
     }
 
-    view.behind = behind
+    view.behind = lagging_nodes
         .into_iter()
         .take(ClientView::MAX_NODES)
-        .map(|(reached, node)| (node.clone(), reached))
+        .map(|(applied_generation, node)| (node.clone(), applied_generation))
         .collect();
     view
 }

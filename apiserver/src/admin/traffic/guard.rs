@@ -21,7 +21,7 @@ use landbridge_kvstore_schema::{ClusterName, Drains, NamespacedName, Proposal};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::last_backends::{Part, last_backends, needed_by_cilium};
+use super::last_backends::{Part, ServiceState, last_backends, needed_by_cilium};
 use crate::admin::AdminContext;
 use crate::admin::error::AdminError;
 
@@ -34,7 +34,8 @@ const PROPOSAL_RETRY_INTERVAL: Duration = POLL_INTERVAL.saturating_mul(10);
 /// A drain proposal expires after this time if the apiserver that wrote it has not removed it.
 const PROPOSAL_LIFETIME: Duration = Duration::from_secs(15);
 
-/// The answers of all clusters with clients to a proposed drain.
+/// The result of asking this cluster and its peers whether a proposed drain would leave any of
+/// their services without backends.
 #[derive(Debug, Default)]
 pub(super) struct Guard {
     /// The services that would lose their last backends through the drain, each with the cluster
@@ -42,6 +43,25 @@ pub(super) struct Guard {
     pub(super) needed_by: BTreeSet<(NamespacedName, ClusterName)>,
     /// The peers that have not answered the drain proposal.
     unchecked: Vec<ClusterName>,
+}
+
+impl Guard {
+    /// Returns the services that the drain would leave without backends, sorted and deduplicated.
+    pub(super) fn stranded_services(&self) -> Vec<NamespacedName> {
+        let services: BTreeSet<_> = self.needed_by.iter().map(|(service, _)| service).collect();
+        services.into_iter().cloned().collect()
+    }
+
+    /// Records that the clients in `cluster` need the backends to be drained for `services`.
+    fn add_needs(
+        &mut self,
+        cluster: &ClusterName,
+        services: impl IntoIterator<Item = NamespacedName>,
+    ) {
+        for service in services {
+            self.needed_by.insert((service, cluster.clone()));
+        }
+    }
 }
 
 impl From<Guard> for DrainResponse {
@@ -70,30 +90,39 @@ impl AdminContext {
     pub(super) async fn guard(&self, part: &Part, is_dry_run: bool) -> Result<Guard, AdminError> {
         let local_cluster = self.config.cluster();
         let mut state = self.service_state().await?;
-        if let Some(name) = part.service.clone().filter(|name| {
-            !state
-                .services
-                .get(name)
-                .is_some_and(|service| service.global)
-        }) {
+        if let Some(name) = &part.service
+            && !state.is_global(name)
+        {
             return Err(AdminError::NoService {
-                name,
+                name: name.clone(),
                 cluster: local_cluster.clone(),
             });
         }
 
         self.propose(part, is_dry_run).await?;
+        // Read the drains again after proposing, so that concurrent proposals are taken into
+        // account.
         state.traffic = self.traffic().await?;
         let mut guard = Guard::default();
-        guard.needed_by.extend(
-            last_backends(&state, part)
-                .into_iter()
-                .map(|service| (service, local_cluster.clone())),
-        );
-        if part.cluster != *local_cluster {
-            return Ok(guard);
-        }
+        guard.add_needs(local_cluster, last_backends(&state, part));
 
+        // Draining a peer only affects local clients, so peers are only asked about local drains.
+        if part.cluster == *local_cluster {
+            self.add_needs_of_peers(part, &state, &mut guard).await?;
+        }
+        Ok(guard)
+    }
+
+    /// Adds to `guard` the services for which peers depend on the local drain target `part`, and
+    /// the peers that did not answer the drain proposal in time.
+    async fn add_needs_of_peers(
+        &self,
+        part: &Part,
+        state: &ServiceState,
+        guard: &mut Guard,
+    ) -> Result<(), AdminError> {
+        let local_cluster = self.config.cluster();
+        // This version of the drain record contains the proposal, so older answers are ignored.
         let generation = state
             .traffic
             .drains
@@ -108,7 +137,8 @@ impl AdminContext {
             .clone()
             .ok_or(AdminError::Starting)?;
 
-        // Cilium peers do not answer proposals, so their needs are derived from their records.
+        // Cilium peers do not answer drain proposals, so derive the services that they depend on
+        // from the service records that they publish.
         for (peer, _) in records.records.iter().filter(|(_, peer)| peer.is_cilium) {
             peers.remove(peer);
             let needed = needed_by_cilium(
@@ -119,11 +149,7 @@ impl AdminContext {
                 &part.key(),
                 peer,
             );
-            guard.needed_by.extend(
-                needed
-                    .into_iter()
-                    .map(|service| (service.clone(), peer.clone())),
-            );
+            guard.add_needs(peer, needed.into_iter().cloned());
         }
 
         let answers = wait_for_answers(&peers, part, generation, deadline).await;
@@ -133,18 +159,12 @@ impl AdminContext {
             .cloned()
             .collect();
         for (peer, services) in answers {
-            // A peer can only depend on services that this cluster offers to it.
-            let offered = services.into_iter().filter(|name| {
-                state
-                    .services
-                    .get(name)
-                    .is_some_and(|service| service.global)
-            });
-            guard
-                .needed_by
-                .extend(offered.map(|service| (service, peer.clone())));
+            // Ignore services that are not global, because this cluster does not offer them to
+            // peers.
+            let global_services = services.into_iter().filter(|name| state.is_global(name));
+            guard.add_needs(peer, global_services);
         }
-        Ok(guard)
+        Ok(())
     }
 
     /// Writes a drain proposal, after waiting for any other proposal for the same drain target to
@@ -182,8 +202,8 @@ impl AdminContext {
     }
 }
 
-/// Waits until every reachable peer has answered the proposal for `part`, or until `deadline`.
-/// Returns, for each peer that answered, the services whose last backends are in `part`.
+/// Waits until every reachable peer has answered the proposal to drain `part`, or until `deadline`.
+/// Returns, for each peer that answered, the services that would lose their last backends.
 async fn wait_for_answers<'a>(
     peers: &'a BTreeMap<ClusterName, watch::Receiver<PeerState>>,
     part: &Part,

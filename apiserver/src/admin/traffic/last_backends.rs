@@ -1,4 +1,4 @@
-//! Finds the services that a drain would leave without a healthy backend. Pure.
+//! Finds the services that a drain would leave without a healthy backend. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,6 +27,14 @@ pub(super) struct ServiceState {
     pub(super) traffic: TrafficRecords,
     /// The backends that are ready but fail for real clients. See [`failing_backends`].
     pub(super) failing: BTreeSet<(NamespacedName, IpAddr)>,
+}
+
+impl ServiceState {
+    pub(super) fn is_global(&self, name: &NamespacedName) -> bool {
+        self.services
+            .get(name)
+            .is_some_and(|service| service.global)
+    }
 }
 
 /// Returns the backends that are ready but fail for real clients, and so cannot take over traffic.
@@ -94,14 +102,16 @@ impl Part {
         }
     }
 
-    /// Moves the traffic share of this drain target towards `share` in `drains`, and returns the
-    /// resulting gradual transition.
+    /// Updates `drains` so that this drain target gradually moves to `share` thousandths of its
+    /// normal traffic, starting at `now` and taking `duration` milliseconds. Returns that
+    /// transition.
     pub(super) fn shift(&self, drains: &mut Drains, share: u32, now: i64, duration: i64) -> Ramp {
         let shift = |old_ramp: Option<Ramp>| {
             old_ramp
                 .unwrap_or(Ramp::constant(Ramp::ALL))
                 .towards(share, now, duration)
         };
+        // A target without an entry receives all of its traffic, so that state is not stored.
         let is_needed = |ramp: &Ramp| *ramp != Ramp::constant(Ramp::ALL);
 
         let ramp = match (&self.node, &self.service) {
@@ -126,19 +136,7 @@ impl Part {
             }
         };
 
-        // Clear the force flag of drain targets that are in service, so that a later drain must be
-        // forced again.
-        let Drains {
-            cluster,
-            nodes,
-            services,
-            forced,
-            forced_on_nodes,
-            ..
-        } = drains;
-        let is_out = |ramp: Option<&Ramp>| ramp.is_some_and(|ramp| ramp.to == 0);
-        forced.retain(|service| is_out(cluster.as_ref()) || is_out(services.get(service)));
-        forced_on_nodes.retain(|node, _| is_out(nodes.get(node)));
+        clear_obsolete_force_flags(drains);
         ramp
     }
 
@@ -161,7 +159,24 @@ impl Part {
     }
 }
 
-/// Returns the services of this cluster for which a peer with Cilium has no other backends than those in `part`.
+/// Clears the force flag of drain targets that are in service, so that a later drain must be forced
+/// again.
+fn clear_obsolete_force_flags(drains: &mut Drains) {
+    let Drains {
+        cluster,
+        nodes,
+        services,
+        forced,
+        forced_on_nodes,
+        ..
+    } = drains;
+    let is_drained = |ramp: Option<&Ramp>| ramp.is_some_and(|ramp| ramp.to == 0);
+    forced.retain(|service| is_drained(cluster.as_ref()) || is_drained(services.get(service)));
+    forced_on_nodes.retain(|node, _| is_drained(nodes.get(node)));
+}
+
+/// Returns the shared services for which a Cilium peer would have no backends left if `part` of
+/// this cluster were drained.
 ///
 /// Cilium does not answer drain proposals. However, it publishes all of its shared global services,
 /// including services without backends.
@@ -184,11 +199,12 @@ pub(in crate::admin) fn needed_by_cilium<'a>(
                 .flatten()
                 .map(|backend| backend.node.as_ref())
         };
-        clusters.get(peer).is_some_and(Vec::is_empty)
-            && nodes().any(|node| part.contains(name, node))
-            && nodes().all(|node| {
-                part.contains(name, node) || traffic.is_leaving(name, local_cluster, node)
-            })
+
+        let peer_has_no_backends = clusters.get(peer).is_some_and(Vec::is_empty);
+        let drain_removes_backends = nodes().any(|node| part.contains(name, node));
+        let no_local_backend_stays = nodes()
+            .all(|node| part.contains(name, node) || traffic.is_leaving(name, local_cluster, node));
+        peer_has_no_backends && drain_removes_backends && no_local_backend_stays
     };
 
     services
@@ -198,44 +214,52 @@ pub(in crate::admin) fn needed_by_cilium<'a>(
         .collect()
 }
 
-/// Returns the services whose last healthy backends are in `part`, also if it is drained already.
+/// Returns the services whose last healthy backends are in the drain target `part`, even if the
+/// target is already drained.
 ///
-/// The drain of a cluster does not concern services that are not global: their clients have no other backends anyway.
+/// A cluster drain does not affect services that are not global, because their clients have no
+/// other cluster to use.
 pub(super) fn last_backends(state: &ServiceState, part: &Part) -> Vec<NamespacedName> {
-    let is_last = |service: &NamespacedName| {
-        let (concerned, others): (Vec<_>, Vec<_>) = state
-            .backends
-            .healthy(service)
-            .partition(|(cluster, backend)| part.contains(cluster, backend.node.as_ref()));
-        let fails = |backend: &Backend| state.failing.contains(&(service.clone(), backend.address));
+    let mut stranded_services = Vec::new();
+    for (name, service) in &state.services {
+        let can_be_drained = service.global || part.node.is_some();
+        let is_selected = part.service.as_ref().is_none_or(|target| target == name);
+        if can_be_drained && is_selected && holds_last_backends(state, part, name) {
+            stranded_services.push(name.clone());
+        }
+    }
+    stranded_services
+}
 
-        // A dual-stack backend has one address per IP family, and clients may use only one family.
-        let (failing, others): (Vec<_>, Vec<_>) =
-            others.into_iter().partition(|(_, backend)| fails(backend));
-        let is_used = |backend: &Backend| {
-            failing.is_empty()
-                || failing
-                    .iter()
-                    .any(|(_, other)| other.address.is_ipv4() == backend.address.is_ipv4())
-        };
+/// Returns whether the drain target `part` has a working backend of `service`, while no backend
+/// elsewhere could take over its traffic.
+fn holds_last_backends(state: &ServiceState, part: &Part, service: &NamespacedName) -> bool {
+    let is_failing =
+        |backend: &Backend| state.failing.contains(&(service.clone(), backend.address));
+    let (drained_backends, other_backends): (Vec<_>, Vec<_>) = state
+        .backends
+        .healthy(service)
+        .partition(|(cluster, backend)| part.contains(cluster, backend.node.as_ref()));
+    let (failing_others, working_others): (Vec<_>, Vec<_>) = other_backends
+        .into_iter()
+        .partition(|(_, backend)| is_failing(backend));
 
-        // Backends that leave service soon do not count.
-        let stays = |(cluster, backend): &(&ClusterName, &Backend)| {
-            is_used(backend)
-                && !state
-                    .traffic
-                    .is_leaving(service, cluster, backend.node.as_ref())
-        };
-        concerned.iter().any(|(_, backend)| !fails(backend)) && !others.iter().any(stays)
+    // A dual-stack backend has one address per IP family, and clients may use only one family. If
+    // failures were seen, only count addresses of the families in which they were seen.
+    let is_family_in_use = |backend: &Backend| {
+        failing_others.is_empty()
+            || failing_others
+                .iter()
+                .any(|(_, other)| other.address.is_ipv4() == backend.address.is_ipv4())
     };
 
-    let concerned = state.services.iter().filter(|(name, service)| {
-        (service.global || part.node.is_some())
-            && part.service.as_ref().is_none_or(|part| part == *name)
+    // A backend that is itself about to be drained cannot take over traffic.
+    let has_replacement = working_others.iter().any(|(cluster, backend)| {
+        let node = backend.node.as_ref();
+        is_family_in_use(backend) && !state.traffic.is_leaving(service, cluster, node)
     });
-    concerned
-        .map(|(name, _)| name)
-        .filter(|name| is_last(name))
-        .cloned()
-        .collect()
+    let drains_working_backend = drained_backends
+        .iter()
+        .any(|(_, backend)| !is_failing(backend));
+    drains_working_backend && !has_replacement
 }
