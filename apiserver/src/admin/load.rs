@@ -32,7 +32,7 @@ impl Load for LoadService {
 }
 
 impl LoadService {
-    /// Returns the first node whose agent runs.
+    /// Returns the name of the first node whose agent has a status report in the store.
     async fn reporting_node(&self) -> Result<String, Status> {
         // Unreadable reports are ignored here, because the cluster status lists them.
         let reports = reports(&self.0.store, &mut Vec::new()).await?;

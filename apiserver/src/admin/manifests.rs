@@ -1,4 +1,4 @@
-//! Finds objects in manifests, for `clusterctl services publish`.
+//! Annotates an object of the cluster's manifest files for `clusterctl services publish`.
 
 use std::sync::Arc;
 
@@ -17,6 +17,8 @@ pub(super) struct ManifestService(pub(super) Arc<AdminContext>);
 
 #[tonic::async_trait]
 impl Manifests for ManifestService {
+    /// Finds the manifest file that defines an object, and returns its text before and after
+    /// setting the annotation. Fails if the cluster reads its objects from Kubernetes.
     async fn annotate(
         &self,
         request: Request<AnnotateRequest>,

@@ -14,12 +14,13 @@ use landbridge_kvstore_peers::node_cidrs::{
     MAX_INVITED_CIDRS, allows, default_cidr, is_private, merged, needed_addresses,
 };
 
-/// Who vouches for the description of a new peer.
+/// How a new peer was authorized, which decides whether the address ranges it claims are trusted.
 #[derive(Clone, Copy)]
 pub(super) enum Trust<'a> {
-    /// An administrator of this cluster, who can review the description.
+    /// An administrator of this cluster adds the peer, and can review the address ranges it claims.
     Administrator,
-    /// Nobody reviews the description. The peer has an invite, which may list the allowed node CIDRs.
+    /// The peer joins with an invite, so nobody reviews the address ranges it claims. Holds the
+    /// node CIDRs that the invite allows, if the invite lists any.
     Invite(&'a [IpPrefix]),
 }
 
@@ -76,6 +77,10 @@ impl AdminContext {
         }))
     }
 
+    /// Adds and removes CIDRs in which a peer may have nodes, and returns the resulting CIDRs.
+    ///
+    /// If the change would exclude current nodes of the peer, the response lists their addresses,
+    /// and the change is only applied with `force`.
     pub(super) async fn change_node_cidrs(
         &self,
         request: &ChangeNodeCidrsRequest,
@@ -91,14 +96,12 @@ impl AdminContext {
         };
         let peer = Peer::decode(&key, &stored.value)?;
 
+        // A peer that an older version added has no node CIDRs, so derive them from its node IPs.
         let nodes = self.copied_nodes(&name, &peer).await?;
-        let derived = || {
-            nodes
-                .iter()
-                .chain(&peer.node_addresses)
-                .map(|node| default_cidr(*node, &[]))
-        };
-        let old_cidrs = peer.node_cidrs.clone().unwrap_or_else(|| merged(derived()));
+        let old_cidrs = peer.node_cidrs.clone().unwrap_or_else(|| {
+            let node_ips = nodes.iter().chain(&peer.node_addresses);
+            merged(node_ips.map(|node_ip| default_cidr(*node_ip, &[])))
+        });
         if let Some(cidr) = removed.iter().find(|cidr| !old_cidrs.contains(cidr)) {
             return Err(AdminError::NoNodeCidr {
                 name,
@@ -127,15 +130,15 @@ impl AdminContext {
 
         let node_cidrs = cidrs.iter().map(ToString::to_string).collect();
         if peer.node_cidrs.as_ref() != Some(&cidrs) {
-            let changed = Peer {
+            let updated_peer = Peer {
                 node_cidrs: Some(cidrs),
                 ..peer
             };
-            if !self
+            let is_replaced = self
                 .store
-                .replace(&key, changed.encode(), stored.mod_revision)
-                .await?
-            {
+                .replace(&key, updated_peer.encode(), stored.mod_revision)
+                .await?;
+            if !is_replaced {
                 return Err(AdminError::Changed { name });
             }
             info!(cluster = %name, ?node_cidrs, "set the node CIDRs of a peer");
@@ -147,7 +150,8 @@ impl AdminContext {
         })
     }
 
-    /// Derives node CIDRs from the current nodes for peers that an older version added without them.
+    /// Fills in the node CIDRs of peers that an older version added without node CIDRs, based on
+    /// each peer's current node IPs.
     pub(super) async fn derive_node_cidrs(&self) -> Result<(), AdminError> {
         let Some(peers) = self.records.peers.borrow().clone() else {
             return Ok(());
@@ -157,7 +161,8 @@ impl AdminContext {
             .iter()
             .filter(|(_, peer)| peer.node_cidrs.is_none())
         {
-            // Right after a rebuild, the store has no copy of the peer's nodes yet.
+            // Skip a peer whose nodes have not been copied yet, as happens right after a store
+            // rebuild.
             if !self.copied_nodes(name, peer).await?.is_empty() {
                 self.change_node_cidrs(&ChangeNodeCidrsRequest {
                     peer: name.to_string(),

@@ -28,6 +28,8 @@ pub(super) struct PolicyService(pub(super) Arc<AdminContext>);
 
 #[tonic::async_trait]
 impl Policies for PolicyService {
+    /// Lints the policy files of the request, or the cluster's policies if there are no files,
+    /// against the workloads of this cluster and its peers.
     async fn lint(&self, request: Request<LintRequest>) -> Result<Response<LintResponse>, Status> {
         let context = &self.0;
         let objects = context
@@ -37,14 +39,14 @@ impl Policies for PolicyService {
             .ok_or(AdminError::Starting)?;
         let cluster = context.config.cluster().clone();
         let filter = context.config.identity_labels.clone();
-        let (remote, mut pod_cidrs) = context.workloads_of_peers().await?;
+        let (remote_workloads, mut pod_cidrs) = context.workloads_of_peers().await?;
         pod_cidrs.extend(&context.config.cidrs.pods);
         let files = request.into_inner().files;
         let cluster_policies = context.policy_manifests().await;
 
         let checked = spawn_blocking(move || {
             let (manifests, others) = select(&files, cluster_policies)?;
-            let mut workloads = remote;
+            let mut workloads = remote_workloads;
             workloads.add_own(&objects, &cluster, &filter);
             let facts = Facts {
                 cluster: &cluster,
@@ -71,7 +73,8 @@ impl Policies for PolicyService {
     }
 }
 
-/// Returns the policies to check, and the other policies of the cluster.
+/// Returns the policies to lint, and the cluster's remaining policies as context. Lints the
+/// policies in `files`, or all of the cluster's policies if `files` is empty.
 fn select(
     files: &[File],
     cluster_policies: Result<PolicyManifests, String>,
@@ -128,6 +131,7 @@ impl AdminContext {
         for (name, peer) in &peers.records {
             self.add_workloads(name, peer, &mut workloads).await?;
         }
+
         let pod_cidrs = peers
             .records
             .values()
@@ -136,14 +140,16 @@ impl AdminContext {
         Ok((workloads, pod_cidrs))
     }
 
+    /// Adds one workload for each security identity that was copied from a peer's store. Invalid
+    /// identity records are skipped.
     async fn add_workloads(
         &self,
         name: &ClusterName,
         peer: &Peer,
         workloads: &mut Workloads,
     ) -> Result<(), AdminError> {
-        let max = self.config.origin.cluster_id.max_clusters();
-        let Ok(cluster_id) = ClusterId::new(peer.id.into(), max) else {
+        let max_clusters = self.config.origin.cluster_id.max_clusters();
+        let Ok(cluster_id) = ClusterId::new(peer.id.into(), max_clusters) else {
             return Ok(());
         };
         let origin = Origin {
@@ -160,6 +166,7 @@ impl AdminContext {
             let Ok(identity) = Identity::decode(&origin, number, &record.value) else {
                 continue;
             };
+
             let labels = identity.labels().clone();
             let workload = Workload {
                 cluster: name.clone(),

@@ -5,8 +5,8 @@
 //!                                         └─► the admin API, with the role of the token
 //! ```
 //!
-//! All processes of the node can connect, so a client needs a token; see [`login`]. With TLS, no other process can take the port
-//! and collect tokens.
+//! Any process on the node can connect, so a client needs a token; see [`login`]. TLS prevents
+//! another process from impersonating the apiserver on this port and collecting tokens.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -37,7 +37,8 @@ use crate::agents::token_review;
 const MAX_CONNECTIONS: usize = 256;
 /// Maximum number of concurrent token reviews. Further clients wait.
 const MAX_REVIEWS: usize = 4;
-/// The ID of a token. The audit log of Kubernetes names the user who has created it (1.30 and newer).
+/// The key of the token ID in a token review. With this ID, the Kubernetes audit log shows which
+/// user created the token (Kubernetes 1.30 and newer).
 const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 const BUFFER_BYTES: usize = 64 << 10;
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,15 +46,31 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Authenticates the clients of the admin port, and serves the admin API to them.
 #[derive(Clone)]
 struct Login {
-    /// Namespace of the service account.
+    /// The namespace of the service accounts whose tokens grant access to the admin API.
     namespace: String,
     routes: Routes,
 }
 
-/// Serves the admin API on a loopback port until the future is dropped.
+/// Binds the admin port, retrying until it is free. Any process on the node can occupy the port,
+/// and that must not stop the store.
+async fn bind_with_retries(address: SocketAddr) -> TcpListener {
+    let mut backoff = Backoff::default();
+    loop {
+        match TcpListener::bind(address).await {
+            Ok(listener) => return listener,
+            Err(error) => {
+                warn!(%address, %error, "clusterctl cannot reach this apiserver: free the port of --admin-port");
+            }
+        }
+        sleep(backoff.failed()).await;
+    }
+}
+
+/// Serves the admin API on a loopback port until the future is dropped. Each connection runs in its
+/// own task, and is authenticated with a Kubernetes token review.
 ///
 /// # Errors
-/// If there is no certificate.
+/// Fails if the server certificate is not available.
 pub(super) async fn serve_port(
     context: &AdminContext,
     routes: Routes,
@@ -62,19 +79,9 @@ pub(super) async fn serve_port(
     port: u16,
 ) -> anyhow::Result<()> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let mut backoff = Backoff::default();
-    // Keep retrying, because any process on the node can occupy the port, and that must not stop
-    // the store.
-    let listener = loop {
-        match TcpListener::bind(address).await {
-            Ok(listener) => break listener,
-            Err(error) => {
-                warn!(%address, %error, "clusterctl cannot reach this apiserver: free the port of --admin-port");
-            }
-        }
-        sleep(backoff.failed()).await;
-    };
+    let listener = bind_with_retries(address).await;
 
+    // Clients authenticate with tokens, so the server needs no CA for client certificates.
     let files = context
         .pki
         .server(&context.config.store.hosts(), SystemTime::now())?;
@@ -114,6 +121,11 @@ pub(super) async fn serve_port(
 }
 
 impl Login {
+    /// Authenticates one client, and then serves the admin API on its connection.
+    ///
+    /// The client sends a token as its first line, which `review` checks with Kubernetes. The
+    /// server replies with one line that either accepts the client or gives the reason for
+    /// rejecting it.
     async fn serve<F: Future<Output = Result<TokenReviewStatus, String>>>(
         self,
         client: impl AsyncRead + AsyncWrite + Unpin,
@@ -138,7 +150,7 @@ impl Login {
             |reason| reason.replace('\n', " "),
             |_| login::ACCEPTED.to_owned(),
         );
-        // Either side may end the connection at any time.
+        // Ignore write errors, because the client may close the connection at any time.
         let _ = client.write_all(format!("{answer}\n").as_bytes()).await;
         let _ = client.flush().await;
         let Ok(caller) =
@@ -147,14 +159,14 @@ impl Login {
             return;
         };
 
-        // The server spawns its own task for the connection. The pipe closes when this task ends, which
-        // also ends the server's task.
-        let (mut near, far) = duplex(BUFFER_BYTES);
+        // The gRPC server spawns its own task for a connection. Connect it through an in-memory
+        // pipe, which closes when this task ends and thereby also ends the server's task.
+        let (mut client_end, server_end) = duplex(BUFFER_BYTES);
         let server = Server::builder().add_routes(for_caller(self.routes, caller));
-        let served = server.serve_with_incoming(stream::iter([std::io::Result::Ok(far)]));
+        let served = server.serve_with_incoming(stream::iter([std::io::Result::Ok(server_end)]));
         drop(tokio::join!(
             served,
-            copy_bidirectional(&mut client, &mut near)
+            copy_bidirectional(&mut client, &mut client_end)
         ));
     }
 }
@@ -162,7 +174,7 @@ impl Login {
 /// Returns the caller that a token review has identified.
 ///
 /// # Errors
-/// If it is not a token of either service account, with the reason.
+/// Returns the reason if the token belongs to neither the reader nor the admin service account.
 fn caller_of(review: &TokenReviewStatus, namespace: &str) -> Result<Caller, String> {
     let user_of =
         |account, role| token_review::user_of(review, namespace, account).map(|user| (user, role));

@@ -2,8 +2,9 @@
 //! `apiserver/pki/src/authority.rs` describes the steps.
 //!
 //! ```text
-//! StartCaReplacement   ─► a new CA signs clients; agents, peers and replicas learn it
-//! FinishCaReplacement  ─► all use it? ─► it signs servers ─► all replicas have new certificates? ─► only it is trusted
+//! StartCaReplacement    1. A new CA signs client certificates. Agents, peers and replicas learn it.
+//! FinishCaReplacement   2. Once they all use the new CA, it also signs server certificates.
+//!                       3. Once all replicas have new certificates, only the new CA is trusted.
 //! ```
 
 use std::time::{Duration, SystemTime};
@@ -25,7 +26,8 @@ use crate::store::client_files;
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl AdminContext {
-    /// Creates a new CA, unless the last replacement is not finished. Returns the fingerprint of the new one.
+    /// Creates a new CA, unless a CA replacement is already in progress. Returns the new CA's
+    /// fingerprint.
     pub(super) async fn start_ca_replacement(&self, now: SystemTime) -> Result<String, AdminError> {
         let _lock = self.connect_lock.lock().await;
         let stored_ca = receive(&self.pki, &self.store, now).await?;
@@ -53,8 +55,11 @@ impl AdminContext {
         Ok(self.pki.ca().fingerprint())
     }
 
-    /// Stops trusting the former CA. If anyone still needs that CA, it stays trusted and the result
-    /// lists who needs it.
+    /// Completes a CA replacement: moves the server certificates to the new CA, and then stops
+    /// trusting the former CA.
+    ///
+    /// Returns the replicas, agents and peers that still need the former CA. Unless this list is
+    /// empty, the former CA stays trusted and the caller has to call again.
     pub(super) async fn finish_ca_replacement(
         &self,
         request: &FinishCaReplacementRequest,
@@ -71,16 +76,19 @@ impl AdminContext {
             return Ok(Vec::new());
         }
 
-        let unresponsive_replicas = self.replicas_without(self.pki.admin(now)?).await;
+        // Step 1: check that all replicas respond, and that all agents and peers use the new CA.
+        let unresponsive_replicas = self.unresponsive_replicas(self.pki.admin(now)?).await;
         let mut waiting_for = [
             unresponsive_replicas.clone(),
             self.users_of_former_ca().await?,
         ]
         .concat();
-        if request.dry_run || !(waiting_for.is_empty() || request.force) {
+        let must_wait = !waiting_for.is_empty() && !request.force;
+        if request.dry_run || must_wait {
             return Ok(waiting_for);
         }
 
+        // Step 2: tell all replicas, through the store, to get server certificates from the new CA.
         if !self.pki.signs_servers() {
             share(
                 &self.pki,
@@ -92,13 +100,16 @@ impl AdminContext {
             .await?;
         }
 
-        // Share the peer keys again. They may be encrypted with the former CA's key, which is gone now.
+        // Write the client keys for peers to the store again. The stored copies may be encrypted
+        // with the former CA's key, which is gone now.
         for peer in self.list_records::<Peer>(&Peer::prefix()).await?.keys() {
             self.keys.share(peer).await?;
         }
 
+        // Step 3: drop the former CA once every replica responds to a client that only trusts the
+        // new CA.
         waiting_for = self
-            .replicas_without(self.pki.admin_of_ca_in_use(now)?)
+            .unresponsive_replicas(self.pki.admin_of_ca_in_use(now)?)
             .await;
         // `force` only skips replicas that were already unresponsive. The other replicas just need a
         // moment to get their new certificates.
@@ -131,16 +142,18 @@ impl AdminContext {
             .clone()
             .ok_or(AdminError::Starting)?;
         let reports = reports(&self.store, &mut Vec::new()).await?;
-        let has_ca = |node| {
+        let uses_new_ca = |node| {
             reports
                 .get(node)
                 .is_some_and(|report| report.credentials.used_ca == ca)
         };
-        let agents = nodes.records.keys().filter(|node| !has_ca(node));
+        let agents = nodes.records.keys().filter(|node| !uses_new_ca(node));
         let mut users: Vec<_> = agents
             .map(|node| format!("the agent of node {node}"))
             .collect();
 
+        // Each peer that reads this cluster's store publishes which CA it uses. If that cannot be
+        // read, assume that the peer still needs the former CA.
         let readers = self
             .records
             .readers
@@ -153,20 +166,20 @@ impl AdminContext {
             .borrow()
             .clone()
             .ok_or(AdminError::Starting)?;
-        let peers = readers.records.keys().map(async |name| {
-            let used = match peers.records.get(name) {
+        let peer_checks = readers.records.keys().map(async |name| {
+            let used_ca = match peers.records.get(name) {
                 Some(peer) => self.ca_used_by(name, peer).await,
                 None => None,
             };
-            (used.as_deref() != Some(&*ca)).then(|| format!("cluster {name}"))
+            (used_ca.as_deref() != Some(&*ca)).then(|| format!("cluster {name}"))
         });
-        users.extend(join_all(peers).await.into_iter().flatten());
+        users.extend(join_all(peer_checks).await.into_iter().flatten());
         Ok(users)
     }
 
     /// Returns the replicas that do not respond to a client that uses the given certificate and CA
     /// files.
-    async fn replicas_without(&self, files: CertificateFiles) -> Vec<String> {
+    async fn unresponsive_replicas(&self, files: CertificateFiles) -> Vec<String> {
         let silent = self.members.list().into_iter().map(async |member| {
             let responds = self.responds(&member, Some(files.clone())).await;
             (!responds).then(|| format!("the apiserver {}", member.name))
@@ -174,7 +187,8 @@ impl AdminContext {
         join_all(silent).await.into_iter().flatten().collect()
     }
 
-    /// Reads the serial number of this cluster's CA that a peer uses.
+    /// Asks a peer's store which of this cluster's CAs the peer uses. Returns the CA's serial
+    /// number, or `None` if it cannot be read.
     async fn ca_used_by(&self, name: &ClusterName, peer: &Peer) -> Option<String> {
         let client = KvClient::untrusted(ClientOptions {
             endpoints: peer.endpoints.clone(),

@@ -1,4 +1,4 @@
-//! Maps the calls of the API to [`AdminContext`].
+//! Implements the admin gRPC service by delegating each call to [`AdminContext`].
 
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};

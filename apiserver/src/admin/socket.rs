@@ -32,7 +32,7 @@ impl Listeners {
     /// Creates the sockets. The reader socket is also accessible to its group.
     ///
     /// # Errors
-    /// As for [`Listeners::check`], and if a socket cannot be created.
+    /// Fails if a path is in use or is not a socket, or if a socket cannot be created.
     pub fn bind(admin: &Path, reader: Option<&Path>) -> anyhow::Result<(Vec<AdminSocket>, Self)> {
         let (reader_file, reader) = reader
             .map(|reader| AdminSocket::bind(READER, reader, 0o660))
@@ -72,16 +72,17 @@ impl AdminSocket {
             Ok(_) => {
                 bail!("{flag}: another process listens at {shown}; stop it, or use another path")
             }
-            // The socket is stale: the process that created it has exited.
+            // The process that created the socket has exited, so the stale socket can be replaced.
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
             Err(error) => Err(error).with_context(|| format!("{flag}: cannot check {shown}")),
         }
     }
 
-    /// Listens at `path`, with these permissions. Replaces a socket whose process has ended.
+    /// Creates a listening Unix socket at `path` with the file permissions `mode`, replacing a
+    /// stale socket. `flag` is the command-line flag to name in errors.
     ///
     /// # Errors
-    /// As for [`AdminSocket::check`], and if the socket cannot be created.
+    /// Fails if `path` is in use or is not a socket, or if the socket cannot be created.
     fn bind(flag: &str, path: &Path, mode: u32) -> anyhow::Result<(Self, UnixListener)> {
         Self::check(flag, path)?;
         let shown = path.display();
@@ -90,8 +91,8 @@ impl AdminSocket {
             std::fs::create_dir_all(dir).with_context(failed)?;
         }
 
-        // Create the socket in a private directory, set its mode, then move it to `path`. No other user can
-        // open it before.
+        // Create the socket in a private directory and move it to `path` afterwards, so that no
+        // other user can open the socket before its permissions are set.
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let private_dir = path.with_file_name(format!(".{name}.{}", std::process::id()));
         let create = || {

@@ -19,7 +19,7 @@ use crate::peers::RunningPeers;
 use crate::publish::Publishing;
 
 const DEFAULT_ADMIN_SOCKET: &str = "/run/landbridge/admin.sock";
-/// Port for clusters that have an invite.
+/// The default port on which invited clusters connect to join the mesh.
 const JOIN_PORT: u16 = 2391;
 
 /// The flags for the admin API, the flow relay and invites.
@@ -66,6 +66,7 @@ impl AdminArgs {
 }
 
 impl AdminContext {
+    /// Collects the state that the admin API needs from the running parts of the apiserver.
     pub(crate) fn new(
         cluster: &ClusterContext<'_>,
         args: &AdminArgs,

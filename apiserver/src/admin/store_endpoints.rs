@@ -5,14 +5,15 @@ use std::net::SocketAddr;
 use landbridge_kvstore_schema::{NamespacedName, ObjectName};
 use landbridge_objects::{Node, Objects};
 
-/// The Service of the store and the flow relay in the Helm chart.
+/// The name of the Kubernetes Service with which the Helm chart exposes the store and flow relay.
 const SERVICE: &str = "landbridge-store";
-/// Maximum number of URLs with a node port.
+/// Maximum number of nodes whose IPs are advertised when the store is exposed through a node port.
 const MAX_NODES: usize = 5;
 
-/// Returns the URLs of a port of the store's Service: those of its load balancer, or else its node port.
+/// Returns the URLs at which other clusters reach `port` of the store's Service. Uses the Service's
+/// load balancer addresses if there are any, and otherwise node IPs with the node port.
 ///
-/// Empty if other clusters cannot use the Service, or it does not have the port.
+/// Returns no URLs if the Service is not exposed outside the cluster, or does not have the port.
 pub(super) fn service_urls(objects: &Objects, namespace: &str, port: u16) -> Vec<String> {
     let names = ObjectName::new(namespace).and_then(|namespace| {
         Ok(NamespacedName {
@@ -23,7 +24,11 @@ pub(super) fn service_urls(objects: &Objects, namespace: &str, port: u16) -> Vec
     let Some(service) = names.ok().and_then(|name| objects.services.get(&name)) else {
         return Vec::new();
     };
-    let Some(port) = service.ports.iter().find(|known| known.port.get() == port) else {
+    let Some(port) = service
+        .ports
+        .iter()
+        .find(|service_port| service_port.port.get() == port)
+    else {
         return Vec::new();
     };
 

@@ -1,4 +1,4 @@
-//! Passes the calls of `clusterctl why` to the agents of their nodes.
+//! Forwards each `clusterctl why` request to the agent of the node that is being traced.
 
 use std::sync::Arc;
 
@@ -63,8 +63,8 @@ impl TraceService {
         self.0.objects.borrow().clone().ok_or(AdminError::Starting)
     }
 
-    /// Looks up a pod, Service or node by name. Falls back to the store, because imports and the pods
-    /// and Services of Gateways may not exist in the object source.
+    /// Looks up a pod, Service or node by name. Falls back to the store, because imported services
+    /// and the pods and Services of Gateways may not exist in Kubernetes or in the manifests.
     async fn look_up(&self, text: &str) -> Result<FindResponse, AdminError> {
         let response = find(&*self.objects()?, text);
         if response.is_service || response.pod.is_some() {
@@ -104,7 +104,7 @@ impl TraceService {
         })
     }
 
-    /// Returns a pod that can send packets.
+    /// Looks up the source pod of a trace. Fails if the pod is missing, unscheduled or has ended.
     async fn sender(&self, name: &str) -> Result<Pod, Status> {
         let cluster = self.0.config.cluster();
         let Some(pod) = self.look_up(name).await?.pod else {
@@ -119,7 +119,7 @@ impl TraceService {
                 ENDED
             };
             return Err(Status::failed_precondition(format!(
-                "pod {name} {problem}, so that it sends nothing"
+                "pod {name} {problem}, so it sends nothing"
             )));
         }
         Ok(pod)

@@ -1,4 +1,4 @@
-//! Passes the calls of this cluster's administrators on to the cluster that has invited it.
+//! Forwards the calls of `clusterctl join` to the cluster that issued the invite.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -27,7 +27,8 @@ use crate::mutual_tls;
 pub(in super::super) struct ForwardedJoin(Mutex<Option<(Token, Channel)>>);
 
 impl ForwardedJoin {
-    /// Connects to the cluster that has created the token. Only its own CA is trusted.
+    /// Returns a client for the cluster that issued the invite token in `metadata`, and the parsed
+    /// token. The client only trusts the CA certificate in the token.
     fn client(&self, metadata: &MetadataMap) -> Result<(JoinClient<Channel>, Token), Status> {
         let token = Token::parse(header(metadata, TOKEN)).ok_or_else(|| {
             Status::invalid_argument(
@@ -36,15 +37,15 @@ impl ForwardedJoin {
         })?;
 
         let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = cache
-            .as_ref()
-            .filter(|(known, _)| *known == token)
-            .map(|(_, channel)| channel.clone());
-        let channel = known.unwrap_or_else(|| open(&token));
+        let channel = match cache.as_ref() {
+            Some((cached_token, channel)) if *cached_token == token => channel.clone(),
+            _ => open(&token),
+        };
         *cache = Some((token.clone(), channel.clone()));
         Ok((JoinClient::new(channel), token))
     }
 
+    /// Sends `request` to the inviting cluster, keeping only its token and cluster headers.
     async fn forward<T, R>(
         &self,
         request: Request<T>,
@@ -109,7 +110,8 @@ impl Join for ForwardedJoin {
             ca_certificate,
             ..
         } = described.get_ref();
-        // The TLS handshake only authenticated the token's CA, so no other CA can be accepted.
+        // The TLS handshake only authenticated the CA in the invite token, so reject a cluster
+        // description with a different CA or cluster name.
         if token.is_none_or(|token| token.cluster.as_str() != name || token.ca != *ca_certificate) {
             return Err(Status::permission_denied(
                 "the inviting cluster has another name or another CA than its invite; ask for another one",

@@ -1,4 +1,4 @@
-//! The port for invited clusters. It is open only while there are invites.
+//! Serves the join API to invited clusters. The port is only open while a valid invite exists.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -16,9 +16,10 @@ use super::{AdminContext, InvitedJoin};
 use crate::admin::connect::deadline;
 use crate::store::has_record;
 
-/// How often invites are checked for their expiry.
+/// How often to check whether invites have expired.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Request size limit. A cluster description contains a few addresses per node.
+/// Size limit for join requests. It leaves room for a cluster description, which contains a few
+/// addresses per node.
 const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// Maximum number of concurrent connections. An invited cluster needs only one connection.
 const MAX_CONNECTIONS: usize = 16;

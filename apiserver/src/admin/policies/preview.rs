@@ -1,4 +1,5 @@
-//! `clusterctl policy preview`: converts files to records, and asks each agent what they would change.
+//! Implements `clusterctl policy preview`: converts policy files to store records, and asks each
+//! agent how these policies would change the verdicts for its traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +24,8 @@ const PARALLEL_CALLS: usize = 256;
 const MAX_CHANGES: usize = 1000;
 
 impl AdminContext {
+    /// Asks the agents of all nodes which traffic would be affected by applying or deleting the
+    /// policies in the request, and merges their responses.
     pub(super) async fn preview(&self, request: PreviewRequest) -> Result<PreviewResponse, Status> {
         let objects = self.objects.borrow().clone().ok_or(AdminError::Starting)?;
         let facts = cluster_facts(&self.config);
@@ -33,7 +36,7 @@ impl AdminContext {
             .map_err(Status::invalid_argument)?;
 
         let request = &request;
-        let ask = |node: String| async move {
+        let ask_agent = |node: String| async move {
             let call = |agent| async move {
                 NodePoliciesClient::new(agent)
                     .preview(request.clone())
@@ -44,18 +47,17 @@ impl AdminContext {
                 .map(tonic::Response::into_inner)
                 .map_err(|status| format!("{node}: {}", status.message()))
         };
-        Ok(merged(
-            stream::iter(nodes)
-                .map(ask)
-                .buffer_unordered(PARALLEL_CALLS)
-                .collect()
-                .await,
-            warnings,
-        ))
+        let responses = stream::iter(nodes)
+            .map(ask_agent)
+            .buffer_unordered(PARALLEL_CALLS)
+            .collect()
+            .await;
+        Ok(merged(responses, warnings))
     }
 }
 
-/// Returns the records that the request would write or delete, and warnings about them.
+/// Returns the policy records that the previewed change would write to the store or delete from it,
+/// and warnings about the policies. A record without a value stands for a deletion.
 fn changed_records(
     request: &PreviewRequest,
     objects: &Objects,
@@ -74,18 +76,19 @@ fn changed_records(
     let mut warnings = Vec::new();
     for manifest in &manifests.policies {
         let id = &manifest.id;
-        let mut gaps = Warnings::new();
+        let mut parse_warnings = Warnings::new();
         let policy = manifest
-            .read(&manifest.object, &mut gaps)
+            .read(&manifest.object, &mut parse_warnings)
             .map_err(|error| format!("{id}: {error}"))?;
 
+        // Mark all records of the policy's current version as deleted. The records of the new
+        // version overwrite these deletions below.
         let existing = objects.policies.get(&policy.name);
-        records.extend(
-            existing
-                .into_iter()
-                .flat_map(|old| policy_records(old, cluster))
-                .map(|(name, _)| (name, None)),
-        );
+        if let Some(old_policy) = existing {
+            for (name, _) in policy_records(old_policy, cluster) {
+                records.insert(name, None);
+            }
+        }
         if request.delete {
             if existing.is_none() {
                 warnings.push(format!("cluster {cluster} has no {id}"));
@@ -93,7 +96,11 @@ fn changed_records(
             continue;
         }
 
-        warnings.extend(gaps.iter().map(|gap| format!("{id}: {gap}")));
+        warnings.extend(
+            parse_warnings
+                .iter()
+                .map(|warning| format!("{id}: {warning}")),
+        );
         for (name, record) in published_records(&policy, objects, facts, &mut warnings) {
             warnings.extend(record.pod_labels.iter().map(|label| {
                 format!("{id} selects by the label {label}, which nodes know only while a policy uses it; the result may be wrong")
@@ -114,7 +121,8 @@ fn changed_records(
     ))
 }
 
-/// Merges the responses of all nodes. Changes that would drop traffic are listed first.
+/// Merges the policy previews of all nodes, adding up the connections of identical changes. Changes
+/// that would drop traffic are listed first. A node that failed is listed in `missing_nodes`.
 fn merged(
     responses: Vec<Result<PreviewResponse, String>>,
     warnings: Vec<String>,
@@ -154,8 +162,10 @@ fn merged(
                 policies,
                 connections,
             } = change.clone();
+            // `false` sorts first, so dropped traffic stays in the list if the list is truncated.
+            let is_not_dropped = effect != "dropped";
             let key = (
-                effect != "dropped",
+                is_not_dropped,
                 effect,
                 client,
                 server,
@@ -167,7 +177,7 @@ fn merged(
             );
             changes
                 .entry(key)
-                .and_modify(|known| known.connections += connections)
+                .and_modify(|merged_change| merged_change.connections += connections)
                 .or_insert(change);
         }
     }
