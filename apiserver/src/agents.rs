@@ -6,8 +6,8 @@
 //! ```
 //!
 //! - There is at most one connection for each node, which all callers share.
-//! - A channel reconnects by itself, with the current certificate. When a node gets another address, it gets another
-//!   channel. So ask for the channel before each call, and do not keep it.
+//! - A channel reconnects automatically, with the current certificate. The channel is replaced when
+//!   the node's IPs change, so request the channel before each call instead of keeping it.
 
 mod credentials;
 
@@ -25,10 +25,10 @@ use self::credentials::AgentCredentials;
 use crate::mutual_tls;
 use crate::store::RecordView;
 
-/// Port of agents for Hubble Relay and apiservers.
+/// The port on which agents accept gRPC calls from Hubble Relay and from apiservers.
 pub const AGENT_PORT: u16 = 4244;
 
-/// Connections to the agents of this cluster. Clones share them.
+/// A pool of gRPC connections to the agents of this cluster. Clones share the same pool.
 #[derive(Clone, Debug)]
 pub struct AgentConnections(Arc<Inner>);
 
@@ -88,10 +88,11 @@ impl AgentConnections {
             .copied()
     }
 
-    /// Returns the channel to the agent of a node. It connects when it is used.
+    /// Returns the gRPC channel to a node's agent, which connects on first use. The channel is
+    /// cached until the node's IPs change.
     ///
     /// # Errors
-    /// [`AgentError`] if the node has no address.
+    /// [`AgentError`] if the node is unknown or has no IP, or if the apiserver is still starting.
     pub fn channel(&self, node: &ObjectName) -> Result<Channel, AgentError> {
         let inner = &self.0;
         let nodes = inner.nodes.borrow().clone().ok_or(AgentError::Starting)?;
@@ -99,15 +100,20 @@ impl AgentConnections {
             .channels
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
+
+        // Drop the channels of deleted nodes, so that the cache does not grow without bound.
         if channels.len() > nodes.records.len() {
             channels.retain(|name, _| nodes.records.contains_key(name));
         }
 
-        let unknown = || AgentError::NoNode {
+        let unknown_node_error = || AgentError::NoNode {
             node: node.clone(),
             cluster: inner.cluster.clone(),
         };
-        let addresses = addresses(nodes.records.get(node).ok_or_else(unknown)?, inner.port);
+        let addresses = addresses(
+            nodes.records.get(node).ok_or_else(unknown_node_error)?,
+            inner.port,
+        );
         if addresses.is_empty() {
             return Err(AgentError::NoAddress { node: node.clone() });
         }
@@ -163,7 +169,7 @@ fn addresses(node: &Node, port: u16) -> Vec<SocketAddr> {
     }
 }
 
-/// Why there is no channel to an agent.
+/// The reason why a gRPC channel to a node's agent cannot be created.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
     #[error("the apiserver is starting and has not read its store yet; try again in a moment")]

@@ -1,4 +1,5 @@
-//! Issues the certificates with which agents on Kubernetes read the store. [`renewal`] is for other agents.
+//! Issues the client certificates with which agents on Kubernetes access the store. Agents outside
+//! of Kubernetes use [`renewal`] instead.
 //!
 //! ```text
 //! agent ── token of its pod, request for its key ──► this port ── TokenReview ──► Kubernetes API
@@ -6,8 +7,8 @@
 //! ConfigMap landbridge-ca-certificate ◄── CA certificate, with which agents verify this port and the store
 //! ```
 //!
-//! - Kubernetes binds the token to the pod and its node. A stolen token gives access as this node only, and ends
-//!   with the pod.
+//! - Kubernetes binds the token to the pod and its node. A stolen token only grants the access of
+//!   that node, and becomes invalid when the pod is deleted.
 //! - The private key never leaves the node.
 
 mod renewal;
@@ -50,7 +51,8 @@ use crate::agents::token_review;
 
 /// The service account of the agents.
 const SERVICE_ACCOUNT: &str = "landbridge-agent";
-/// The node to which Kubernetes has bound a token (1.30 and newer).
+/// The key under which a token review names the node that the token is bound to (Kubernetes 1.30
+/// and newer).
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 
 /// How often the server certificate is read again. It is renewed months before it expires.
@@ -65,15 +67,18 @@ const MAX_REVIEWS: usize = 16;
 /// Signs certificates for the agents of one cluster.
 pub(crate) struct AgentCertificates {
     pub pki: Arc<Pki>,
-    /// Addresses and names of the apiserver.
+    /// The IP addresses and DNS names that the apiserver's server certificate must cover.
     pub hosts: Vec<String>,
     pub kubernetes: Client,
-    /// Namespace of the agents.
+    /// The Kubernetes namespace in which the agents run.
     pub namespace: String,
 }
 
 impl AgentCertificates {
-    /// Serves agents at `listen` until the future is dropped.
+    /// Serves the agents' certificate requests at `listen` until the future is dropped.
+    ///
+    /// The server restarts daily and whenever the CA changes, to load its current certificate.
+    /// Before each start, the CA certificates are published so that agents can verify the server.
     ///
     /// # Errors
     /// If the address is in use, or the certificate cannot be read.
@@ -111,7 +116,8 @@ impl AgentCertificates {
         }
     }
 
-    /// Writes the ConfigMap with the certificates of the trusted CAs. Agents start when it exists.
+    /// Writes the trusted CA certificates to the `ConfigMap` that agents need in order to start.
+    /// Retries until the write succeeds.
     async fn publish_ca(&self) {
         let config_map = json!({
             "apiVersion": "v1",
@@ -150,7 +156,7 @@ impl AgentCertificates {
 /// Returns the node of the agent that a Kubernetes token review has identified.
 ///
 /// # Errors
-/// If it is not the token of an agent, with the reason.
+/// Returns the reason if the token does not belong to an agent or is not bound to a node.
 fn node_of(review: &TokenReviewStatus, namespace: &str) -> Result<ObjectName, String> {
     let extra = token_review::user_of(review, namespace, SERVICE_ACCOUNT)?
         .extra
@@ -168,6 +174,8 @@ struct Service {
 
 #[tonic::async_trait]
 impl Certificates for Service {
+    /// Verifies an agent's service account token with Kubernetes, and signs its certificate request
+    /// for the node that the token is bound to.
     async fn sign_agent_certificate(
         &self,
         request: Request<SignAgentCertificateRequest>,

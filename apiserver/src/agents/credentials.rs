@@ -1,4 +1,4 @@
-//! The certificate with which the apiserver calls agents. It is in memory only.
+//! Manages the client certificate for calls to agents, which is never written to disk.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -31,8 +31,8 @@ impl AgentCredentials {
         }
     }
 
-    /// Returns the configuration for a new connection. Issues another certificate when it is due for renewal, or the CA has
-    /// changed.
+    /// Returns the TLS configuration for a new connection to an agent. Issues a new client
+    /// certificate if the cached certificate is due for renewal or the trusted CAs have changed.
     ///
     /// # Errors
     /// If the certificate cannot be issued.
@@ -46,8 +46,8 @@ impl AgentCredentials {
             return Ok(Arc::clone(&issued.config));
         }
 
-        // Use an administrator certificate, because agents let only administrators follow and open
-        // connections.
+        // Use an administrator certificate, because agents only let administrators trace
+        // connections and open test connections.
         let credentials = self
             .pki
             .issue_client(&User::Admin, now)

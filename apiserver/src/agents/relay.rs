@@ -7,8 +7,9 @@
 //! relays of peers ────── port 4245, mutual TLS ────────┘                  └─► relays of peers, but not for a peer
 //! ```
 //!
-//! - A peer reads flows only while its record allows it (`reads_flows`), and only those of this cluster's nodes.
-//! - Responses of peers are checked: a peer speaks for its own nodes only.
+//! - A peer can only read flows while it has the `reads_flows` permission, and only the flows of
+//!   this cluster's nodes.
+//! - Responses from peers are validated, so that a peer can only report flows for its own nodes.
 //! - If a client stops reading, flows are buffered in the agents.
 
 mod access;
@@ -49,9 +50,9 @@ use crate::agents::AgentConnections;
 use crate::peers::key_files::KeyFiles;
 use crate::store::LocalRecords;
 
-/// The name by which Hubble's clients ask for the health of the observer.
+/// The service name that Hubble clients use in gRPC health checks.
 const HEALTH_SERVICE: &str = "hubble.server.Observer";
-/// Request size limit. Requests consist mostly of flow filters.
+/// Size limit for requests to the flow relay, which consist mostly of flow filters.
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 /// Maximum number of concurrent calls per connection.
 const MAX_CALLS: u32 = 128;
@@ -60,10 +61,10 @@ const MAX_OTHER_CONNECTIONS: usize = 32;
 /// A connection that does not answer pings is closed after `PING_INTERVAL` plus `PING_TIMEOUT`.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for clients to get the end of their streams when the apiserver stops.
+/// How long a stopping apiserver waits for clients to receive the end of their flow streams.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Serves the flows of all nodes. Clones share their limits.
+/// The flow relay, which serves the flows of all nodes. Clones share the same concurrency limits.
 #[derive(Clone)]
 pub struct Relay {
     cluster: ClusterName,
@@ -99,7 +100,7 @@ impl Relay {
         self.routes(Access::Everything, stop).await
     }
 
-    /// Serves clients with certificates at `listener` until `stop`.
+    /// Serves the flow relay with mutual TLS on `listener` until `stop` is cancelled.
     ///
     /// # Errors
     /// If the server fails.
@@ -115,10 +116,21 @@ impl Relay {
         };
         let routes = self.routes(access, &stop).await.routes();
 
+        // This cluster's Hubble clients and administrators do not count towards
+        // `MAX_OTHER_CONNECTIONS`.
         let users = [User::Hubble, User::Admin].map(|user| user.common_name(&self.cluster));
-        let preferred = move |name: &str| users.iter().any(|user| user == name);
+        let is_preferred_user = move |name: &str| users.iter().any(|user| user == name);
         let (sender, connections) = mpsc::channel(1);
-        let accepting = accept(listener, files, preferred, MAX_OTHER_CONNECTIONS, sender);
+        let accepting = accept(
+            listener,
+            files,
+            is_preferred_user,
+            MAX_OTHER_CONNECTIONS,
+            sender,
+        );
+
+        // Close a connection when its client key is revoked. Until the revocation list is loaded,
+        // every key counts as revoked.
         let connections = until_revoked(
             connections,
             self.records.revoked.clone(),
@@ -137,11 +149,11 @@ impl Relay {
             .add_routes(routes)
             .serve_with_incoming_shutdown(connections, stop.clone().cancelled_owned());
         tokio::select! {
-            served = served => served.context("cannot serve the flow relay"),
-            never = accepting => never,
-            // A client that has stopped reading would otherwise block the shutdown.
-            () = async { stop.cancelled().await; sleep(STOP_TIMEOUT).await } => Ok(()),
-        }
+                    served = served => served.context("cannot serve the flow relay"),
+                    never = accepting => never,
+        // Limit the graceful shutdown, which a client that has stopped reading would block.
+                    () = async { stop.cancelled().await; sleep(STOP_TIMEOUT).await } => Ok(()),
+                }
     }
 
     async fn routes(&self, access: Access, stop: &CancellationToken) -> RoutesBuilder {

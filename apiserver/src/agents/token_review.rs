@@ -11,7 +11,7 @@ use landbridge_daemon::chain;
 /// Asks Kubernetes to review `token` for the Landbridge audience.
 ///
 /// # Errors
-/// If Kubernetes does not answer, with the reason.
+/// Returns the reason if the request to the Kubernetes API fails.
 pub(crate) async fn review(
     kubernetes: &Client,
     token: String,
@@ -33,16 +33,18 @@ pub(crate) async fn review(
     Ok(reviewed.status.unwrap_or_default())
 }
 
-/// Returns the user of a reviewed token.
+/// Returns the user that a Kubernetes token review has authenticated.
 ///
 /// # Errors
-/// If it is not a token of this service account for Landbridge, with the reason.
+/// Returns the reason if the token is not valid for the Landbridge audience, or does not belong to
+/// the service account `account` in `namespace`.
 pub(crate) fn user_of(
     review: &TokenReviewStatus,
     namespace: &str,
     account: &str,
 ) -> Result<UserInfo, String> {
-    // An API server that does not know audiences leaves them out.
+    // Check the audience explicitly, because a Kubernetes API server without audience support
+    // authenticates the token but leaves the audiences out of its response.
     let has_audience = review
         .audiences
         .iter()

@@ -1,4 +1,5 @@
-//! Signs the certificates that agents without Kubernetes request in their reports.
+//! Renews the certificates of agents that run without Kubernetes. Such an agent puts a certificate
+//! request into the status report that it writes to the store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,12 +17,14 @@ use crate::store::LocalRecords;
 use crate::store::revocation;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// How long an agent can read its new certificate.
+/// How long a renewed certificate stays in the store for the agent to fetch.
 const ANSWER_TTL: Duration = Duration::from_hours(1);
-/// Maximum number of keys recorded per agent. An agent keeps its key unless it is reinstalled.
+/// Maximum number of different keys for which one agent can get certificates. An agent keeps its
+/// key unless it is reinstalled.
 const MAX_KEYS: usize = 16;
 
-/// Signs the certificate requests of agents until the future is dropped.
+/// Periodically signs the agents' pending certificate requests while this replica is the publisher.
+/// Runs until the future is dropped.
 pub(crate) async fn renew_agent_certificates(
     pki: Arc<Pki>,
     store: KvClient,
@@ -30,7 +33,8 @@ pub(crate) async fn renew_agent_certificates(
 ) {
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut failing = BTreeSet::new();
+    // Remember the nodes whose renewal is failing, so that each failure is only logged once.
+    let mut failing_nodes = BTreeSet::new();
 
     loop {
         ticks.tick().await;
@@ -43,8 +47,8 @@ pub(crate) async fn renew_agent_certificates(
 
         for node in nodes.records.keys() {
             match answer(&pki, &store, node, SystemTime::now()).await {
-                Ok(()) => drop(failing.remove(node)),
-                Err(error) if failing.insert(node.clone()) => {
+                Ok(()) => drop(failing_nodes.remove(node)),
+                Err(error) if failing_nodes.insert(node.clone()) => {
                     warn!(%node, error = format!("{error:#}"), "cannot renew the certificate of an agent, retrying");
                 }
                 Err(_) => {}
@@ -53,7 +57,8 @@ pub(crate) async fn renew_agent_certificates(
     }
 }
 
-/// Signs the certificate request in the status report of `node`, if the report contains one.
+/// Signs the certificate request in the status report of `node`, if there is such a request, and
+/// writes the certificate to the store for the agent to fetch.
 async fn answer(
     pki: &Pki,
     store: &KvClient,
@@ -70,6 +75,7 @@ async fn answer(
         return Ok(());
     }
 
+    // Do not sign again if the store already holds a current certificate for this request.
     let key = agent_certificate_key(node).to_string();
     if let Some(signed) = store.get(&key).await? {
         let signed = Certificate::from_pem(std::str::from_utf8(&signed.value)?)?;

@@ -34,10 +34,10 @@ pub struct IssuerArgs {
     pub certificate_validity: Option<Duration>,
 }
 
-/// Parses a duration such as `24h`.
+/// Parses a certificate lifetime such as `24h`.
 ///
 /// # Errors
-/// If it is shorter than a renewal takes.
+/// Fails if the text is not a duration, or is below the 10 minutes that are allowed for a renewal.
 pub fn parse_validity(text: &str) -> Result<Duration, String> {
     let validity = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     if validity < MIN_VALIDITY {
@@ -73,7 +73,8 @@ pub(crate) fn start(
     let issuing = Box::pin(issuer.run(role.is_publisher.clone()));
     tasks.spawn_cancellable("certificates of pods", async {
         issuing.await;
-        // The publisher has ended. Keep waiting, so that the publisher's error is reported.
+        // The issuer only returns when the publisher task has ended. Keep this task alive, so that
+        // the apiserver reports the publisher's error as the cause.
         std::future::pending().await
     });
 

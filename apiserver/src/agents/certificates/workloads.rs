@@ -1,4 +1,5 @@
-//! Signs the certificates of pods for mTLS, and publishes their CAs. Only the publisher does that.
+//! Signs the mTLS certificates of pods and publishes their CAs. This only runs on the replica that
+//! holds the publisher lock.
 //!
 //! ```text
 //! agent ─► landbridge/workloads/<node>/requests ─► is the pod on this node, with this identity? ─► …/<node>/certificates
@@ -76,6 +77,8 @@ impl WorkloadIssuer {
         }
     }
 
+    /// Writes the current workload CAs to the store's trust bundle if the bundle differs. With
+    /// `keeps_former`, CAs that have been replaced stay in the bundle.
     async fn write_bundle(&self, keeps_former: bool) -> Result<(), ClientError> {
         let key = TrustBundle::key().to_string();
         let stored = self
@@ -86,12 +89,14 @@ impl WorkloadIssuer {
         let stored = stored.unwrap_or_default().certificates;
 
         let mut certificates = self.pki.workload_cas();
-        let former: Vec<_> = stored
-            .iter()
-            .filter(|ca| keeps_former && !certificates.contains(ca))
-            .cloned()
-            .collect();
-        certificates.extend(former);
+        if keeps_former {
+            let former_cas: Vec<_> = stored
+                .iter()
+                .filter(|ca| !certificates.contains(ca))
+                .cloned()
+                .collect();
+            certificates.extend(former_cas);
+        }
         certificates.truncate(TrustBundle::MAX_CERTIFICATES);
 
         if certificates != stored {
@@ -109,12 +114,15 @@ impl WorkloadIssuer {
                 && let Some(node) = WorkloadRequests::node_of(&record.key)
                 && let Err(error) = self.answer(&node, &record).await
             {
-                // No retry is needed here, because the agent repeats its request.
+                // Only log the failure, because the agent repeats an unanswered certificate
+                // request.
                 warn!(%node, error = chain(&error), "cannot answer a request for certificates of pods");
             }
         }
     }
 
+    /// Handles the certificate requests that a node's agent has written to `record`. For each
+    /// requested identity, writes a certificate or the reason for refusing it to the store.
     async fn answer(&self, node: &ObjectName, record: &KeyValue) -> Result<(), ClientError> {
         let requests = WorkloadRequests::decode(&record.key, &record.value)
             .unwrap_or_default()
@@ -131,6 +139,8 @@ impl WorkloadIssuer {
             let stored_pod = stored_pod
                 .and_then(|stored_pod| LocalPod::decode(&stored_pod.key, &stored_pod.value).ok());
             let labels = self.labels(NumericIdentity(*identity)).await?;
+
+            // Only sign if the pod runs on the requesting node and has the requested identity.
             let signed = entitlement(node, *identity, stored_pod.as_ref(), labels.as_ref())
                 .map_err(str::to_owned)
                 .and_then(|id| {
@@ -153,6 +163,8 @@ impl WorkloadIssuer {
             .map(drop)
     }
 
+    /// Reads the labels of a security identity, which may be shared with peers or private to this
+    /// cluster.
     async fn labels(&self, identity: NumericIdentity) -> Result<Option<Labels>, ClientError> {
         let Origin {
             keyspace,

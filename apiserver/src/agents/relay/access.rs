@@ -24,15 +24,15 @@ pub(super) enum Access {
 pub(super) enum Client {
     /// A client that belongs to this cluster.
     Own,
-    /// Another cluster. It may read the flows of this cluster's nodes.
+    /// A connected cluster, which may only read the flows of this cluster's own nodes.
     Peer(ClusterName),
 }
 
 impl Access {
-    /// Returns the client that has sent a request.
+    /// Identifies and authorizes the client that has sent a request to the flow relay.
     ///
     /// # Errors
-    /// If it may not read flows.
+    /// Returns `PermissionDenied` if the client may not read flows.
     pub(super) fn client(&self, request: &Extensions) -> Result<Client, Status> {
         let Self::ByCertificate { cluster, readers } = self else {
             return Ok(Client::Own);

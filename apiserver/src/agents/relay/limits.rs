@@ -16,9 +16,10 @@ const MAX_CALLS_OF_PEER: usize = 8;
 /// Maximum number of concurrent calls from all connected clusters. An agent can serve this many
 /// calls in addition to this cluster's clients.
 const MAX_CALLS_OF_PEERS: usize = 32;
-/// Maximum number of upstream streams for all clients. If no client reads, they buffer 128 MiB.
+/// Maximum number of flow streams from agents and peer relays, over all clients. If no client
+/// reads, these streams buffer 128 MiB in total.
 const MAX_STREAMS: usize = 8192;
-/// The share of `MAX_STREAMS` that connected clusters may use.
+/// Maximum number of flow streams from agents that all connected clusters together may use.
 const MAX_STREAMS_OF_PEERS: usize = MAX_STREAMS / 2;
 
 pub(super) struct Limits {
@@ -29,7 +30,7 @@ pub(super) struct Limits {
     streams_of_peers: Arc<Semaphore>,
 }
 
-/// The capacity reserved for a call. Dropping the permits releases it.
+/// The semaphore permits that a call to the flow relay holds. Dropping them frees its capacity.
 pub(super) type Permits = Vec<OwnedSemaphorePermit>;
 
 impl Limits {

@@ -1,4 +1,4 @@
-//! Hubble's service `observer.Observer` for many nodes.
+//! Implements Hubble's `observer.Observer` gRPC service by merging the responses of many nodes.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -68,6 +68,7 @@ impl Observer for RelayService {
 
         let flows = merged_flows(servers, request.into_inner(), MetadataMap::new());
         let flows = flows.map(move |response| {
+            // The stream owns the concurrency permits, so that they are held until it is dropped.
             let _until_the_end = &permits;
             response
         });
@@ -100,6 +101,8 @@ impl Observer for RelayService {
         let (client, servers) = self.servers(&request)?;
         let _permits = self.limits.admit_short(&client)?;
 
+        // Only peer relays have a response check. They list their own nodes, while each local agent
+        // is asked for its status.
         let (peers, agents) = servers()
             .into_iter()
             .partition(|server| server.check.is_some());
@@ -122,6 +125,8 @@ impl Observer for RelayService {
         }))
     }
 
+    /// Returns the sorted namespaces that the agents and peer relays report. Servers that do not
+    /// respond and invalid names are skipped.
     async fn get_namespaces(
         &self,
         request: Request<GetNamespacesRequest>,
@@ -166,7 +171,8 @@ impl Observer for RelayService {
 }
 
 impl RelayService {
-    /// Describes a node of this cluster.
+    /// Builds the Hubble node entry for a local node from its agent's status response. `name` has
+    /// the form `<cluster>/<node>`. If the status call failed, the node is reported as unavailable.
     fn node(&self, name: String, status: Result<ServerStatusResponse, Status>) -> Node {
         let cluster = &self.servers.cluster;
         let node = name
@@ -205,7 +211,8 @@ impl RelayService {
     }
 }
 
-/// Returns the nodes that the relay of a peer lists, or the peer itself if the relay does not respond.
+/// Returns the valid nodes that a peer's flow relay lists. If the relay did not respond, returns a
+/// single unavailable node that is named after the peer.
 fn nodes_of_peer(server: &FlowServer, response: Result<GetNodesResponse, Status>) -> Vec<Node> {
     let Ok(GetNodesResponse { nodes }) = response else {
         let state = NodeState::NodeUnavailable.into();

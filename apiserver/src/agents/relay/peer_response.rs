@@ -1,4 +1,4 @@
-//! Checks the responses of a connected cluster, which is not trusted. Pure.
+//! Validates and sanitizes the flows received from a connected cluster, which is not trusted.
 
 use landbridge_api::hubble::flow::{
     Dns, Emitter, Endpoint, Flow, Http, HttpHeader, Ip, Kafka, Layer7, LostEvent, NetworkInterface,
@@ -13,7 +13,7 @@ use prost::Message;
 /// Checks that `peer` only reports its own nodes, and escapes terminal control characters.
 ///
 /// # Errors
-/// The reason to refuse the response.
+/// Returns the reason if the response is malformed or names a node of a different cluster.
 pub(super) fn check(peer: &ClusterName, response: &mut GetFlowsResponse) -> Result<(), String> {
     let malformed = |_| format!("cluster {peer} has sent a malformed response");
     let belongs_to_peer = |name: &str| {
@@ -27,13 +27,13 @@ pub(super) fn check(peer: &ClusterName, response: &mut GetFlowsResponse) -> Resu
     match &mut response.response_types {
         Some(ResponseTypes::Flow(encoded)) => {
             let mut flow = Flow::decode(&encoded[..]).map_err(malformed)?;
-            // A field mask can remove the node name from the flow, but not from the enclosing
-            // response.
-            let inner = Some(&flow.node_name).filter(|name| !name.is_empty());
-            for name in inner.into_iter().chain([&response.node_name]) {
-                if !belongs_to_peer(name) {
-                    return Err(foreign_node_error(name));
-                }
+            // A field mask can remove the node name from the flow, so accept an empty name there.
+            // The enclosing response must always name one of the peer's nodes.
+            if !flow.node_name.is_empty() && !belongs_to_peer(&flow.node_name) {
+                return Err(foreign_node_error(&flow.node_name));
+            }
+            if !belongs_to_peer(&response.node_name) {
+                return Err(foreign_node_error(&response.node_name));
             }
 
             texts(&mut flow).into_iter().for_each(escape);
@@ -50,6 +50,7 @@ pub(super) fn check(peer: &ClusterName, response: &mut GetFlowsResponse) -> Resu
             if !belongs_to_peer(&response.node_name) {
                 return Err(foreign_node_error(&response.node_name));
             }
+            // Decode and encode the event again, to validate it and to drop unknown fields.
             *encoded = LostEvent::decode(&encoded[..])
                 .map_err(malformed)?
                 .encode_to_vec();

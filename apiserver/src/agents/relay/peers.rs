@@ -20,8 +20,13 @@ pub(super) struct PeerRelays {
     peers: RecordView<ClusterName, Peer>,
     /// The client certificates for the peers' stores, which their relays also accept.
     keys: KeyFiles,
-    /// The channel to each peer's relay, with the URLs that it connects to.
-    channels: Mutex<BTreeMap<ClusterName, (Vec<String>, Channel)>>,
+    channels: Mutex<BTreeMap<ClusterName, RelayChannel>>,
+}
+
+/// The gRPC channel to a peer's flow relay, with the URLs that it connects to.
+struct RelayChannel {
+    urls: Vec<String>,
+    channel: Channel,
 }
 
 impl PeerRelays {
@@ -38,9 +43,12 @@ impl PeerRelays {
         let Some(peers) = self.peers.borrow().clone() else {
             return Vec::new();
         };
+
+        // Drop the cached channels of peers that were removed or whose relay URLs have changed.
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        let current = |name: &ClusterName| peers.records.get(name).map(|peer| &peer.flow_relays);
-        channels.retain(|name, (urls, _)| current(name) == Some(urls));
+        let current_urls =
+            |name: &ClusterName| peers.records.get(name).map(|peer| &peer.flow_relays);
+        channels.retain(|name, relay| current_urls(name) == Some(&relay.urls));
 
         let readable = peers
             .records
@@ -48,9 +56,13 @@ impl PeerRelays {
             .filter(|(_, peer)| !peer.flow_relays.is_empty());
         let server = |(name, peer): (&ClusterName, &Peer)| {
             let urls = &peer.flow_relays;
-            let (_, channel) = channels
-                .entry(name.clone())
-                .or_insert_with(|| (urls.clone(), self.open(name, urls)));
+            let RelayChannel { channel, .. } =
+                channels
+                    .entry(name.clone())
+                    .or_insert_with(|| RelayChannel {
+                        urls: urls.clone(),
+                        channel: self.open(name, urls),
+                    });
             let cluster = name.clone();
             FlowServer {
                 name: name.to_string(),
@@ -84,11 +96,9 @@ impl PeerRelays {
 
 fn credentials(keys: &KeyFiles, peer: &ClusterName) -> io::Result<Credentials> {
     let files = keys.of(peer);
-    let [ca, certificate, key] = [files.ca, files.certificate, files.key]
-        .map(|path| read_text(&path).map_err(io::Error::other));
     Ok(Credentials {
-        ca: ca?,
-        certificate: certificate?,
-        key: key?,
+        ca: read_text(&files.ca).map_err(io::Error::other)?,
+        certificate: read_text(&files.certificate).map_err(io::Error::other)?,
+        key: read_text(&files.key).map_err(io::Error::other)?,
     })
 }

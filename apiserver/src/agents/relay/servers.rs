@@ -14,9 +14,9 @@ use tonic::{Response, Status};
 use super::peers::PeerRelays;
 use crate::agents::AgentConnections;
 
-/// Timeout for a unary call to an agent or relay. Hubble clients wait for 12 s.
+/// Timeout for a unary call to an agent or relay. It is below the 12 s timeout of Hubble clients.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of servers that are called concurrently.
+/// Maximum number of agents and peer relays that are called concurrently for one request.
 const MAX_CALLS: usize = 64;
 
 pub(super) type ObserverClient = observer_client::ObserverClient<Channel>;
@@ -31,7 +31,7 @@ pub(super) struct Servers {
 impl Servers {
     /// Returns the agents of this cluster.
     pub(super) fn agents(&self) -> Vec<FlowServer> {
-        // The node list is empty while the apiserver starts.
+        // While the apiserver starts, the nodes are not known yet, so return no agents.
         let nodes = self.agents.nodes().unwrap_or_default();
         nodes.iter().map(|node| self.agent(node)).collect()
     }
@@ -54,7 +54,8 @@ impl Servers {
     }
 }
 
-/// Calls all servers, and returns their responses in the order of `servers`.
+/// Makes the same unary call to all given agents and peer relays concurrently, with a timeout for
+/// each call. Returns their responses in the order of `servers`.
 pub(super) async fn call_all<T: Send + 'static, F>(
     servers: Vec<FlowServer>,
     call: impl Fn(ObserverClient) -> F + Send + Sync + 'static,
@@ -84,7 +85,7 @@ where
         }
     });
 
-    // Boxed, because the compiler cannot prove otherwise that the futures are `Send`.
+    // Box the futures, because the compiler cannot otherwise prove that they are `Send`.
     let calls: Vec<_> = calls.map(Box::pin).collect();
     stream::iter(calls).buffered(MAX_CALLS).collect().await
 }

@@ -13,7 +13,8 @@ const MAX_NODES: u32 = 100_000;
 const MAX_FLOWS: u64 = 1 << 54;
 const MAX_RATE: f64 = 1e10;
 
-/// Returns the status of the relay. A peer with impossible values counts as unavailable.
+/// Adds up the status responses of agents and peer relays into the status of this relay. A server
+/// that did not respond, or a peer that reports implausible values, counts as one unavailable node.
 pub(super) fn total(
     responses: Vec<(FlowServer, Result<ServerStatusResponse, Status>)>,
 ) -> ServerStatusResponse {
@@ -25,6 +26,7 @@ pub(super) fn total(
     let mut unavailable = 0;
 
     for (server, response) in responses {
+        // Local agents are trusted. Only peer relays have a response check.
         let is_trusted = server.check.is_none();
         let Some(status) = response
             .ok()
@@ -69,7 +71,8 @@ fn is_possible(status: &ServerStatusResponse) -> bool {
         && (0.0..=MAX_RATE).contains(&status.flows_rate)
 }
 
-/// Whether the node `name` can belong to a server that is not trusted.
+/// Returns whether `server` may report on the node `name`. A peer's relay is not trusted, so it may
+/// only name its own cluster or the nodes of that cluster.
 pub(super) fn speaks_for(server: &FlowServer, name: &str) -> bool {
     let Some((cluster, node)) = name.split_once('/') else {
         return server.name == name;

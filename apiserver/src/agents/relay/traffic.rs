@@ -20,8 +20,10 @@ impl Traffic for RelayService {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let (client, servers) = self.servers(&request)?;
         let permits = self.limits.admit(&client, servers().len())?;
+
         let traffic = merged_traffic(servers, request.into_inner(), MetadataMap::new());
         let traffic = traffic.map(move |response| {
+            // The stream owns the concurrency permits, so that they are held until it is dropped.
             let _until_the_end = &permits;
             response
         });
