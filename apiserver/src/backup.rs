@@ -9,10 +9,10 @@
 //!
 //! - The store is the source of truth: copies are only restored into a store that has never been
 //!   written. As an exception, revoked keys are restored into an external etcd at each start.
-//! - A copy that cannot be read stops the start. Otherwise identities would get new numbers, and clusters
-//!   would be disconnected.
-//! - The copies are written some 100 ms after a change: files by each replica, objects by the publisher. If that
-//!   fails, the status says so.
+//! - Startup fails if the backup is needed but unreadable. Otherwise, identities would get new
+//!   numbers, and clusters would be disconnected.
+//! - The backup is written a few hundred milliseconds after a change. Each replica writes its own
+//!   files, but only the publisher writes Kubernetes objects. The cluster status shows failures.
 
 mod catch_up;
 mod documents;
@@ -50,7 +50,7 @@ use crate::store::users::Admission;
 
 /// How long record changes are batched before they are backed up.
 const DEBOUNCE: Duration = Duration::from_millis(200);
-/// How often a replica checks whether another one has restored the store.
+/// How often a waiting replica checks whether the leader has restored the store from the backup.
 const RESTORE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the whole backup is compared with the store, because other programs may delete or
 /// change the backup.
@@ -70,16 +70,16 @@ pub enum Copies {
     },
 }
 
-/// Keeps copies of a cluster's records.
+/// Backs up the store records that cannot be recomputed, and restores them after a data loss.
 #[derive(Debug)]
 pub struct Backup {
     store: KvClient,
     origin: Origin,
     copies: Copies,
     admission: watch::Sender<Admission>,
-    /// Whether the store had lost its data, and is not complete yet.
+    /// Whether the store has lost its data and is still being rebuilt.
     is_rebuilt: bool,
-    /// The store's revision at the start.
+    /// The store's revision when this apiserver started.
     revision: i64,
 }
 
@@ -95,7 +95,8 @@ pub struct BackupState {
 pub struct StoreFacts {
     /// Whether the cluster has never run, so that there was no data to lose.
     pub is_new_cluster: bool,
-    /// Whether the records may be older than the records that agents and peers have seen.
+    /// Whether the store may be older than what agents and peers have already seen, for example
+    /// because its disk was restored.
     pub may_be_old: bool,
     /// Whether the store is an external etcd.
     pub is_external: bool,
@@ -103,7 +104,8 @@ pub struct StoreFacts {
 
 impl Backup {
     /// Fills `store` from the backup if it has lost its data. With several replicas, the store
-    /// leader restores the data while the other replicas wait.
+    /// leader restores the data while the other replicas wait. `leads` returns whether this replica
+    /// is currently the leader.
     ///
     /// # Errors
     /// If the copies cannot be read, or the store does not respond.
@@ -131,7 +133,8 @@ impl Backup {
                 .restore_records(store, &origin, is_new_cluster)
                 .await?;
         } else if is_external {
-            // The operator of the external etcd may have restored a snapshot that lacks recent revocations.
+            // The operator of the external etcd may have restored a snapshot that lacks recent key
+            // revocations, so write the revocations from the backup again.
             match copies.read().await {
                 Ok(documents) => rebuild::revoke_again(store, &documents).await?,
                 Err(error) => warn!(
@@ -141,6 +144,8 @@ impl Backup {
             }
         }
 
+        // Agents and peers delete whatever the store lacks, so keep them out until it is up to
+        // date.
         let is_rebuilt = rebuild::is_incomplete(store).await?;
         let admission = if is_rebuilt || may_be_old {
             Admission::Administrators
@@ -162,8 +167,9 @@ impl Backup {
         self.admission.subscribe()
     }
 
-    /// Starts the `tasks` that back up records while this replica is the publisher, and that open
-    /// the store to its users.
+    /// Starts two tasks: one backs up changed records, and the other opens the store to peers and
+    /// agents once its records are up to date. Returns a handle that reports the problems of both
+    /// tasks.
     pub fn start(
         self,
         writers: Writers,
@@ -208,6 +214,7 @@ impl Backup {
             } else if *admission.borrow() != Admission::Everyone {
                 writers.catch_up(&store, revision, &admission).await;
             }
+            // The store is open now. Keep the task alive until the apiserver stops.
             std::future::pending().await
         });
         state
@@ -225,7 +232,8 @@ impl BackupState {
         }
     }
 
-    /// Returns the current problems.
+    /// Returns the problems to show in the cluster status: an unfinished store rebuild or a failed
+    /// backup.
     pub fn problems(&self) -> Vec<Problem> {
         let waiting_for = self.waiting_for.borrow().as_ref().map(|missing| {
             format!(
@@ -275,21 +283,24 @@ impl Copier {
                 () = self.copy() => {}
             }
         }
-        // The publisher has ended. Its own task reports why.
+        // The publisher task has ended. Keep waiting, so that the publisher's error is the one
+        // reported.
         std::future::pending().await
     }
 
-    /// Backs up changed records until the store watches end.
+    /// Mirrors the relevant store records in memory, and writes them to the backup shortly after
+    /// each change. Failed writes are retried with backoff, and a periodic audit repairs a backup
+    /// that differs from the store. Runs until the store watches end.
     async fn copy(&self) {
         let mut documents = Documents::new(&self.cluster);
-        let mut lists_to_read = BTreeSet::from(documents.prefixes());
+        let mut unsynced_prefixes = BTreeSet::from(documents.prefixes());
         // With manifests, also back up policies: a broken manifest must not expose pods that its last valid
         // version isolated. Kubernetes only stores valid versions, and a `ConfigMap` may be too small.
         if matches!(self.copies, Copies::Files(_)) {
-            lists_to_read.insert(Policy::prefix().to_string());
+            unsynced_prefixes.insert(Policy::prefix().to_string());
         }
 
-        let feeds = lists_to_read.iter().cloned();
+        let feeds = unsynced_prefixes.iter().cloned();
         let feeds = feeds.map(|prefix| events(self.store.feed(&prefix), prefix).boxed());
         let mut events = stream::select_all(feeds);
         let mut next_copy = None;
@@ -297,16 +308,16 @@ impl Copier {
         let mut backoff = Backoff::default();
 
         loop {
-            // Wait until every prefix has been listed, because the backup would otherwise lack
-            // records.
-            let is_complete = lists_to_read.is_empty();
+            // Do not write the backup until every watched key prefix has been listed, because the
+            // backup would otherwise lack records.
+            let is_complete = unsynced_prefixes.is_empty();
             tokio::select! {
                 event = events.next() => {
                     let Some((prefix, event)) = event else { return };
                     if matches!(event, FeedEvent::Upsert(_) | FeedEvent::Delete { .. }) {
                         next_copy.get_or_insert_with(|| Instant::now() + DEBOUNCE);
                     }
-                    apply_event(event, &prefix, &mut documents, &mut lists_to_read);
+                    apply_event(event, &prefix, &mut documents, &mut unsynced_prefixes);
                 }
                 () = sleep_until(next_audit), if is_complete => {
                     next_audit = Instant::now() + AUDIT_INTERVAL;
@@ -315,6 +326,7 @@ impl Copier {
                 }
                 () = sleep_until(next_copy.unwrap_or(next_audit)), if is_complete && next_copy.is_some() => {
                     let written = self.copies.write(&mut documents).await;
+                    // Only a failed backup write schedules another attempt.
                     next_copy = backoff.after(written.is_ok()).map(|pause| Instant::now() + pause);
                     self.report(written.err().map(|error| format!("{error:#}")));
                 }
@@ -353,13 +365,13 @@ impl Copier {
     }
 }
 
-/// Applies an event from the feed for `prefix`. Once that feed has listed all of its records,
-/// `prefix` is removed from `lists_to_read`.
+/// Applies an event from the store watch on `prefix` to the in-memory backup. Once the watch has
+/// delivered all existing records, `prefix` is removed from `unsynced_prefixes`.
 fn apply_event(
     event: FeedEvent,
     prefix: &str,
     documents: &mut Documents,
-    lists_to_read: &mut BTreeSet<String>,
+    unsynced_prefixes: &mut BTreeSet<String>,
 ) {
     match event {
         FeedEvent::Upsert(record) => {
@@ -370,7 +382,7 @@ fn apply_event(
             }
         }
         FeedEvent::Delete { key, .. } => documents.set(&key, None),
-        FeedEvent::Synced { .. } => drop(lists_to_read.remove(prefix)),
+        FeedEvent::Synced { .. } => drop(unsynced_prefixes.remove(prefix)),
         FeedEvent::Progress { .. }
         | FeedEvent::Interrupted { .. }
         | FeedEvent::TooManyKeys { .. } => {}
@@ -430,7 +442,8 @@ impl Copies {
             .await
             .context("cannot rebuild the store, which is empty")?;
 
-        // Somebody may have created a `MeshPeer` for this cluster itself.
+        // Ignore a `MeshPeer` that somebody created for this cluster, which must not become its own
+        // peer.
         let cluster = &origin.keyspace.cluster;
         for key in [Peer::key(cluster), Grantee::key(cluster)].map(|key| key.to_string()) {
             for records in documents.values_mut() {
@@ -475,7 +488,8 @@ impl Copies {
             }
         }
 
-        // Always check the key files: a new key rewrites the peer's record, but may not change its value.
+        // Always back up changed key files, because a peer's client key can change while the value
+        // of its store record stays the same.
         if let Self::Kubernetes {
             objects, data_dir, ..
         } = self
@@ -484,7 +498,8 @@ impl Copies {
             errors.push(format!("{error:#}"));
         }
 
-        // A full disk or a missing permission has the same error for many documents.
+        // Report repeated errors only once, because a full disk or a missing permission fails every
+        // write.
         errors.dedup();
         errors.truncate(MAX_REPORTED_ERRORS);
         if errors.is_empty() {

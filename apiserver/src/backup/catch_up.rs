@@ -1,7 +1,8 @@
 //! Brings restored records up to date before agents and peers may read them.
 //!
-//! A store may be older than its cluster, for example on a restored disk. Agents and peers delete what a list lacks,
-//! so after a start they are admitted only when the publisher and the watchers of peers have compared all records.
+//! A store may be out of date, for example on a restored disk. Agents and peers delete every record
+//! that the store does not list, so after a start they are only admitted once this cluster's
+//! objects have been published again and the peers' records have been copied again.
 
 use std::time::Duration;
 
@@ -18,19 +19,32 @@ use crate::publish::published_key;
 use crate::store::users::Admission;
 use crate::store::{RecordView, wait_for_records};
 
-/// How long to wait for the publisher. After that, stale records are better than no records, because
-/// an agent may have lost its state. The publisher itself waits if many objects are missing.
+/// How long to keep agents out of the store while waiting for the cluster's objects to be
+/// published. After that, stale records are better than none, because an agent may have lost its
+/// state. The timeout allows for the publisher's own delay when many objects are missing.
 const PUBLISH_TIMEOUT: Duration = HOLD_TIME.saturating_mul(4);
-/// How long to wait for the records of peers that are reachable.
+/// How long to keep agents out of the store while the records of reachable peers are copied.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Tracks the progress of the components that bring the store up to date after a start.
 #[derive(Clone, Debug)]
 pub struct Writers {
-    /// The configured peers.
+    /// The connected clusters, as configured in the store.
     pub peers: RecordView<ClusterName, Peer>,
     pub peer_states: PeerStates,
+}
+
+/// Waits until the cluster's objects have been published at a store revision above `revision`.
+/// Polls the store rather than local state, because any replica may be the publisher.
+async fn wait_until_published(store: &KvClient, revision: i64) {
+    loop {
+        let marker = store.get(&published_key()).await.ok().flatten();
+        if marker.is_some_and(|marker| marker.mod_revision > revision) {
+            return;
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
 }
 
 impl Writers {
@@ -42,25 +56,17 @@ impl Writers {
         revision: i64,
         admission: &watch::Sender<Admission>,
     ) {
-        // Check the store rather than local state, because any replica may be the publisher.
-        let is_published = async || {
-            let published = store.get(&published_key()).await.ok().flatten();
-            published.is_some_and(|published| published.mod_revision > revision)
-        };
-        let published = async {
-            while !is_published().await {
-                sleep(CHECK_INTERVAL).await;
-            }
-        };
+        let published = wait_until_published(store, revision);
         if timeout(PUBLISH_TIMEOUT, published).await.is_err() {
-            warn!(
-                "cannot compare the records with the objects of this cluster yet, agents get old ones"
-            );
+            warn!("this cluster's objects are not published yet; agents will read stale records");
         }
 
         if wait_for_records(&mut self.peers).await.is_none() {
             return std::future::pending().await;
         }
+
+        // Admit peers before waiting for their records, so that two starting clusters do not wait
+        // for each other.
         if !self.outdated_peers().is_empty() {
             admission.send_replace(Admission::Peers);
             let updated = async {
@@ -72,7 +78,7 @@ impl Writers {
                 let clusters = comma_separated(self.outdated_peers());
                 info!(
                     clusters,
-                    "cannot update the records of these clusters yet, agents get old ones"
+                    "the records of these clusters are not synced yet; agents will read stale records"
                 );
             }
         }
@@ -80,7 +86,7 @@ impl Writers {
         admission.send_replace(Admission::Everyone);
     }
 
-    /// Returns the peers that respond, although the store lacks their latest records.
+    /// Returns the peers whose latest records are not copied yet, except for unreachable peers.
     fn outdated_peers(&self) -> Vec<ClusterName> {
         let states = self.peer_states.borrow();
         let is_outdated = |peer: &&ClusterName| {

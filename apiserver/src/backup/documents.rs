@@ -8,7 +8,7 @@ use landbridge_kvstore_schema::{
     RecordName, is_local_traffic_key, peer_keys_prefix, requested_peer_keys_prefix,
 };
 
-/// Values of records by key. One document is one file or Kubernetes object.
+/// A group of store records, as values by key, that is backed up as one file or Kubernetes object.
 pub(super) type Document = BTreeMap<String, String>;
 
 /// The name of the backup document that holds the connections to other clusters.
@@ -56,7 +56,8 @@ impl Documents {
         ]
     }
 
-    /// Sets a record, or deletes it if there is no value. Ignores keys that are not copied.
+    /// Updates a store record in the in-memory backup, or deletes it if `value` is `None`. Ignores
+    /// keys that are not backed up.
     pub(super) fn set(&mut self, key: &str, value: Option<&str>) {
         let Some(name) = self.document_of(key) else {
             return;
@@ -75,30 +76,34 @@ impl Documents {
         }
     }
 
-    /// Marks the documents that differ from their backup as outdated, including backed-up documents
-    /// that no longer contain any record.
+    /// Compares each document (a group of store records) with its backup in `copies`, and marks it
+    /// as outdated if they differ. This includes backed-up documents that no longer contain any
+    /// record.
     pub(super) fn compare(&mut self, copies: &BTreeMap<String, Document>) {
         let names = self.by_name.keys().chain(copies.keys());
         let outdated = names.filter(|name| self.by_name.get(*name) != copies.get(*name));
         self.outdated = outdated.cloned().collect();
     }
 
-    /// Returns the names of the documents whose backup has to be rewritten.
+    /// Returns the names of the documents (groups of store records) whose backup has to be
+    /// rewritten.
     pub(super) const fn outdated(&self) -> &BTreeSet<String> {
         &self.outdated
     }
 
-    /// Returns a document, or `None` if it has no records, so that its copy has to be deleted.
+    /// Returns the records of the backup document `name`. `None` means that no records are left, so
+    /// the document has to be deleted from the backup.
     pub(super) fn get(&self, name: &str) -> Option<&Document> {
         self.by_name.get(name)
     }
 
-    /// Records that the copy of a document is up to date.
+    /// Marks the backup document `name` as written, so that it is no longer outdated.
     pub(super) fn copied(&mut self, name: &str) {
         self.outdated.remove(name);
     }
 
-    /// Returns the name of the document that has the record `key`.
+    /// Returns the name of the backup document that the store key belongs in, or `None` if the key
+    /// is not backed up.
     fn document_of(&self, key: &str) -> Option<String> {
         let name = self
             .keyspaces
@@ -124,10 +129,13 @@ impl Documents {
         if key == Drains::key().to_string() || is_local_traffic_key(key) {
             return Some("traffic".to_owned());
         }
-        // Peer keys are not copied, because each replica already keeps them in files.
+        // The client keys for peers are not backed up here, because each replica keeps them in
+        // files.
         if is_in(peer_keys_prefix()) || is_in(requested_peer_keys_prefix()) {
             return None;
         }
+
+        // Other configuration records are grouped by the first segment of their key.
         let (folder, _) = key
             .strip_prefix(Area::Config.prefix().as_str())?
             .split_once('/')?;

@@ -56,7 +56,7 @@ impl Folder {
                 .unwrap_or_default()
                 .to_string_lossy()
                 .into_owned();
-            // An interrupted write leaves a hidden file.
+            // Skip hidden files, which are left over from interrupted writes.
             if path
                 .extension()
                 .is_some_and(|extension| extension == EXTENSION)
@@ -74,7 +74,7 @@ impl Folder {
     /// Writes the file of a backup document, or deletes the file if `document` is `None`.
     ///
     /// # Errors
-    /// `FileError`. Then the file is unchanged.
+    /// Returns a `FileError` if the file cannot be written or deleted. The file is then unchanged.
     pub fn write(&self, name: &str, document: Option<&Document>) -> Result<(), FileError> {
         let path = self.0.join(format!("{name}.{EXTENSION}"));
         let Some(document) = document else {

@@ -29,7 +29,7 @@ pub use self::mesh_peer::{
 };
 use super::documents::{Document, PEERS};
 
-/// The name with which Kubernetes records who wrote a field.
+/// The field manager name for server-side apply, with which Kubernetes records who wrote a field.
 const FIELD_MANAGER: &str = "landbridge-apiserver";
 /// Prefix of the names of `ConfigMap`s and Secrets.
 const PREFIX: &str = "landbridge-";
@@ -145,9 +145,13 @@ impl KubernetesObjects {
         apply(&self.config_maps(), &name, &config_map).await
     }
 
+    /// Backs up the store's peer records as one `MeshPeer` object per connected cluster. Only
+    /// writes the objects that differ, and deletes the objects of clusters that are no longer
+    /// connected.
     async fn write_peers(&self, records: &Document) -> anyhow::Result<()> {
         let desired_specs = mesh_peer::specs(records)?;
         let Some(existing_peers) = self.list_peers().await? else {
+            // The missing `MeshPeer` CRD is only an error if there are peers to back up.
             if desired_specs.is_empty() {
                 return Ok(());
             }
@@ -161,10 +165,10 @@ impl KubernetesObjects {
             .into_iter()
             .map(|peer| (peer.name_any(), peer.spec))
             .collect();
-        for (name, spec) in desired_specs
-            .iter()
-            .filter(|(name, spec)| existing_peers.get(name.as_str()) != Some(*spec))
-        {
+        for (name, spec) in &desired_specs {
+            if existing_peers.get(name.as_str()) == Some(spec) {
+                continue;
+            }
             let peer = json!({
                 "apiVersion": MeshPeer::api_version(&()),
                 "kind": MeshPeer::kind(&()),
@@ -174,11 +178,13 @@ impl KubernetesObjects {
             apply(&self.mesh_peers(), name.as_str(), &peer).await?;
         }
 
-        for name in existing_peers.keys().filter(|name| {
-            !desired_specs
+        for name in existing_peers.keys() {
+            let is_connected = desired_specs
                 .keys()
-                .any(|cluster| cluster.as_str() == *name)
-        }) {
+                .any(|cluster| cluster.as_str() == name.as_str());
+            if is_connected {
+                continue;
+            }
             warn!(
                 cluster = name,
                 "deleting a MeshPeer of a cluster that is not connected"

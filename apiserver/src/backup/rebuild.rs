@@ -1,14 +1,17 @@
 //! Rebuilds a store that has lost its data.
 //!
 //! ```text
-//! empty store ─► mark ─► copied records ─► this cluster's records ─► peers' records ─► no mark
-//!                                                  admit peers ◄┘      admit agents ◄┘
+//! 1. Write the rebuild marker to the empty store.
+//! 2. Restore the backed-up records.
+//! 3. Publish this cluster's records, then admit peers.
+//! 4. Copy the peers' records, delete the marker, then admit agents.
 //! ```
 //!
-//! - The mark is in the store. An apiserver that was killed continues where it stopped.
-//! - Agents and peers delete what a complete list lacks, so they are admitted only to complete records. Until
-//!   then, agents keep their maps and traffic goes on.
-//! - Agents do not wait long for a peer that does not respond. They keep its records (`lost_caches`).
+//! - The rebuild marker is a key in the store, so a killed apiserver continues where it stopped.
+//! - Agents and peers delete every record that the store does not list, so they are only admitted
+//!   once the records are complete. Until then, agents keep their BPF maps and traffic keeps
+//!   flowing.
+//! - Agents do not wait long for an unresponsive peer. They keep its records (`lost_caches`).
 //! - Peers are admitted before agents. Otherwise, two clusters that are rebuilt at the same time
 //!   would wait for each other.
 
@@ -36,7 +39,8 @@ use landbridge_kvstore_peers::admission::KINDS;
 const RESTORING: &[u8] = b"restoring";
 const PUBLISHING: &[u8] = b"publishing";
 
-/// Agents wait this long for the records of peers, which may be unreachable.
+/// How long a rebuilt store keeps agents out while it waits for the records of peers, which may be
+/// unreachable.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Key prefix of the sync canaries of all clusters. A canary is a key that signals that all records
 /// of one kind are present.
@@ -53,7 +57,8 @@ fn mark() -> String {
         .to_string()
 }
 
-/// Whether a store has to be filled with copied records: it was never written, or a restore was interrupted.
+/// Returns whether the store has to be filled from the backup, because the store was never written
+/// or a restore was interrupted.
 ///
 /// An external etcd also has other writers, so its revision says nothing. For such an etcd,
 /// `external` names this cluster, and a missing cluster config shows that it has never written.
@@ -66,7 +71,7 @@ pub(super) async fn needs_restore(
         None if let Some(cluster) = external => {
             Ok(store.get(&cluster_config_key(cluster)).await?.is_none())
         }
-        // etcd's API: the revision of a store without writes is 1.
+        // In the etcd API, a store that has never been written has revision 1.
         None => Ok(store.probe().await?.revision <= 1),
     }
 }
@@ -83,8 +88,11 @@ pub(super) async fn restore(
     origin: &Origin,
     copies: &BTreeMap<String, Document>,
 ) -> Result<(), ClientError> {
+    // Set the rebuild marker first, so that an interrupted restore is repeated at the next start.
     store.put(&mark(), RESTORING, None).await?;
 
+    // Add a placeholder identity, which keeps recently allocated identity numbers from being
+    // reused.
     let records = copies.values().flatten();
     let records = records.map(|(key, value)| (key.clone(), value.clone()));
     let records: Vec<_> = records.chain(last_identity(origin, copies)).collect();
@@ -93,15 +101,11 @@ pub(super) async fn restore(
         key,
         value: value.into_bytes(),
     };
-    store
-        .apply(
-            records
-                .into_iter()
-                .map(put)
-                .chain(lost_caches(origin, copies))
-                .collect(),
-        )
-        .await?;
+
+    // Also tell agents to keep the peers' records, which are not in the backup.
+    let mut writes: Vec<_> = records.into_iter().map(put).collect();
+    writes.extend(lost_caches(origin, copies));
+    store.apply(writes).await?;
     store.put(&mark(), PUBLISHING, None).await?;
 
     if count == 0 {
@@ -124,23 +128,24 @@ pub(super) async fn revoke_again(
     copies: &BTreeMap<String, Document>,
 ) -> Result<(), ClientError> {
     let prefix = ClientKey::revoked();
-    let mut lost: BTreeSet<&String> = copies
+    let mut lost_revocations: BTreeSet<&String> = copies
         .values()
         .flat_map(Document::keys)
         .filter(|key| prefix.contains(key.as_bytes()))
         .collect();
     for record in store.list(prefix.as_str()).await?.key_values {
-        lost.remove(&record.key);
+        lost_revocations.remove(&record.key);
     }
 
-    if !lost.is_empty() {
+    if !lost_revocations.is_empty() {
         warn!(
-            keys = lost.len(),
+            keys = lost_revocations.len(),
             "the store is older than its copies, revoked keys again; check `clusterctl peers`"
         );
         store
             .apply(
-                lost.into_iter()
+                lost_revocations
+                    .into_iter()
                     .map(|key| Write::Put {
                         key: key.clone(),
                         value: Vec::new(),
@@ -152,7 +157,8 @@ pub(super) async fn revoke_again(
     Ok(())
 }
 
-/// Tells agents to keep the records of each peer until they are copied again. Its pods may serve while its apiserver is down.
+/// Returns the store writes that tell agents to keep each peer's records until the records have
+/// been copied again. A peer's pods may still serve traffic while its apiserver is down.
 fn lost_caches(origin: &Origin, copies: &BTreeMap<String, Document>) -> Vec<Write> {
     let writes = |(key, value): (&String, &String)| {
         let name = ClusterName::new(key.strip_prefix(Peer::prefix().as_str())?).ok()?;
@@ -213,7 +219,7 @@ pub(super) struct Gate {
     pub(super) cluster: ClusterName,
     pub(super) peers: RecordView<ClusterName, Peer>,
     pub(super) admission: watch::Sender<Admission>,
-    /// Publishes a description of what agents are waiting for, which the status shows.
+    /// Describes which records the rebuilt store still lacks, for the cluster status.
     pub(super) waiting_for: watch::Sender<Option<String>>,
 }
 
@@ -239,14 +245,19 @@ impl Gate {
         self.waiting_for.send_replace(None);
     }
 
-    /// Returns which records the rebuilt store still lacks. Deletes the rebuild marker if none are
-    /// missing or the wait has timed out.
+    /// Checks the progress of the rebuild, and admits peers once this cluster's records are
+    /// complete.
+    ///
+    /// Returns a description of what agents are still waiting for. Returns `None` and deletes the
+    /// rebuild marker if nothing is missing or the wait for peers has timed out. `published_at`
+    /// remembers between calls when that wait began.
     async fn check(
         &self,
         published_at: &mut Option<Instant>,
     ) -> Result<Option<String>, ClientError> {
         let peers = self.peers.borrow().clone();
         let peers = peers.iter().flat_map(|peers| peers.records.keys());
+        // A canary is a key that marks one kind of a cluster's records as complete.
         let canaries = self.store.list(CANARIES).await?.key_values;
         let canaries = canaries.into_iter().map(|canary| canary.key).collect();
         let missing = match Missing::new(&self.cluster, peers, &canaries) {
@@ -259,6 +270,7 @@ impl Gate {
         self.admission.send_if_modified(|admission| {
             std::mem::replace(admission, Admission::Peers) != Admission::Peers
         });
+
         let names = comma_separated(&missing);
         if !missing.is_empty() {
             if published_at.get_or_insert_with(Instant::now).elapsed() < PEERS_TIMEOUT {

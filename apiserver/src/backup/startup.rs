@@ -53,7 +53,8 @@ pub(crate) async fn obtain_ca(settings: &ClusterSettings, copies: &Copies) -> an
     let mut ticks = interval(CA_CHECK_INTERVAL);
     for checks in 0_u64.. {
         ticks.tick().await;
-        // Without the Secret, the local files may belong to an earlier cluster.
+        // The other replicas wait for the CA Secret even if they have local CA files, because those
+        // files may belong to an earlier cluster.
         let has_copy = copies.restore_files(&settings.origin).await?;
         if has_copy || !must_wait {
             return check_ca(settings).await;
@@ -99,7 +100,8 @@ async fn check_ca(settings: &ClusterSettings) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Restores lost records from `copies`. Shuts the store down if they cannot be restored.
+/// Restores the store's records from the backup if the store has lost them. Shuts the store down if
+/// the restore fails.
 pub(crate) async fn restore_records(
     settings: &ClusterSettings,
     data_dir: &DataDir,
@@ -108,6 +110,9 @@ pub(crate) async fn restore_records(
 ) -> anyhow::Result<(LocalStore, Backup)> {
     let origin = settings.origin.clone();
     let members = store.members();
+
+    // Only one replica may restore: the leader of the embedded store or, with an external etcd, the
+    // holder of this lock.
     let lock = if settings.store.etcd.is_some() {
         Some(lock_start(store.client()).await?)
     } else {

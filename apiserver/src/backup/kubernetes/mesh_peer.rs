@@ -1,4 +1,5 @@
-//! `MeshPeer`: a connected cluster, as a Kubernetes object. Pure.
+//! Defines the `MeshPeer` custom resource, which describes a connected cluster, and converts it to
+//! and from store records.
 
 use std::collections::BTreeMap;
 
@@ -84,7 +85,7 @@ pub struct MeshPeerSpec {
 pub struct PeerConnection {
     /// ID of the peer, unique among connected clusters.
     #[serde(rename = "clusterID")]
-    // Kubernetes does not know the format of u16.
+    // Declare the ID as `i32` in the schema, because Kubernetes has no format for `u16`.
     #[schemars(with = "i32", range(min = 1, max = 511))]
     pub cluster_id: u16,
     /// URLs of the peer's store.
@@ -164,7 +165,9 @@ pub struct PeerCondition {
     pub observed_generation: i64,
 }
 
-/// Converts the store records of all peers to the specs of their `MeshPeer` objects.
+/// Converts the store records of all peers to the specs of their `MeshPeer` objects. A `Peer`
+/// record says how this cluster connects to a peer, and a `Grantee` record says what the peer may
+/// read here.
 ///
 /// # Errors
 /// If a record is unreadable.

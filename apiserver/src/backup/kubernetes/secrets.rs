@@ -1,15 +1,18 @@
-//! The CA and the client keys for peers, in Secrets.
+//! Backs up the cluster's CA and its client keys for peers to Kubernetes Secrets, and restores
+//! them.
 //!
 //! ```text
 //! landbridge-ca         cluster.json    ca.key                  ca.crt    ca.replaced  data-directory
 //! landbridge-peer-keys  <peer>.key.pem  <peer>.certificate.pem  <peer>.ca.pem
 //! ```
 //!
-//! - Files that exist are never changed. Those that are missing are restored.
-//! - The CA in the Secret changes only if the cluster replaces it. If it differs from the local one, the status says so:
-//!   agents and peers trust only one of them, and the other may be the only copy.
-//! - `data-directory` is the ID of the store's data in use. All replicas have it. After the apiserver has moved to
-//!   another node and back, the store there is outdated. It is put aside, and restored from the copies or the others.
+//! - Missing files are restored from the Secrets. Existing files are kept unless they are outdated.
+//! - The CA in the Secret only changes when the cluster replaces its CA. Any other difference from
+//!   the local CA is reported in the status, because agents and peers trust only one of the two
+//!   CAs, and the other CA may have no further copy.
+//! - `data-directory` identifies the store data in use, and is the same on all replicas. If the
+//!   apiserver moves to another node and back, the store on the first node is outdated. That store
+//!   is moved aside, and restored from the backup or from the other replicas.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -34,10 +37,10 @@ const KEYS_SECRET: &str = "landbridge-peer-keys";
 const CLUSTER: &str = "cluster.json";
 const KEY_FILES: [&str; 3] = ["key.pem", "certificate.pem", "ca.pem"];
 
-/// Entry of the Secret with the ID of the store's data.
+/// The key in the CA Secret that holds the ID of the store data in use.
 const DIRECTORY: &str = "data-directory";
 
-/// Content of a Secret.
+/// The data of a Kubernetes Secret, as values by key.
 type Entries = BTreeMap<String, Vec<u8>>;
 
 impl KubernetesObjects {
@@ -79,7 +82,9 @@ impl KubernetesObjects {
         Ok(ca.is_some())
     }
 
-    /// Brings the data directory in line with the CA Secret, whose entries are `ca`.
+    /// Brings the data directory in line with the CA Secret, whose data is `ca`. Adopts a newer CA,
+    /// moves outdated data aside, and restores a missing CA. Fails if the Secret belongs to another
+    /// cluster.
     fn restore_ca(
         &self,
         ca: &Entries,
@@ -94,18 +99,19 @@ impl KubernetesObjects {
             origin,
         )?;
 
-        let copied = authority_of(ca);
+        // Adopt the CA in the Secret if it is the successor of the local CA.
+        let backed_up_ca = authority_of(ca);
         let pki = data_dir.join("pki");
-        if let (Ok(copied), Ok(local)) = (&copied, AuthorityFiles::read(&pki))
-            && copied.succeeds(&local)
+        if let (Ok(backed_up_ca), Ok(local_ca)) = (&backed_up_ca, AuthorityFiles::read(&pki))
+            && backed_up_ca.succeeds(&local_ca)
         {
-            copied.write(&pki)?;
+            backed_up_ca.write(&pki)?;
             info!(secret = CA_SECRET, "the CA of the cluster was replaced");
         }
 
-        put_outdated_aside(data_dir, ca, copied.as_ref().ok(), has_replicas)?;
+        put_outdated_aside(data_dir, ca, backed_up_ca.as_ref().ok(), has_replicas)?;
         if !pki.join("ca.crt").exists() {
-            let copied = copied.with_context(|| {
+            let backed_up_ca = backed_up_ca.with_context(|| {
                 format!(
                     "Secret {}/{CA_SECRET} is damaged; restore it from a backup",
                     self.namespace
@@ -113,11 +119,12 @@ impl KubernetesObjects {
             })?;
             create_private_dir(&pki)?;
             write_private(&data_dir.join(CLUSTER), cluster)?;
-            copied.write(&pki)?;
+            backed_up_ca.write(&pki)?;
             info!(secret = CA_SECRET, "restored the CA of the cluster");
         }
 
-        // A replica without a store gets the current data from the others.
+        // A replica without a store will copy the current data from the other replicas, so mark its
+        // data directory with the ID of that data.
         if let Some(id) = ca.get(DIRECTORY)
             && has_replicas
             && !data_dir.join("store").exists()
@@ -132,6 +139,14 @@ impl KubernetesObjects {
     /// # Errors
     /// If a file or Secret cannot be read or written, or the Secret has another CA.
     pub(in crate::backup) async fn copy_files(&self, data_dir: &Path) -> anyhow::Result<()> {
+        self.back_up_ca(data_dir).await?;
+        self.back_up_peer_keys(data_dir).await
+    }
+
+    /// Creates the CA Secret, or updates it after a CA replacement or a change of the store data's
+    /// ID. Fails instead of overwriting an unrelated CA, of which the Secret may hold the only
+    /// copy.
+    async fn back_up_ca(&self, data_dir: &Path) -> anyhow::Result<()> {
         let ca = AuthorityFiles::read(&data_dir.join("pki"))?;
         match self.secret(CA_SECRET).await? {
             None => {
@@ -146,6 +161,7 @@ impl KubernetesObjects {
                     format!("cannot create Secret {}/{CA_SECRET}", self.namespace)
                 })?;
             }
+            // The local CA is the successor of the CA in the Secret, so update the Secret.
             Some(copy) if authority_of(&copy).is_ok_and(|copied| ca.succeeds(&copied)) => {
                 self.patch_ca(entries_of(&ca)).await?;
             }
@@ -156,6 +172,8 @@ impl KubernetesObjects {
                 self.namespace,
                 data_dir.join("pki").display()
             ),
+            // The Secret already has the local CA, so only the ID of the store data may need an
+            // update.
             Some(copy) => {
                 let id = directory_id(data_dir)?;
                 if copy.get(DIRECTORY) != Some(&id) {
@@ -164,16 +182,20 @@ impl KubernetesObjects {
                 }
             }
         }
+        Ok(())
+    }
 
+    /// Writes the client keys for peers to their Secret if they differ. Creates no empty Secret.
+    async fn back_up_peer_keys(&self, data_dir: &Path) -> anyhow::Result<()> {
         let keys = local_keys(&data_dir.join("peers"))?;
-        let copied = self.secret(KEYS_SECRET).await?;
-        if copied.as_ref() != Some(&keys) && !(copied.is_none() && keys.is_empty()) {
+        let backed_up_keys = self.secret(KEYS_SECRET).await?.unwrap_or_default();
+        if backed_up_keys != keys {
             apply(&self.secrets(), KEYS_SECRET, &secret(KEYS_SECRET, keys)).await?;
         }
         Ok(())
     }
 
-    /// Replaces some entries of the Secret with the CA.
+    /// Overwrites the given keys of the CA Secret, and leaves its other keys unchanged.
     async fn patch_ca(&self, entries: Entries) -> anyhow::Result<()> {
         let patch = Patch::Merge(secret(CA_SECRET, entries));
         let patched = self
@@ -253,16 +275,17 @@ fn put_outdated_aside(
     Ok(())
 }
 
-/// Returns the CA in the Secret.
+/// Extracts the CA certificates and keys from the data of the CA Secret.
 ///
 /// # Errors
-/// If an entry is missing or no text.
+/// Fails if `ca.crt` or `ca.key` is missing or is not valid UTF-8.
 fn authority_of(secret: &Entries) -> anyhow::Result<AuthorityFiles> {
     let text = |entry: &str| {
         let content = secret
             .get(entry)
             .with_context(|| format!("it has no entry {entry}"))?;
-        String::from_utf8(content.clone()).with_context(|| format!("its entry {entry} is no text"))
+        String::from_utf8(content.clone())
+            .with_context(|| format!("its entry {entry} is not valid UTF-8"))
     };
     let replaced = text("ca.replaced").unwrap_or_default();
     Ok(AuthorityFiles {
@@ -289,7 +312,7 @@ fn entries_of(ca: &AuthorityFiles) -> Entries {
         .collect()
 }
 
-/// Returns the ID of the store's data in a directory.
+/// Returns the ID that identifies the store data in `data_dir`, creating the ID if it is missing.
 fn directory_id(data_dir: &Path) -> anyhow::Result<Vec<u8>> {
     let path = data_dir.join(ID);
     if !path.exists() {
@@ -334,7 +357,7 @@ fn by_peer(entries: &Entries) -> BTreeMap<&str, BTreeMap<&str, &[u8]>> {
     peers
 }
 
-/// Reads the client keys in use, with the names that they have in the Secret.
+/// Reads the client key files of all peers, keyed by `<peer>.<file>` as in the backup Secret.
 fn local_keys(dir: &Path) -> anyhow::Result<Entries> {
     let mut keys = Entries::new();
     let entries = match fs::read_dir(dir) {
@@ -348,7 +371,7 @@ fn local_keys(dir: &Path) -> anyhow::Result<Entries> {
             continue;
         }
         for file in KEY_FILES {
-            // A key without certificate is not in use yet.
+            // Skip missing files, because a new peer's key has no certificate yet.
             if let Ok(content) = fs::read(entry.path().join(file)) {
                 keys.insert(format!("{peer}.{file}"), content);
             }

@@ -1,4 +1,5 @@
-//! Writes the state of connections to the status of `MeshPeer` objects, and its changes as Events.
+//! Writes each peer's connection state to the status of its `MeshPeer` object, and emits a
+//! Kubernetes Event when the state changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -20,22 +21,38 @@ use crate::peers::{PeerStates, interval_for};
 use landbridge_kvstore_peers::state::PeerState;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The message and revision can change every second. They are only written this often, unless the
-/// condition's reason changes.
+/// Minimum time between two `MeshPeer` status updates that only change the message or the revision
+/// lag, both of which can change every second.
 const DETAILS_INTERVAL: Duration = Duration::from_mins(1);
 /// How often the `MeshPeer` objects of a small mesh are compared with the last written status,
 /// because an object may be new or have a changed spec.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const READY: &str = "Ready";
 
+/// The status that was last written to a `MeshPeer` object.
+struct WrittenStatus {
+    summary: PeerSummary,
+    written_at: Instant,
+}
+
+impl WrittenStatus {
+    /// Returns whether `summary` has to be written. A new connection state is written at once,
+    /// while changes of the message or the revision lag are rate limited.
+    fn needs_update(&self, summary: &PeerSummary, now: Instant) -> bool {
+        let may_update_details = now - self.written_at >= DETAILS_INTERVAL;
+        self.summary.reason != summary.reason || (self.summary != *summary && may_update_details)
+    }
+}
+
 impl KubernetesObjects {
-    /// Reports the states of all peers while this replica is the publisher, until the future is dropped.
+    /// Keeps the status of each `MeshPeer` object in line with the peer's connection state while
+    /// this replica is the publisher. Runs until the future is dropped.
     pub async fn report_peers(self, states: PeerStates, is_publisher: watch::Receiver<bool>) {
         let recorder = Recorder::new(self.client.clone(), Reporter::from(FIELD_MANAGER));
-        let mut written: BTreeMap<ClusterName, (PeerSummary, Instant)> = BTreeMap::new();
+        let mut written_statuses: BTreeMap<ClusterName, WrittenStatus> = BTreeMap::new();
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut existing = BTreeSet::new();
+        let mut object_names: BTreeSet<String> = BTreeSet::new();
         let mut last_check = Instant::now();
 
         loop {
@@ -45,43 +62,54 @@ impl KubernetesObjects {
             } else {
                 BTreeMap::new()
             };
-            written.retain(|name, _| states.contains_key(name));
+            written_statuses.retain(|name, _| states.contains_key(name));
+            if states.is_empty() {
+                continue;
+            }
 
+            // List the `MeshPeer` objects periodically, and whenever a peer has no known object
+            // yet.
             let is_due = last_check.elapsed() >= interval_for(states.len(), CHECK_INTERVAL);
-            if states
+            let lacks_object = states
                 .keys()
-                .any(|name| is_due || !existing.contains(name.as_str()))
-            {
+                .any(|name| !object_names.contains(name.as_str()));
+            if is_due || lacks_object {
                 last_check = Instant::now();
-                // The backup task already reports why the objects cannot be listed.
+                // Retry silently, because the backup task reports why `MeshPeer`s cannot be listed.
                 let Ok(Some(objects)) = self.list_peers().await else {
                     continue;
                 };
-                existing = objects.iter().map(ResourceExt::name_any).collect();
-                let current = objects.iter().filter(|object| has_current_status(object));
-                let current: BTreeSet<_> = current.map(ResourceExt::name_any).collect();
-                written.retain(|name, _| current.contains(name.as_str()));
+                object_names = objects.iter().map(ResourceExt::name_any).collect();
+                forget_outdated_statuses(&mut written_statuses, &objects);
             }
 
-            states.retain(|name, _| existing.contains(name.as_str()));
+            states.retain(|name, _| object_names.contains(name.as_str()));
             for (name, state) in states {
                 let now = Instant::now();
                 let summary = PeerSummary::new(&state.borrow(), now);
-                let is_current = written.get(&name).is_some_and(|(old_summary, written_at)| {
-                    old_summary.reason == summary.reason
-                        && (*old_summary == summary || now - *written_at < DETAILS_INTERVAL)
-                });
-                if is_current {
+                let last_status = written_statuses.get(&name);
+                if last_status.is_some_and(|status| !status.needs_update(&summary, now)) {
                     continue;
                 }
+
                 match self.write_status(&name, &summary, &recorder).await {
-                    Ok(()) => drop(written.insert(name, (summary, now))),
+                    Ok(()) => {
+                        written_statuses.insert(
+                            name,
+                            WrittenStatus {
+                                summary,
+                                written_at: now,
+                            },
+                        );
+                    }
                     Err(error) => debug!(error = format!("{error:#}"), "will retry"),
                 }
             }
         }
     }
 
+    /// Writes a peer's `Ready` condition and revision lag to its `MeshPeer` object, and emits an
+    /// Event if the condition's reason has changed.
     async fn write_status(
         &self,
         peer: &ClusterName,
@@ -125,6 +153,17 @@ impl KubernetesObjects {
     }
 }
 
+/// Forgets the last written status of each `MeshPeer` that was deleted, was recreated or has a new
+/// spec, so that its status is written again.
+fn forget_outdated_statuses(
+    written_statuses: &mut BTreeMap<ClusterName, WrittenStatus>,
+    objects: &[MeshPeer],
+) {
+    let current_objects = objects.iter().filter(|object| has_current_status(object));
+    let current_names: BTreeSet<_> = current_objects.map(ResourceExt::name_any).collect();
+    written_statuses.retain(|name, _| current_names.contains(name.as_str()));
+}
+
 fn ready_condition(object: &MeshPeer) -> Option<&PeerCondition> {
     object
         .status
@@ -134,7 +173,8 @@ fn ready_condition(object: &MeshPeer) -> Option<&PeerCondition> {
         .find(|condition| condition.condition_type == READY)
 }
 
-/// Whether the status describes the latest spec. `kubectl wait` and Flux ignore a condition of an earlier one.
+/// Returns whether a `MeshPeer`'s status describes its latest spec. `kubectl wait` and Flux ignore
+/// a condition that was written for an earlier spec.
 fn has_current_status(object: &MeshPeer) -> bool {
     let generation = object.metadata.generation.unwrap_or_default();
     ready_condition(object).is_some_and(|condition| condition.observed_generation == generation)
@@ -165,7 +205,8 @@ impl PeerSummary {
         self.reason == "Synced"
     }
 
-    /// Returns the Event for a changed reason. Only an unreachable peer is a warning.
+    /// Returns the Kubernetes Event that announces a peer's new connection state. The Event is a
+    /// warning only if the peer is unreachable.
     fn event(&self) -> Event {
         Event {
             type_: if self.reason == "Unreachable" {
@@ -180,7 +221,8 @@ impl PeerSummary {
         }
     }
 
-    /// Returns the new condition. The transition time is kept unless the condition's status changes.
+    /// Returns the `Ready` condition of a `MeshPeer`. The previous transition time is kept unless
+    /// the condition's status changes.
     fn condition(
         &self,
         old_condition: Option<&PeerCondition>,
@@ -188,13 +230,14 @@ impl PeerSummary {
         now: Timestamp,
     ) -> PeerCondition {
         let status = if self.is_ready() { "True" } else { "False" };
-        let same = old_condition.filter(|old_condition| old_condition.status == status);
+        let unchanged_condition =
+            old_condition.filter(|old_condition| old_condition.status == status);
         PeerCondition {
             condition_type: READY.to_owned(),
             status: status.to_owned(),
             reason: self.reason.clone(),
             message: self.message.clone(),
-            last_transition_time: same.map_or_else(
+            last_transition_time: unchanged_condition.map_or_else(
                 || now.to_string(),
                 |old_condition| old_condition.last_transition_time.clone(),
             ),
