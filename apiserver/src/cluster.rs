@@ -16,7 +16,8 @@ pub use self::settings::{ApiArgs, ClusterArgs, ClusterSettings, NetworkArgs, Obj
 use crate::store::data_dir::DataDir;
 use crate::store::{LocalRecords, LocalStore};
 
-/// The resources that each part receives when it starts. They exist once the store is running.
+/// The shared resources that each component of the apiserver receives when it starts. They are
+/// available once the store is running.
 pub(crate) struct ClusterContext<'a> {
     pub(crate) settings: &'a ClusterSettings,
     /// The Kubernetes client, or `None` if the objects come from manifests.
@@ -28,11 +29,12 @@ pub(crate) struct ClusterContext<'a> {
     pub(crate) records: LocalRecords,
 }
 
-/// Lets a task act only while this replica holds the publisher lock.
+/// Lets a task act only while this replica holds the publisher lock, which elects the one replica
+/// that writes the cluster's records to the store.
 pub(crate) struct PublisherRole {
     /// Whether this replica holds the publisher lock.
     pub(crate) is_publisher: watch::Receiver<bool>,
-    /// A client whose writes the store rejects once this replica has lost the lock.
+    /// A store client whose writes are rejected once this replica has lost the publisher lock.
     pub(crate) store: KvClient,
 }
 

@@ -1,6 +1,6 @@
-//! Controllers: they watch the cluster's objects, and write results to the Kubernetes API.
+//! The controllers that watch the cluster's objects and write their results to the Kubernetes API.
 //!
-//! Only the replica that publishes runs them.
+//! They are only active on the replica that holds the publisher lock.
 
 mod gateways;
 mod imports;

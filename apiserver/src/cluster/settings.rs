@@ -178,7 +178,7 @@ pub enum ObjectSource {
     Kubernetes {
         /// Path of the kubeconfig file, or `None` to use the service account of this pod.
         kubeconfig: Option<PathBuf>,
-        /// Namespace for copies of the cluster's CA, keys and identities.
+        /// The namespace that holds the backup of the cluster's CA, keys and identities.
         namespace: String,
     },
 }
@@ -211,6 +211,8 @@ pub struct ClusterSettings {
 }
 
 impl ClusterSettings {
+    /// Validates the command-line flags and combines them into settings. Errors name the invalid
+    /// flag.
     pub(crate) fn new(
         args: ClusterArgs,
         network: NetworkArgs,
@@ -219,8 +221,8 @@ impl ClusterSettings {
         server_ports: BTreeSet<u16>,
     ) -> anyhow::Result<Self> {
         let cluster = ClusterName::new(&args.cluster).context("--cluster")?;
-        let max = max_clusters(args.max_clusters)?;
-        let cluster_id = ClusterId::new(args.cluster_id, max).context("--cluster-id")?;
+        let cluster_limit = max_clusters(args.max_clusters)?;
+        let cluster_id = ClusterId::new(args.cluster_id, cluster_limit).context("--cluster-id")?;
         let store = StoreSettings::new(store)?;
 
         let source = match args.manifests {
@@ -321,40 +323,41 @@ fn cluster_cidrs(
         load_balancers,
         ..ClusterCidrs::default()
     };
+    check_ranges(&cidrs)?;
+    Ok(cidrs)
+}
 
-    if let Some(range) = cidrs
-        .load_balancers
-        .ranges
+/// Checks that the pod CIDRs, service CIDRs and load balancer pool only contain valid host
+/// addresses, and that no CIDR overlaps another CIDR or the pool.
+fn check_ranges(cidrs: &ClusterCidrs) -> anyhow::Result<()> {
+    let pool_ranges = &cidrs.load_balancers.ranges;
+    if let Some(range) = pool_ranges
         .iter()
         .find(|range| !is_host_address_range(range))
     {
         bail!("--load-balancer-pool: {range} contains addresses that hosts cannot have");
     }
 
-    let flagged_pods = cidrs.pods.iter().map(|cidr| ("--pod-cidr", *cidr));
-    let all: Vec<_> = flagged_pods
-        .chain(cidrs.service_cidrs().map(|cidr| ("--service-cidr", cidr)))
-        .collect();
-    for (index, (flag, cidr)) in all.iter().enumerate() {
+    let pod_cidrs = cidrs.pods.iter().map(|cidr| ("--pod-cidr", *cidr));
+    let service_cidrs = cidrs.service_cidrs().map(|cidr| ("--service-cidr", cidr));
+    let flagged_cidrs: Vec<_> = pod_cidrs.chain(service_cidrs).collect();
+    for (index, (flag, cidr)) in flagged_cidrs.iter().enumerate() {
         ensure!(
             is_host_range(cidr),
             "{flag}: {cidr} contains addresses that hosts cannot have"
         );
+
+        let earlier_cidrs = &flagged_cidrs[..index];
         if let Some((other_flag, other)) =
-            all[..index].iter().find(|(_, other)| overlap(other, cidr))
+            earlier_cidrs.iter().find(|(_, other)| overlap(other, cidr))
         {
             bail!("{flag}: {cidr} overlaps {other} of {other_flag}; use separate ranges");
         }
-        if let Some(range) = cidrs
-            .load_balancers
-            .ranges
-            .iter()
-            .find(|range| range.overlaps(cidr))
-        {
+        if let Some(range) = pool_ranges.iter().find(|range| range.overlaps(cidr)) {
             bail!(
                 "--load-balancer-pool: {range} overlaps {cidr} of {flag}; use free addresses of the nodes' network"
             );
         }
     }
-    Ok(cidrs)
+    Ok(())
 }

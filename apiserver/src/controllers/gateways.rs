@@ -1,4 +1,5 @@
-//! Writes what the publisher has planned for the Gateway API: the default class, the Services of Gateways, and each status.
+//! Writes the desired Gateway API state to Kubernetes: the default `GatewayClass`, the Service of
+//! each Gateway, and the status of Gateway API objects. The publisher task computes that state.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -29,7 +30,7 @@ const FIELD_MANAGER: &str = "landbridge";
 pub struct GatewayController {
     pub kubernetes: Client,
     pub publisher: watch::Receiver<PublisherState>,
-    /// Requests that Kubernetes refuses, one sentence each.
+    /// Reports one message for each write that the Kubernetes API has rejected.
     pub problems: watch::Sender<Vec<String>>,
 }
 
@@ -38,32 +39,51 @@ pub struct GatewayController {
 #[derive(Clone, PartialEq)]
 enum Change {
     Class,
-    Service(NamespacedName, Option<Value>, Option<Arc<Service>>),
+    Service {
+        name: NamespacedName,
+        /// The desired manifest of a Gateway's Service, or `None` to delete the Service.
+        manifest: Option<Value>,
+        /// The Service as it exists in Kubernetes. If it changes, the write is sent again.
+        current: Option<Arc<Service>>,
+    },
     Status(Box<Status>),
 }
 
-/// The target of a write: an object, or its status subresource.
+/// The target of a write to the Kubernetes API: an object, or its status subresource.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Target {
     id: ObjectId,
     is_status: bool,
 }
 
-/// The last change that was sent for a target.
+/// The last write that was sent to Kubernetes for an object, and its failure if it failed.
 struct SentChange {
     change: Change,
     failure: Option<Failure>,
 }
 
-/// Why a write failed, and when to retry it.
+/// Why a write to the Kubernetes API failed, and when to retry it.
 struct Failure {
     problem: String,
     retry_at: Instant,
 }
 
+impl SentChange {
+    /// Returns whether `change` has to be sent, because it differs from the last write or because
+    /// that write failed and is due for a retry.
+    fn needs_resend(&self, change: &Change) -> bool {
+        let failure = self.failure.as_ref();
+        self.change != *change || failure.is_some_and(|failure| failure.retry_at <= Instant::now())
+    }
+}
+
 impl GatewayController {
+    /// Writes the desired Gateway API objects to Kubernetes whenever they change, and retries
+    /// failed writes. Writes nothing unless this replica is the publisher and has published all
+    /// records.
+    ///
     /// # Errors
-    /// If the publisher has ended.
+    /// Fails if the publisher task has ended.
     pub async fn run(mut self) -> anyhow::Result<Infallible> {
         let mut sent_changes = BTreeMap::<Target, SentChange>::new();
         loop {
@@ -83,39 +103,12 @@ impl GatewayController {
             let due_changes: Vec<_> = desired_changes
                 .into_iter()
                 .filter(|(target, change)| {
-                    sent_changes.get(target).is_none_or(|sent| {
-                        sent.change != *change
-                            || sent
-                                .failure
-                                .as_ref()
-                                .is_some_and(|failure| failure.retry_at <= Instant::now())
-                    })
+                    sent_changes
+                        .get(target)
+                        .is_none_or(|sent| sent.needs_resend(change))
                 })
                 .collect();
-
-            let client = self.kubernetes.clone();
-            let requests = stream::iter(due_changes).map(|(target, change)| {
-                let client = client.clone();
-                async move { (Box::pin(change.send(client)).await, target, change) }
-            });
-            let mut requests = requests.buffer_unordered(PARALLEL_REQUESTS);
-            while let Some((result, target, change)) = requests.next().await {
-                let problem = result
-                    .err()
-                    .and_then(|error| change.problem(&target.id, &error));
-                let was_failing = sent_changes
-                    .get(&target)
-                    .is_some_and(|sent| sent.failure.is_some());
-                if !was_failing && let Some(problem) = &problem {
-                    warn!(problem, "Gateway API problem");
-                }
-
-                let failure = problem.map(|problem| Failure {
-                    problem,
-                    retry_at: Instant::now() + RETRY_INTERVAL,
-                });
-                sent_changes.insert(target, SentChange { change, failure });
-            }
+            send_changes(&self.kubernetes, due_changes, &mut sent_changes).await;
 
             let problems: Vec<_> = sent_changes
                 .values()
@@ -125,14 +118,48 @@ impl GatewayController {
             self.problems
                 .send_if_modified(|known| std::mem::replace(known, problems.clone()) != problems);
 
+            // Wait for a new desired state, but wake up in time to retry failed writes.
             sleep(MIN_PAUSE).await;
             let is_new = |state: &PublisherState| {
                 state.gateways != gateways
-                    || (state.publishing, state.synced) != (publishing, synced)
+                    || state.publishing != publishing
+                    || state.synced != synced
             };
             let changed = async { self.publisher.wait_for(is_new).await.map(drop) };
             timeout(RETRY_INTERVAL, changed).await.unwrap_or(Ok(()))?;
         }
+    }
+}
+
+/// Sends writes to Kubernetes concurrently, and records each outcome in `sent_changes`. Only the
+/// first of several consecutive failures for an object is logged.
+async fn send_changes(
+    client: &Client,
+    due_changes: Vec<(Target, Change)>,
+    sent_changes: &mut BTreeMap<Target, SentChange>,
+) {
+    let requests = stream::iter(due_changes).map(|(target, change)| {
+        let client = client.clone();
+        async move { (Box::pin(change.send(client)).await, target, change) }
+    });
+
+    let mut requests = requests.buffer_unordered(PARALLEL_REQUESTS);
+    while let Some((result, target, change)) = requests.next().await {
+        let problem = result
+            .err()
+            .and_then(|error| change.problem(&target.id, &error));
+        let was_failing = sent_changes
+            .get(&target)
+            .is_some_and(|sent| sent.failure.is_some());
+        if !was_failing && let Some(problem) = &problem {
+            warn!(problem, "Gateway API problem");
+        }
+
+        let failure = problem.map(|problem| Failure {
+            problem,
+            retry_at: Instant::now() + RETRY_INTERVAL,
+        });
+        sent_changes.insert(target, SentChange { change, failure });
     }
 }
 
@@ -160,11 +187,16 @@ fn changes(objects: &GatewayObjects) -> BTreeMap<Target, Change> {
         };
         changes.insert(
             target,
-            Change::Service(name.clone(), manifest.clone(), current.clone()),
+            Change::Service {
+                name: name.clone(),
+                manifest: manifest.clone(),
+                current: current.clone(),
+            },
         );
     }
 
     for status in objects.statuses.iter().chain(&objects.plan.statuses) {
+        // This only checks whether the status needs an update, so the transition time can be empty.
         if status.change("").is_some() {
             let target = Target {
                 id: status.id(),
@@ -177,6 +209,8 @@ fn changes(objects: &GatewayObjects) -> BTreeMap<Target, Change> {
 }
 
 impl Change {
+    /// Sends this write to Kubernetes. It creates the default `GatewayClass`, applies or deletes a
+    /// Gateway's Service, or patches an object's status.
     async fn send(&self, client: Client) -> Result<(), Error> {
         let api = |kind: Kind, namespace: Option<&ObjectName>| match namespace {
             Some(namespace) => {
@@ -194,19 +228,25 @@ impl Change {
                     .await
                     .map(drop)
             }
-            Self::Service(NamespacedName { namespace, name }, Some(manifest), _) => {
+            Self::Service {
+                name: NamespacedName { namespace, name },
+                manifest: Some(manifest),
+                ..
+            } => {
                 let parameters = PatchParams::apply(FIELD_MANAGER).force();
                 api(Kind::Service, Some(namespace))
                     .patch(name.as_str(), &parameters, &Patch::Apply(manifest))
                     .await
                     .map(drop)
             }
-            Self::Service(NamespacedName { namespace, name }, None, _) => {
-                api(Kind::Service, Some(namespace))
-                    .delete(name.as_str(), &DeleteParams::default())
-                    .await
-                    .map(drop)
-            }
+            Self::Service {
+                name: NamespacedName { namespace, name },
+                manifest: None,
+                ..
+            } => api(Kind::Service, Some(namespace))
+                .delete(name.as_str(), &DeleteParams::default())
+                .await
+                .map(drop),
             Self::Status(status) => {
                 // The resource version keeps the patch from overwriting another controller's update.
                 let metadata = json!({"resourceVersion": status.revision.resource_version});
@@ -221,8 +261,8 @@ impl Change {
         }
     }
 
-    /// Describes a failed write. Returns `None` if the object has changed in the meantime, because
-    /// a new plan will follow.
+    /// Describes a failed write to Kubernetes. Returns `None` if the object was changed or deleted
+    /// in the meantime, because the desired state is then recomputed anyway.
     fn problem(&self, id: &ObjectId, error: &Error) -> Option<String> {
         let reason = match error {
             Error::Api(status) if status.code == 404 && *self == Self::Class => {

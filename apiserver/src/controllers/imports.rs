@@ -1,11 +1,13 @@
-//! Writes the objects that show services of other clusters to DNS servers and ingress controllers.
+//! Writes the Kubernetes objects through which DNS servers and ingress controllers discover the
+//! services of other clusters.
 //!
 //! ```text
 //! exports of all clusters ─► ServiceImport, a derived Service for its address, conditions of the ServiceExport
 //! backends, their health and drains ─► EndpointSlices, for imports and for global services that ask for them
 //! ```
 //!
-//! Agents do not need these objects, except for the address. `desired` and `endpoints` decide, and `writer` acts.
+//! Agents only need the cluster IP of the derived Service. The modules `desired` and `endpoints`
+//! compute the objects, and `writer` sends them to Kubernetes.
 
 mod desired;
 mod endpoints;
@@ -42,7 +44,7 @@ pub struct ImportController {
     pub facts: ClusterFacts,
     pub objects: LatestObjects,
     pub is_publisher: watch::Receiver<bool>,
-    /// Objects that Kubernetes refuses, one sentence each.
+    /// Reports one message for each request that the Kubernetes API has rejected.
     pub problems: watch::Sender<Vec<String>>,
 }
 
@@ -63,10 +65,12 @@ impl ImportController {
         }
     }
 
+    /// Recomputes and writes the objects for imported services whenever the local objects, the
+    /// peers' exports or the backends change, and at least once per `MAX_INTERVAL`.
     async fn reconcile_forever(&mut self) -> Infallible {
         let facts = &self.facts;
         let keyspace = &facts.origin.keyspace;
-        let mut mesh = PeerExports::open(&self.store).await;
+        let mut peer_exports = PeerExports::open(&self.store).await;
         let mut writer = Writer::new(self.kubernetes.clone(), facts.has_mcs_api);
         // The store watches for backends are opened on demand, because they are large and most
         // clusters do not need them.
@@ -77,12 +81,13 @@ impl ImportController {
             if let Some(objects) = latest.filter(|objects| objects.is_complete) {
                 let began = Instant::now();
                 let imports = if facts.has_mcs_api {
-                    imports(&objects, keyspace, &facts.cidrs, &mesh.exports())
+                    imports(&objects, keyspace, &facts.cidrs, &peer_exports.exports())
                 } else {
                     [].into()
                 };
                 let mut desired = desired::of_imports(&objects, facts, &imports);
 
+                // Add endpoint slices for the imports and global services that need them.
                 let users = desired::slice_users(&objects, facts.syncs_slices, &imports);
                 if users.is_empty() {
                     feeds = None;
@@ -90,12 +95,14 @@ impl ImportController {
                     feeds = Some(EndpointFeeds::open(&self.store).await);
                 }
                 if let Some(feeds) = &mut feeds {
-                    let records = feeds.read(&facts.origin, &mesh, &users);
+                    let records = feeds.read(&facts.origin, &peer_exports, &users);
                     desired.extend(records.slices(&keyspace.cluster, &users, SystemTime::now()));
                 }
 
+                // Pause in proportion to the computation time, so that a peer cannot keep this task
+                // busy.
                 let pause = (began.elapsed() * PAUSE_RATIO).clamp(MIN_PAUSE, MAX_INTERVAL);
-                let problems = writer.write(desired, mesh.is_complete()).await;
+                let problems = writer.write(desired, peer_exports.is_complete()).await;
                 self.problems.send_if_modified(|known| {
                     std::mem::replace(known, problems.clone()) != problems
                 });
@@ -105,7 +112,7 @@ impl ImportController {
             let changed = async {
                 tokio::select! {
                     Ok(()) = self.objects.changed() => {}
-                    () = mesh.changed() => {}
+                    () = peer_exports.changed() => {}
                     Some(()) = OptionFuture::from(feeds.as_mut().map(EndpointFeeds::changed)) => {}
                 }
             };

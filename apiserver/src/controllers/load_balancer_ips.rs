@@ -1,7 +1,7 @@
 //! Assigns addresses to services of type `LoadBalancer`, and writes them into their status, where `kubectl get services`
 //! shows them.
 //!
-//! A service whose status has the address of another load balancer stays as it is.
+//! A service that already has an address from a different load balancer is left unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -26,10 +26,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
-/// Wait for more changes of objects, because a rollout changes many at once.
+/// How long to batch changes of Kubernetes objects, because a rollout changes many objects at once.
 const DEBOUNCE_TIME: Duration = Duration::from_millis(50);
 
-/// Assigns addresses of `pool` while this replica is the publisher.
+/// Assigns IPs from `pool` to `LoadBalancer` services while this replica is the publisher.
 pub struct LoadBalancerAssigner {
     pub client: Client,
     /// The store in which released addresses are saved for the next replica that becomes the
@@ -38,25 +38,36 @@ pub struct LoadBalancerAssigner {
     pub objects: LatestObjects,
     pub is_publisher: watch::Receiver<bool>,
     pub pool: LoadBalancerPool,
-    /// Why services have no address, one sentence each.
+    /// Reports one message for each service that cannot get a load balancer IP, giving the reason.
     pub problems: watch::Sender<Vec<String>>,
 }
 
+/// The load balancer IP assignments that are remembered between reconciliations.
+#[derive(Default)]
+struct Assignments {
+    /// The IPs of each service. They are kept here because a written status takes a while to come
+    /// back from the Kubernetes API.
+    ips: LoadBalancerIps,
+    /// The load balancer IPs that services have released.
+    released: Released<IpAddr>,
+}
+
 impl LoadBalancerAssigner {
+    /// Reconciles the load balancer IPs whenever services or nodes change, and retries failed
+    /// status updates with backoff. Pauses while this replica is not the publisher.
+    ///
     /// # Errors
-    /// If the publisher or the source has ended.
+    /// Fails if the publisher task or the watch of the cluster's objects has ended.
     pub async fn run(mut self) -> anyhow::Result<Infallible> {
-        // Remember the assignments, because a written status takes a while to come back from the
-        // Kubernetes API.
-        let mut previous_ips = LoadBalancerIps::new();
-        let mut released = Released::default();
+        let mut assignments = Assignments::default();
         let mut retries_at = None;
         let mut backoff = Backoff::default();
         let mut last_objects: Option<Objects> = None;
 
         loop {
             if !*self.is_publisher.borrow_and_update() {
-                previous_ips = LoadBalancerIps::new();
+                // Another replica may assign IPs from now on, so forget this replica's assignments.
+                assignments.ips = LoadBalancerIps::new();
                 last_objects = None;
                 self.problems.send_replace(Vec::new());
                 self.is_publisher
@@ -72,25 +83,18 @@ impl LoadBalancerAssigner {
                     .is_none_or(|last_objects| !is_same(last_objects, latest))
             };
             if let Some(latest) = latest.filter(|latest| is_due || is_new(latest)) {
-                if last_objects.is_none() {
-                    released = self.read_released().await.unwrap_or(released);
-                }
-                let released_before = released.clone();
-
-                add_known(&mut previous_ips, &latest);
-                let assigned =
-                    assign_load_balancer_ips(&latest, &previous_ips, &mut released, &self.pool);
-                let is_written = self.write(&latest, &assigned).await;
-                if released != released_before {
-                    self.save_released(&released).await;
+                // After becoming the publisher, load the IPs that the previous publisher has
+                // released.
+                if last_objects.is_none()
+                    && let Some(released) = self.read_released().await
+                {
+                    assignments.released = released;
                 }
 
+                let is_written = self.reconcile(&latest, &mut assignments).await;
                 retries_at = backoff
                     .after(is_written)
                     .map(|pause| Instant::now() + pause);
-                self.problems
-                    .send_replace(assigned.problems.into_values().collect());
-                previous_ips = assigned.ips;
                 last_objects = Some(Objects::clone(&latest));
             }
 
@@ -103,7 +107,31 @@ impl LoadBalancerAssigner {
         }
     }
 
-    /// Returns the addresses that earlier publishers have released. Services get addresses even if these cannot be read.
+    /// Assigns IPs to all `LoadBalancer` services, writes their status, and reports the services
+    /// that got no IP. Returns whether the Kubernetes API accepted all status updates.
+    async fn reconcile(&self, objects: &Objects, assignments: &mut Assignments) -> bool {
+        let previously_released = assignments.released.clone();
+        add_known(&mut assignments.ips, objects);
+        let assigned = assign_load_balancer_ips(
+            objects,
+            &assignments.ips,
+            &mut assignments.released,
+            &self.pool,
+        );
+
+        let is_written = self.write(objects, &assigned).await;
+        if assignments.released != previously_released {
+            self.save_released(&assignments.released).await;
+        }
+
+        self.problems
+            .send_replace(assigned.problems.into_values().collect());
+        assignments.ips = assigned.ips;
+        is_written
+    }
+
+    /// Reads the released load balancer IPs that earlier publishers have saved in the store.
+    /// Returns `None` on failure, which must not keep services from getting IPs.
     async fn read_released(&self) -> Option<Released<IpAddr>> {
         let key = ReuseRecord::LoadBalancerIps.key().to_string();
         let record = self.store.as_ref()?.get(&key).await.ok()??;
@@ -166,7 +194,8 @@ impl LoadBalancerAssigner {
             .await
     }
 
-    /// Creates an Event, which `kubectl describe service` shows.
+    /// Creates a warning Event that says why a service has no load balancer IP. The Event is shown
+    /// by `kubectl describe service`.
     async fn report(&self, service: &KubernetesService, problem: &str) {
         let recorder = Recorder::new(self.client.clone(), Reporter::from("landbridge-apiserver"));
         let event = Event {
@@ -190,7 +219,8 @@ fn is_same(known: &Objects, latest: &Objects) -> bool {
     known.services.ptr_eq(&latest.services) && known.nodes.ptr_eq(&latest.nodes)
 }
 
-/// Adds the addresses in the status of services that are not in `previous_ips`.
+/// For each service that `previous_ips` lacks, adds the load balancer IPs from the service's
+/// status.
 fn add_known(previous_ips: &mut LoadBalancerIps, objects: &Objects) {
     for (name, service) in &objects.services {
         let assigned = service
@@ -216,7 +246,8 @@ fn assigned_status(
             is_assigned: false,
             message: translate_flags(problem).into_owned(),
         },
-        // The service has no cluster IP yet.
+        // The service has no cluster IP yet and thus no load balancer IP, so clear any earlier
+        // status.
         None if ips.is_empty() => return released_status(current),
         _ => AddressCondition::assigned(ips),
     };

@@ -1,6 +1,7 @@
 //! Assigns pod CIDRs to nodes that have none, as on EKS, and keeps them in annotations of the nodes.
 //!
-//! Some clouds keep pods away from a new node until a CNI says that it has a network. That is done here, too.
+//! This module also clears the `NetworkUnavailable` condition, with which some clouds keep pods off
+//! a new node until the CNI is ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -30,20 +31,22 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// replicas see the same assignment.
 ///
 /// # Errors
-/// If the publisher or the source has ended.
+/// Fails if the publisher task has ended.
 pub async fn assign_node_cidrs(
     client: Client,
     objects: LatestObjects,
     mut is_publisher: watch::Receiver<bool>,
     cidrs: ClusterCidrs,
 ) -> anyhow::Result<Infallible> {
+    // In chained mode, another CNI assigns pod IPs, so nodes need no pod CIDR from Landbridge.
     if cidrs.ipam == Ipam::Chained {
         return std::future::pending().await;
     }
 
     let nodes = Api::<Node>::all(client);
-    let mut waiting = BTreeMap::new();
+    let mut waiting_since = BTreeMap::new();
     let mut reported_problems = Vec::new();
+    // If Kubernetes is expected to assign pod CIDRs, give it time to do so first.
     let grace = if cidrs.ipam == Ipam::Kubernetes {
         GRACE_PERIOD
     } else {
@@ -53,51 +56,58 @@ pub async fn assign_node_cidrs(
     loop {
         is_publisher.wait_for(|is_publisher| *is_publisher).await?;
         let latest = objects.borrow().clone();
-        let overdue = latest
-            .as_ref()
-            .map(|objects| overdue(objects, &mut waiting, grace, Instant::now()));
-        if cidrs.ipam != Ipam::Migration
-            && let Some(objects) = &latest
-        {
-            mark_available(&nodes, objects).await;
-        }
-
-        if let Some((objects, overdue)) = latest
-            .zip(overdue)
-            .filter(|(_, overdue)| !overdue.is_empty())
-        {
-            let (assigned, problems) = assign_pod_cidrs(&objects, &cidrs);
-            for (node, cidr) in assigned
-                .into_iter()
-                .filter(|(node, _)| overdue.contains(node))
-            {
-                let cidr = cidr
-                    .iter()
-                    .map(ToString::to_string)
-                    .collect::<Vec<_>>()
-                    .join(",");
-                let annotations = BTreeMap::from([(annotations::POD_CIDRS, &cidr)]);
-                let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
-                match nodes
-                    .patch(node.as_str(), &PatchParams::default(), &patch)
-                    .await
-                {
-                    Ok(_) => info!(node = %node, cidr = %cidr, "assigned a pod CIDR"),
-                    Err(error) => {
-                        warn!(node = %node, error = chain(&error), "cannot write the pod CIDR of a node");
-                    }
-                }
+        if let Some(objects) = latest {
+            let overdue_nodes = overdue(&objects, &mut waiting_since, grace, Instant::now());
+            if cidrs.ipam != Ipam::Migration {
+                mark_available(&nodes, &objects).await;
             }
 
-            if problems != reported_problems {
-                for problem in &problems {
-                    warn!(problem, "pod CIDR problem");
+            if !overdue_nodes.is_empty() {
+                let problems = annotate_nodes(&nodes, &objects, &cidrs, &overdue_nodes).await;
+                if problems != reported_problems {
+                    for problem in &problems {
+                        warn!(problem, "pod CIDR problem");
+                    }
+                    reported_problems = problems;
                 }
-                reported_problems = problems;
             }
         }
         sleep(CHECK_INTERVAL).await;
     }
+}
+
+/// Allocates pod CIDRs for `overdue_nodes`, and writes them to the nodes' annotations. Returns the
+/// allocation problems. Failed writes are only logged, because the next check repeats them.
+async fn annotate_nodes(
+    nodes: &Api<Node>,
+    objects: &Objects,
+    cidrs: &ClusterCidrs,
+    overdue_nodes: &BTreeSet<ObjectName>,
+) -> Vec<String> {
+    let (assignments, problems) = assign_pod_cidrs(objects, cidrs);
+    for (node, pod_cidrs) in assignments {
+        if !overdue_nodes.contains(&node) {
+            continue;
+        }
+
+        let cidr = pod_cidrs
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(",");
+        let annotations = BTreeMap::from([(annotations::POD_CIDRS, &cidr)]);
+        let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
+        match nodes
+            .patch(node.as_str(), &PatchParams::default(), &patch)
+            .await
+        {
+            Ok(_) => info!(node = %node, cidr = %cidr, "assigned a pod CIDR"),
+            Err(error) => {
+                warn!(node = %node, error = chain(&error), "cannot write the pod CIDR of a node");
+            }
+        }
+    }
+    problems
 }
 
 /// Clears the `NetworkUnavailable` condition of nodes that have a pod CIDR. A node still does not

@@ -21,10 +21,11 @@ use tracing::{debug, warn};
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const ACCEPTED: &str = "Accepted";
 
-/// Writes the conditions of all policies while this replica is the publisher.
+/// Keeps the `Accepted` condition of each `GlobalServicePolicy` up to date while this replica is
+/// the publisher.
 ///
 /// # Errors
-/// If the publisher or the source has ended.
+/// Fails if the publisher task has ended.
 pub async fn report_service_policies(
     client: Client,
     objects: LatestObjects,
@@ -42,8 +43,8 @@ pub async fn report_service_policies(
                         report(&client, &resource, policy, &latest).await;
                     }
                 }
-                // The watch of this kind already reports the error, unless the CRD is not
-                // installed.
+                // Only log at debug level, because the watch of these policies already reports
+                // every error except for a missing CRD.
                 Err(error) => debug!(error = chain(&error), "cannot list GlobalServicePolicies"),
             }
         }
@@ -87,14 +88,15 @@ fn count_users(policy: &ServicePolicy, objects: &Objects) -> usize {
             .service_policy(service)
             .is_some_and(|(used, _)| used.name == policy.name)
     });
-    // Each import with a cluster IP has a derived Service.
+    // Count service imports through the Service that is created for each import with a cluster IP.
     let imports = in_namespace(&objects.services, &policy.name.namespace)
         .filter_map(|service| service.labels.get(IMPORT_LABEL)?.parse().ok())
         .filter(|import| policy.names(import));
     services.count() + imports.count()
 }
 
-/// Returns the new condition of a policy, or `None` if its condition is up to date.
+/// Returns the `Accepted` condition of a `GlobalServicePolicy`, which says whether the policy is
+/// valid and how many services use it. Returns `None` if the policy already has that condition.
 fn changed_condition(
     policy: &Value,
     generation: i64,
@@ -115,21 +117,24 @@ fn changed_condition(
             },
         };
 
-    let known =
+    let old_condition =
         serde_json::from_value::<PolicyCondition>(policy["status"]["conditions"][0].clone()).ok();
-    let since = known.as_ref().filter(|known| known.status == status);
+    // Keep the previous transition time unless the condition's status changes.
+    let unchanged_condition = old_condition
+        .as_ref()
+        .filter(|old_condition| old_condition.status == status);
     let condition = PolicyCondition {
         condition_type: ACCEPTED.to_owned(),
         status: status.to_owned(),
         reason: reason.to_owned(),
         message,
-        last_transition_time: since.map_or_else(
+        last_transition_time: unchanged_condition.map_or_else(
             || now.to_string(),
-            |known| known.last_transition_time.clone(),
+            |old_condition| old_condition.last_transition_time.clone(),
         ),
         observed_generation: generation,
     };
-    (known.as_ref() != Some(&condition)).then_some(condition)
+    (old_condition.as_ref() != Some(&condition)).then_some(condition)
 }
 
 #[cfg(test)]

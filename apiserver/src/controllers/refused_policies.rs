@@ -1,4 +1,5 @@
-//! Writes to the status of a `CiliumNetworkPolicy` that it exceeds a budget of its namespace, with Cilium's condition `Valid`.
+//! Sets Cilium's `Valid` condition to false on each `CiliumNetworkPolicy` that is refused because
+//! it exceeds the policy limits of its namespace.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -17,7 +18,7 @@ use tracing::warn;
 
 use crate::publish::PublisherState;
 
-/// Shortest time between two lists of all policies.
+/// Minimum time between two status updates, each of which lists all `CiliumNetworkPolicy` objects.
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// Keeps the `Valid` condition of policies up to date while this replica is the publisher.
@@ -32,6 +33,7 @@ pub async fn report_refused_policies(
     let mut backoff = Backoff::default();
 
     loop {
+        // The refused policies are only known while this replica is the publisher and is synced.
         let refused = {
             let state = publisher.borrow_and_update();
             (state.publishing && state.synced).then(|| state.refused_policies.clone())
@@ -49,7 +51,8 @@ pub async fn report_refused_policies(
                 error = chain(&error),
                 "cannot write the status of refused policies, retrying"
             );
-            // Some conditions may have been written, so the last report is no longer accurate.
+            // Some policy conditions may have been written, so forget the last report to force a
+            // full update.
             reported = None;
             sleep(backoff.failed().max(PAUSE)).await;
             continue;
@@ -60,7 +63,7 @@ pub async fn report_refused_policies(
     }
 }
 
-/// Whether a failed update of the conditions has to be repeated.
+/// Returns whether a failed update of the policies' `Valid` conditions has to be retried.
 ///
 /// A cluster may lack the CRD or the permission for it, which only matters if a policy is refused.
 fn needs_retry(error: &kube::Error, has_refusals: bool) -> bool {
@@ -89,7 +92,7 @@ async fn write_conditions(
             .patch_status(&policy.name_any(), &PatchParams::default(), &patch)
             .await;
 
-        // A policy that was deleted in the meantime has no condition left to clear.
+        // Ignore the error if a policy was deleted before its condition could be cleared.
         let is_deleted = matches!(&result, Err(kube::Error::Api(status)) if status.code == 404);
         if refusal.is_some() || !is_deleted {
             result?;
@@ -106,7 +109,8 @@ fn name_of(policy: &DynamicObject) -> Option<PolicyName> {
     })
 }
 
-/// Returns the new conditions of a policy, unless its `current` condition is right.
+/// Returns the status conditions to write for a policy: `Valid=False` if it is refused, or an empty
+/// list if it is no longer refused. Returns `None` if the `current` condition needs no change.
 fn changed_conditions(current: &Value, refusal: Option<&OverBudget>) -> Option<Value> {
     let Some(refusal) = refusal else {
         return (current["reason"] == OVER_BUDGET).then(|| json!([]));

@@ -16,14 +16,16 @@ use serde_json::{Value, json};
 
 use crate::publish::ClusterFacts;
 
-/// Label and value of the objects that this controller deletes if they are not needed.
+/// The label key and value that mark an object as owned by the import controller, which deletes
+/// such objects when they are no longer needed.
 pub(super) const MANAGED_BY: (&str, &str) = ("landbridge.io/managed-by", "import-controller");
 const SOURCE_CLUSTER_LABEL: &str = "multicluster.kubernetes.io/source-cluster";
-/// The annotation by which Gateway controllers find the derived Service of an import.
+/// The annotation on a `ServiceImport` that tells Gateway controllers which Service provides its
+/// cluster IP.
 const DERIVED_ANNOTATION: &str = "multicluster.kubernetes.io/derived-service";
 
-/// The kinds that the controller writes, in write order. A DNS name resolves only once its endpoint
-/// slices exist.
+/// The Kubernetes kinds that the import controller writes, in write order. Endpoint slices come
+/// before the `ServiceImport`, because its DNS name only resolves once the slices exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Written {
     Service,
@@ -38,19 +40,20 @@ pub(super) struct Content {
     /// All fields except `status`. For a `ServiceExport`, this value is never written and only
     /// serves to detect a new version of the object.
     pub(super) object: Value,
-    /// The status, without the transition times of its conditions.
+    /// The object's desired `status` field, without the transition times of its conditions.
     pub(super) status: Option<Value>,
 }
 
 pub(super) type Desired = BTreeMap<(Written, NamespacedName), Content>;
 
-/// A service or import that needs endpoint slices.
+/// A global service or `ServiceImport` for which the controller has to create endpoint slices.
 #[derive(Debug)]
 pub(super) struct SliceUser<'a> {
-    /// The name under which agents and drains know the service.
+    /// The name that identifies the service in the agents' records and in drains.
     pub(super) name: NamespacedName,
     is_headless: bool,
-    /// The import, or `None` for a global service, whose local slices Kubernetes writes itself.
+    /// The `ServiceImport` that needs the endpoint slices. It is `None` for a global service, for
+    /// whose local backends Kubernetes writes the slices itself.
     pub(super) import: Option<&'a ServiceImport>,
 }
 
@@ -58,7 +61,9 @@ fn condition(kind: &str, is_true: bool, reason: &str, message: &str) -> Value {
     json!({"type": kind, "status": if is_true { "True" } else { "False" }, "reason": reason, "message": message})
 }
 
-/// Returns all desired objects for service imports and exports, except for endpoint slices.
+/// Returns all desired objects for service imports and exports, except for endpoint slices. Each
+/// import gets a `ServiceImport` and, if it needs a cluster IP, a derived Service that provides the
+/// IP.
 pub(super) fn of_imports(
     objects: &Objects,
     facts: &ClusterFacts,
@@ -76,12 +81,11 @@ pub(super) fn of_imports(
             (Written::ServiceImport, name.clone()),
             service_import(objects, import, &derived),
         );
-        // Kubernetes requires a Service to have a port, so an import without ports gets no derived
-        // Service.
-        if import.blocked_by.is_none()
-            && !import.is_headless()
-            && !import.merged.properties.ports.is_empty()
-        {
+
+        // Kubernetes requires a Service to have a port, so an import without ports gets no Service.
+        let has_ports = !import.merged.properties.ports.is_empty();
+        let is_name_free = import.blocked_by.is_none();
+        if is_name_free && !import.is_headless() && has_ports {
             let labels = json!({MANAGED_BY.0: MANAGED_BY.1, IMPORT_LABEL: name.name});
             let spec = json!({"type": "ClusterIP", "ipFamilyPolicy": "PreferDualStack", "ports": import.named_ports()});
             desired.insert(
@@ -94,9 +98,19 @@ pub(super) fn of_imports(
         }
     }
 
-    if !facts.has_mcs_api {
-        return desired;
+    if facts.has_mcs_api {
+        add_export_statuses(objects, facts, imports, &mut desired);
     }
+    desired
+}
+
+/// Adds the desired status conditions of each `ServiceExport` to `desired`.
+fn add_export_statuses(
+    objects: &Objects,
+    facts: &ClusterFacts,
+    imports: &BTreeMap<NamespacedName, ServiceImport>,
+    desired: &mut Desired,
+) {
     for export in objects.service_exports.values() {
         let invalid = export
             .record(objects, &facts.origin.keyspace, &facts.cidrs)
@@ -104,15 +118,40 @@ pub(super) fn of_imports(
         let status = Some(
             json!({"conditions": export_conditions(invalid.as_ref(), imports.get(&export.name))}),
         );
+        // These fields are never written. They make the writer notice a new version of the export.
         let object = json!([export.uid, export.generation, export.has_status]);
         desired.insert(
             (Written::ServiceExport, export.name.clone()),
             Content { object, status },
         );
     }
-    desired
 }
 
+/// Returns the `Ready` condition of a `ServiceImport`, given the cluster IPs that it has obtained
+/// from the Service named `derived`.
+fn import_condition(
+    objects: &Objects,
+    import: &ServiceImport,
+    derived: &NamespacedName,
+    ips: &[IpAddr],
+) -> Value {
+    if import.blocked_by.is_some() {
+        let message = format!("it needs the name of Service {derived}; rename that");
+        condition("Ready", false, "Failed", &message)
+    } else if import.is_headless() || !ips.is_empty() {
+        condition("Ready", true, "Ready", "clients can use it")
+    } else if objects.services.contains_key(derived) {
+        let message = "this cluster has no service CIDR of its IP family";
+        condition("Ready", false, "IPFamilyNotSupported", message)
+    } else {
+        let message = format!("it waits for the address of Service {derived}");
+        condition("Ready", false, "Pending", &message)
+    }
+}
+
+/// Builds a `ServiceImport` from the merged exports of all clusters. Its IPs are the cluster IPs of
+/// the Service named `derived`, unless the import is headless or an unrelated Service has that
+/// name.
 fn service_import(objects: &Objects, import: &ServiceImport, derived: &NamespacedName) -> Content {
     let ExportedService {
         mut labels,
@@ -124,15 +163,7 @@ fn service_import(objects: &Objects, import: &ServiceImport, derived: &Namespace
     annotations.remove(DERIVED_ANNOTATION);
 
     let mut ips: Vec<IpAddr> = Vec::new();
-    let mut ready = condition("Ready", true, "Ready", "clients can use it");
-    if import.blocked_by.is_some() {
-        ready = condition(
-            "Ready",
-            false,
-            "Failed",
-            &format!("it needs the name of Service {derived}; rename that"),
-        );
-    } else if !import.is_headless() {
+    if import.blocked_by.is_none() && !import.is_headless() {
         annotations.insert(DERIVED_ANNOTATION.to_owned(), derived.name.to_string());
         let service = objects.services.get(derived);
         ips.extend(
@@ -141,6 +172,8 @@ fn service_import(objects: &Objects, import: &ServiceImport, derived: &Namespace
                 .flat_map(|service| service.cluster_ips.given())
                 .filter(|ip| import.has_family(IpFamily::of(*ip))),
         );
+
+        // Order the IPs like the exported IP families, and only list the families that have an IP.
         ips.sort_by_key(|ip| {
             properties
                 .ip_families
@@ -148,25 +181,12 @@ fn service_import(objects: &Objects, import: &ServiceImport, derived: &Namespace
                 .position(|family| *family == IpFamily::of(*ip))
         });
         properties.ip_families = ips.iter().copied().map(IpFamily::of).collect();
-        if service.is_none() {
-            ready = condition(
-                "Ready",
-                false,
-                "Pending",
-                &format!("it waits for the address of Service {derived}"),
-            );
-        } else if ips.is_empty() {
-            ready = condition(
-                "Ready",
-                false,
-                "IPFamilyNotSupported",
-                "this cluster has no service CIDR of its IP family",
-            );
-        }
     }
+    let ready = import_condition(objects, import, derived, &ips);
 
     let mut spec = json!(properties);
     spec["ips"] = json!(ips);
+
     let mut clusters: Vec<_> = import.exports.iter().map(|(cluster, _)| cluster).collect();
     clusters.sort_unstable();
     let clusters: Vec<_> = clusters
@@ -181,6 +201,8 @@ fn service_import(objects: &Objects, import: &ServiceImport, derived: &Namespace
     }
 }
 
+/// Returns the status conditions of a `ServiceExport`: whether it is valid, whether it is ready,
+/// and whether it conflicts with the exports of other clusters.
 fn export_conditions(
     invalid: Option<&InvalidExport>,
     import: Option<&ServiceImport>,
@@ -247,6 +269,7 @@ impl SliceUser<'_> {
         if let Some(import) = self.import {
             labels[IMPORT_LABEL] = json!(import.merged.name.name);
         }
+        // A headless import has no Service, so its endpoint slices get no service name label.
         if self.import.is_none() || !self.is_headless {
             labels[SERVICE_NAME_LABEL] = json!(slice.service);
         }

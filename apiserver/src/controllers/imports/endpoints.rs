@@ -1,8 +1,10 @@
 //! Selects the backends for endpoint slices. They are the same backends that agents would use.
 //!
-//! Backends on nodes that most nodes of this cluster cannot reach are left out. Drained ones stay only as a last resort.
+//! Backends on nodes that most local nodes cannot reach are left out. Drained backends are only
+//! kept if a service has no other backends.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -21,13 +23,51 @@ use crate::store::{PeerExports, RecordFeed};
 /// The store records from which endpoint slices are computed.
 #[derive(Debug, Default)]
 pub(super) struct EndpointRecords {
-    /// The service records of each cluster, by the name of the service or import that uses them.
+    /// Each cluster's record of a service, keyed by the name of the local global service or import.
     pub(super) services: BTreeMap<NamespacedName, BTreeMap<ClusterName, ClusterService>>,
     pub(super) backends: Backends,
     pub(super) traffic: TrafficRecords,
 }
 
+/// Returns the cluster and IP of each backend that belongs in a service's endpoint slices at `now`,
+/// in Unix milliseconds. Drained backends are only selected if no backend is in service.
+fn select_backends<'a>(
+    backends: &'a Backends,
+    traffic: &TrafficRecords,
+    user: &'a SliceUser<'_>,
+    now: i64,
+) -> BTreeSet<(&'a ClusterName, IpAddr)> {
+    let name = &user.name;
+    let mut active_backends = BTreeSet::new();
+    let mut drained_backends = BTreeSet::new();
+
+    for (cluster, backend) in backends.healthy(name) {
+        let node = backend.node.as_ref();
+        let is_force_drained = traffic.removes(name, cluster, node, now);
+        let matches_import = user.import.is_none_or(|import| {
+            import.has_family(IpFamily::of(backend.address)) && import.export_of(cluster).is_some()
+        });
+        if is_force_drained || !matches_import {
+            continue;
+        }
+
+        if traffic.share(name, cluster, node, now) > 0 {
+            active_backends.insert((cluster, backend.address));
+        } else {
+            drained_backends.insert((cluster, backend.address));
+        }
+    }
+
+    if active_backends.is_empty() {
+        drained_backends
+    } else {
+        active_backends
+    }
+}
+
 impl EndpointRecords {
+    /// Returns the desired endpoint slices for the global services and imports in `users`. Each
+    /// cluster's backends get separate slices.
     pub(super) fn slices(
         mut self,
         local_cluster: &ClusterName,
@@ -38,36 +78,17 @@ impl EndpointRecords {
 
         let mut desired = Desired::new();
         for user in users {
-            let name = &user.name;
-            let traffic = &self.traffic;
-            let healthy = self.backends.healthy(name).filter(|(cluster, backend)| {
-                !traffic.removes(name, cluster, backend.node.as_ref(), now)
-                    && user.import.is_none_or(|import| {
-                        import.has_family(IpFamily::of(backend.address))
-                            && import.export_of(cluster).is_some()
-                    })
-            });
-            let (in_service, drained): (Vec<_>, Vec<_>) =
-                healthy.partition(|(cluster, backend)| {
-                    traffic.share(name, cluster, backend.node.as_ref(), now) > 0
-                });
-            let used = if in_service.is_empty() {
-                drained
-            } else {
-                in_service
-            };
-            let used: BTreeSet<_> = used
-                .into_iter()
-                .map(|(cluster, backend)| (cluster, backend.address))
-                .collect();
+            let selected_backends = select_backends(&self.backends, &self.traffic, user, now);
+            for (cluster, mut service) in self.services.remove(&user.name).unwrap_or_default() {
+                // Skip the local backends of a global service, whose slices Kubernetes writes
+                // itself.
+                if user.import.is_none() && cluster == *local_cluster {
+                    continue;
+                }
 
-            let records = self.services.remove(name).unwrap_or_default().into_iter();
-            for (cluster, mut service) in
-                records.filter(|(cluster, _)| user.import.is_some() || cluster != local_cluster)
-            {
                 service
                     .backends
-                    .retain(|address, _| used.contains(&(&cluster, *address)));
+                    .retain(|address, _| selected_backends.contains(&(&cluster, *address)));
                 service.withheld.clear();
                 for slice in ClusterEndpointSlice::split(&service, &cluster) {
                     desired.insert(
@@ -88,7 +109,7 @@ struct MeshFeeds<T> {
 }
 
 impl<T> MeshFeeds<T> {
-    /// Returns the feed that contains the records of `origin`.
+    /// Returns the store watch that covers the cluster `origin`, which is this cluster or a peer.
     fn for_origin(&self, origin: &Origin) -> &RecordFeed<T> {
         if origin.keyspace.layout == Layout::Cache {
             &self.peers
@@ -111,7 +132,8 @@ fn decoded<T: LandbridgeRecord>(key_value: &KeyValue) -> Option<T> {
     T::decode(&key_value.key, &key_value.value).ok()
 }
 
-/// Decodes a node report and keeps only the reachability of paths, so that the result rarely changes.
+/// Decodes an agent's status report and only keeps which other nodes it can reach, so that the
+/// result rarely changes.
 fn paths(key_value: &KeyValue) -> Option<(ObjectName, NodeReport)> {
     let node = NodeReport::node_of(&LandbridgeKey::parse(key_value.key.as_bytes()).ok()?)?;
     let NodeReport {
@@ -173,6 +195,8 @@ impl EndpointFeeds {
         }
     }
 
+    /// Returns the current service records, backends and drains of this cluster and all peers, for
+    /// the global services and imports in `users`.
     pub(super) fn read(
         &mut self,
         local_origin: &Origin,
@@ -181,30 +205,8 @@ impl EndpointFeeds {
     ) -> EndpointRecords {
         self.catch_up();
 
-        let own_drains = self.drains.local.records();
-        let peer_drains = self.drains.peers.records();
-        let peer_drains = peer_drains.iter().filter_map(|(key, drains)| {
-            Some((key.rsplit('/').next()?.parse().ok()?, drains.clone()))
-        });
-        let traffic = TrafficRecords {
-            drains: peer_drains
-                .chain(
-                    own_drains
-                        .values()
-                        .map(|drains| (local_origin.keyspace.cluster.clone(), drains.clone())),
-                )
-                .collect(),
-            clients: self
-                .clients
-                .records()
-                .values()
-                .next()
-                .cloned()
-                .unwrap_or_default(),
-        };
-
         let mut records = EndpointRecords {
-            traffic,
+            traffic: self.traffic_records(&local_origin.keyspace.cluster),
             ..EndpointRecords::default()
         };
         let reports = self.reports.records().values().cloned().collect();
@@ -219,18 +221,12 @@ impl EndpointFeeds {
             })
         });
         let shared_names: Vec<_> = users.iter().map(|user| user.name.shared_name()).collect();
+
         for origin in peers.chain([local_origin.clone()]) {
             let cluster = &origin.keyspace.cluster;
             let mut addresses = Vec::new();
             for (user, name) in users.iter().zip(&shared_names) {
-                let value = self.services.for_origin(&origin).records().get(
-                    &origin
-                        .keyspace
-                        .key(&RecordName::Service(name.as_ref().clone())),
-                );
-                if let Some(service) =
-                    value.and_then(|value| ClusterService::decode(&origin, name, value).ok())
-                {
+                if let Some(service) = self.service_record(&origin, name) {
                     addresses.push((
                         user.name.clone(),
                         service.backends.keys().copied().collect(),
@@ -243,27 +239,66 @@ impl EndpointFeeds {
                 }
             }
 
-            let needs_nodes = unreachable.has_any_of(cluster)
-                || records
-                    .traffic
-                    .drains_of(cluster)
-                    .any(|drains| !drains.nodes.is_empty());
-            let nodes = self
-                .nodes
-                .for_origin(&origin)
-                .records()
-                .iter()
-                .take_while(|_| needs_nodes);
-            let nodes =
-                nodes.filter_map(|(key, value)| match origin.keyspace.parse(key.as_bytes()) {
-                    Ok(RecordName::Node(name)) => Node::decode(&origin, &name, value).ok(),
-                    _ => None,
-                });
+            // A backend's node only matters if some nodes are unreachable or drained, so avoid
+            // decoding the node records otherwise.
+            let has_drained_nodes = records
+                .traffic
+                .drains_of(cluster)
+                .any(|drains| !drains.nodes.is_empty());
+            let nodes = if unreachable.has_any_of(cluster) || has_drained_nodes {
+                self.node_records(&origin)
+            } else {
+                Vec::new()
+            };
             records
                 .backends
-                .add_peer(cluster, addresses, &nodes.collect::<Vec<_>>(), &unreachable);
+                .add_peer(cluster, addresses, &nodes, &unreachable);
         }
         records
+    }
+
+    /// Returns the drains of all clusters, and the traffic settings for this cluster's clients.
+    fn traffic_records(&self, local_cluster: &ClusterName) -> TrafficRecords {
+        // The last segment of the store key is the peer's name.
+        let peer_drains = self
+            .drains
+            .peers
+            .records()
+            .iter()
+            .filter_map(|(key, drains)| {
+                Some((key.rsplit('/').next()?.parse().ok()?, drains.clone()))
+            });
+        let local_drains = self
+            .drains
+            .local
+            .records()
+            .values()
+            .map(|drains| (local_cluster.clone(), drains.clone()));
+        let clients = self.clients.records().values().next();
+
+        TrafficRecords {
+            drains: peer_drains.chain(local_drains).collect(),
+            clients: clients.cloned().unwrap_or_default(),
+        }
+    }
+
+    /// Decodes the record of a service in the cluster `origin`. Returns `None` if it is missing or
+    /// invalid.
+    fn service_record(&self, origin: &Origin, name: &NamespacedName) -> Option<ClusterService> {
+        let key = origin.keyspace.key(&RecordName::Service(name.clone()));
+        let value = self.services.for_origin(origin).records().get(&key)?;
+        ClusterService::decode(origin, name, value).ok()
+    }
+
+    /// Decodes the node records of the cluster `origin`, skipping invalid records.
+    fn node_records(&self, origin: &Origin) -> Vec<Node> {
+        let records = self.nodes.for_origin(origin).records().iter();
+        let nodes =
+            records.filter_map(|(key, value)| match origin.keyspace.parse(key.as_bytes()) {
+                Ok(RecordName::Node(name)) => Node::decode(origin, &name, value).ok(),
+                _ => None,
+            });
+        nodes.collect()
     }
 
     fn catch_up(&mut self) {

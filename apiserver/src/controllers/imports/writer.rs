@@ -16,7 +16,8 @@ use tracing::warn;
 
 use super::desired::{Content, Desired, MANAGED_BY, Written};
 
-/// How often objects are listed, to detect and undo changes that other clients have made.
+/// How often the managed Kubernetes objects are listed, to undo changes that other clients have
+/// made.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const PARALLEL_REQUESTS: usize = 8;
@@ -27,7 +28,7 @@ type Key = (Written, NamespacedName);
 
 pub(super) struct Writer {
     client: Client,
-    /// The kinds that the writer may list and delete.
+    /// The kinds of Kubernetes objects that the import controller may list and delete.
     owned: &'static [Written],
     hashes: RandomState,
     known: BTreeMap<Key, KnownObject>,
@@ -50,12 +51,21 @@ struct Failure {
     retry_at: Instant,
 }
 
-/// A write or deletion that is due.
+/// A write or deletion of a Kubernetes object that has to be sent now.
 struct PendingRequest {
     key: Key,
     /// The content to write, or `None` to delete the object.
     content: Option<Content>,
     hash: u64,
+}
+
+/// The outcome of writing or deleting a Kubernetes object.
+struct CompletedRequest {
+    key: Key,
+    hash: u64,
+    is_deletion: bool,
+    /// The object's new resource version if it exists, or the error from the Kubernetes API.
+    result: Result<Option<String>, Error>,
 }
 
 impl Written {
@@ -94,19 +104,25 @@ impl Writer {
         }
     }
 
-    /// Writes the desired objects, deletes stale objects, and returns the problems. Unless
-    /// `are_complete` is set, only endpoint slices are deleted.
+    /// Writes the desired objects to Kubernetes, deletes stale objects, and returns the current
+    /// failures.
+    ///
+    /// `are_complete` tells whether the exports of all peers are known. Until then, an import may
+    /// only seem stale, so only endpoint slices are deleted.
     pub(super) async fn write(&mut self, desired: Desired, are_complete: bool) -> Vec<String> {
+        // List the objects periodically, to notice changes by other clients.
         if Instant::now() >= self.next_list {
             self.list_problem = self.list().await.err();
-            self.next_list = Instant::now()
-                + if self.list_problem.is_some() {
-                    RETRY_INTERVAL
-                } else {
-                    LIST_INTERVAL
-                };
+            let delay = if self.list_problem.is_some() {
+                RETRY_INTERVAL
+            } else {
+                LIST_INTERVAL
+            };
+            self.next_list = Instant::now() + delay;
         }
 
+        // `ServiceExport` objects belong to users, so forget stale exports instead of deleting
+        // them.
         self.known
             .retain(|key, _| key.0 != Written::ServiceExport || desired.contains_key(key));
         let due_requests = self.due_requests(desired, are_complete);
@@ -115,41 +131,19 @@ impl Writer {
         let requests = stream::iter(due_requests).map(|PendingRequest { key, content, hash }| {
             let client = client.clone();
             async move {
-                let is_desired = content.is_some();
+                let is_deletion = content.is_none();
                 let result = request(client, &key, content).await;
-                (hash, is_desired, result, key)
+                CompletedRequest {
+                    key,
+                    hash,
+                    is_deletion,
+                    result,
+                }
             }
         });
         let mut requests = requests.buffered(PARALLEL_REQUESTS);
-        while let Some((hash, is_desired, result, key)) = requests.next().await {
-            let mut known = KnownObject {
-                hash: Some(hash),
-                ..KnownObject::default()
-            };
-            match result {
-                Ok(version) => known.resource_version = version,
-                Err(error) => {
-                    let verb = if is_desired { "write" } else { "delete" };
-                    let problem =
-                        format!("cannot {verb} {:?} {}: {}", key.0, key.1, reason(&error));
-                    if self
-                        .known
-                        .get(&key)
-                        .is_none_or(|known| known.failure.is_none())
-                    {
-                        warn!(problem, "import problem");
-                    }
-                    known.failure = Some(Failure {
-                        problem,
-                        retry_at: Instant::now() + RETRY_INTERVAL,
-                    });
-                }
-            }
-            if is_desired || known.failure.is_some() {
-                self.known.insert(key, known);
-            } else {
-                self.known.remove(&key);
-            }
+        while let Some(completed_request) = requests.next().await {
+            self.record_outcome(completed_request);
         }
 
         let failures = self
@@ -162,6 +156,43 @@ impl Writer {
             .take(MAX_PROBLEMS)
             .cloned()
             .collect()
+    }
+
+    /// Remembers what was sent for an object, and schedules a retry if the request failed. Only the
+    /// first of several consecutive failures is logged.
+    fn record_outcome(&mut self, completed_request: CompletedRequest) {
+        let CompletedRequest {
+            key,
+            hash,
+            is_deletion,
+            result,
+        } = completed_request;
+        if is_deletion && result.is_ok() {
+            self.known.remove(&key);
+            return;
+        }
+
+        let mut object = KnownObject {
+            hash: Some(hash),
+            ..KnownObject::default()
+        };
+        match result {
+            Ok(version) => object.resource_version = version,
+            Err(error) => {
+                let (kind, name) = &key;
+                let verb = if is_deletion { "delete" } else { "write" };
+                let problem = format!("cannot {verb} {kind:?} {name}: {}", reason(&error));
+                let old_object = self.known.get(&key);
+                if old_object.is_none_or(|old_object| old_object.failure.is_none()) {
+                    warn!(problem, "import problem");
+                }
+                object.failure = Some(Failure {
+                    problem,
+                    retry_at: Instant::now() + RETRY_INTERVAL,
+                });
+            }
+        }
+        self.known.insert(key, object);
     }
 
     /// Returns the requests for objects that have changed or need a retry: first the writes, then
@@ -192,7 +223,8 @@ impl Writer {
         requests
     }
 
-    /// Finds objects that other clients changed or deleted, or that an earlier publisher created.
+    /// Lists the managed Kubernetes objects, to find objects that other clients have changed or
+    /// deleted, or that an earlier publisher has created.
     async fn list(&mut self) -> Result<(), String> {
         let selector = ListParams::default().labels(&format!("{}={}", MANAGED_BY.0, MANAGED_BY.1));
         for &kind in self.owned {
@@ -213,11 +245,15 @@ impl Writer {
                     });
             let versions: BTreeMap<_, _> = versions.collect();
 
+            // Forget what was sent for objects whose resource version has changed, so that they are
+            // written again. Failed requests keep their retry time.
             self.known.retain(|(known_kind, name), known| {
                 *known_kind != kind
                     || known.failure.is_some()
                     || versions.get(name) == Some(&known.resource_version)
             });
+
+            // Track every listed object, so that it is deleted if it is not desired.
             for name in versions.into_keys() {
                 self.known.entry((kind, name)).or_default();
             }
@@ -228,8 +264,8 @@ impl Writer {
 
 fn reason(error: &Error) -> String {
     match error {
-        // A 404 without a name means that the CRD is missing. With a name, it refers to an object or
-        // namespace that has just been deleted.
+        // A 404 error that names no object means that the CRD is missing, so suggest installing it.
+        // Other 404 errors refer to an object or namespace that has just been deleted.
         Error::Api(status)
             if status.code == 404
                 && status
@@ -244,7 +280,8 @@ fn reason(error: &Error) -> String {
     }
 }
 
-/// Writes an object, or deletes it without `content`. Returns its resource version.
+/// Writes a Kubernetes object and then its status, or deletes the object if `content` is `None`.
+/// Returns the new resource version, or `None` if the object does not exist.
 async fn request(
     client: Client,
     (kind, name): &Key,
@@ -254,7 +291,7 @@ async fn request(
     let api = Api::<DynamicObject>::namespaced_with(client, name.namespace.as_str(), &resource);
     let name = name.name.as_str();
 
-    let Some(Content { mut object, status }) = content else {
+    let Some(Content { object, status }) = content else {
         return match api.delete(name, &DeleteParams::default()).await {
             Err(Error::Api(status)) if status.code == 404 => Ok(None),
             deleted => deleted.map(|_| None),
@@ -269,33 +306,17 @@ async fn request(
             .patch(name, &PatchParams::default(), &Patch::Merge(replacement))
             .await
         {
+            // The Service does not exist yet, so it is created below.
             Err(Error::Api(status)) if status.code == 404 => {}
             patched => return Ok(patched?.metadata.resource_version),
         }
     }
 
+    // A `ServiceExport` belongs to its user, so only its status is written.
     let live_object = if *kind == Written::ServiceExport {
         api.get_opt(name).await?
     } else {
-        object["apiVersion"] = json!(resource.api_version);
-        object["kind"] = json!(resource.kind);
-        object["metadata"]["name"] = json!(name);
-        match api
-            .patch(
-                name,
-                &PatchParams::apply(FIELD_MANAGER).force(),
-                &Patch::Apply(object),
-            )
-            .await
-        {
-            // The namespace is terminating, and its objects will be deleted with it.
-            Err(Error::Api(status))
-                if status.message.contains("because it is being terminated") =>
-            {
-                None
-            }
-            applied => Some(applied?),
-        }
+        apply_object(&api, &resource, name, object).await?
     };
     let Some(mut live_object) = live_object else {
         return Ok(None);
@@ -312,6 +333,27 @@ async fn request(
             .await?;
     }
     Ok(live_object.metadata.resource_version)
+}
+
+/// Creates or updates an object with server-side apply. Returns `None` if the namespace is
+/// terminating, which is not an error because its objects are about to be deleted anyway.
+async fn apply_object(
+    api: &Api<DynamicObject>,
+    resource: &ApiResource,
+    name: &str,
+    mut object: Value,
+) -> Result<Option<DynamicObject>, Error> {
+    object["apiVersion"] = json!(resource.api_version);
+    object["kind"] = json!(resource.kind);
+    object["metadata"]["name"] = json!(name);
+
+    let params = PatchParams::apply(FIELD_MANAGER).force();
+    match api.patch(name, &params, &Patch::Apply(object)).await {
+        Err(Error::Api(status)) if status.message.contains("because it is being terminated") => {
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
 }
 
 /// Adds the transition time and observed generation to each condition. A condition whose status is
