@@ -10,8 +10,9 @@
 //!   loses its lease stops writing at once, and another one takes over within 5 seconds.
 //! - The publisher reads the store first. A restart that changes nothing writes nothing.
 //! - Every minute, it compares all records and repairs changes that others made.
-//! - A reader never sees an address before its identity, or a canary before all records of its kind. A record
-//!   that moves to another owner is replaced, not deleted first.
+//! - A reader never sees an IP before its identity, or a canary (the key that marks a kind as
+//!   synced) before all records of that kind. A record that moves to another owner is replaced, not
+//!   deleted first.
 //! - Only keys in [`PublisherKeys`] are ever deleted.
 
 mod admission;

@@ -1,4 +1,5 @@
-//! Refuses the policies and services that exceed a [budget](landbridge_objects::budgets) of their namespace. Pure.
+//! Refuses the policies and services that exceed a [resource budget](landbridge_objects::budgets)
+//! of their namespace. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ const MAX_CLOSED_BYTES: usize = 4 << 10;
 /// cheaply.
 #[derive(Debug, Default)]
 pub struct Admission {
-    /// The policies as they are declared, and the cost of each.
+    /// The network policies as users declared them, before over-budget policies are replaced.
     policies: ObjectMap<PolicyName, NamedPolicy>,
     policy_costs: BTreeMap<PolicyName, Cost>,
     refused_policies: BTreeMap<PolicyName, OverBudget>,
@@ -33,9 +34,10 @@ impl Admission {
             self.admit_policies();
         }
         for name in self.refused_policies.keys() {
-            objects
-                .policies
-                .insert(name.clone(), Arc::new(closed(&self.policies[name])));
+            objects.policies.insert(
+                name.clone(),
+                Arc::new(restrictive_replacement(&self.policies[name])),
+            );
         }
 
         self.admit_services(objects);
@@ -64,10 +66,10 @@ impl Admission {
 
     /// Updates the budget cost of each changed policy. Returns whether any policy has changed.
     fn update_policy_costs(&mut self, objects: &Objects) -> bool {
-        let before = std::mem::replace(&mut self.policies, objects.policies.clone());
+        let old_policies = std::mem::replace(&mut self.policies, objects.policies.clone());
 
         let mut has_changed = false;
-        for change in before.diff(&self.policies) {
+        for change in old_policies.diff(&self.policies) {
             match change {
                 DiffItem::Add(name, policy)
                 | DiffItem::Update {
@@ -118,6 +120,7 @@ impl Admission {
     }
 }
 
+/// Returns how much of its namespace's resource budget a network policy uses.
 fn cost_of(policy: &NamedPolicy) -> Cost {
     let mut cost = Cost::default();
     let mut regex_bytes = 0;
@@ -149,9 +152,12 @@ fn cost_of(policy: &NamedPolicy) -> Cost {
     cost
 }
 
-/// Returns a small policy for the same pods that allows nothing, and denies at least as much.
-fn closed(policy: &NamedPolicy) -> NamedPolicy {
-    let close = |rules: &Vec<PolicyRule>| {
+/// Returns the small policy that is published in place of an over-budget policy. It selects the
+/// same pods, allows nothing, and denies at least as much as the original.
+fn restrictive_replacement(policy: &NamedPolicy) -> NamedPolicy {
+    // Deny and mTLS rules restrict what other policies allow. Dropping them would permit more
+    // traffic, so they are replaced with a rule that denies everything.
+    let restrict = |rules: &Vec<PolicyRule>| {
         let overrides_other_policies = rules.iter().any(|rule| rule.deny || rule.is_authenticated);
         if overrides_other_policies {
             vec![PolicyRule {
@@ -164,14 +170,17 @@ fn closed(policy: &NamedPolicy) -> NamedPolicy {
     };
     let specs = policy.rules.iter().map(|spec| Policy {
         subject: spec.subject.clone(),
-        ingress: spec.ingress.as_ref().map(close),
-        egress: spec.egress.as_ref().map(close),
+        ingress: spec.ingress.as_ref().map(restrict),
+        egress: spec.egress.as_ref().map(restrict),
         is_refused: true,
         ..Policy::default()
     });
 
     let mut specs: Vec<Policy> = specs.collect();
-    if specs.iter().map(|spec| spec.encode().len()).sum::<usize>() > MAX_CLOSED_BYTES {
+    let total_bytes: usize = specs.iter().map(|spec| spec.encode().len()).sum();
+    if total_bytes > MAX_CLOSED_BYTES {
+        // The pod selectors alone are too large, so use one policy for the whole namespace. The
+        // longest rule list is the strictest, because each list is either empty or denies all.
         let ingress = specs
             .iter()
             .filter_map(|spec| spec.ingress.clone())

@@ -1,4 +1,4 @@
-//! What changes in the records of services while a connected cluster runs Cilium.
+//! Adapts the published service records while a connected cluster runs Cilium.
 //!
 //! - Endpoint slices are published too, because Cilium after 1.20 reads them instead of services.
 //! - Cilium does not support drains, so drained backends are withheld from it. Its clients have no
@@ -25,24 +25,25 @@ const SETTLED: i64 = i64::MIN;
 pub struct CiliumPeers {
     /// Whether any connected cluster runs Cilium.
     pub exist: bool,
-    /// The drains of this cluster. Empty if no peer runs Cilium.
+    /// The traffic drains that are configured in this cluster. Empty if no peer runs Cilium.
     pub drains: Drains,
-    /// The shared names of the services that have no backends in some Cilium cluster.
+    /// The mesh-wide names of the services that have no backends in at least one Cilium cluster.
     pub without_backends: BTreeSet<NamespacedName>,
 }
 
 impl CiliumPeers {
-    /// Returns the backends of a service that Cilium must not use. `backends` are all of them, with their nodes.
+    /// Returns the IPs of the drained backends of a service, which are hidden from Cilium clusters.
+    /// `backends` lists every backend of the service with its node.
     pub(super) fn withheld<'a>(
         &self,
         service: &NamespacedName,
         backends: impl Iterator<Item = (IpAddr, Option<&'a ObjectName>)> + Clone,
     ) -> BTreeSet<IpAddr> {
         let is_drained = |node| self.drains.share(service, node, SETTLED) == 0;
-        let are_last = backends.clone().all(|(_, node)| is_drained(node))
+        let are_last_resort = backends.clone().all(|(_, node)| is_drained(node))
             && self.without_backends.contains(&service.shared_name());
         let is_withheld = |node| {
-            if are_last {
+            if are_last_resort {
                 self.drains.removes(service, node, SETTLED)
             } else {
                 is_drained(node)
@@ -64,8 +65,8 @@ pub(super) struct CiliumWatch {
 
 impl CiliumWatch {
     pub(super) async fn open(client: &KvClient) -> Self {
-        // Keep only the fields that are needed here. The other fields change more often, and each
-        // change would recompute all services.
+        // Keep only the fields of the drain record that decide which backends are hidden. The other
+        // fields change more often, and each change would recompute all services.
         let decode = |key_value: &KeyValue| {
             let Drains {
                 cluster,
@@ -90,7 +91,8 @@ impl CiliumWatch {
         }
     }
 
-    /// Waits until a watched record changes. This method is cancel safe.
+    /// Waits until the local traffic drains, or the peer services without backends, change. This
+    /// method is cancel safe.
     pub(super) async fn changed(&mut self) {
         match &mut self.empty {
             Some(empty) => {
@@ -100,19 +102,24 @@ impl CiliumWatch {
         }
     }
 
+    /// Returns the current state that decides which backends are hidden from Cilium clusters. Also
+    /// starts or stops watching the services of peers, which only matter during a drain.
     pub(super) async fn read(&mut self, client: &KvClient, mesh: &PeerExports) -> CiliumPeers {
-        let peers: BTreeSet<_> = mesh
+        let cilium_clusters: BTreeSet<_> = mesh
             .peers()
             .filter(|(_, peer)| peer.is_cilium)
             .map(|(name, _)| name)
             .collect();
 
-        let drains = self
-            .drains
-            .records()
-            .values()
-            .find(|drains| !peers.is_empty() && !drains.is_empty())
-            .cloned();
+        let drains = if cilium_clusters.is_empty() {
+            None
+        } else {
+            self.drains
+                .records()
+                .values()
+                .find(|drains| !drains.is_empty())
+                .cloned()
+        };
         if drains.is_none() {
             self.empty = None;
         } else if self.empty.is_none() {
@@ -126,12 +133,12 @@ impl CiliumWatch {
             );
         }
 
-        let empty = self.empty.iter().flat_map(|empty| empty.records().values());
+        let empty_services = self.empty.iter().flat_map(|feed| feed.records().values());
         CiliumPeers {
-            exist: !peers.is_empty(),
+            exist: !cilium_clusters.is_empty(),
             drains: drains.unwrap_or_default(),
-            without_backends: empty
-                .filter(|(cluster, _)| peers.contains(cluster))
+            without_backends: empty_services
+                .filter(|(cluster, _)| cilium_clusters.contains(cluster))
                 .map(|(_, name)| name.clone())
                 .collect(),
         }

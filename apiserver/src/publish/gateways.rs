@@ -1,5 +1,5 @@
-//! Adds what Gateways and routes need to the objects: Services, a pod on each node, and L7 load
-//! balancing. This module does no I/O.
+//! Extends the cluster's objects for the Gateway API: each Gateway gets a Service and a virtual pod
+//! on each node, and ports with routes get L7 load balancing. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,14 +9,19 @@ use std::time::SystemTime;
 use landbridge_kvstore_schema::unix_time::unix_seconds;
 use landbridge_kvstore_schema::{NamespacedName, NodeGateways, RequestBalancing};
 use landbridge_objects::addresses::Ipam;
-use landbridge_objects::gateway::{DEFAULT_CLASS, Plan, SERVICE_LABEL, Status};
+use landbridge_objects::gateway::{
+    DEFAULT_CLASS, Plan, PlannedGateway, SERVICE_LABEL, SERVICE_PREFIX, Status,
+};
 use landbridge_objects::{Node, Objects, Pod, Service};
 use serde_json::Value;
 
 use super::ClusterFacts;
 
-/// Maximum number of reported problems. Tenants can cause any number of problems.
+/// Maximum number of reported Gateway API problems, because tenants can cause any number of them.
 const MAX_PROBLEMS: usize = 20;
+
+/// Maximum number of IPs of a Gateway on one node, which allows for IPv4 and IPv6.
+const MAX_POD_ADDRESSES: usize = 2;
 
 /// Caches the plan (records, Services and statuses) derived from Gateway API objects, and
 /// recomputes it only when its inputs change.
@@ -30,7 +35,7 @@ pub(super) struct Gateways {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GatewayObjects {
     pub plan: Arc<Plan>,
-    /// The statuses of Gateways. The statuses of other kinds are in `plan`.
+    /// The desired statuses of Gateways. The statuses of routes and other kinds are in `plan`.
     pub statuses: Vec<Status>,
     /// The Service of each Gateway.
     pub services: BTreeMap<NamespacedName, GatewayService>,
@@ -47,8 +52,8 @@ pub struct GatewayService {
 }
 
 impl Gateways {
-    /// Updates the plan, enables L7 load balancing for routed ports, and adds the Services of
-    /// Gateways. Call this before addresses are assigned to the objects.
+    /// Evaluates changed Gateway API objects, enables L7 load balancing for ports with routes, and
+    /// adds the Services of Gateways. Call this before addresses are assigned to the objects.
     pub(super) fn add_services(&mut self, objects: &mut Objects, facts: &ClusterFacts) {
         if !Plan::is_same_for(&self.inputs, objects) {
             self.plan = Arc::new(Plan::new(
@@ -58,7 +63,19 @@ impl Gateways {
         }
         self.inputs = objects.clone();
 
-        for (name, routed) in &self.plan.routed_ports {
+        self.enable_l7_balancing(objects);
+
+        // Add Gateway Services only when running from manifests. On Kubernetes, the Gateway
+        // controller creates them through the API.
+        if !objects.has_control_plane {
+            self.add_missing_services(objects);
+        }
+    }
+
+    /// Enables L7 load balancing for each Service port that has a route. If the Service had no L7
+    /// settings, its other ports are marked as opaque, so they are still balanced per connection.
+    fn enable_l7_balancing(&self, objects: &mut Objects) {
+        for (name, routed_ports) in &self.plan.routed_ports {
             let Some(service) = objects.services.get_mut(name).map(Arc::make_mut) else {
                 continue;
             };
@@ -70,13 +87,14 @@ impl Gateways {
                     opaque_ports,
                     ..RequestBalancing::default()
                 }));
-            settings.opaque_ports.retain(|port| !routed.contains(port));
+            settings
+                .opaque_ports
+                .retain(|port| !routed_ports.contains(port));
         }
+    }
 
-        // On Kubernetes, the Gateway controller creates the Services through the API.
-        if objects.has_control_plane {
-            return;
-        }
+    /// Adds a Service for each Gateway, unless a Service with that name already exists.
+    fn add_missing_services(&self, objects: &mut Objects) {
         for gateway in self.plan.gateways.values() {
             let Some(name) = gateway
                 .service_name()
@@ -87,13 +105,15 @@ impl Gateways {
             let parsed_service = serde_json::from_value(gateway.service())
                 .ok()
                 .and_then(|manifest| Service::from_kubernetes(manifest, &mut Vec::new()).ok()?);
-            objects
-                .services
-                .extend(parsed_service.map(|service| (name, Arc::new(service))));
+            if let Some(service) = parsed_service {
+                objects.services.insert(name, Arc::new(service));
+            }
         }
     }
 
-    /// Adds a pod for each Gateway on each node. `reports` are the nodes' reports by store key.
+    /// Adds a virtual pod for each Gateway on each node, and makes these pods the endpoints of the
+    /// Gateway's Service. Returns the Gateway statuses and Services that Kubernetes should have.
+    /// `reports` holds the Gateway IPs and readiness that each node reports, by store key.
     ///
     /// Call this after addresses are assigned, so that no other Service selects the pods.
     pub(super) fn add_pods(
@@ -103,50 +123,27 @@ impl Gateways {
     ) -> GatewayObjects {
         let mut statuses = Vec::new();
         let mut services = BTreeMap::new();
-        let nodes = objects
-            .nodes
-            .values()
-            .take_while(|_| !self.plan.gateways.is_empty());
-        let nodes: Vec<_> = nodes
-            .map(|node| {
-                (
-                    Arc::clone(node),
-                    reports.get(&NodeGateways::key(&node.name).to_string()),
-                )
-            })
-            .collect();
+        let nodes = if self.plan.gateways.is_empty() {
+            Vec::new()
+        } else {
+            nodes_with_reports(objects, reports)
+        };
 
         for (name, gateway) in &self.plan.gateways {
             let Some(service_name) = gateway.service_name() else {
                 statuses.push(gateway.status(None, false));
                 continue;
             };
-            let pods = nodes.iter().filter_map(|(node, report)| {
-                let addresses = report
-                    .iter()
-                    .filter_map(|report| report.addresses.get(name))
-                    .flatten();
-                // A node may only report addresses from its own pod CIDRs.
-                let addresses: Vec<_> = addresses
-                    .copied()
-                    .filter(|address| is_pod_address(node, *address))
-                    .take(2)
-                    .collect();
-                gateway
-                    .pod(
-                        &node.name,
-                        &addresses,
-                        report.is_some_and(|report| report.is_ready),
-                    )
-                    .map(Arc::new)
-            });
-            let pods: Vec<Arc<Pod>> = pods.collect();
-            let service = objects.services.get(&service_name).cloned();
 
-            statuses.push(gateway.status(
-                service.as_deref(),
-                pods.iter().any(|pod| pod.readiness.ready),
-            ));
+            let pods: Vec<_> = nodes
+                .iter()
+                .filter_map(|node| node.gateway_pod(name, gateway))
+                .collect();
+            let service = objects.services.get(&service_name).cloned();
+            let has_ready_pod = pods.iter().any(|pod| pod.readiness.ready);
+            statuses.push(gateway.status(service.as_deref(), has_ready_pod));
+
+            // Leave a Service alone if it has the expected name but does not belong to the Gateway.
             if service.as_ref().is_none_or(|service| gateway.owns(service)) {
                 objects
                     .endpoint_slices
@@ -164,35 +161,80 @@ impl Gateways {
                 .extend(pods.into_iter().map(|pod| (pod.name.clone(), pod)));
         }
 
-        let classes = &objects.gateway_classes;
-        // Mark Gateway Services that are no longer planned for deletion. Kubernetes itself deletes
-        // the Service of a deleted Gateway.
-        for (name, service) in objects
-            .services
-            .iter()
-            .take_while(|_| !objects.gateways.is_empty())
-        {
-            if service.labels.contains_key(SERVICE_LABEL)
-                && name
-                    .name
-                    .as_str()
-                    .starts_with(landbridge_objects::gateway::SERVICE_PREFIX)
-            {
-                services
-                    .entry(name.clone())
-                    .or_insert_with(|| GatewayService {
-                        manifest: None,
-                        current: Some(Arc::clone(service)),
-                    });
-            }
+        // Kubernetes itself deletes the Service of a deleted Gateway, so only look for obsolete
+        // Services while Gateways exist.
+        if !objects.gateways.is_empty() {
+            mark_obsolete_services(objects, &mut services);
         }
 
-        let lacks_class = !classes.keys().any(|name| name.as_str() == DEFAULT_CLASS);
+        let lacks_class = !objects
+            .gateway_classes
+            .keys()
+            .any(|name| name.as_str() == DEFAULT_CLASS);
         GatewayObjects {
             plan: Arc::clone(&self.plan),
             statuses,
             services,
             lacks_class,
+        }
+    }
+}
+
+/// A node, with the Gateway IPs and readiness that its agent has reported.
+struct ReportingNode<'a> {
+    node: Arc<Node>,
+    report: Option<&'a NodeGateways>,
+}
+
+impl ReportingNode<'_> {
+    /// Returns the virtual pod that represents the Gateway `name` on this node.
+    fn gateway_pod(&self, name: &NamespacedName, gateway: &PlannedGateway) -> Option<Arc<Pod>> {
+        let reported_addresses = self.report.and_then(|report| report.addresses.get(name));
+        // Ignore reported Gateway IPs that are outside the node's own pod CIDRs.
+        let addresses: Vec<_> = reported_addresses
+            .into_iter()
+            .flatten()
+            .copied()
+            .filter(|address| is_pod_address(&self.node, *address))
+            .take(MAX_POD_ADDRESSES)
+            .collect();
+
+        let is_ready = self.report.is_some_and(|report| report.is_ready);
+        gateway
+            .pod(&self.node.name, &addresses, is_ready)
+            .map(Arc::new)
+    }
+}
+
+fn nodes_with_reports<'a>(
+    objects: &Objects,
+    reports: &'a BTreeMap<String, NodeGateways>,
+) -> Vec<ReportingNode<'a>> {
+    objects
+        .nodes
+        .values()
+        .map(|node| ReportingNode {
+            node: Arc::clone(node),
+            report: reports.get(&NodeGateways::key(&node.name).to_string()),
+        })
+        .collect()
+}
+
+/// Marks each existing Gateway Service that is not among the desired `services` for deletion.
+fn mark_obsolete_services(
+    objects: &Objects,
+    services: &mut BTreeMap<NamespacedName, GatewayService>,
+) {
+    for (name, service) in &objects.services {
+        let is_gateway_service = service.labels.contains_key(SERVICE_LABEL)
+            && name.name.as_str().starts_with(SERVICE_PREFIX);
+        if is_gateway_service {
+            services
+                .entry(name.clone())
+                .or_insert_with(|| GatewayService {
+                    manifest: None,
+                    current: Some(Arc::clone(service)),
+                });
         }
     }
 }
@@ -208,15 +250,20 @@ impl GatewayObjects {
             .chain(certificate_warnings)
             .collect();
 
-        let more = (gateway_problems.len() + self.plan.problems.len()).saturating_sub(MAX_PROBLEMS);
-        let first = gateway_problems
+        let omitted_count =
+            (gateway_problems.len() + self.plan.problems.len()).saturating_sub(MAX_PROBLEMS);
+        let mut problems: Vec<_> = gateway_problems
             .iter()
             .chain(&self.plan.problems)
             .take(MAX_PROBLEMS)
-            .cloned();
-        first
-            .chain((more > 0).then(|| format!("Gateways and routes have {more} more problems")))
-            .collect()
+            .cloned()
+            .collect();
+        if omitted_count > 0 {
+            problems.push(format!(
+                "Gateways and routes have {omitted_count} more problems"
+            ));
+        }
+        problems
     }
 }
 

@@ -1,4 +1,5 @@
-//! Adds a global service for each import of the MCS API to the objects. Pure.
+//! Adds a global service to the cluster's objects for each service that is imported through the
+//! Multi-Cluster Services (MCS) API. This module does no I/O.
 
 use std::sync::Arc;
 
@@ -8,24 +9,28 @@ use landbridge_objects::{Objects, Service};
 
 use super::ClusterFacts;
 
-/// The services for imports. They are computed again only if their inputs have changed.
+/// A cache of the global services that implement `ServiceImport` objects. They are recomputed only
+/// if local services, namespaces or any cluster's exports have changed.
 #[derive(Default)]
 pub struct ImportedServices {
     objects: Objects,
     peer_exports: Arc<Exports>,
     services: Vec<Arc<Service>>,
-    /// Problems with the exports of this cluster, one sentence each.
+    /// Messages that describe problems with this cluster's `ServiceExport` objects.
     pub problems: Vec<String>,
 }
 
 impl ImportedServices {
-    /// Returns the objects with the services for imports, and without the derived Services that hold their addresses.
+    /// Returns the `declared` objects with a global service added for each `ServiceImport`. Each
+    /// added service replaces the derived Kubernetes Service that reserves its cluster IPs.
     pub fn add_to(
         &mut self,
         declared: &Objects,
         facts: &ClusterFacts,
         peer_exports: Arc<Exports>,
     ) -> Objects {
+        // Compare only the kinds of objects that imports depend on, so that other changes, such as
+        // a new pod, do not cause a recomputation.
         let Objects {
             namespaces,
             services,
@@ -56,12 +61,15 @@ impl ImportedServices {
         objects
     }
 
+    /// Recomputes the imported services from the `ServiceExport` objects of all clusters, and
+    /// collects the problems that this cluster should report.
     fn update(&mut self, facts: &ClusterFacts) {
         let objects = &self.objects;
         let keyspace = &facts.origin.keyspace;
         let exports = objects.service_exports.values();
         if !facts.has_mcs_api {
-            // An export that has a status may be handled by another controller.
+            // Do not warn about a `ServiceExport` that has a status, because another controller may
+            // be handling it.
             let ignored = exports.filter(|export| !export.has_status).map(|export| {
                 format!(
                     "ServiceExport {} is ignored; an administrator can set --mcs-api",
@@ -76,16 +84,15 @@ impl ImportedServices {
         let problem = |name: &NamespacedName, text: &dyn std::fmt::Display| {
             format!("ServiceExport {name}: {text}")
         };
-        let problems =
-            exports.filter_map(
-                |export| match export.record(objects, keyspace, &facts.cidrs) {
-                    Err(invalid) => Some(problem(&export.name, &invalid)),
-                    Ok(_) => Some(problem(
-                        &export.name,
-                        &imports.get(&export.name)?.conflicts().first()?.message,
-                    )),
-                },
-            );
+
+        // Report each local `ServiceExport` that is invalid or conflicts with another export.
+        let problems = exports.filter_map(|export| {
+            if let Err(error) = export.record(objects, keyspace, &facts.cidrs) {
+                return Some(problem(&export.name, &error));
+            }
+            let conflicts = imports.get(&export.name)?.conflicts();
+            Some(problem(&export.name, &conflicts.first()?.message))
+        });
         self.problems = problems.collect();
 
         self.services.clear();
@@ -97,18 +104,19 @@ impl ImportedServices {
                     .map(Arc::new),
             );
 
-            // Warnings are reported only by the cluster that can correct the export.
+            // Report warnings about an imported service only in the cluster of its first export,
+            // because that cluster can correct them.
             for warning in &warnings {
                 if import.exports[0].0 == keyspace.cluster {
                     self.problems.push(problem(name, warning));
                 }
             }
 
-            let blocked = |service| {
-                format!("ServiceImport {name}: it needs the name of Service {service}; rename that")
-            };
-            self.problems
-                .extend(import.blocked_by.as_ref().map(blocked));
+            if let Some(service) = &import.blocked_by {
+                self.problems.push(format!(
+                    "ServiceImport {name}: it needs the name of Service {service}; rename that"
+                ));
+            }
         }
     }
 }

@@ -95,11 +95,11 @@ pub fn publisher_keys(keyspace: &Keyspace) -> PublisherKeys {
 /// Prefix of the records that a cluster publishes about itself.
 const STATE_PREFIX: &str = "cilium/state/";
 
-/// Returns the writes in a safe order for readers.
+/// Orders store writes so that readers never see a reference to a missing record.
 ///
-/// 1. Upserts, so that an address that moves always has an owner. Identities come before addresses,
-///    canaries last.
-/// 2. Deletions in reverse order.
+/// 1. Upserts come first, so that an IP that moves always has an owner. Identities precede IPs, and
+///    the keys that mark a kind of record as synced come last.
+/// 2. Deletions follow, in the reverse order.
 pub(super) fn in_order(mut upserts: Vec<(String, Vec<u8>)>, mut stale: Vec<String>) -> Vec<Write> {
     upserts.sort_by_key(|(key, _)| rank(key));
     stale.sort_by_key(|key| Reverse(rank(key)));
@@ -111,10 +111,10 @@ pub(super) fn in_order(mut upserts: Vec<(String, Vec<u8>)>, mut stale: Vec<Strin
         .collect()
 }
 
-/// Position of a key in the order of writes.
+/// Returns the sort rank of a store key within a batch of writes. Lower ranks are written first.
 ///
-/// Allocations come first, then policies, before the pods that they protect. Then records that others refer
-/// to, and the records that refer to them.
+/// Address allocations come first. Policies precede the pods that they protect, and every other
+/// record precedes the records that refer to it.
 fn rank(key: &str) -> usize {
     const ORDER: [&str; 13] = [
         "landbridge/config/",

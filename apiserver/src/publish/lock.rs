@@ -1,7 +1,8 @@
-//! The publisher lock: a key with the lease of its holder.
+//! The publisher lock, which elects the replica that writes the cluster's records. It is a store
+//! key that is attached to its holder's lease.
 //!
-//! A waiting replica that reads current objects writes a second key. So a holder that cannot read them any more knows whether to
-//! release the lock.
+//! A waiting replica that can read the Kubernetes objects announces itself in a second key. A
+//! holder that can no longer read the objects releases the lock only if that key exists.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use tracing::info;
 /// lease's TTL.
 const ACQUIRE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often the holder checks that it still has the lock.
+/// How often the replica that holds the publisher lock checks that it still holds it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The publisher lock, as held by this replica.
@@ -44,12 +45,12 @@ impl Lock {
     ) -> Result<Self, ClientError> {
         let mut lease = client.keep_lease(ttl).await?;
         on_waiting();
-        let id = lease.id();
+        let lease_id = lease.id();
         let create_revision = tokio::select! {
-            taken = take(client, holder, id, can_publish) => taken?,
+            taken = take(client, holder, lease_id, can_publish) => taken?,
             () = lease.lost() => return Box::pin(Self::acquire(client, holder, ttl, can_publish, on_waiting)).await,
         };
-        update_candidate(client, holder, id, false).await?;
+        update_candidate(client, holder, lease_id, false).await?;
         Ok(Self {
             lease,
             client: client.clone(),
@@ -71,10 +72,10 @@ impl Lock {
     /// An expired lease is noticed before another replica can get the lock. A deleted key is noticed within a
     /// second.
     pub(super) async fn lost(&mut self) {
-        let id = self.lease.id();
+        let lease_id = self.lease.id();
         tokio::select! {
             () = self.lease.lost() => {}
-            () = key_lost(&self.client, id) => {}
+            () = key_lost(&self.client, lease_id) => {}
         }
     }
 
@@ -84,15 +85,16 @@ impl Lock {
     }
 }
 
-/// Waits until this replica has been unable to read current objects for `patience`, and another
-/// replica can read them.
+/// Waits until the publisher lock should be handed over: this replica has been unable to read the
+/// Kubernetes objects for `patience`, and another replica can read them.
 pub(super) async fn is_better_elsewhere(
     client: &KvClient,
     holder: &str,
     mut can_publish: watch::Receiver<bool>,
     patience: Duration,
 ) {
-    // A closed channel means that the object source is always available.
+    // If nothing monitors the source of Kubernetes objects, the channel is closed. The source then
+    // counts as always available, and this function never returns.
     while can_publish
         .wait_for(|can_publish| !can_publish)
         .await
@@ -152,11 +154,14 @@ async fn take(
 ) -> Result<i64, ClientError> {
     let mut is_logged = false;
     loop {
-        // Read first: a failed creation would add an entry to the Raft log.
+        // Read the lock key before trying to create it, because even a failed creation adds an entry
+        // to the Raft log.
         match client.get(PUBLISHER_LOCK).await? {
-            // An earlier creation succeeded, but its response was lost.
+            // This replica already holds the lock: an earlier request created the key, but the
+            // response was lost.
             Some(key_value) if key_value.lease == lease => return Ok(key_value.create_revision),
-            // The lease of an earlier run of this replica, which was killed, has not expired yet.
+            // A killed process of this same replica left the lock behind. Delete the key instead of
+            // waiting for its lease to expire, unless another replica has taken the lock meanwhile.
             Some(key_value) if *key_value.value == *holder.as_bytes() => {
                 let create_revision = key_value.create_revision;
                 let lock = Fence {
@@ -172,6 +177,7 @@ async fn take(
                     Err(error) => return Err(error),
                 }
             }
+            // Another replica holds the lock, so tell it whether this replica could take over.
             Some(key_value) => {
                 if !is_logged {
                     let other = String::from_utf8_lossy(&key_value.value).into_owned();

@@ -8,7 +8,7 @@ use landbridge_objects::{NamedPolicy, Objects, PolicyKind, PolicyName};
 
 use super::records::{ClusterFacts, MAX_RECORD_BYTES};
 
-/// Returns a record for each rule of a policy, with the name in its key.
+/// Returns one store record for each rule of a policy, with the name under which it is stored.
 ///
 /// Namespace names contain no dot, so these names are unique:
 ///
@@ -36,7 +36,8 @@ pub fn policy_records(
         .collect()
 }
 
-/// Returns the [records](policy_records) as agents get them, with the objects that they refer to. Adds a sentence for each problem.
+/// Returns the [records](policy_records) of a policy in the form that agents read, with references
+/// to services, CIDR groups and nodes resolved. Adds a message to `problems` for each defect.
 pub(crate) fn published_records(
     policy: &NamedPolicy,
     objects: &Objects,
@@ -59,10 +60,12 @@ pub(crate) fn published_records(
             ));
         }
 
+        // The store cannot hold an oversized rule, so fail closed: keep the selected pods isolated
+        // in the same directions, and allow nothing.
         if rule.encode().len() > MAX_RECORD_BYTES {
-            let closed = |rules: &Option<Vec<_>>| rules.as_ref().map(|_| Vec::new());
-            let ingress = closed(&rule.ingress);
-            let egress = closed(&rule.egress);
+            let allow_nothing = |rules: &Option<Vec<_>>| rules.as_ref().map(|_| Vec::new());
+            let ingress = allow_nothing(&rule.ingress);
+            let egress = allow_nothing(&rule.egress);
             *rule = Policy {
                 subject: rule.subject.clone(),
                 ingress,
@@ -74,9 +77,12 @@ pub(crate) fn published_records(
             ));
         }
 
+        // Tell agents which labels the rule needs that are not part of security identities.
         rule.pod_labels = labels_besides_identities(rule, &facts.identity_labels)
             .map(str::to_owned)
             .collect();
+
+        // A host firewall rule must not block the ports at which nodes reach the apiserver.
         if rule.subject.on_nodes().is_some() {
             rule.exempt_ports.clone_from(&facts.ports);
         }
@@ -89,18 +95,18 @@ pub(super) fn isolating_record(
     name: &PolicyName,
     cluster: &ClusterName,
 ) -> (NamespacedName, Policy) {
-    let all = Policy {
+    let deny_all = Policy {
         ingress: Some(Vec::new()),
         egress: Some(Vec::new()),
         ..Policy::default()
     };
     (
         record_name(name, 0),
-        normalise(&all, name.namespace.as_ref(), cluster),
+        normalise(&deny_all, name.namespace.as_ref(), cluster),
     )
 }
 
-/// Returns the policy that a record belongs to.
+/// Returns the name of the Kubernetes policy from which the store record `name` was generated.
 pub(super) fn policy_of_record(name: &NamespacedName) -> Option<PolicyName> {
     let (namespace, kind) = match name.namespace.as_str().split_once('.') {
         None => (name.namespace.as_str(), PolicyKind::Cilium),

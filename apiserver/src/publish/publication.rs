@@ -1,13 +1,13 @@
 //! The records that a cluster publishes about itself, kept up to date with its objects.
 //!
 //! ```text
-//! Objects ─ affected ─► those to compute again ─ records ─► compare with the store ─► writes
+//! objects ─► find affected items ─► compute their records ─► compare with the store ─► writes
 //! ```
 //!
 //! - Only the records of changed objects, and of objects that depend on them, are computed again. So the cost of
 //!   a change does not depend on the size of the cluster.
-//! - Of the store, only hashes of keys and values stay in memory.
-//! - All modules here are pure.
+//! - Only hashes of the store's keys and values are kept in memory.
+//! - This module and its submodules do no I/O.
 
 mod address_owners;
 mod affected;
@@ -84,21 +84,23 @@ pub struct Publication {
     allocations: Allocations,
     protected: ProtectedRecords,
     identities: IdentityAllocator,
-    /// The allocation cursor of `identities` at the time when an identity was last released.
+    /// The identity allocator's next number to try, as it was when an identity was last released.
     saved_cursor: Option<u64>,
     addresses: AddressOwners,
     /// The label keys that policies use or have used, but that are not part of security identities.
     /// While a policy changes, pods need both its old and its new labels.
     policy_labels: BTreeSet<String>,
-    /// The non-identity labels that each local policy needs from other clusters.
+    /// For each local policy, the labels of remote pods that it selects by and that are not part of
+    /// security identities.
     wanted_labels: BTreeMap<PolicyName, BTreeSet<String>>,
-    /// The non-identity labels that other clusters need from this cluster.
+    /// The pod labels that the policies of other clusters select by and that are not part of
+    /// security identities.
     labels_for_peers: BTreeSet<String>,
-    /// The rules for mTLS that other clusters have to know.
+    /// The mTLS rules of each local policy that may apply to the pods of other clusters.
     authentication_rules: BTreeMap<PolicyName, Vec<AuthenticationRule>>,
     /// The public keys that the agent of each node has published.
     node_keys: BTreeMap<ObjectName, NodeKeys>,
-    /// Endpoint slices by service.
+    /// An index of the cluster's endpoint slices by service name and slice name.
     slices: BTreeMap<NamespacedName, BTreeMap<ObjectName, Arc<EndpointSlice>>>,
     cilium: CiliumPeers,
     /// The IP addresses of the stores of connected clusters.
@@ -172,18 +174,20 @@ impl Publication {
         self.pending.affected.append(&mut self.pending.waiting_pods);
     }
 
-    /// Continues the allocation of identities where an earlier publisher was. Insert the existing identities first.
+    /// Resumes identity allocation at the number where the previous publisher stopped. Call this
+    /// after inserting the existing identities.
     pub fn restore_identity_cursor(&mut self, cursor: u64) {
         self.identities.restore_cursor(cursor);
         self.saved_cursor = Some(cursor);
     }
 
-    /// Notes that the store has this record.
+    /// Remembers that the store holds `value` at `key`, so that the record is not written again.
     pub fn insert_stored(&mut self, key: &str, value: &[u8]) {
         self.stored.insert(key, value);
     }
 
-    /// Notes a record below [`NodeKeys::prefix`], or its deletion. Returns whether the keys of its node have changed.
+    /// Updates a node's public keys from the record that its agent has written, or removes them if
+    /// `value` is `None`. Returns whether the node's keys have changed.
     pub fn set_node_keys(&mut self, key: &str, value: Option<&[u8]>) -> bool {
         let node = key
             .strip_prefix(NodeKeys::prefix().as_str())
@@ -205,7 +209,8 @@ impl Publication {
         true
     }
 
-    /// Replaces the known content of the store.
+    /// Replaces the cached view of the store with a fresh listing. The next reconciliation repairs
+    /// any difference.
     pub fn replace_stored<'a>(&mut self, records: impl Iterator<Item = (&'a str, &'a [u8])>) {
         let (is_different, unknown) = self.stored.replace(records);
         self.pending.earlier_keys.extend(unknown);
@@ -248,8 +253,11 @@ impl Publication {
         }
     }
 
-    /// Sets the current objects, which must be complete.
+    /// Replaces the cluster's objects, and schedules every record that the change affects for the
+    /// next reconciliation. The objects must already have their addresses and ports assigned.
     pub fn set_objects(&mut self, objects: Objects, allocations: Allocations) {
+        // Changes to allocations, deletion protection and service CIDRs are not tracked per object,
+        // so they require comparing all records with the store.
         let protected = ProtectedRecords::of(&objects);
         if allocations != self.allocations {
             self.pending
@@ -260,6 +268,7 @@ impl Publication {
         let service_cidrs = |objects| service_cidrs(&self.facts.cidrs, Some(objects));
         self.pending.compares_all |=
             protected != self.protected || service_cidrs(&objects) != service_cidrs(&self.objects);
+
         self.protected = protected;
         self.allocations = allocations;
         let old_objects = std::mem::replace(&mut self.objects, objects);
@@ -270,6 +279,8 @@ impl Publication {
         self.update_wanted_labels(&old_objects);
         self.update_authentication_rules(&old_objects);
 
+        // The old keys of each changed item become candidates for deletion. They are only deleted
+        // if the item's new version no longer produces them.
         for subject in affected(&old_objects, &self.objects) {
             if let Subject::Pod(name) = &subject {
                 self.update_pod(&old_objects, name);
@@ -334,7 +345,8 @@ impl Publication {
         }
     }
 
-    /// Publishes the labels of pods that new policies need.
+    /// Finds the labels outside of security identities that changed policies now select by, and
+    /// schedules the pods that have these labels to be published again.
     fn add_policy_labels(&mut self, old_objects: &Objects) {
         let changes = old_objects
             .policies
@@ -378,11 +390,11 @@ impl Publication {
 
     /// Updates which pods own each IP and use each identity after a pod has changed.
     fn update_pod(&mut self, old_objects: &Objects, name: &NamespacedName) {
-        let old = old_objects
+        let old_pod = old_objects
             .pods
             .get(name)
             .filter(|pod| pod.has_own_network());
-        let new = self
+        let new_pod = self
             .objects
             .pods
             .get(name)
@@ -390,24 +402,28 @@ impl Publication {
 
         // Count the pod's new labels before removing its old labels, so that an identity that stays
         // in use never appears unused.
-        if let Some(labels) = new.and_then(|pod| self.labels(&self.objects, pod).ok()) {
+        if let Some(labels) = new_pod.and_then(|pod| self.labels(&self.objects, pod).ok()) {
             self.identities.add_user(labels);
         }
-        if let Some(labels) = old.and_then(|pod| self.labels(old_objects, pod).ok()) {
+        if let Some(labels) = old_pod.and_then(|pod| self.labels(old_objects, pod).ok()) {
             self.identities.remove_user(&labels);
         }
 
-        for address in old.iter().flat_map(|pod| &pod.addresses) {
+        for address in old_pod.iter().flat_map(|pod| &pod.addresses) {
             self.addresses.remove(address, name);
         }
-        if let Some(pod) = new {
-            pod.addresses
-                .iter()
-                .for_each(|address| self.addresses.insert(*address, pod));
+        if let Some(pod) = new_pod {
+            for address in &pod.addresses {
+                self.addresses.insert(*address, pod);
+            }
         }
 
-        // Another pod with the same IP may gain or lose ownership of that IP.
-        for address in old.into_iter().chain(new).flat_map(|pod| &pod.addresses) {
+        // Recompute the other pods that claim the same IPs, because they may gain or lose ownership.
+        for address in old_pod
+            .into_iter()
+            .chain(new_pod)
+            .flat_map(|pod| &pod.addresses)
+        {
             let others = self
                 .addresses
                 .get(address)
@@ -497,21 +513,18 @@ impl Publication {
                 ]
             }
             Subject::Service(name) if objects.services.contains_key(name) => {
-                let shared = RecordName::Service(name.shared_name().into_owned());
-                let shared = name
-                    .exported_name()
-                    .map(RecordName::ServiceExport)
-                    .into_iter()
-                    .chain([shared]);
-                shared
-                    .map(|name| key(&name))
-                    .chain([LocalService::key(name).to_string()])
-                    .collect()
+                let mut keys = Vec::new();
+                if let Some(exported_name) = name.exported_name() {
+                    keys.push(key(&RecordName::ServiceExport(exported_name)));
+                }
+                keys.push(key(&RecordName::Service(name.shared_name().into_owned())));
+                keys.push(LocalService::key(name).to_string());
+                keys
             }
             Subject::Routing(key) => vec![key.clone()],
             Subject::Prefilter(name) => vec![PrefilterRecord::key(name).to_string()],
-            // `set_objects` already tracks the earlier keys of allocations, labels requested from
-            // peers, and mTLS rules.
+            // Return no keys for cluster-wide records, whose old keys `set_objects` tracks
+            // separately, or for a node or service that does not exist.
             Subject::Allocations
             | Subject::IdentityCursor
             | Subject::WantedLabels
@@ -541,7 +554,8 @@ impl Publication {
 
     /// Returns the writes that update the store, in a safe order for readers. Assumes that all of them succeed.
     pub fn writes(&mut self, now: SystemTime) -> Writes<'_> {
-        // While objects may be missing, an identity without a pod may still be in use.
+        // Release unused identities only if all objects are known. Otherwise a pod that could not
+        // be read may still use an identity.
         if !self.protected.everything {
             for number in self.identities.release_unused(now) {
                 self.saved_cursor = Some(self.identities.cursor());
@@ -591,17 +605,19 @@ impl Publication {
     fn stale_keys(&mut self) -> Vec<String> {
         let mut stale = std::mem::take(&mut self.pending.earlier_keys);
         stale.retain(|key| !self.stored.is_confirmed(key));
-        (self.pending.earlier_keys, stale) = stale
+
+        let (protected_keys, deletable_keys): (BTreeSet<String>, BTreeSet<String>) = stale
             .into_iter()
             .partition(|key| self.protected.contains(key));
-        stale
+        self.pending.earlier_keys = protected_keys;
+        deletable_keys
             .into_iter()
             .filter(|key| self.stored.remove(key))
             .collect()
     }
 
-    /// Returns all items that have records. The iterator holds a cheap clone of the objects, so
-    /// that records can be updated during the iteration.
+    /// Returns every item that has store records, such as a pod or policy, in write order. The
+    /// iterator owns a cheap clone of the objects, so records can be updated during the iteration.
     fn subjects(&self) -> impl Iterator<Item = Subject> + use<> {
         let Objects {
             nodes,
@@ -611,6 +627,7 @@ impl Publication {
             prefilters,
             ..
         } = self.objects.clone();
+
         let identities: Vec<_> = self
             .identities
             .iter()
@@ -625,10 +642,6 @@ impl Publication {
             .map(|(name, _)| name)
             .chain(unreadable)
             .map(Subject::Policy);
-        let first = [Subject::Allocations, Subject::IdentityCursor]
-            .into_iter()
-            .chain(policies)
-            .chain(identities);
         let prefilters = prefilters
             .into_iter()
             .map(|(name, _)| Subject::Prefilter(name));
@@ -640,7 +653,10 @@ impl Publication {
             .map(Subject::Routing)
             .collect();
 
-        first
+        [Subject::Allocations, Subject::IdentityCursor]
+            .into_iter()
+            .chain(policies)
+            .chain(identities)
             .chain([Subject::WantedLabels, Subject::AuthenticationRules])
             .chain(nodes)
             .chain(pods)
@@ -657,8 +673,8 @@ impl Publication {
         if self.stored.contains(&key) {
             return None;
         }
-        // The isolating record is protected from deletion for now, and is deleted once the policy
-        // is gone.
+        // Make the deny-all placeholder a candidate for deletion. It is protected while its policy
+        // is unreadable, and is deleted once the policy is gone.
         self.pending.earlier_keys.insert(key.clone());
         let value = policy.encode();
         self.stored.insert(&key, &value);
@@ -672,42 +688,28 @@ impl Publication {
             records,
             mut problems,
         } = self.records(&subject);
-        let is_waiting = records.is_empty() && self.lacks_identity(&subject);
+        let is_waiting_for_identity = records.is_empty() && self.lacks_identity(&subject);
 
         if let Subject::Policy(name) = &subject
             && self.objects.unreadable_policies.contains(name)
         {
+            // Fail closed: isolate the pods that an unreadable policy might select.
             upserts.extend(self.isolate(name));
         }
         if let Subject::Node(name) = &subject
             && self.objects.nodes.contains_key(name)
         {
+            // Keep the public key record that the node's agent writes for as long as the node exists.
             self.stored.confirm(&NodeKeys::key(name).to_string());
         }
-
         if let Subject::Service(name) = &subject {
-            let prefix = self
-                .facts
-                .origin
-                .keyspace
-                .watch_prefix(Kind::EndpointSlices);
-            let keys: Vec<_> = records
-                .iter()
-                .map(|(key, _)| key)
-                .filter(|key| prefix.contains(key.as_bytes()))
-                .cloned()
-                .collect();
-            self.pending
-                .earlier_keys
-                .extend(self.slice_keys.remove(name).unwrap_or_default());
-            if !keys.is_empty() {
-                self.slice_keys.insert(name.clone(), keys);
-            }
+            self.track_slice_keys(name, &records);
         }
 
         for (key, value) in records {
             if value.len() > MAX_RECORD_BYTES {
-                // The store would reject the whole batch, so keep the record's previous version.
+                // An oversized record would make the store reject the whole batch, so keep the
+                // record's previous version.
                 self.stored.confirm(&key);
                 problems.push(format!(
                     "{key} is not updated, because it has {} bytes",
@@ -718,7 +720,7 @@ impl Publication {
             }
         }
 
-        if is_waiting {
+        if is_waiting_for_identity {
             self.pending.waiting_pods.insert(subject.clone());
         } else {
             self.pending.waiting_pods.remove(&subject);
@@ -727,6 +729,28 @@ impl Publication {
             self.problems.remove(&subject);
         } else {
             self.problems.insert(subject, problems);
+        }
+    }
+
+    /// Remembers the store keys of the endpoint slices among a service's new `records`, and makes
+    /// the keys of its previous slices candidates for deletion.
+    fn track_slice_keys(&mut self, service: &NamespacedName, records: &[(String, Vec<u8>)]) {
+        let prefix = self
+            .facts
+            .origin
+            .keyspace
+            .watch_prefix(Kind::EndpointSlices);
+        let keys: Vec<_> = records
+            .iter()
+            .map(|(key, _)| key)
+            .filter(|key| prefix.contains(key.as_bytes()))
+            .cloned()
+            .collect();
+
+        let old_keys = self.slice_keys.remove(service).unwrap_or_default();
+        self.pending.earlier_keys.extend(old_keys);
+        if !keys.is_empty() {
+            self.slice_keys.insert(service.clone(), keys);
         }
     }
 
@@ -743,6 +767,8 @@ impl Publication {
         labels.is_some_and(|labels| self.identities.number(&labels).is_none())
     }
 
+    /// Computes the desired store records of one item, such as a pod, service or policy. An item
+    /// that no longer exists has no records.
     fn records(&self, subject: &Subject) -> Records {
         let mut records = Records::default();
         match subject {
@@ -778,12 +804,11 @@ impl Publication {
             Subject::WantedLabels => self.wanted_labels_record(&mut records),
             Subject::AuthenticationRules => self.authentication_record(&mut records),
             Subject::Service(name) => self.service_records(name, &mut records),
-            Subject::Routing(key) => records.records.extend(
-                self.gateways
-                    .records
-                    .get(key)
-                    .map(|value| (key.clone(), value.to_vec())),
-            ),
+            Subject::Routing(key) => {
+                if let Some(value) = self.gateways.records.get(key) {
+                    records.add(key.clone(), value.to_vec());
+                }
+            }
             Subject::Prefilter(name) => self.prefilter_record(name, &mut records),
             Subject::Policy(name) => {
                 if let Some(policy) = self.objects.policies.get(name) {
@@ -798,34 +823,44 @@ impl Publication {
         records
     }
 
-    fn pod_records(&self, pod: &Pod, records: &mut Records) {
+    /// Returns the security identity of a pod. If the pod has none because of its labels or its
+    /// namespace's budget, adds the reason to the problems in `records`.
+    fn pod_identity(&self, pod: &Pod, records: &mut Records) -> Option<NumericIdentity> {
         let labels = match self.labels(&self.objects, pod) {
             Ok(labels) => labels,
             Err(error) => {
                 records
                     .problems
                     .push(format!("pod {} is not published: {error}", pod.name));
-                return;
+                return None;
             }
-        };
-        let Some(identity) = self.identities.number(&labels) else {
-            // Only report an exceeded namespace budget here. Exhaustion of all identities is
-            // reported once for the whole cluster.
-            if !self.identities.has_budget_for(&labels) {
-                let error = OverBudget {
-                    namespace: pod.name.namespace.clone(),
-                    resource: Resource::Identities,
-                    needed: Resource::Identities.limit() + 1,
-                };
-                records
-                    .problems
-                    .push(format!("pod {} is not published: {error}", pod.name));
-            }
-            return;
         };
 
+        let identity = self.identities.number(&labels);
+        // Only report an exceeded namespace budget for the pod. Exhaustion of all identities is
+        // reported once for the whole cluster.
+        if identity.is_none() && !self.identities.has_budget_for(&labels) {
+            let error = OverBudget {
+                namespace: pod.name.namespace.clone(),
+                resource: Resource::Identities,
+                needed: Resource::Identities.limit() + 1,
+            };
+            records
+                .problems
+                .push(format!("pod {} is not published: {error}", pod.name));
+        }
+        identity
+    }
+
+    /// Adds the records of a pod: one record for the agents of this cluster, and one record per pod
+    /// IP that maps the IP to the pod's identity and node.
+    fn pod_records(&self, pod: &Pod, records: &mut Records) {
+        let Some(identity) = self.pod_identity(pod, records) else {
+            return;
+        };
         let Some(node) = &pod.node else { return };
-        let local = LocalPod {
+
+        let local_pod = LocalPod {
             node: node.clone(),
             identity: identity.0,
             uid: pod.uid.to_string(),
@@ -834,7 +869,7 @@ impl Publication {
             named_ports: pod.named_ports.to_vec(),
             labels: self.labels_with(pod, &self.policy_labels),
         };
-        records.landbridge(&LocalPod::key(&pod.name), &local);
+        records.landbridge(&LocalPod::key(&pod.name), &local_pod);
 
         let Some(host) = self.objects.nodes.get(node) else {
             records.problems.push(format!(
@@ -844,7 +879,7 @@ impl Publication {
             return;
         };
         let Some(host_ip) = host.internal_ip() else {
-            // The missing node IP is already reported as a problem of the node.
+            // Skip the pod's IPs silently: the missing node IP is reported as a problem of the node.
             return;
         };
 
@@ -891,6 +926,8 @@ impl Publication {
         reachable.min_by(|one, other| rank(one).cmp(&rank(other)))
     }
 
+    /// Adds the record of a service for local agents and, if the service is shared, its records for
+    /// other clusters. `ExternalName` services have no records.
     fn service_records(&self, name: &NamespacedName, records: &mut Records) {
         let Some(service) = self.objects.services.get(name) else {
             return;
@@ -899,6 +936,7 @@ impl Publication {
             return;
         }
 
+        // An imported service takes its local backends from the Service that this cluster exports.
         let slices = self
             .slices
             .get(service.export.as_ref().map_or(name, |export| &export.name))
@@ -910,12 +948,13 @@ impl Publication {
         let settings = policy.map(|(policy, _)| &policy.failover);
         let backends = ServiceBackends::new(service, settings, slices.iter().map(AsRef::as_ref));
 
-        let local = backends.local(&self.facts);
-        records.landbridge(&LocalService::key(name), &local);
+        let local_service = backends.local(&self.facts);
+        records.landbridge(&LocalService::key(name), &local_service);
         records.problems.extend(backends.problems(&self.facts));
-        if let Some((used, Some(other))) = policy {
-            let used = &used.name.name;
-            let other = &other.name.name;
+
+        if let Some((applied_policy, Some(ignored_policy))) = policy {
+            let used = &applied_policy.name.name;
+            let other = &ignored_policy.name.name;
             records.problems.push(format!(
                 "service {name} ignores GlobalServicePolicy {other}, because {used} selects it in the same way; let only one of \
                  them select it"
@@ -930,6 +969,8 @@ impl Publication {
                 origin.keyspace.key(&exported.record_name()),
                 exported.encode(origin),
             );
+            // Cilium after 1.20 reads endpoint slices instead of service records, so publish them
+            // if any peer runs Cilium.
             if self.cilium.exist {
                 for slice in ClusterEndpointSlice::split(&exported, &origin.keyspace.cluster) {
                     records.add(
@@ -947,7 +988,7 @@ impl Publication {
         }
     }
 
-    /// Returns what could not be published, one sentence each.
+    /// Returns messages that explain which objects could not be published as declared, and why.
     pub fn problems(&self) -> impl Iterator<Item = &String> {
         self.problems.values().flatten()
     }

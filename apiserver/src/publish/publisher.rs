@@ -55,7 +55,7 @@ pub struct Publisher {
     client: KvClient,
     fence: watch::Sender<Option<Fence>>,
     objects: LatestObjects,
-    /// Whether the source of the objects responds.
+    /// Whether the source of the cluster's objects, such as the Kubernetes API, is responding.
     is_source_available: watch::Receiver<bool>,
     facts: ClusterFacts,
     timing: Timing,
@@ -64,7 +64,7 @@ pub struct Publisher {
     pass_seconds: Histogram,
 }
 
-/// A running publisher.
+/// A handle for observing the task that publishes the cluster's objects to the store.
 #[derive(Debug)]
 pub struct PublisherHandle {
     fence: watch::Receiver<Option<Fence>>,
@@ -104,9 +104,19 @@ impl PublisherHandle {
     }
 }
 
+/// What happens to the publisher lock when this replica stops publishing.
+enum LockOutcome {
+    /// This replica must release the lock, because it is stopping or cannot read the objects.
+    Release,
+    /// The lock's lease has expired, or its key was deleted.
+    Lost,
+}
+
 impl Publisher {
-    /// Starts a publisher of the latest `objects`, from a source that may be unavailable. Each change of `prune` is a request to
-    /// publish them although many are missing.
+    /// Spawns the task that publishes the latest `objects` to the store.
+    ///
+    /// The publisher holds back if many previously published objects are missing. Each change of
+    /// `prune` is an operator's request to publish anyway.
     pub fn spawn(
         client: KvClient,
         objects: LatestObjects,
@@ -117,10 +127,10 @@ impl Publisher {
         stop: CancellationToken,
     ) -> PublisherHandle {
         let (state, state_receiver) = watch::channel(PublisherState::default());
-        // The buckets range from 1 ms to 16 s.
+        // The histogram buckets for the reconciliation time range from 1 ms to 16 s.
         let pass_seconds = Histogram::new(exponential_buckets(0.001, 4.0, 8));
         let (fence, fence_receiver) = watch::channel(None);
-        let pass = pass_seconds.clone();
+
         let publisher = Self {
             client,
             fence,
@@ -130,7 +140,7 @@ impl Publisher {
             timing,
             state,
             prune,
-            pass_seconds: pass,
+            pass_seconds: pass_seconds.clone(),
         };
         PublisherHandle {
             fence: fence_receiver,
@@ -140,8 +150,11 @@ impl Publisher {
         }
     }
 
+    /// Competes for the publisher lock and publishes while holding it, until `stop` is cancelled.
     async fn run(mut self, stop: CancellationToken) {
         let holder = self.facts.replica.clone();
+
+        // Wait for the cluster's objects first, so that a replica that has them gets the lock.
         let has_objects = async { self.objects.wait_for(Option::is_some).await.is_ok() };
         if stop
             .run_until_cancelled(timeout(self.timing.objects_timeout, has_objects))
@@ -152,72 +165,89 @@ impl Publisher {
         }
 
         loop {
+            let Some(mut lock) = self.acquire_lock(&holder, &stop).await else {
+                return;
+            };
+
+            match self.publish_with_lock(&mut lock, &holder, &stop).await {
+                LockOutcome::Lost => warn!("lost the publisher lock"),
+                LockOutcome::Release => {
+                    release(lock, self.timing.lock_ttl).await;
+
+                    // Wait before competing for the lock again, so that a replica that can read the
+                    // objects gets it first.
+                    let source_recovery = async {
+                        self.is_source_available
+                            .wait_for(|is_available| *is_available)
+                            .await
+                            .is_ok()
+                    };
+                    let pause = timeout(self.timing.objects_timeout, source_recovery);
+                    if stop.run_until_cancelled(pause).await.is_none() {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Waits for the publisher lock, and retries after store errors. Returns `None` if `stop` is
+    /// cancelled first.
+    async fn acquire_lock(&self, holder: &str, stop: &CancellationToken) -> Option<Lock> {
+        loop {
             let state = self.state.clone();
             // A standby replica would never notice that its old problems are solved, so clear them.
             let forget_problems = move || state.send_modify(|state| state.problems.clear());
-            let acquired = Lock::acquire(
+            let attempt = Box::pin(Lock::acquire(
                 &self.client,
-                &holder,
+                holder,
                 self.timing.lock_ttl,
                 &self.is_source_available,
                 &forget_problems,
-            );
-            let acquired = Box::pin(acquired);
-            let mut lock = match stop.run_until_cancelled(acquired).await {
-                None => return,
-                Some(Ok(lock)) => lock,
-                Some(Err(error)) => {
-                    self.report_failure(&error);
-                    if stop
-                        .run_until_cancelled(sleep(self.timing.retry_interval))
-                        .await
-                        .is_none()
-                    {
-                        return;
-                    }
-                    continue;
-                }
-            };
-
-            info!(holder, "got the publisher lock");
-            self.fence.send_replace(Some(lock.fence()));
-            self.state.send_modify(|state| state.publishing = true);
-
-            let client = self.client.clone();
-            let source = self.is_source_available.clone();
-            let is_better_elsewhere =
-                is_better_elsewhere(&client, &holder, source, self.timing.source_timeout);
-            // Losing the lock drops `publish`, with all writes in progress.
-            let is_released = tokio::select! {
-                biased;
-                () = stop.cancelled() => true,
-                () = is_better_elsewhere => {
-                    warn!("the source of the objects does not respond, another replica publishes");
-                    true
-                }
-                () = lock.lost() => false,
-                () = self.publish() => false,
-            };
-
-            self.fence.send_replace(None);
-            self.state.send_modify(|state| {
-                state.publishing = false;
-                state.synced = false;
-            });
-            if is_released {
-                release(lock, self.timing.lock_ttl).await;
-                // Wait before competing for the lock again, so that a replica that can read the
-                // objects gets it first.
-                let is_available =
-                    async { self.is_source_available.wait_for(|is| *is).await.is_ok() };
-                let available = timeout(self.timing.objects_timeout, is_available);
-                if stop.run_until_cancelled(available).await.is_none() {
-                    return;
-                }
-            } else {
-                warn!("lost the publisher lock");
+            ));
+            match stop.run_until_cancelled(attempt).await? {
+                Ok(lock) => return Some(lock),
+                Err(error) => self.report_failure(&error),
             }
+
+            stop.run_until_cancelled(sleep(self.timing.retry_interval))
+                .await?;
         }
+    }
+
+    /// Publishes until the publisher lock is lost or should be released. During that time, other
+    /// components see this replica as the publisher and may write to the store.
+    async fn publish_with_lock(
+        &mut self,
+        lock: &mut Lock,
+        holder: &str,
+        stop: &CancellationToken,
+    ) -> LockOutcome {
+        info!(holder, "got the publisher lock");
+        self.fence.send_replace(Some(lock.fence()));
+        self.state.send_modify(|state| state.publishing = true);
+
+        let client = self.client.clone();
+        let source = self.is_source_available.clone();
+        let handover = is_better_elsewhere(&client, holder, source, self.timing.source_timeout);
+        // Losing the publisher lock cancels publishing, including all writes in progress.
+        let outcome = tokio::select! {
+            biased;
+            () = stop.cancelled() => LockOutcome::Release,
+            () = handover => {
+                warn!("the object source is not responding, handing over to another replica");
+                LockOutcome::Release
+            }
+            () = lock.lost() => LockOutcome::Lost,
+            () = self.publish() => LockOutcome::Lost,
+        };
+
+        self.fence.send_replace(None);
+        self.state.send_modify(|state| {
+            state.publishing = false;
+            state.synced = false;
+        });
+        outcome
     }
 
     /// Publishes until the store refuses a write because this replica has lost the publisher lock.

@@ -25,30 +25,30 @@ pub struct ClusterFacts {
     pub origin: Origin,
     /// Version of the apiserver.
     pub version: String,
-    /// Name of this replica. The publisher lock has it as its value.
+    /// The name of this replica, which it writes into the publisher lock while it holds the lock.
     pub replica: String,
     pub cidrs: ClusterCidrs,
-    /// Labels that define identities.
+    /// The filter that selects which pod labels are part of security identities.
     pub identity_labels: LabelFilter,
     pub external_ips: ExternalIps,
     /// Encryption mode for traffic within the cluster.
     pub encryption: EncryptionMode,
     /// The ports at which nodes call apiservers.
     pub ports: BTreeSet<u16>,
-    /// Whether services are exported and imported.
+    /// Whether services are exported and imported through the Multi-Cluster Services (MCS) API.
     pub has_mcs_api: bool,
-    /// Whether Kubernetes may get the backends of other clusters for global services.
+    /// Whether the remote backends of global services may be synced to Kubernetes endpoint slices.
     pub syncs_slices: bool,
 }
 
 /// Maximum size of a record. The store refuses requests of more than 1.5 MiB, as etcd does.
 pub(super) const MAX_RECORD_BYTES: usize = 1 << 20;
 
-/// Records with their keys, and what could not be published.
+/// The encoded store records that were computed for an object, and the problems found on the way.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Records {
     pub(super) records: Vec<(String, Vec<u8>)>,
-    /// Publishing problems, one sentence each.
+    /// Messages that explain which parts of the object could not be published.
     pub(super) problems: Vec<String>,
 }
 
@@ -70,6 +70,8 @@ impl Records {
         }
     }
 
+    /// Adds the record of a node, with its addresses, pod CIDRs and health check IPs. `keys` are the
+    /// public encryption keys that the node's agent has published.
     pub(super) fn node(&mut self, facts: &ClusterFacts, node: &Node, keys: Option<NodeKeys>) {
         let origin = &facts.origin;
         if node.internal_ip().is_none() {
@@ -79,18 +81,23 @@ impl Records {
             ));
         }
 
-        let routers = node
+        let router_addresses = node
             .router()
             .map(IpAddr::V4)
             .into_iter()
             .chain(node.router6().map(IpAddr::V6));
-        let routers = routers.map(|ip| NodeAddress {
+        let router_addresses = router_addresses.map(|ip| NodeAddress {
             address_type: AddressType::CiliumInternalIp,
             ip,
         });
         let mut record = NodeRecord {
             name: node.name.clone(),
-            addresses: node.addresses.iter().cloned().chain(routers).collect(),
+            addresses: node
+                .addresses
+                .iter()
+                .cloned()
+                .chain(router_addresses)
+                .collect(),
             ipv4_pod_cidrs: node.pod_cidr.into_iter().collect(),
             ipv6_pod_cidrs: node.pod_cidr6.into_iter().collect(),
             ipv4_health: node.health(),
@@ -105,29 +112,7 @@ impl Records {
         };
 
         if facts.cidrs.ipam == Ipam::Chained {
-            record.addresses.clone_from(&node.addresses);
-            record.ipv4_pod_cidrs = Vec::new();
-            record.ipv6_pod_cidrs = Vec::new();
-
-            // Health probes from other nodes go to the node IP.
-            let internal = node
-                .addresses
-                .iter()
-                .filter(|address| address.address_type == AddressType::InternalIp);
-            record.ipv4_health = internal.clone().find_map(|address| {
-                if let IpAddr::V4(ip) = address.ip {
-                    Some(ip)
-                } else {
-                    None
-                }
-            });
-            record.ipv6_health = internal.clone().find_map(|address| {
-                if let IpAddr::V6(ip) = address.ip {
-                    Some(ip)
-                } else {
-                    None
-                }
-            });
+            adapt_to_cni_chaining(&mut record, node);
         }
 
         record.set_wireguard_endpoints(&node.wireguard_endpoints());
@@ -166,11 +151,33 @@ impl Records {
     }
 }
 
-/// Returns the records about the cluster as a whole.
+/// Adapts a node record to CNI chaining, where another CNI assigns pod IPs: the node has no pod
+/// CIDRs or router IPs, and other nodes send their health probes to the node IP.
+fn adapt_to_cni_chaining(record: &mut NodeRecord, node: &Node) {
+    record.addresses.clone_from(&node.addresses);
+    record.ipv4_pod_cidrs = Vec::new();
+    record.ipv6_pod_cidrs = Vec::new();
+
+    let mut node_ips = node
+        .addresses
+        .iter()
+        .filter(|address| address.address_type == AddressType::InternalIp);
+    record.ipv4_health = node_ips.clone().find_map(|address| match address.ip {
+        IpAddr::V4(ip) => Some(ip),
+        IpAddr::V6(_) => None,
+    });
+    record.ipv6_health = node_ips.find_map(|address| match address.ip {
+        IpAddr::V4(_) => None,
+        IpAddr::V6(ip) => Some(ip),
+    });
+}
+
+/// Returns the records that describe the cluster as a whole: its service CIDRs, its ID and
+/// capabilities, and its version and pod CIDRs.
 pub(super) fn cluster_records(
     facts: &ClusterFacts,
     objects: &Objects,
-    has_slices: bool,
+    exports_endpoint_slices: bool,
 ) -> impl Iterator<Item = (String, Vec<u8>)> {
     let Origin {
         keyspace,
@@ -183,7 +190,7 @@ pub(super) fn cluster_records(
             cached: false,
             max_connected_clusters: cluster_id.max_clusters().get().into(),
             service_exports_enabled: facts.has_mcs_api.then_some(true),
-            endpoint_slices_export_mode: if has_slices {
+            endpoint_slices_export_mode: if exports_endpoint_slices {
                 EndpointSlicesExportMode::ServicesAndEndpointSlices
             } else {
                 EndpointSlicesExportMode::ServicesOnly
@@ -191,7 +198,8 @@ pub(super) fn cluster_records(
             encryption: ClusterEncryption::new(facts.encryption, &facts.cidrs.pods),
         },
     };
-    let shared = SharedFacts {
+
+    let shared_facts = SharedFacts {
         version: facts.version.clone(),
         pod_cidrs: facts.cidrs.pods.clone(),
     };
@@ -204,7 +212,7 @@ pub(super) fn cluster_records(
     [
         (ServiceCidrs::key().to_string(), services.encode()),
         (cluster_config_key(&keyspace.cluster), config.encode()),
-        (SharedFacts::key().to_string(), shared.encode()),
+        (SharedFacts::key().to_string(), shared_facts.encode()),
     ]
     .into_iter()
 }

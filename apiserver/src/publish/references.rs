@@ -1,11 +1,12 @@
-//! Replaces the [references](PeerReference) of policies by services and addresses.
+//! Resolves a policy's [references](PeerReference) to services, CIDR groups and nodes into concrete
+//! service names and addresses.
 
 use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{
     IpPrefix, PeerReference, Policy, PolicyPeer, PolicyRule, ServiceName,
 };
-use landbridge_objects::{CidrGroup, Objects, selects};
+use landbridge_objects::{CidrGroup, Node, Objects, selects};
 
 pub(super) fn references(policy: &Policy) -> impl Iterator<Item = &PeerReference> {
     policy
@@ -16,8 +17,9 @@ pub(super) fn references(policy: &Policy) -> impl Iterator<Item = &PeerReference
         .flat_map(|rule| &rule.references)
 }
 
-/// Resolves the references of a policy in place. Returns the problems, each worded to follow the
-/// policy's name in a sentence.
+/// Replaces a policy's references to services, CIDR groups and nodes with the service names and
+/// addresses that they currently select. Returns the problems, each worded to follow the policy's
+/// name in a sentence.
 pub(super) fn resolve(policy: &mut Policy, objects: &Objects) -> Vec<String> {
     let mut problems = Vec::new();
     for rule in policy
@@ -30,10 +32,10 @@ pub(super) fn resolve(policy: &mut Policy, objects: &Objects) -> Vec<String> {
             match reference {
                 PeerReference::Services(selector, namespace) => {
                     let services = objects.services.values().filter(|service| {
-                        namespace
+                        let is_in_namespace = namespace
                             .as_ref()
-                            .is_none_or(|namespace| *namespace == service.name.namespace)
-                            && selects(&selector, &service.labels)
+                            .is_none_or(|namespace| *namespace == service.name.namespace);
+                        is_in_namespace && selects(&selector, &service.labels)
                     });
                     let names = services.map(|service| service.name.clone());
                     rule.services.extend(names.map(|name| ServiceName {
@@ -62,25 +64,7 @@ pub(super) fn resolve(policy: &mut Policy, objects: &Objects) -> Vec<String> {
                         .values()
                         .filter(|node| selects(&selector, &node.labels))
                     {
-                        // A node uses its router IP as the source address of packets that it sends
-                        // through the tunnel.
-                        let routers = node
-                            .router()
-                            .map(IpAddr::V4)
-                            .into_iter()
-                            .chain(node.router6().map(IpAddr::V6));
-                        let ranges = node
-                            .addresses
-                            .iter()
-                            .map(|address| address.ip)
-                            .chain(routers)
-                            .map(IpPrefix::host);
-                        let peers = ranges.map(|range| PolicyPeer::Addresses {
-                            range,
-                            except: Vec::new(),
-                            mesh: true,
-                        });
-                        rule.peers.get_or_insert_default().extend(peers);
+                        add_node(rule, node);
                     }
                 }
             }
@@ -89,6 +73,24 @@ pub(super) fn resolve(policy: &mut Policy, objects: &Objects) -> Vec<String> {
     problems
 }
 
+/// Makes a policy rule match all IPs of a node. This includes the router IPs, which the node uses
+/// as the source address of packets that it sends through the tunnel.
+fn add_node(rule: &mut PolicyRule, node: &Node) {
+    let router_ips = node
+        .router()
+        .map(IpAddr::V4)
+        .into_iter()
+        .chain(node.router6().map(IpAddr::V6));
+    let node_ips = node.addresses.iter().map(|address| address.ip);
+    let peers = node_ips.chain(router_ips).map(|ip| PolicyPeer::Addresses {
+        range: IpPrefix::host(ip),
+        except: Vec::new(),
+        mesh: true,
+    });
+    rule.peers.get_or_insert_default().extend(peers);
+}
+
+/// Makes a policy rule match the CIDRs of a `CiliumCIDRGroup`, apart from the CIDRs in `except`.
 fn add_group(rule: &mut PolicyRule, group: &CidrGroup, except: &[IpPrefix]) {
     let covers = |range: &IpPrefix, inner: &IpPrefix| {
         range.len() <= inner.len() && range.contains(inner.network())
@@ -112,7 +114,8 @@ fn add_group(rule: &mut PolicyRule, group: &CidrGroup, except: &[IpPrefix]) {
 
     let rule_peers = rule.peers.get_or_insert_default();
     rule_peers.extend(peers);
-    // The CIDRs of a damaged group are unknown, so a deny rule fails closed.
+    // The CIDRs of a damaged CIDR group are unknown, so a deny rule fails closed by denying the
+    // `world` entity.
     if rule.deny && group.is_damaged {
         rule_peers.push(PolicyPeer::Entity(landbridge_kvstore_schema::Entity::World));
     }

@@ -1,10 +1,10 @@
-//! Finds dead Node objects whose IP address a new node has taken over. Pure.
+//! Finds dead Node objects whose IP address a new node has taken over. This module does no I/O.
 //!
 //! Clouds reuse the address of a terminated machine, while its Node object stays until somebody deletes it. Agents give an address to
 //! only one node, so the dead node is not published, and neither are its pods. Among the nodes with one address, these rules decide:
 //!
 //! 1. A node whose agent reports is alive. It replaces the nodes whose agents do not, and is never replaced.
-//! 2. If no agent reports, a node that Kubernetes has lost gives way to one that it has not lost.
+//! 2. If no agent reports, a node that Kubernetes cannot reach gives way to a reachable node.
 //! 3. Otherwise a node that has taken the address over keeps it, so that a restart of its agent changes nothing.
 //! 4. Otherwise all the nodes are published, because the store admits only the agents of published nodes.
 //!
@@ -19,9 +19,9 @@ use landbridge_objects::{Node, ObjectMap, Objects};
 
 #[derive(Default)]
 pub(super) struct ReplacedNodes {
-    /// The nodes as they were when the shared IPs in `rivals` were last computed.
+    /// The cluster's nodes as they were during the last search for duplicate node IPs.
     nodes: ObjectMap<ObjectName, Node>,
-    /// The internal addresses that several nodes have, with these nodes.
+    /// Each node IP that several nodes claim, with the names of those nodes.
     rivals: BTreeMap<IpAddr, BTreeSet<ObjectName>>,
     /// The nodes that have been without an agent at some time since they began to share an address.
     seen_without_agent: BTreeSet<ObjectName>,
@@ -32,12 +32,12 @@ pub(super) struct ReplacedNodes {
 struct Replacement {
     successor: ObjectName,
     address: IpAddr,
-    /// Whether the agent of the replacing node was seen to start. An agent report that existed all
-    /// along may be the last report of the dead node.
+    /// Whether the agent of the node that took over the IP was seen to start. An agent report that
+    /// existed all along proves less, because it may be the last report of a dead node.
     is_takeover: bool,
 }
 
-/// The evidence that a node is alive. Earlier fields weigh more.
+/// The evidence that a node is alive. Nodes are compared field by field, in declaration order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Liveness {
     has_agent: bool,
@@ -74,9 +74,12 @@ impl ReplacedNodes {
         self.rivals.values().flatten().collect()
     }
 
-    /// Decides which nodes are replaced, given the competing nodes whose agents report. Returns
-    /// whether the decision has changed.
+    /// Decides which of the nodes that share an IP are dead and must not be published. For each IP,
+    /// the node with the best evidence of being alive replaces the other nodes that have no agent.
+    ///
+    /// `with_agent` names the nodes whose agents report. Returns whether the decision has changed.
     pub(super) fn decide(&mut self, with_agent: &BTreeSet<ObjectName>) -> bool {
+        // Remember which nodes have lacked an agent, to recognize a newly started agent later.
         let rivals = self.rivals().into_iter().cloned();
         self.seen_without_agent = rivals
             .filter(|name| self.seen_without_agent.contains(name) || !with_agent.contains(name))
@@ -93,21 +96,24 @@ impl ReplacedNodes {
 
         let mut replaced = BTreeMap::new();
         for (address, names) in &self.rivals {
-            let Some(best) = names.iter().max_by_key(|name| liveness(name)) else {
+            let Some(successor) = names.iter().max_by_key(|name| liveness(name)) else {
                 continue;
             };
-            let has_new_agent = with_agent.contains(best) && self.seen_without_agent.contains(best);
+            let has_new_agent =
+                with_agent.contains(successor) && self.seen_without_agent.contains(successor);
             let is_primary = |name: &ObjectName| self.nodes[name].internal_ip() == Some(*address);
 
             for name in names.difference(with_agent) {
+                // Two live nodes can share a secondary IP, such as a virtual IP. Only suspect a node
+                // if Kubernetes has lost it, or if the IP is the primary IP of both nodes.
                 let may_be_dead =
-                    self.nodes[name].is_lost || (is_primary(name) && is_primary(best));
-                if !may_be_dead || liveness(name) == liveness(best) {
+                    self.nodes[name].is_lost || (is_primary(name) && is_primary(successor));
+                if !may_be_dead || liveness(name) == liveness(successor) {
                     continue;
                 }
 
                 let replacement = Replacement {
-                    successor: best.clone(),
+                    successor: successor.clone(),
                     address: *address,
                     is_takeover: has_new_agent || !liveness(name).has_kept_address,
                 };
@@ -115,10 +121,12 @@ impl ReplacedNodes {
             }
         }
 
-        std::mem::replace(&mut self.replaced, replaced) != self.replaced
+        let is_changed = replaced != self.replaced;
+        self.replaced = replaced;
+        is_changed
     }
 
-    /// Removes the replaced nodes, their pods and their endpoints.
+    /// Removes the dead nodes whose IP another node has taken over, with their pods and endpoints.
     pub(super) fn remove_from(&self, objects: &mut Objects) {
         if self.replaced.is_empty() {
             return;
@@ -148,7 +156,7 @@ impl ReplacedNodes {
         }
     }
 
-    /// Returns one sentence for each replaced node.
+    /// Returns a problem message for each node that is not published because another node has its IP.
     pub(super) fn problems(&self) -> impl Iterator<Item = String> {
         self.replaced.iter().map(|(name, Replacement { successor, address, .. })| {
             format!(

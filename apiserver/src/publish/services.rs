@@ -1,4 +1,4 @@
-//! Creates the records of services.
+//! Converts Kubernetes Services and their endpoint slices into store records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -43,19 +43,21 @@ impl<'a> ServiceBackends<'a> {
             policy.apply_to(&mut balance);
         }
 
-        let mut served = Self {
+        let mut service_backends = Self {
             service,
             balance,
             backends: BTreeMap::new(),
         };
         let is_headless = service.cluster_ips.is_headless();
-        slices
-            .filter(|slice| is_headless || !slice.is_headless || service.export.is_some())
-            .for_each(|slice| served.add(slice));
-        served
+        for slice in slices {
+            if is_headless || !slice.is_headless || service.export.is_some() {
+                service_backends.add(slice);
+            }
+        }
+        service_backends
     }
 
-    /// Adds the endpoints of a slice.
+    /// Adds the endpoints of an endpoint slice to the service's backends, and merges duplicates.
     fn add(&mut self, slice: &EndpointSlice) {
         let ports = slice.ports.iter().filter_map(|(name, (protocol, port))| {
             Some((
@@ -116,7 +118,7 @@ impl<'a> ServiceBackends<'a> {
             .filter(move |address| !is_assigned(address))
     }
 
-    /// Returns the `externalIPs` that the service does not get, each with the reason.
+    /// Returns the service's `externalIPs` that this cluster refuses to serve, each with the reason.
     fn refused_external_ips(
         &self,
         facts: &ClusterFacts,
@@ -127,7 +129,7 @@ impl<'a> ServiceBackends<'a> {
             kubernetes_api,
         } = &facts.external_ips;
         self.declared_addresses().filter_map(move |address| {
-            let mut called = self.service.ports.iter().map(|port| (address, port.port.get()).into());
+            let mut frontends = self.service.ports.iter().map(|port| (address, port.port.get()).into());
             let reason = if !is_enabled {
                 "external IPs are turned off in this cluster; an administrator can set --external-ips"
             } else if facts.cidrs.load_balancers.contains(address) {
@@ -136,7 +138,7 @@ impl<'a> ServiceBackends<'a> {
                 "it is in a service CIDR or pod CIDR of this cluster"
             } else if !cidrs.is_empty() && !cidrs.iter().any(|cidr| cidr.contains(address)) {
                 "it is not in the allowed ranges; an administrator can add it to --external-ip-cidr"
-            } else if called.any(|called| kubernetes_api.contains(&called)) {
+            } else if frontends.any(|frontend| kubernetes_api.contains(&frontend)) {
                 "the Kubernetes API has this address and port"
             } else {
                 return None;
@@ -181,12 +183,15 @@ impl<'a> ServiceBackends<'a> {
             }
         }
 
+        // Drop the `externalIPs` that this cluster refuses. All external addresses that do not come
+        // from `externalIPs` count as assigned.
         let mut external = external.clone();
         external.assigned = &external.addresses - &self.declared_addresses().collect();
         for (address, _) in self.refused_external_ips(facts) {
             external.addresses.remove(&address);
         }
 
+        // Nodes only announce the load balancer IPs that come from this cluster's own pool.
         let load_balancer = self
             .service
             .load_balancer
@@ -213,7 +218,7 @@ impl<'a> ServiceBackends<'a> {
         }
     }
 
-    /// Returns the record for other clusters, if the service is shared.
+    /// Returns the service record that other clusters read, or `None` if the service is not shared.
     pub(super) fn exported(&self, cilium: &CiliumPeers) -> Option<ClusterService> {
         if !(self.service.global && self.service.shared) {
             return None;
@@ -230,35 +235,7 @@ impl<'a> ServiceBackends<'a> {
         });
         let ports: BTreeMap<_, _> = ports.collect();
 
-        let ready = self
-            .backends
-            .iter()
-            .flat_map(|(address, address_backends)| {
-                let ready = address_backends
-                    .iter()
-                    .filter(|backend| backend.local.ready);
-                ready.flat_map(|backend| {
-                    backend
-                        .local
-                        .ports
-                        .keys()
-                        .map(|name| (address.is_ipv4(), name.as_str()))
-                })
-            });
-        let ready: BTreeSet<(bool, &str)> = ready.collect();
-
-        let backends = self
-            .backends
-            .iter()
-            .filter_map(|(address, address_backends)| {
-                Some((
-                    *address,
-                    exported(address_backends, |name| {
-                        ready.contains(&(address.is_ipv4(), name))
-                    })?,
-                ))
-            });
-        let backends: BTreeMap<_, _> = backends.collect();
+        let backends = self.exported_backends();
 
         let nodes = backends
             .keys()
@@ -279,6 +256,27 @@ impl<'a> ServiceBackends<'a> {
         })
     }
 
+    /// Returns the backends that other clusters may use, by IP. A terminating backend is only
+    /// included for ports that have no ready backend of the same IP family.
+    fn exported_backends(&self) -> BTreeMap<IpAddr, Backend> {
+        let mut ready_ports: BTreeSet<(bool, &str)> = BTreeSet::new();
+        for (address, backends) in &self.backends {
+            for backend in backends.iter().filter(|backend| backend.local.ready) {
+                for port_name in backend.local.ports.keys() {
+                    ready_ports.insert((address.is_ipv4(), port_name.as_str()));
+                }
+            }
+        }
+
+        let records = self.backends.iter().filter_map(|(address, backends)| {
+            let record = exported(backends, |port_name| {
+                ready_ports.contains(&(address.is_ipv4(), port_name))
+            })?;
+            Some((*address, record))
+        });
+        records.collect()
+    }
+
     /// Returns the number of pods that other clusters do not see because they are not ready.
     ///
     /// Returns 0 unless the service sets `min_healthy_percent`, to avoid needless record updates.
@@ -295,8 +293,8 @@ impl<'a> ServiceBackends<'a> {
         u32::try_from(count_backends(missing.map(|(address, _)| address))).unwrap_or(u32::MAX)
     }
 
-    /// Describes settings of the service that have no effect.
-    pub(super) fn problems(&self, facts: &ClusterFacts) -> impl Iterator<Item = String> {
+    /// Returns a problem message if the service has failover annotations that have no effect.
+    fn failover_problem(&self) -> Option<String> {
         let Service {
             name,
             global,
@@ -304,33 +302,42 @@ impl<'a> ServiceBackends<'a> {
             failover,
             ..
         } = self.service;
-        let declares = |is_set: Option<bool>| is_set == Some(true);
-        let declares_minimum = declares(failover.min_healthy_percent.map(|percent| percent > 0));
-        let declares_order = declares(failover.order.as_ref().map(|order| !order.is_empty()));
-        let has_levels = *affinity != Affinity::None
+        let declares_minimum = failover
+            .min_healthy_percent
+            .is_some_and(|percent| percent > 0);
+        let declares_order = failover
+            .order
+            .as_ref()
+            .is_some_and(|order| !order.is_empty());
+        let has_cluster_preference = *affinity != Affinity::None
             || !self.balance.failover.order.is_empty()
             || !self.balance.weights.is_empty();
 
-        let failover = if !global && (declares_minimum || declares_order) {
+        let problem = if !global && (declares_minimum || declares_order) {
             Some(
                 "landbridge.io/order and min-healthy, because it is not global; annotate it with service.cilium.io/global=true",
             )
-        } else if declares_minimum && !has_levels {
+        } else if declares_minimum && !has_cluster_preference {
             Some(
                 "landbridge.io/min-healthy, because all clusters share its connections; annotate it with landbridge.io/order=local",
             )
         } else {
             None
         };
-        let failover = failover.map(|problem| format!("service {name} ignores {problem}"));
+        problem.map(|problem| format!("service {name} ignores {problem}"))
+    }
 
-        // Report only the first refused IP, because a service can have thousands.
-        let refused = self.refused_external_ips(facts).next();
-        let refused = refused.map(|(address, reason)| {
+    /// Returns problem messages for the settings of the service that have no effect.
+    pub(super) fn problems(&self, facts: &ClusterFacts) -> impl Iterator<Item = String> {
+        let name = &self.service.name;
+
+        // Report only the first refused external IP, because a service can have thousands.
+        let refused_ip = self.refused_external_ips(facts).next();
+        let external_ip_problem = refused_ip.map(|(address, reason)| {
             format!("service {name} ignores its external IP {address}, because {reason}")
         });
 
-        let slices = (self.service.syncs_slices && !facts.syncs_slices).then(|| {
+        let slice_sync_problem = (self.service.syncs_slices && !facts.syncs_slices).then(|| {
             format!(
                 "service {name} ignores global-sync-endpoint-slices; an administrator can set \
                  --sync-endpoint-slices"
@@ -338,17 +345,18 @@ impl<'a> ServiceBackends<'a> {
         });
 
         [
-            slices,
+            slice_sync_problem,
             self.sctp_problem(),
             self.port_name_problem(),
-            failover,
-            refused,
+            self.failover_problem(),
+            external_ip_problem,
         ]
         .into_iter()
         .flatten()
     }
 
-    /// Describes a port without backends, if endpoints have a port that the service does not have.
+    /// Returns a problem message if port names seem mismatched: a service port has no backends, and
+    /// the endpoints have a port name that the service lacks.
     fn port_name_problem(&self) -> Option<String> {
         let Service {
             name,
@@ -356,23 +364,23 @@ impl<'a> ServiceBackends<'a> {
             cluster_ips,
             ..
         } = self.service;
-        let declared = self
+        let endpoint_ports = self
             .backends
             .values()
             .flatten()
             .flat_map(|backend| backend.local.ports.keys());
-        let mut declared: BTreeSet<&String> = declared.collect();
-        let missing = ports
+        let mut endpoint_ports: BTreeSet<&String> = endpoint_ports.collect();
+        let unserved_port = ports
             .iter()
-            .find(|port| !cluster_ips.is_headless() && !declared.contains(&port.name))?;
+            .find(|port| !cluster_ips.is_headless() && !endpoint_ports.contains(&port.name))?;
 
         for port in ports {
-            declared.remove(&port.name);
+            endpoint_ports.remove(&port.name);
         }
         Some(format!(
             "service {name} has no backends for its port {:?}, because its endpoints have the port {:?}; use the same name",
-            missing.name,
-            declared.first()?
+            unserved_port.name,
+            endpoint_ports.first()?
         ))
     }
 
@@ -456,16 +464,19 @@ impl ServiceBackend {
     }
 }
 
-/// Returns the record for the backends at one address; `None` if none of them is used.
+/// Merges the backends that share one IP into the single entry that other clusters read. Returns
+/// `None` if none of the backends should receive traffic.
 ///
-/// A terminating backend is used only for ports that no other backend of the service is `ready` for. Other clusters do
-/// not know that it terminates.
-///
-/// Cilium's record has one port for each port name. If several backends have the same port name, it has the
-/// port of a ready one.
-fn exported(backends: &[ServiceBackend], is_ready: impl Fn(&str) -> bool) -> Option<Backend> {
+/// Other clusters cannot tell that a backend is terminating, so such a backend is only included for
+/// port names for which `has_ready_backend` returns false. Cilium's format allows one port per port
+/// name, so the port of a ready backend takes precedence.
+fn exported(
+    backends: &[ServiceBackend],
+    has_ready_backend: impl Fn(&str) -> bool,
+) -> Option<Backend> {
     let mut by_readiness: Vec<_> = backends.iter().collect();
     by_readiness.sort_by_key(|backend| !backend.local.ready);
+
     let mut ports = BTreeMap::new();
     let mut first_used_backend = None;
     for backend in by_readiness {
@@ -478,7 +489,7 @@ fn exported(backends: &[ServiceBackend], is_ready: impl Fn(&str) -> bool) -> Opt
         if ready {
             first_used_backend.get_or_insert(backend);
         }
-        let is_used = |name: &str| ready || (serving && terminating && !is_ready(name));
+        let is_used = |name: &str| ready || (serving && terminating && !has_ready_backend(name));
         for (name, port) in backend.local.ports.iter().filter(|(name, _)| is_used(name)) {
             ports.entry(name.clone()).or_insert(ServicePort {
                 protocol: port.protocol,
@@ -488,6 +499,7 @@ fn exported(backends: &[ServiceBackend], is_ready: impl Fn(&str) -> bool) -> Opt
         }
     }
 
+    // The merged entry takes its hostname and zone from the first backend that receives traffic.
     let ServiceBackend {
         hostname,
         zone,

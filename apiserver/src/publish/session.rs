@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 use futures_util::future::try_join_all;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
 use landbridge_kvstore_client::{
-    ClientError, Creation, FeedEvent, KeyValue, KvClient, LeaseKeeper, Write,
+    ClientError, Creation, Feed, FeedEvent, KeyValue, KvClient, LeaseKeeper, Write,
 };
 use landbridge_kvstore_schema::{
     Area, Family, HEARTBEAT, Identity, IpPrefix, Keyspace, Labels, LandbridgeKey,
@@ -26,7 +26,7 @@ use landbridge_objects::{LatestObjects, Objects};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, block_in_place};
-use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until};
+use tokio::time::{Interval, MissedTickBehavior, interval, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use super::admission::Admission;
@@ -42,7 +42,7 @@ use super::replaced_nodes::ReplacedNodes;
 use super::state::PublisherState;
 use crate::store::{PeerExports, RecordFeed};
 
-/// Key that each publisher writes when it has compared all records with the objects.
+/// Returns the store key that a publisher writes once it has published all of the cluster's objects.
 pub(crate) fn published_key() -> String {
     LandbridgeKey::new(Area::Lock, &["published"])
         .expect("the segment is valid")
@@ -59,7 +59,7 @@ pub(crate) fn problems_key() -> String {
 
 const MAX_SHARED_PROBLEMS: usize = 100;
 
-/// TTL of the heartbeat. Readers wait for the next one this long.
+/// The TTL of the cluster's heartbeat key. Readers wait this long for the next heartbeat.
 const HEARTBEAT_TTL: Duration = Duration::from_mins(2);
 /// How often the publisher checks whether a hold on mass deletions has ended.
 const HOLD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,6 +77,54 @@ struct StartupCheck {
     brake: Brake,
 }
 
+/// Limits how often one kind of change may trigger a reconciliation.
+struct Throttle {
+    has_pending_change: bool,
+    not_before: tokio::time::Instant,
+}
+
+impl Throttle {
+    fn new() -> Self {
+        Self {
+            has_pending_change: false,
+            not_before: tokio::time::Instant::now(),
+        }
+    }
+
+    /// Marks the pending change as handled, and holds back further changes for `pause`.
+    fn restart(&mut self, pause: Duration) {
+        self.has_pending_change = false;
+        self.not_before = tokio::time::Instant::now() + pause;
+    }
+}
+
+/// The store watches and timers that wake the publisher between reconciliations.
+struct Triggers {
+    /// A watch of the pod labels that peers request for their policies.
+    label_requests: Feed,
+    label_throttle: Throttle,
+    /// A watch of the public keys that the agents of local nodes publish.
+    node_keys: Feed,
+    key_throttle: Throttle,
+    node_gateways: RecordFeed<NodeGateways>,
+    mesh: PeerExports,
+    cilium: CiliumWatch,
+    /// The shared rate limit for changes to Gateway reports, peers, their exports and drains.
+    mesh_throttle: Throttle,
+    resyncs: Interval,
+    heartbeats: Interval,
+    duplicate_ip_checks: Interval,
+}
+
+/// A completed request to create the store record of a new security identity.
+struct IdentityCreation {
+    number: NumericIdentity,
+    labels: Labels,
+    key: String,
+    value: Vec<u8>,
+    result: Result<Creation, ClientError>,
+}
+
 pub(super) struct Session<'a> {
     client: &'a KvClient,
     objects: &'a mut LatestObjects,
@@ -89,7 +137,7 @@ pub(super) struct Session<'a> {
     replaced_nodes: ReplacedNodes,
     admission: Admission,
     allocations: Allocations,
-    /// Why some pods have no identity.
+    /// The problem message to report while no identity number is free for new pods.
     exhausted: Option<String>,
     revision: i64,
 }
@@ -120,7 +168,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Publishes until a request fails.
+    /// Restores the previous publisher's state from the store, and then reconciles the store with
+    /// the cluster's objects after every change. Runs until a store request fails.
     ///
     /// # Errors
     /// [`ClientError`] if the store fails. Then its content is unknown, and a new session must read it.
@@ -134,22 +183,17 @@ impl<'a> Session<'a> {
         self.set_labels_for_peers(&records);
         self.restore_node_keys(&records);
 
-        // Changes of watched records are rate limited: each kind has a flag for pending changes,
-        // and the earliest time at which it may trigger a reconciliation.
-        let mut wanted_labels = self.client.feed(WantedLabels::copies().as_str());
-        let mut may_labels_have_changed = false;
-        let mut next_labels_pass = tokio::time::Instant::now();
-        let mut node_keys = self.client.feed(NodeKeys::prefix().as_str());
-        let mut has_new_keys = false;
-        let mut next_keys_pass = tokio::time::Instant::now();
-
+        // Open the store watches, write the first heartbeat and read the previous publisher's
+        // problem list concurrently, because nothing is published in the meantime.
+        let label_requests = self.client.feed(WantedLabels::copies().as_str());
+        let node_keys = self.client.feed(NodeKeys::prefix().as_str());
         let first_heartbeat = async {
             let lease = self.client.keep_lease(HEARTBEAT_TTL).await?;
             self.write_heartbeat(&lease).await.map(|()| lease)
         };
         let problems = async { self.client.get(&problems_key()).await };
         let gateways_prefix = NodeGateways::prefix();
-        let (mut node_gateways, mut mesh, mut cilium, heartbeat, problems) = tokio::join!(
+        let (node_gateways, mesh, cilium, heartbeat, problems) = tokio::join!(
             RecordFeed::open(self.client, &gateways_prefix, |record| {
                 NodeGateways::decode(&record.key, &record.value).ok()
             }),
@@ -158,35 +202,49 @@ impl<'a> Session<'a> {
             first_heartbeat,
             problems
         );
-        let mut has_mesh_changed = false;
-        let mut next_mesh_pass = tokio::time::Instant::now();
         let heartbeat = heartbeat?;
-
-        let published = PublishedNames::of(&self.facts.origin.keyspace, &records);
-        let mut is_announced = false;
         let mut shared_problems = problems?
             .map(|record| record.value.to_vec())
             .unwrap_or_default();
+
+        // Keep the names of the stored objects to detect a mass deletion, and free the full listing.
+        let published = PublishedNames::of(&self.facts.origin.keyspace, &records);
         let mut startup_check = Some(StartupCheck {
             published,
             brake: Brake::default(),
         });
         drop(records);
 
-        let mut resyncs = delayed_interval(self.timing.resync_interval);
-        let mut heartbeats = delayed_interval(self.timing.heartbeat_interval);
-        let mut rival_checks = delayed_interval(RIVAL_CHECK_INTERVAL);
+        let mut triggers = Triggers {
+            label_requests,
+            label_throttle: Throttle::new(),
+            node_keys,
+            key_throttle: Throttle::new(),
+            node_gateways,
+            mesh,
+            cilium,
+            mesh_throttle: Throttle::new(),
+            resyncs: delayed_interval(self.timing.resync_interval),
+            heartbeats: delayed_interval(self.timing.heartbeat_interval),
+            duplicate_ip_checks: delayed_interval(RIVAL_CHECK_INTERVAL),
+        };
+        let mut is_announced = false;
         loop {
             self.wait_for_plausible_objects(&mut startup_check, prune, &heartbeat)
                 .await?;
 
             let started = Instant::now();
-            self.publication
-                .set_cilium_peers(cilium.read(self.client, &mesh).await);
-            self.publication.set_peers(mesh.peers());
-            self.reconcile(&mut mesh, node_gateways.records(), SystemTime::now())
-                .await?;
+            let cilium_peers = triggers.cilium.read(self.client, &triggers.mesh).await;
+            self.publication.set_cilium_peers(cilium_peers);
+            self.publication.set_peers(triggers.mesh.peers());
+            self.reconcile(
+                &mut triggers.mesh,
+                triggers.node_gateways.records(),
+                SystemTime::now(),
+            )
+            .await?;
 
+            // After the first complete sync, record in the store that all objects are published.
             if !is_announced && self.state.borrow().synced {
                 self.client
                     .put(&published_key(), rfc3339(SystemTime::now()), None)
@@ -196,54 +254,80 @@ impl<'a> Session<'a> {
             self.share_problems(&mut shared_problems).await?;
             pass_seconds.observe(started.elapsed().as_secs_f64());
 
-            // Wait for an event that requires the next reconciliation.
-            loop {
-                tokio::select! {
-                    // The object source limits the rate of its own updates.
-                    Ok(()) = self.objects.changed() => break,
-                    _ = resyncs.tick() => {
-                        drop(self.read_store().await?);
-                        break;
+            self.wait_for_change(&mut triggers, &heartbeat).await?;
+        }
+    }
+
+    /// Waits until the store needs to be reconciled again, and writes heartbeats in the meantime.
+    ///
+    /// Changes to watched records are rate limited: one branch notes that a change is pending, and
+    /// a second branch returns once the throttle for that kind of record allows it.
+    async fn wait_for_change(
+        &mut self,
+        triggers: &mut Triggers,
+        heartbeat: &LeaseKeeper,
+    ) -> Result<(), ClientError> {
+        let key_throttle = &mut triggers.key_throttle;
+        let mesh_throttle = &mut triggers.mesh_throttle;
+        let label_throttle = &mut triggers.label_throttle;
+
+        loop {
+            tokio::select! {
+                // Publish changed objects immediately, because their source limits its own rate.
+                Ok(()) = self.objects.changed() => return Ok(()),
+                _ = triggers.resyncs.tick() => {
+                    drop(self.read_store().await?);
+                    return Ok(());
+                }
+                _ = triggers.heartbeats.tick() => self.write_heartbeat(heartbeat).await?,
+                _ = triggers.duplicate_ip_checks.tick() => {
+                    if self.find_replaced_nodes().await? {
+                        return Ok(());
                     }
-                    _ = heartbeats.tick() => self.write_heartbeat(&heartbeat).await?,
-                    _ = rival_checks.tick() => {
-                        if self.find_replaced_nodes().await? {
-                            break;
-                        }
-                    }
-                    Some(event) = node_keys.next() => has_new_keys |= match event {
-                        FeedEvent::Upsert(record) => self.publication.set_node_keys(&record.key, Some(&record.value)),
-                        FeedEvent::Delete { key, .. } => self.publication.set_node_keys(&key, None),
-                        _ => false,
-                    },
-                    () = sleep_until(next_keys_pass), if has_new_keys => {
-                        has_new_keys = false;
-                        next_keys_pass = tokio::time::Instant::now() + PASS_INTERVAL;
-                        break;
-                    }
-                    () = mesh.changed() => has_mesh_changed = true,
-                    () = node_gateways.changed() => has_mesh_changed = true,
-                    () = cilium.changed() => has_mesh_changed = true,
-                    () = sleep_until(next_mesh_pass), if has_mesh_changed => {
-                        has_mesh_changed = false;
-                        next_mesh_pass = tokio::time::Instant::now() + PASS_INTERVAL;
-                        break;
-                    }
-                    Some(event) = wanted_labels.next() => {
-                        may_labels_have_changed |= !matches!(event, FeedEvent::Progress { .. } | FeedEvent::Interrupted { .. });
-                    }
-                    () = sleep_until(next_labels_pass), if may_labels_have_changed => {
-                        may_labels_have_changed = false;
-                        let copies = self.client.list(WantedLabels::copies().as_str()).await?;
-                        if self.set_labels_for_peers(&copies.key_values) {
-                            // A change of the requested labels rewrites all pod IP records, so a
-                            // peer must not be able to trigger it often.
-                            next_labels_pass = tokio::time::Instant::now() + self.timing.resync_interval;
-                            break;
-                        }
+                }
+
+                Some(event) = triggers.node_keys.next() => {
+                    key_throttle.has_pending_change |= self.apply_node_key_event(event);
+                }
+                () = sleep_until(key_throttle.not_before), if key_throttle.has_pending_change => {
+                    key_throttle.restart(PASS_INTERVAL);
+                    return Ok(());
+                }
+
+                () = triggers.mesh.changed() => mesh_throttle.has_pending_change = true,
+                () = triggers.node_gateways.changed() => mesh_throttle.has_pending_change = true,
+                () = triggers.cilium.changed() => mesh_throttle.has_pending_change = true,
+                () = sleep_until(mesh_throttle.not_before), if mesh_throttle.has_pending_change => {
+                    mesh_throttle.restart(PASS_INTERVAL);
+                    return Ok(());
+                }
+
+                Some(event) = triggers.label_requests.next() => {
+                    label_throttle.has_pending_change |=
+                        !matches!(event, FeedEvent::Progress { .. } | FeedEvent::Interrupted { .. });
+                }
+                () = sleep_until(label_throttle.not_before), if label_throttle.has_pending_change => {
+                    label_throttle.has_pending_change = false;
+                    let requests = self.client.list(WantedLabels::copies().as_str()).await?;
+                    if self.set_labels_for_peers(&requests.key_values) {
+                        // A change to the labels that peers request rewrites all pod IP records, so
+                        // allow it only once per resync interval.
+                        label_throttle.restart(self.timing.resync_interval);
+                        return Ok(());
                     }
                 }
             }
+        }
+    }
+
+    /// Applies a watch event for a node's public keys. Returns whether the keys have changed.
+    fn apply_node_key_event(&mut self, event: FeedEvent) -> bool {
+        match event {
+            FeedEvent::Upsert(record) => self
+                .publication
+                .set_node_keys(&record.key, Some(&record.value)),
+            FeedEvent::Delete { key, .. } => self.publication.set_node_keys(&key, None),
+            _ => false,
         }
     }
 
@@ -293,7 +377,8 @@ impl<'a> Session<'a> {
     /// Waits while many previously published objects are missing, because the manifest directory
     /// may be only half copied.
     ///
-    /// `startup_check` becomes `None` with the first complete objects that are plausible.
+    /// The wait ends when the objects reappear, `HOLD_TIME` passes, or an operator runs `clusterctl
+    /// prune`. `startup_check` is then set to `None`, so that later calls return immediately.
     async fn wait_for_plausible_objects(
         &mut self,
         startup_check: &mut Option<StartupCheck>,
@@ -305,6 +390,7 @@ impl<'a> Session<'a> {
         };
         let mut heartbeats = interval(self.timing.heartbeat_interval);
         heartbeats.reset();
+
         // Ignore `clusterctl prune` requests that were made before the deletions were put on hold.
         prune.borrow_and_update();
         loop {
@@ -323,6 +409,7 @@ impl<'a> Session<'a> {
                     self.report_hold(removals.iter().map(|removal| removal.missing).sum());
                 }
             }
+
             tokio::select! {
                 Ok(()) = prune.changed() => brake.release(),
                 Ok(()) = self.objects.changed() => {}
@@ -385,7 +472,8 @@ impl<'a> Session<'a> {
         Ok(records)
     }
 
-    /// Restores the allocations that an earlier publisher has saved in the store.
+    /// Restores the identities, service IPs, node ports and pod CIDRs that an earlier publisher has
+    /// allocated, so that they do not change.
     fn restore_allocations(&mut self, records: &[KeyValue]) {
         let released_key = ReuseRecord::Allocations.key().to_string();
 
@@ -447,26 +535,32 @@ impl<'a> Session<'a> {
         Ok(self.replaced_nodes.decide(&with_agent))
     }
 
-    /// Runs one publishing pass: brings the store in line with the latest objects.
+    /// Brings the store in line with the latest objects: derives the objects to publish, allocates
+    /// missing identities, writes the changed records and reports problems.
+    ///
+    /// `gateway_reports` holds each node's report on its Gateways, by store key.
     async fn reconcile(
         &mut self,
         mesh: &mut PeerExports,
-        reports: &BTreeMap<String, NodeGateways>,
+        gateway_reports: &BTreeMap<String, NodeGateways>,
         now: SystemTime,
     ) -> Result<(), ClientError> {
         let Some(declared) = self.objects.borrow_and_update().clone() else {
-            // The source has not read the objects yet.
+            // There is nothing to publish until the cluster's objects have been read once.
             return Ok(());
         };
         if self.replaced_nodes.set_nodes(&declared.nodes) {
             self.find_replaced_nodes().await?;
         }
 
+        // Add imported and Gateway services, drop dead nodes, and enforce namespace budgets.
         let mut declared = self.imports.add_to(&declared, self.facts, mesh.exports());
         self.replaced_nodes.remove_from(&mut declared);
         compute(|| self.admission.apply_to(&mut declared));
         compute(|| self.gateways.add_services(&mut declared, self.facts));
 
+        // Kubernetes assigns cluster IPs, node ports and pod CIDRs itself. For objects that come
+        // from manifests, the publisher has to assign them.
         let (mut objects, allocations, mut problems) = if declared.has_control_plane {
             (declared, Allocations::default(), Vec::new())
         } else {
@@ -484,32 +578,54 @@ impl<'a> Session<'a> {
             );
         }
 
-        let gateways = Arc::new(self.gateways.add_pods(&mut objects, reports));
-
-        // Delete the Gateway reports of nodes that no longer exist.
-        let has_node = |key: &&String| {
-            key.rsplit('/')
-                .next()
-                .and_then(|name| name.parse::<ObjectName>().ok())
-                .is_some_and(|name| objects.nodes.contains_key(&name))
-        };
-        let orphans = reports
-            .keys()
-            .filter(|key| objects.is_complete && !has_node(key));
-        let orphans: Vec<_> = orphans
-            .map(|key| Write::Delete { key: key.clone() })
-            .collect();
-        if !orphans.is_empty() {
-            self.client.apply(orphans).await?;
-        }
+        let gateways = Arc::new(self.gateways.add_pods(&mut objects, gateway_reports));
+        self.delete_orphaned_reports(&objects, gateway_reports)
+            .await?;
 
         problems.extend(self.replaced_nodes.problems());
         problems.extend(gateways.problems(now));
         self.publication.set_gateways(&gateways.plan);
         self.allocations = allocations.clone();
         self.publication.set_objects(objects, allocations);
-        self.allocate().await?;
+        self.allocate_identities().await?;
+        self.write_changed_records(now).await?;
 
+        problems.extend(self.exhausted.iter().chain(&self.imports.problems).cloned());
+        problems.extend(self.publication.problems().cloned());
+        problems.extend(self.admission.problems());
+        self.report_synced(problems, gateways);
+        Ok(())
+    }
+
+    /// Deletes the Gateway reports of nodes that no longer exist. Nothing is deleted while some of
+    /// the cluster's objects are unreadable.
+    async fn delete_orphaned_reports(
+        &self,
+        objects: &Objects,
+        gateway_reports: &BTreeMap<String, NodeGateways>,
+    ) -> Result<(), ClientError> {
+        if !objects.is_complete {
+            return Ok(());
+        }
+
+        let mut deletions = Vec::new();
+        for key in gateway_reports.keys() {
+            let node = key
+                .rsplit('/')
+                .next()
+                .and_then(|name| name.parse::<ObjectName>().ok());
+            if node.is_none_or(|node| !objects.nodes.contains_key(&node)) {
+                deletions.push(Write::Delete { key: key.clone() });
+            }
+        }
+        if !deletions.is_empty() {
+            self.client.apply(deletions).await?;
+        }
+        Ok(())
+    }
+
+    /// Computes the records that differ from the store, and writes them in batches.
+    async fn write_changed_records(&mut self, now: SystemTime) -> Result<(), ClientError> {
         let mut batches = self
             .publication
             .writes(now)
@@ -519,12 +635,6 @@ impl<'a> Session<'a> {
             self.revision = self.client.apply(writes).await?;
             debug!(writes = count, revision = self.revision, "published");
         }
-        drop(batches);
-
-        problems.extend(self.exhausted.iter().chain(&self.imports.problems).cloned());
-        problems.extend(self.publication.problems().cloned());
-        problems.extend(self.admission.problems());
-        self.report_synced(problems, gateways);
         Ok(())
     }
 
@@ -554,24 +664,27 @@ impl<'a> Session<'a> {
         });
     }
 
-    /// Allocates an identity for each set of labels that has none, unless all are in use.
+    /// Allocates a security identity for each set of pod labels that has none, until the identity
+    /// numbers run out.
     ///
-    /// It creates a record for each identity. The creation fails if another program has created the same one.
-    async fn allocate(&mut self) -> Result<(), ClientError> {
-        if self.exhausted.take().is_some() && self.publication.identities().next_free().is_ok() {
-            // Pods without an identity may get one now.
+    /// Each number is reserved by creating its store record, in parallel batches. A creation fails
+    /// if another program has already taken the number.
+    async fn allocate_identities(&mut self) -> Result<(), ClientError> {
+        let was_exhausted = self.exhausted.take().is_some();
+        if was_exhausted && self.publication.identities().next_free().is_ok() {
+            // Identity numbers are free again, so revisit the pods that did not get an identity.
             self.publication.compare_all();
         }
 
         loop {
-            let missing = self.publication.identities().missing();
-            let missing: Vec<_> = missing.take(MAX_PARALLEL_CREATIONS).cloned().collect();
-            if missing.is_empty() || self.exhausted.is_some() {
+            let label_sets = self.publication.identities().missing();
+            let label_sets: Vec<_> = label_sets.take(MAX_PARALLEL_CREATIONS).cloned().collect();
+            if label_sets.is_empty() || self.exhausted.is_some() {
                 return Ok(());
             }
 
             let mut creations = JoinSet::new();
-            for labels in missing {
+            for labels in label_sets {
                 if !self.publication.identities().has_budget_for(&labels) {
                     continue;
                 }
@@ -582,45 +695,62 @@ impl<'a> Session<'a> {
                         break;
                     }
                 };
+
                 self.publication.insert_identity(number, labels.clone());
                 let key = self.publication.identity_key(number, &labels);
                 let value = labels.to_string().into_bytes();
                 let client = self.client.clone();
                 creations.spawn(async move {
-                    let created = client.create(&key, value.clone(), None).await;
-                    (number, labels, key, value, created)
+                    let result = client.create(&key, value.clone(), None).await;
+                    IdentityCreation {
+                        number,
+                        labels,
+                        key,
+                        value,
+                        result,
+                    }
                 });
             }
 
-            while let Some(ended) = creations.join_next().await {
-                let (number, labels, key, value, created) = match ended {
-                    Ok(created) => created,
+            while let Some(task_result) = creations.join_next().await {
+                match task_result {
+                    Ok(creation) => self.record_identity_creation(creation)?,
                     Err(error) => std::panic::resume_unwind(error.into_panic()),
-                };
-                match created? {
-                    Creation::Created { revision } => {
-                        info!(identity = number.0, labels = %labels, "identity allocated");
-                        self.revision = self.revision.max(revision);
-                        self.publication.insert_stored(&key, &value);
-                    }
-                    // The identity number already has a record. Keep the record if it is a valid
-                    // identity, and otherwise overwrite it.
-                    Creation::Exists(existing_record) => {
-                        if let Some((number, labels)) =
-                            self.parse_identity(&key, &existing_record.value)
-                        {
-                            self.publication.insert_identity(number, labels);
-                        }
-                        self.publication.insert_stored(&key, &existing_record.value);
-                    }
                 }
             }
         }
     }
+
+    /// Updates the known identities and store content after a request to create an identity record.
+    fn record_identity_creation(&mut self, creation: IdentityCreation) -> Result<(), ClientError> {
+        let IdentityCreation {
+            number,
+            labels,
+            key,
+            value,
+            result,
+        } = creation;
+        match result? {
+            Creation::Created { revision } => {
+                info!(identity = number.0, labels = %labels, "identity allocated");
+                self.revision = self.revision.max(revision);
+                self.publication.insert_stored(&key, &value);
+            }
+            // The identity number already has a record. Keep the record if it is a valid
+            // identity, and otherwise overwrite it.
+            Creation::Exists(existing_record) => {
+                if let Some((number, labels)) = self.parse_identity(&key, &existing_record.value) {
+                    self.publication.insert_identity(number, labels);
+                }
+                self.publication.insert_stored(&key, &existing_record.value);
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Returns a timer whose first tick comes after one full `period`.
-fn delayed_interval(period: Duration) -> tokio::time::Interval {
+fn delayed_interval(period: Duration) -> Interval {
     let mut ticks = interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.reset();

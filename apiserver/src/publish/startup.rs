@@ -14,12 +14,12 @@ use crate::store::prune::follow_prune_requests;
 /// How long a replica that cannot read the objects leaves the publisher lock to other replicas.
 const OBJECTS_TIMEOUT_WITH_REPLICAS: Duration = Duration::from_mins(1);
 
-/// The channels through which other parts follow the running publisher.
+/// The channels through which other components observe the state of the running publisher.
 pub(crate) struct Publishing {
     pub(crate) role: PublisherRole,
     pub(crate) state: watch::Receiver<PublisherState>,
     pub(crate) pass_seconds: Histogram,
-    /// The problems of manifests, controllers and the publisher, one sentence each.
+    /// The problem messages from the manifests, the controllers and the publisher.
     pub(crate) problems: watch::Receiver<Vec<String>>,
     pub(crate) controller_problems: ControllerProblems,
 }
@@ -32,7 +32,8 @@ pub(crate) struct ControllerProblems {
     pub(crate) gateways: watch::Sender<Vec<String>>,
 }
 
-/// Starts publishing the objects of `source`.
+/// Starts the task that publishes the objects of `source` to the store, and the tasks that forward
+/// prune requests and collect problems. Returns the channels for observing the publisher.
 pub(crate) fn start(cluster: &ClusterContext<'_>, source: Source, tasks: &mut Tasks) -> Publishing {
     let settings = cluster.settings;
     let client = cluster.store.client();
@@ -43,6 +44,7 @@ pub(crate) fn start(cluster: &ClusterContext<'_>, source: Source, tasks: &mut Ta
         timing.objects_timeout = OBJECTS_TIMEOUT_WITH_REPLICAS;
     }
 
+    // Monitor the Kubernetes API only if another replica could take over when it is unreachable.
     let (is_available_sender, is_available) = watch::channel(true);
     if settings.store.has_other_replicas()
         && let Some(kubernetes) = cluster.kubernetes.clone()
@@ -86,6 +88,7 @@ pub(crate) fn start(cluster: &ClusterContext<'_>, source: Source, tasks: &mut Ta
         controller_problems,
     };
 
+    // Add the source and the publisher to the task group, so that shutdown waits for them.
     tasks.spawn("object source", async {
         source.ended().await;
         Ok(())
@@ -129,7 +132,8 @@ struct ProblemSources {
     gateways: watch::Receiver<Vec<String>>,
 }
 
-/// Watches whether this replica holds the publisher lock, and the problems of manifests, controllers and publisher.
+/// Spawns a task that feeds the two returned channels: whether this replica holds the publisher
+/// lock, and the combined problems of the manifests, the controllers and the publisher.
 fn watch_publisher(
     tasks: &mut Tasks,
     mut publisher: watch::Receiver<PublisherState>,
@@ -166,7 +170,8 @@ fn watch_publisher(
                 Ok(()) = sources.gateways.changed() => Ok(()),
             };
             if changed.is_err() {
-                // The task that ended is in the same group, which reports its error.
+                // The publisher or the object source has ended. Wait to be cancelled, so that the
+                // task group reports that task's error.
                 std::future::pending::<()>().await;
             }
         }

@@ -14,9 +14,9 @@ pub struct PublisherState {
     pub publishing: bool,
     /// Whether all records were written since this replica got the lock.
     pub synced: bool,
-    /// Store revision after the last write or read.
+    /// The store revision as of the publisher's last read or write.
     pub revision: i64,
-    /// Current publishing problems, one sentence each.
+    /// Messages that explain what currently cannot be published, and why.
     pub problems: Vec<String>,
     pub refused_policies: BTreeMap<PolicyName, OverBudget>,
     pub gateways: Arc<GatewayObjects>,

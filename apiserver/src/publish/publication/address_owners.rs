@@ -1,4 +1,4 @@
-//! The pods that claim each address.
+//! An index from each IP address to the pods that claim it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,10 +7,11 @@ use std::sync::Arc;
 use landbridge_kvstore_schema::NamespacedName;
 use landbridge_objects::Pod;
 
-/// Pods by address. Several pods have the same address for a short time after one of them ended.
+/// An index of pods by IP. Several pods can briefly claim the same IP when the IP of a terminated
+/// pod is reused.
 #[derive(Default)]
 pub(super) struct AddressOwners {
-    /// One pod for each IP. Most IPs are claimed by only one pod.
+    /// One of the pods that claim each IP. Further pods are rare, and are kept in `others`.
     pods: BTreeMap<IpAddr, Arc<Pod>>,
     others: BTreeMap<IpAddr, Vec<Arc<Pod>>>,
 }

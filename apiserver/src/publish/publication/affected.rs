@@ -10,7 +10,8 @@ use landbridge_objects::{Node, Objects, in_namespace};
 use super::Subject;
 use crate::publish::references::references;
 
-/// Returns the object before and after a change.
+/// Returns the old and the new version of a changed object. An added object has no old version, and
+/// a removed object has no new version.
 pub(super) fn sides<'a, K, T>(
     change: &DiffItem<'a, 'a, K, Arc<T>>,
 ) -> (Option<&'a Arc<T>>, Option<&'a Arc<T>>) {
@@ -26,110 +27,132 @@ pub(super) fn sides<'a, K, T>(
 
 /// Returns the items whose records must be recomputed: the changed objects, and the objects whose
 /// records depend on them.
-pub(super) fn affected(before: &Objects, after: &Objects) -> BTreeSet<Subject> {
+pub(super) fn affected(old_objects: &Objects, new_objects: &Objects) -> BTreeSet<Subject> {
     let mut affected = BTreeSet::new();
-    for (old, new) in before
-        .namespaces
-        .diff(&after.namespaces)
-        .map(|change| sides(&change))
-    {
-        // Identities contain the labels of the namespace, and its annotations decide what other clusters see.
-        if let Some(namespace) = old.or(new).map(|namespace| &namespace.name) {
-            for objects in [before, after] {
-                let pods = in_namespace(&objects.pods, namespace)
-                    .map(|pod| Subject::Pod(pod.name.clone()));
-                let services = in_namespace(&objects.services, namespace);
-                affected.extend(
-                    pods.chain(services.map(|service| Subject::Service(service.name.clone()))),
-                );
+    add_namespace_changes(old_objects, new_objects, &mut affected);
+    add_node_changes(old_objects, new_objects, &mut affected);
+    add_service_changes(old_objects, new_objects, &mut affected);
+
+    for change in old_objects.pods.diff(&new_objects.pods) {
+        affected.insert(Subject::Pod(changed_object(&change).name.clone()));
+    }
+    for change in old_objects.policies.diff(&new_objects.policies) {
+        affected.insert(Subject::Policy(changed_object(&change).name.clone()));
+    }
+    for change in old_objects.prefilters.diff(&new_objects.prefilters) {
+        affected.insert(Subject::Prefilter(changed_object(&change).name.clone()));
+    }
+
+    affected.extend(referring_policies(old_objects, new_objects));
+    affected
+}
+
+/// Returns the object that was added, updated or removed. For an update, this is the old version.
+fn changed_object<'a, K, T>(change: &DiffItem<'a, 'a, K, Arc<T>>) -> &'a Arc<T> {
+    match *change {
+        DiffItem::Add(_, object)
+        | DiffItem::Update {
+            old: (_, object), ..
+        }
+        | DiffItem::Remove(_, object) => object,
+    }
+}
+
+/// Adds the pods and services of each changed namespace to `affected`. A namespace's labels are
+/// part of pod identities, and its annotations decide what other clusters see.
+fn add_namespace_changes(
+    old_objects: &Objects,
+    new_objects: &Objects,
+    affected: &mut BTreeSet<Subject>,
+) {
+    for change in old_objects.namespaces.diff(&new_objects.namespaces) {
+        let namespace = &changed_object(&change).name;
+        for objects in [old_objects, new_objects] {
+            for pod in in_namespace(&objects.pods, namespace) {
+                affected.insert(Subject::Pod(pod.name.clone()));
             }
+            for service in in_namespace(&objects.services, namespace) {
+                affected.insert(Subject::Service(service.name.clone()));
+            }
+        }
+    }
+}
+
+/// Adds each changed node to `affected`. If a node's IP has changed, its pods are added too,
+/// because their records contain the node IP.
+fn add_node_changes(
+    old_objects: &Objects,
+    new_objects: &Objects,
+    affected: &mut BTreeSet<Subject>,
+) {
+    let node_ip = |node: Option<&Arc<Node>>| node.map(|node| node.internal_ip());
+    let mut moved_nodes = BTreeSet::new();
+    for change in old_objects.nodes.diff(&new_objects.nodes) {
+        let name = &changed_object(&change).name;
+        affected.insert(Subject::Node(name.clone()));
+
+        let (old_node, new_node) = sides(&change);
+        if node_ip(old_node) != node_ip(new_node) {
+            moved_nodes.insert(name);
         }
     }
 
-    let mut moved_nodes = BTreeSet::new();
-    for (old, new) in before.nodes.diff(&after.nodes).map(|change| sides(&change)) {
-        let address = |node: Option<&Arc<Node>>| node.map(|node| node.internal_ip());
-        if let Some(node) = old.or(new) {
-            affected.insert(Subject::Node(node.name.clone()));
-            if address(old) != address(new) {
-                moved_nodes.insert(&node.name);
-            }
-        }
-    }
     if !moved_nodes.is_empty() {
-        let is_on = |node: Option<&ObjectName>| node.is_some_and(|node| moved_nodes.contains(node));
-        let pods = after.pods.values().filter(|pod| is_on(pod.node.as_ref()));
+        let has_moved =
+            |node: Option<&ObjectName>| node.is_some_and(|node| moved_nodes.contains(node));
+        let pods = new_objects
+            .pods
+            .values()
+            .filter(|pod| has_moved(pod.node.as_ref()));
         affected.extend(pods.map(|pod| Subject::Pod(pod.name.clone())));
     }
+}
 
-    for (old, new) in before.pods.diff(&after.pods).map(|change| sides(&change)) {
-        affected.extend(old.or(new).map(|pod| Subject::Pod(pod.name.clone())));
+/// Adds the services whose definition, `GlobalServicePolicy` or backends may have changed to
+/// `affected`.
+fn add_service_changes(
+    old_objects: &Objects,
+    new_objects: &Objects,
+    affected: &mut BTreeSet<Subject>,
+) {
+    for change in old_objects.services.diff(&new_objects.services) {
+        affected.insert(Subject::Service(changed_object(&change).name.clone()));
     }
 
-    for (old, new) in before
-        .services
-        .diff(&after.services)
-        .map(|change| sides(&change))
-    {
-        affected.extend(
-            old.or(new)
-                .map(|service| Subject::Service(service.name.clone())),
-        );
-    }
-
-    for (old, new) in before
+    // A service policy may select any service in its namespace, so recompute all of them.
+    for change in old_objects
         .service_policies
-        .diff(&after.service_policies)
-        .map(|change| sides(&change))
+        .diff(&new_objects.service_policies)
     {
-        if let Some(policy) = old.or(new) {
-            let services = in_namespace(&after.services, &policy.name.namespace);
-            affected.extend(services.map(|service| Subject::Service(service.name.clone())));
-        }
+        let policy = changed_object(&change);
+        let services = in_namespace(&new_objects.services, &policy.name.namespace);
+        affected.extend(services.map(|service| Subject::Service(service.name.clone())));
     }
 
-    let mut services = services_of_moved_pods(before, after);
-    for change in before.endpoint_slices.diff(&after.endpoint_slices) {
+    let mut services = services_of_moved_pods(old_objects, new_objects);
+    for change in old_objects
+        .endpoint_slices
+        .diff(&new_objects.endpoint_slices)
+    {
         let (old, new) = sides(&change);
         services.extend(old.into_iter().chain(new).map(|slice| slice.service_name()));
     }
     for service in services {
-        if after.service_exports.contains_key(&service) {
+        // The import of an exported service uses the same backends, so recompute the import too.
+        if new_objects.service_exports.contains_key(&service) {
             affected.extend(service.import_name().map(Subject::Service));
         }
         affected.insert(Subject::Service(service));
     }
-
-    for (old, new) in before
-        .policies
-        .diff(&after.policies)
-        .map(|change| sides(&change))
-    {
-        affected.extend(
-            old.or(new)
-                .map(|policy| Subject::Policy(policy.name.clone())),
-        );
-    }
-
-    for (old, new) in before
-        .prefilters
-        .diff(&after.prefilters)
-        .map(|change| sides(&change))
-    {
-        affected.extend(
-            old.or(new)
-                .map(|prefilter| Subject::Prefilter(prefilter.name.clone())),
-        );
-    }
-
-    affected.extend(referring_policies(before, after));
-    affected
 }
 
-/// Returns the services whose slices refer to a pod that has gained or lost an address.
-fn services_of_moved_pods(before: &Objects, after: &Objects) -> BTreeSet<NamespacedName> {
-    let mut moved = BTreeMap::<_, BTreeSet<_>>::new();
-    for change in before.pods.diff(&after.pods) {
+/// Returns the services whose endpoint slices refer to a pod that has gained or lost an IP.
+fn services_of_moved_pods(
+    old_objects: &Objects,
+    new_objects: &Objects,
+) -> BTreeSet<NamespacedName> {
+    let mut moved_pods_by_namespace = BTreeMap::<_, BTreeSet<_>>::new();
+    for change in old_objects.pods.diff(&new_objects.pods) {
         let (old, new) = sides(&change);
         let old_network = old.map(|pod| (pod.host_network, pod.readiness.ended, &pod.addresses));
         let new_network = new.map(|pod| (pod.host_network, pod.readiness.ended, &pod.addresses));
@@ -137,7 +160,7 @@ fn services_of_moved_pods(before: &Objects, after: &Objects) -> BTreeSet<Namespa
         if let Some(pod) = old.or(new)
             && old_network != new_network
         {
-            moved
+            moved_pods_by_namespace
                 .entry(&pod.name.namespace)
                 .or_default()
                 .insert(&pod.name.name);
@@ -145,8 +168,8 @@ fn services_of_moved_pods(before: &Objects, after: &Objects) -> BTreeSet<Namespa
     }
 
     let mut services = BTreeSet::new();
-    for (namespace, pods) in moved {
-        for slice in in_namespace(&after.endpoint_slices, namespace) {
+    for (namespace, pods) in moved_pods_by_namespace {
+        for slice in in_namespace(&new_objects.endpoint_slices, namespace) {
             let mut targets = slice
                 .endpoints
                 .iter()
@@ -159,25 +182,30 @@ fn services_of_moved_pods(before: &Objects, after: &Objects) -> BTreeSet<Namespa
     services
 }
 
-/// Returns the policies whose references may select something else now.
+/// Returns the policies that refer to services, CIDR groups or nodes, if objects of that kind have
+/// changed.
 fn referring_policies<'a>(
-    before: &Objects,
-    after: &'a Objects,
+    old_objects: &Objects,
+    new_objects: &'a Objects,
 ) -> impl Iterator<Item = Subject> + use<'a> {
-    let have_services_changed = before
+    let have_services_changed = old_objects
         .services
-        .diff(&after.services)
+        .diff(&new_objects.services)
         .map(|change| sides(&change))
         .any(|(old, new)| old.map(|service| &service.labels) != new.map(|service| &service.labels));
-    let have_nodes_changed = before.nodes.diff(&after.nodes).next().is_some();
-    let have_groups_changed = before.cidr_groups.diff(&after.cidr_groups).next().is_some();
+    let have_nodes_changed = old_objects.nodes.diff(&new_objects.nodes).next().is_some();
+    let have_groups_changed = old_objects
+        .cidr_groups
+        .diff(&new_objects.cidr_groups)
+        .next()
+        .is_some();
     let has_changed = move |reference: &PeerReference| match reference {
         PeerReference::Services(..) => have_services_changed,
         PeerReference::CidrGroup(..) | PeerReference::CidrGroups(..) => have_groups_changed,
         PeerReference::Nodes(_) => have_nodes_changed,
     };
 
-    let policies = after
+    let policies = new_objects
         .policies
         .values()
         .take_while(move |_| have_services_changed || have_nodes_changed || have_groups_changed);

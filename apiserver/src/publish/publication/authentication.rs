@@ -23,7 +23,7 @@ struct CandidateRule<'a> {
 }
 
 impl Publication {
-    /// Finds the rules of changed policies that may select pods of other clusters.
+    /// Updates the mTLS rules that are shared with other clusters from the policies that have changed.
     pub(super) fn update_authentication_rules(&mut self, old_objects: &Objects) {
         let mut is_changed = false;
         for change in old_objects.policies.diff(&self.objects.policies) {
@@ -71,9 +71,9 @@ impl Publication {
         rules
     }
 
-    /// Adds the record of mTLS rules. Namespaces take turns, so that no namespace can use up the
-    /// space in the record.
-    pub(super) fn authentication_record(&self, records: &mut Records) {
+    /// Returns the mTLS rules to share with peers, ordered so that namespaces take turns. This
+    /// keeps one namespace from using up the space in the size-limited record.
+    fn candidate_rules(&self) -> Vec<CandidateRule<'_>> {
         let mut bytes_by_namespace = BTreeMap::<_, usize>::new();
         let mut candidates = Vec::new();
         for (policy, rules) in &self.authentication_rules {
@@ -90,7 +90,12 @@ impl Publication {
             }
         }
         candidates.sort_by_key(|candidate| candidate.namespace_bytes);
+        candidates
+    }
 
+    /// Adds the record that shares this cluster's mTLS rules with peers, and reports a problem for
+    /// each policy with a rule that does not fit into the record.
+    pub(super) fn authentication_record(&self, records: &mut Records) {
         let mut record = AuthenticationRules::default();
         let mut free_bytes = MAX_RECORD_BYTES - MAX_RULE_BYTES;
         for CandidateRule {
@@ -98,11 +103,11 @@ impl Publication {
             policy,
             rule,
             ..
-        } in candidates
+        } in self.candidate_rules()
         {
-            if bytes <= free_bytes.min(MAX_RULE_BYTES)
-                && record.rules.len() < AuthenticationRules::MAX_RULES
-            {
+            let rule_fits = bytes <= free_bytes.min(MAX_RULE_BYTES)
+                && record.rules.len() < AuthenticationRules::MAX_RULES;
+            if rule_fits {
                 free_bytes -= bytes;
                 record.rules.push(rule.clone());
             } else {

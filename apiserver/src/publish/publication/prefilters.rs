@@ -1,5 +1,5 @@
-//! Publishes prefilters without the CIDRs that would cut off connected clusters. CIDRs that contain
-//! nodes are refused by the agents.
+//! Publishes prefilters (lists of blocked CIDRs) without the CIDRs that would cut off the stores of
+//! connected clusters. The agents themselves refuse CIDRs that contain nodes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -14,14 +14,9 @@ impl Publication {
     /// reached by DNS name are not protected.
     pub fn set_peers<'a>(&mut self, peers: impl Iterator<Item = &'a (ClusterName, Peer)>) {
         let address = |url: &String| {
-            Some(
-                url.split_once("://")?
-                    .1
-                    .trim_end_matches('/')
-                    .parse::<SocketAddr>()
-                    .ok()?
-                    .ip(),
-            )
+            let (_scheme, authority) = url.split_once("://")?;
+            let socket_address: SocketAddr = authority.trim_end_matches('/').parse().ok()?;
+            Some(socket_address.ip())
         };
         let stores = peers.flat_map(|(name, peer)| {
             peer.endpoints
@@ -43,6 +38,8 @@ impl Publication {
         }
     }
 
+    /// Adds the record of a prefilter (a list of blocked CIDRs). CIDRs that contain the store of a
+    /// connected cluster are left out and reported as a problem.
     pub(super) fn prefilter_record(&self, name: &ObjectName, records: &mut Records) {
         let Some(prefilter) = self.objects.prefilters.get(name) else {
             return;

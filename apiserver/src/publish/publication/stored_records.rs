@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 /// The hashes of the keys and values in the store. Each reconciliation marks the records that are
 /// still needed.
 pub(super) struct StoredRecords {
-    /// Hashes of values, by the hash of the key.
+    /// The hash of each stored value, indexed by the hash of its store key.
     values: BTreeMap<u64, u64>,
     /// The hashes of the keys that the current reconciliation has marked as still needed.
     confirmed: HashSet<u64>,
@@ -32,7 +32,8 @@ impl StoredRecords {
             .insert(self.hashes.hash_one(key), self.hashes.hash_one(value));
     }
 
-    /// Replaces all records. Returns whether any of them was different, and the keys that were not known.
+    /// Replaces the tracked hashes with a fresh listing of the store. Returns whether the listing
+    /// differs from what was tracked, and the keys that were not tracked before.
     pub(super) fn replace<'a>(
         &mut self,
         records: impl Iterator<Item = (&'a str, &'a [u8])>,
@@ -72,7 +73,7 @@ impl StoredRecords {
         self.confirmed.contains(&self.hashes.hash_one(key))
     }
 
-    /// Removes a record. Returns whether it existed.
+    /// Stops tracking the store record at `key`. Returns whether the record was tracked.
     pub(super) fn remove(&mut self, key: &str) -> bool {
         self.values.remove(&self.hashes.hash_one(key)).is_some()
     }

@@ -5,7 +5,7 @@
 //! policy in cluster a ─► WantedLabels of a ─► copy in b ─► labels in the address records of b ─► agents of a
 //! ```
 //!
-//! So records have such labels only while a policy needs them.
+//! Pod IP records therefore carry such labels only while a policy needs them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,21 +18,24 @@ use crate::publish::policies::policy_records;
 use crate::publish::records::Records;
 
 impl Publication {
-    /// Sets the labels that peers ask for, from the copies of their records. Returns whether they have changed.
+    /// Sets the pod labels that peers request for their policies, from the local copies of their
+    /// requests. Returns whether the set of labels has changed.
     pub fn set_labels_for_peers<'a>(
         &mut self,
         copies: impl Iterator<Item = (&'a str, &'a [u8])>,
     ) -> bool {
-        let wanted = copies.filter_map(|(key, value)| WantedLabels::decode(key, value).ok());
-        let wanted = wanted.flat_map(|wanted| wanted.keys);
-        let WantedLabels { keys } = WantedLabels::limited(wanted, WantedLabels::MAX_PUBLISHED_KEYS);
+        let requests = copies.filter_map(|(key, value)| WantedLabels::decode(key, value).ok());
+        let requested_keys = requests.flat_map(|request| request.keys);
+        let WantedLabels { keys } =
+            WantedLabels::limited(requested_keys, WantedLabels::MAX_PUBLISHED_KEYS);
+
         let is_changed = keys != self.labels_for_peers;
         self.labels_for_peers = keys;
         self.pending.compares_all |= is_changed;
         is_changed
     }
 
-    /// Returns the value of each label that peers ask for.
+    /// Returns the pod's value for each label that peers request, or `None` if it lacks the label.
     pub(super) fn answer_to_peers(&self, pod: &Pod) -> BTreeMap<String, Option<String>> {
         let mut labels = self.labels_with(pod, &self.labels_for_peers);
         self.labels_for_peers
@@ -41,7 +44,8 @@ impl Publication {
             .collect()
     }
 
-    /// Finds the labels of other clusters that changed policies need.
+    /// Updates which pod labels this cluster requests from its peers, after policies have changed.
+    /// A label must be requested if a policy selects remote pods by it and identities leave it out.
     pub(super) fn update_wanted_labels(&mut self, old_objects: &Objects) {
         let filter = &self.facts.identity_labels;
         let cluster = &self.facts.origin.keyspace.cluster;
@@ -51,11 +55,11 @@ impl Publication {
             let (old, new) = affected::sides(&change);
             is_changed |= old.is_some_and(|old| self.wanted_labels.remove(&old.name).is_some());
             let Some(new) = new else { continue };
-            if new
+            let needs_extra_labels = new
                 .rules
                 .iter()
-                .any(|rule| labels_besides_identities(rule, filter).next().is_some())
-            {
+                .any(|rule| labels_besides_identities(rule, filter).next().is_some());
+            if needs_extra_labels {
                 let records = policy_records(new, cluster);
                 let keys = records
                     .iter()
@@ -74,6 +78,8 @@ impl Publication {
         }
     }
 
+    /// Adds the record that asks peers to publish the pod labels that local policies need. The
+    /// record's size is limited, so a problem is reported for each label that does not fit.
     pub(super) fn wanted_labels_record(&self, records: &mut Records) {
         let mut by_namespace = BTreeMap::<_, BTreeSet<&String>>::new();
         for (policy, keys) in &self.wanted_labels {
@@ -85,18 +91,18 @@ impl Publication {
 
         // Namespaces take turns adding label keys, so that no namespace can crowd out the keys of
         // the others.
-        let mut in_turns: Vec<_> = by_namespace
+        let mut interleaved_keys: Vec<_> = by_namespace
             .into_values()
             .flat_map(|keys| keys.into_iter().enumerate())
             .collect();
-        in_turns.sort_unstable();
-        let wanted = WantedLabels::limited(
-            in_turns.into_iter().map(|(_, key)| key.clone()),
+        interleaved_keys.sort_unstable();
+        let request = WantedLabels::limited(
+            interleaved_keys.into_iter().map(|(_, key)| key.clone()),
             WantedLabels::MAX_KEYS,
         );
 
         for (policy, keys) in &self.wanted_labels {
-            records.problems.extend(keys.difference(&wanted.keys).map(|key| {
+            records.problems.extend(keys.difference(&request.keys).map(|key| {
                 format!(
                     "{policy} cannot select pods of other clusters by the label {key}: all policies together may use {} labels \
                      that identities leave out, with keys of up to {} bytes; use another label",
@@ -105,8 +111,8 @@ impl Publication {
                 )
             }));
         }
-        if !wanted.keys.is_empty() {
-            records.landbridge(&WantedLabels::key(), &wanted);
+        if !request.keys.is_empty() {
+            records.landbridge(&WantedLabels::key(), &request);
         }
     }
 }
