@@ -41,7 +41,7 @@ use landbridge_kvstore_schema::{
     ClientKey, ClientTraffic, ClusterName, Drains, Grantee, Invite, Keyspace, Kind,
     LandbridgeRecord, Node, ObjectName, Origin, Peer, RecordName,
 };
-use landbridge_kvstore_server::engine::{ClusterState, EngineOptions, has_running_cluster};
+use landbridge_kvstore_server::engine::{ClusterState, Engine, EngineOptions, has_running_cluster};
 use landbridge_kvstore_server::{
     Access, AccessRules, EtcdOptions, ListenUrl, Proxy, ProxyOptions, Server, ServerOptions,
     ServiceSettings, TlsFiles,
@@ -69,13 +69,13 @@ use self::cluster::{
 };
 use self::isolation::follow_isolation;
 use self::records::spawn_view;
-use self::replicas::Replica;
+use self::replicas::{Replica, Replicas};
 use self::space::{HISTORY, keep_space};
 use crate::store::users::{Admission, access_rules, rules_at_start};
 
 /// Timeout of one request to the local store.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout of the first read of all records.
+/// Timeout for loading the mesh configuration from the local store at startup.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Debug)]
@@ -93,7 +93,8 @@ pub struct StoreOptions {
 }
 
 impl StoreOptions {
-    /// Whether no other replica can have newer records than this one.
+    /// Returns whether this replica starts as the store's only member, in which case no other
+    /// replica can supply newer records.
     fn is_alone(&self) -> bool {
         self.replica
             .as_ref()
@@ -115,49 +116,32 @@ pub struct LocalStore {
 }
 
 impl LocalStore {
-    /// Starts a proxy of an external etcd, and waits until that responds.
+    /// Starts a local proxy to an external etcd, waits until etcd responds, and claims the etcd for
+    /// this cluster.
     ///
     /// # Errors
     /// If the address is in use, a certificate cannot be read, or the etcd belongs to another installation.
     pub async fn start_external(options: StoreOptions, etcd: EtcdOptions) -> anyhow::Result<Self> {
-        let apiserver_key =
-            Certificate::from_pem(&read_text(&options.admin_certificate.certificate)?)?
-                .client_key();
-        let (access, rules) = watch::channel(rules_at_start(&options.cluster, &apiserver_key));
+        let (access, rules) = watch::channel(initial_access_rules(&options)?);
 
-        // The records may be outdated unless another replica is already serving them.
+        // Treat the records in etcd as possibly outdated, unless another replica is serving them.
         let listen = options.listen;
-        let mut may_be_old = true;
-        let (name, current) = match options.replica {
-            Some(replica) => {
-                for other in replica.replicas.others() {
-                    let store = Replica {
-                        name: other.name.clone(),
-                        url: other.url_with_port(listen.port()),
-                    };
-                    may_be_old = may_be_old && !store.accepts_connections().await;
-                }
-                (replica.replicas.own().name.clone(), replica.current)
-            }
+        let may_be_old = match &options.replica {
+            Some(replica) => !is_other_replica_serving(&replica.replicas, listen.port()).await,
+            None => true,
+        };
+
+        let (name, current_replicas) = match options.replica {
+            Some(replica) => (replica.replicas.own().name.clone(), replica.current),
             None => (options.cluster.to_string(), watch::channel(Vec::new()).1),
         };
-        let members = external::members(name, options.advertise, listen.port(), current);
+        let members = external::members(name, options.advertise, listen.port(), current_replicas);
 
-        let CertificateFiles {
-            ca,
-            certificate,
-            key,
-        } = options.server_certificate;
         let owner = external::Owner {
             cluster: options.cluster,
-            cas: ca.clone(),
+            cas: options.server_certificate.ca.clone(),
         };
-        let tls = TlsFiles {
-            ca,
-            certificate,
-            key,
-        }
-        .into();
+        let tls = server_files(options.server_certificate).into();
         let proxy = Proxy::start(ProxyOptions {
             listen,
             tls,
@@ -198,25 +182,18 @@ impl LocalStore {
 
     /// Starts the embedded store, and waits for a quorum.
     ///
-    /// Until [`LocalRecords::watch`] has read the other users, it admits only the apiserver itself.
+    /// The store accepts only the apiserver itself until [`LocalRecords::watch`] has loaded the
+    /// access rules for other users.
     ///
     /// # Errors
     /// If the address is in use, or the store's files cannot be read or written.
     pub async fn start(options: StoreOptions) -> anyhow::Result<Self> {
         let is_alone = options.is_alone();
-        let apiserver_key =
-            Certificate::from_pem(&read_text(&options.admin_certificate.certificate)?)?
-                .client_key();
-        let (access, rules) = watch::channel(rules_at_start(&options.cluster, &apiserver_key));
+        let (access, rules) = watch::channel(initial_access_rules(&options)?);
 
         let mut engine = EngineOptions::new(options.data_dir);
         engine.cluster.token = format!("landbridge-{}", options.cluster);
-        let files = options.server_certificate;
-        let tls = TlsFiles {
-            ca: files.ca,
-            certificate: files.certificate,
-            key: files.key,
-        };
+        let tls = server_files(options.server_certificate);
         let listen = options.listen;
         let replicas = options
             .replica
@@ -241,12 +218,7 @@ impl LocalStore {
         };
 
         if server_options.engine.cluster.force_new {
-            ensure!(
-                !has_running_cluster(&server_options.engine).await,
-                "--force-new-cluster: the other replicas run without this one; start it without the flag"
-            );
-            server_options.engine.cluster.initial.clear();
-            server_options.engine.cluster.state = ClusterState::New;
+            prepare_forced_cluster(&mut server_options.engine).await?;
         }
 
         let server = Server::start_with(server_options, settings).await;
@@ -257,27 +229,20 @@ impl LocalStore {
         let client = admin_client(address, options.admin_certificate)?;
         let (space_sender, space) = watch::channel(StoreSpace::default());
 
-        wait_for_majority(server.engine()).await?;
-        // Catch up with the log first. Otherwise a new member could read an old heartbeat that it
-        // has just replicated.
-        while server.engine().read_barrier().await.is_err() {
-            wait_for_majority(server.engine()).await?;
-        }
+        // The cluster's heartbeat shows whether the data is an old copy. Catch up with the Raft log
+        // first, so that a new member does not judge by an old heartbeat that it has just received.
+        wait_until_caught_up(server.engine()).await?;
         let is_old = skip_lost_revisions(server.engine(), SystemTime::now()).await?;
 
         let mut tasks = Tasks::new();
-        if let Some((replicas, current)) = replicas {
-            let engine = server.engine().clone();
-            let client = client.clone();
-            tasks.spawn_cancellable("membership of this replica", async move {
-                update_own_url(&engine, &replicas.own().url).await;
-                tokio::select! {
-                    checked = check_for_other_clusters(&engine, &replicas) => checked,
-                    () = release_lost_lock(&engine, &client) => Ok(()),
-                    () = remove_former_replicas(&engine, &current) => Ok(()),
-                    () = follow_isolation(&engine, &client) => Ok(()),
-                }
-            });
+        if let Some((replicas, current_replicas)) = replicas {
+            let membership = maintain_membership(
+                server.engine().clone(),
+                client.clone(),
+                replicas,
+                current_replicas,
+            );
+            tasks.spawn_cancellable("membership of this replica", membership);
         }
         let space_task = keep_space(server.engine().clone(), space_sender);
         tasks.spawn_cancellable("space of the store", async {
@@ -311,13 +276,13 @@ impl LocalStore {
         self.members.clone()
     }
 
-    /// Whether the records may be older than what agents and peers have seen: no other replica can have newer ones, or all
-    /// were stopped for some time.
+    /// Returns whether the store's records may be older than what agents and peers have seen. That
+    /// is possible if this replica started alone, or if all replicas were stopped for some time.
     pub const fn may_be_old(&self) -> bool {
         self.may_be_old
     }
 
-    /// The store's size. Zero until it is measured.
+    /// Returns a channel with the store's size and size limit, which are zero until first measured.
     pub fn space(&self) -> watch::Receiver<StoreSpace> {
         self.space.clone()
     }
@@ -351,6 +316,72 @@ impl LocalStore {
             .await
             .context("cannot stop the store cleanly");
         server.and(tasks)
+    }
+}
+
+/// Returns the store's access rules during startup, which admit only the apiserver itself.
+fn initial_access_rules(options: &StoreOptions) -> anyhow::Result<AccessRules> {
+    let certificate = Certificate::from_pem(&read_text(&options.admin_certificate.certificate)?)?;
+    Ok(rules_at_start(&options.cluster, &certificate.client_key()))
+}
+
+/// Returns whether any other replica accepts connections at the store's client `port`.
+async fn is_other_replica_serving(replicas: &Replicas, port: u16) -> bool {
+    for replica in replicas.others() {
+        let store = Replica {
+            name: replica.name.clone(),
+            url: replica.url_with_port(port),
+        };
+        if store.accepts_connections().await {
+            return true;
+        }
+    }
+    false
+}
+
+/// Configures the store to start as a single-member Raft cluster for `--force-new-cluster`. Fails
+/// if the other replicas still run a Raft cluster.
+async fn prepare_forced_cluster(engine: &mut EngineOptions) -> anyhow::Result<()> {
+    ensure!(
+        !has_running_cluster(engine).await,
+        "--force-new-cluster: the other replicas run without this one; start it without the flag"
+    );
+    engine.cluster.initial.clear();
+    engine.cluster.state = ClusterState::New;
+    Ok(())
+}
+
+/// Waits until the replicas have a quorum and this replica has caught up with the Raft log.
+async fn wait_until_caught_up(engine: &Engine) -> anyhow::Result<()> {
+    wait_for_majority(engine).await?;
+    while engine.read_barrier().await.is_err() {
+        wait_for_majority(engine).await?;
+    }
+    Ok(())
+}
+
+/// Runs this replica's background duties in the Raft cluster. Fails if the other replicas have
+/// formed a separate Raft cluster.
+async fn maintain_membership(
+    engine: Engine,
+    client: KvClient,
+    replicas: Replicas,
+    current_replicas: watch::Receiver<Vec<Replica>>,
+) -> anyhow::Result<()> {
+    update_own_url(&engine, &replicas.own().url).await;
+    tokio::select! {
+        result = check_for_other_clusters(&engine, &replicas) => result,
+        () = release_lost_lock(&engine, &client) => Ok(()),
+        () = remove_former_replicas(&engine, &current_replicas) => Ok(()),
+        () = follow_isolation(&engine, &client) => Ok(()),
+    }
+}
+
+fn server_files(files: CertificateFiles) -> TlsFiles {
+    TlsFiles {
+        ca: files.ca,
+        certificate: files.certificate,
+        key: files.key,
     }
 }
 
@@ -394,15 +425,15 @@ fn loopback_if_unspecified(mut listen: SocketAddr) -> SocketAddr {
 /// Records of the local store that configure the apiserver.
 #[derive(Clone, Debug)]
 pub struct LocalRecords {
-    /// Clusters that this cluster reads.
+    /// The connected clusters whose stores this cluster reads.
     pub peers: RecordView<ClusterName, Peer>,
-    /// Clusters that may read this cluster.
+    /// The clusters that are allowed to read this cluster's store.
     pub readers: RecordView<ClusterName, Grantee>,
-    /// Nodes of this cluster.
+    /// The published nodes of this cluster, by name.
     pub nodes: RecordView<ObjectName, Node>,
     pub revoked: RecordView<ClientKey, ()>,
-    /// Invites by store key. This view and the views of drains and client traffic show when records
-    /// expire, without a request to the store.
+    /// The invites for connecting other clusters, by store key. Like drains and client traffic, they
+    /// are cached so that expired records can be found without a request to the store.
     pub invites: RecordView<String, Invite>,
     pub drains: RecordView<String, Drains>,
     pub peer_drains: RecordView<String, Drains>,
@@ -410,7 +441,9 @@ pub struct LocalRecords {
 }
 
 impl LocalRecords {
-    /// Watches the records in `tasks`, and updates the store's access rules when they or `admission` change.
+    /// Spawns tasks that keep an in-memory view of each kind of configuration record, and a task
+    /// that derives the store's access rules from these views. `admission` says which kinds of users
+    /// may currently connect.
     pub fn watch(
         client: &KvClient,
         origin: &Origin,
@@ -484,7 +517,7 @@ impl LocalRecords {
         records
     }
 
-    /// Waits until all records were read once.
+    /// Waits until the peers, readers, nodes and revoked keys have been loaded from the store.
     ///
     /// # Errors
     /// If the store does not respond within a minute.
@@ -513,8 +546,8 @@ impl LocalRecords {
     }
 }
 
-/// Updates the store's access rules whenever the local nodes or the clusters with read access
-/// change.
+/// Updates the store's access rules whenever the local nodes, the clusters with read access, the
+/// revoked keys or the admitted kinds of users change. The first update waits until all are known.
 async fn update_access_rules(
     cluster: &ClusterName,
     mut admission: watch::Receiver<Admission>,

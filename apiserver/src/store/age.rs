@@ -46,12 +46,14 @@ pub(super) async fn skip_lost_revisions(engine: &Engine, now: SystemTime) -> any
         .outcome?;
     info!(
         revision,
-        to, "the store was stopped for long, or is an old copy: its readers list all records again"
+        to,
+        "the store was down for a long time or restored from an old copy; its clients will relist all records"
     );
     Ok(true)
 }
 
-/// Returns a revision that the store cannot have reached before `now`. `None` if it has certainly lost none.
+/// Returns a revision higher than any that the store can have reached since its last `heartbeat`.
+/// Returns `None` if the heartbeat is so recent that no revisions need to be skipped.
 fn first_unused_revision(revision: i64, heartbeat: Timestamp, now: SystemTime) -> Option<i64> {
     // Use the absolute difference: the clock may have been wrong at the heartbeat, or be wrong now.
     let pause = Timestamp::try_from(now)

@@ -1,4 +1,5 @@
-//! The ready backends of services in all clusters, and whether clients can use them. Pure.
+//! Tracks the ready backends of services in all clusters, and whether their nodes are reachable.
+//! This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,12 +26,13 @@ pub(crate) struct Backend {
 
 /// The nodes that more than half of this cluster's nodes cannot reach.
 ///
-/// A node that a report leaves out is reachable, unless no node of its cluster is.
+/// A node that is missing from a health report counts as reachable, unless that report shows no
+/// reachable node in the same cluster.
 #[derive(Debug, Default)]
 pub(crate) struct UnreachableNodes<'a>(BTreeMap<&'a ClusterName, BTreeSet<Option<&'a ObjectName>>>);
 
 impl Backends {
-    /// Returns the backends in this cluster.
+    /// Collects the ready backends of the local cluster's services.
     pub(crate) fn own(
         cluster: &ClusterName,
         services: &BTreeMap<NamespacedName, LocalService>,
@@ -51,7 +53,8 @@ impl Backends {
         Self(services.iter().map(service_backends).collect())
     }
 
-    /// Adds the backends of a peer's services. `nodes` are the peer's nodes, or empty if not needed.
+    /// Adds the backends of a peer's services. Each backend's node is looked up by IP in `nodes`,
+    /// which may be empty if the peer has no drained or unreachable nodes.
     pub(crate) fn add_peer(
         &mut self,
         peer: &ClusterName,
@@ -59,13 +62,15 @@ impl Backends {
         nodes: &[Node],
         unreachable: &UnreachableNodes<'_>,
     ) {
+        // Index each node's pod CIDRs and node IPs by their first address.
         let mut ranges: BTreeMap<IpAddr, (IpPrefix, &ObjectName)> = BTreeMap::new();
         for node in nodes {
             let hosts = node
                 .addresses
                 .iter()
                 .map(|address| IpPrefix::host(address.ip));
-            // The search below needs ranges that do not overlap.
+            // Skip node IPs inside the node's pod CIDRs, because looking up a backend's node
+            // requires address ranges that do not overlap.
             let hosts =
                 hosts.filter(|host| !node.pod_cidrs().any(|cidr| cidr.contains(host.network())));
             ranges.extend(
@@ -75,7 +80,7 @@ impl Backends {
             );
         }
 
-        let is_down = !nodes.is_empty()
+        let is_cluster_down = !nodes.is_empty()
             && nodes
                 .iter()
                 .all(|node| unreachable.contains(peer, &node.name));
@@ -84,7 +89,10 @@ impl Backends {
             let node = range
                 .filter(|(range, _)| range.contains(address))
                 .map(|(_, node)| *node);
-            let is_reachable = !node.map_or(is_down, |node| unreachable.contains(peer, node));
+            let is_reachable = match node {
+                Some(node) => !unreachable.contains(peer, node),
+                None => !is_cluster_down,
+            };
             Backend {
                 address,
                 node: node.cloned(),
@@ -136,7 +144,8 @@ impl Backends {
 
 impl<'a> UnreachableNodes<'a> {
     pub(crate) fn new(reports: &'a BTreeMap<ObjectName, NodeReport>) -> Self {
-        // `None` stands for all nodes of the cluster.
+        // Count how many local nodes cannot reach each target node. A node name of `None` stands for
+        // all nodes of the target cluster.
         let mut failures: BTreeMap<(&ClusterName, Option<&ObjectName>), usize> = BTreeMap::new();
         for report in reports.values() {
             for (cluster, paths) in &report.paths {
@@ -144,10 +153,13 @@ impl<'a> UnreachableNodes<'a> {
                     .iter()
                     .filter(|(_, path)| !path.reachable)
                     .map(|(node, _)| Some(node));
-                let is_down = report.omitted_paths.contains_key(cluster)
+                let is_cluster_down = report.omitted_paths.contains_key(cluster)
                     && paths.values().all(|path| !path.reachable);
-                for node in unreachable.chain(is_down.then_some(None)) {
+                for node in unreachable {
                     *failures.entry((cluster, node)).or_default() += 1;
+                }
+                if is_cluster_down {
+                    *failures.entry((cluster, None)).or_default() += 1;
                 }
             }
         }

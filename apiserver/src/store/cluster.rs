@@ -1,4 +1,4 @@
-//! The store's part in the Raft cluster of all replicas.
+//! Manages this replica's membership in the Raft cluster that the stores of all replicas form.
 //!
 //! ```text
 //! first replica, new data directory ─► creates the cluster, alone
@@ -36,7 +36,7 @@ use crate::store::replicas::{Replica, Replicas};
 const OTHERS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of checks (half a minute) after which a replica warns that no other replica has joined.
 const CHECKS_BEFORE_WARNING: u32 = 15;
-/// How often the leader checks that the publisher responds.
+/// How often the Raft leader checks that the replica holding the publisher lock responds.
 const LOCK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Time within which running replicas answer a new leader. It is longer than an election timeout.
 const CONTACT_TIME: Duration = Duration::from_millis(1500);
@@ -50,11 +50,11 @@ const FORMER_SILENCE: Duration = Duration::from_secs(30);
 /// How often a replica logs that it is waiting for a quorum.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How the stores of several replicas form a cluster.
+/// The settings with which the stores of several apiserver replicas form a Raft cluster.
 #[derive(Clone, Debug)]
 pub struct ReplicaOptions {
     pub replicas: Replicas,
-    /// The replicas that should currently be members. Empty while they are unknown.
+    /// The replicas that should currently be Raft members. The list is empty until they are known.
     pub current: watch::Receiver<Vec<Replica>>,
     /// Certificate for connections between replicas, in both directions.
     pub certificate: CertificateFiles,
@@ -87,7 +87,8 @@ impl ReplicaOptions {
             key,
         } = files;
 
-        // All users of the store have certificates from the same CA, so check the common name too.
+        // Require the replica user's common name on Raft connections, because the same CA signs the
+        // certificates of all other store users.
         let clients = ClientCertificates::Required {
             ca: ca.clone(),
             revocation_list: None,
@@ -169,7 +170,7 @@ impl StoreMembers {
         }
     }
 
-    /// The latest revision that this replica knows.
+    /// Returns the latest store revision that this replica knows of.
     pub fn revision(&self) -> i64 {
         match &self.0 {
             Members::Embedded(engine) => *engine.revisions().borrow(),
@@ -177,7 +178,7 @@ impl StoreMembers {
         }
     }
 
-    /// Where clients reach the stores of all replicas.
+    /// Returns the client URLs of all store members, sorted and without duplicates.
     pub fn client_urls(&self) -> Vec<String> {
         let mut urls: Vec<_> = self
             .list()
@@ -194,7 +195,7 @@ impl StoreMembers {
         self.engine()?.status().leader
     }
 
-    /// Whether this member has a leader that works, which may be itself.
+    /// Returns whether the store has a working Raft leader, or whether the external etcd responds.
     pub fn has_leader(&self) -> bool {
         match &self.0 {
             Members::Embedded(engine) => engine.has_leader(),
@@ -202,7 +203,8 @@ impl StoreMembers {
         }
     }
 
-    /// Returns the member that a drill has isolated, as far as this replica knows.
+    /// Returns the store member that a failure drill has cut off from the other members, according
+    /// to this replica's copy of the store.
     pub fn isolation(&self) -> Option<Isolation> {
         let key = KeyRange::Single(ISOLATION.as_bytes().into());
         let response = self
@@ -241,12 +243,12 @@ pub(super) async fn wait_for_majority(engine: &Engine) -> anyhow::Result<()> {
         let mut last_logged = Instant::now();
         while !engine.has_leader() {
             if last_logged.elapsed() >= LOG_INTERVAL {
-                info!("waiting for a majority of the replicas");
-                // The leader may know an earlier address of this replica.
+                info!("waiting for a quorum of replicas");
+                // Announce this replica's URLs, because the leader may only know an old address.
                 match engine.announce_urls().await {
                     Ok(true) => {}
                     Ok(false) => return Err(Removed.into()),
-                    Err(error) => info!(error, "the other replicas have no majority either"),
+                    Err(error) => info!(error, "the other replicas have no quorum either"),
                 }
                 last_logged = Instant::now();
             }
@@ -266,7 +268,7 @@ pub(super) async fn check_for_other_clusters(
     engine: &Engine,
     replicas: &Replicas,
 ) -> anyhow::Result<()> {
-    let others: Vec<_> = replicas
+    let other_urls: Vec<_> = replicas
         .others()
         .map(|replica| vec![replica.url.clone()])
         .collect();
@@ -274,8 +276,8 @@ pub(super) async fn check_for_other_clusters(
     let mut checks = 0;
     while engine.voters().len() == 1 {
         // If two replicas each have a single-member cluster, the first replica in the list wins.
-        if let Some(members) = engine.other_cluster(others.clone()).await
-            && (members > 1 || !replicas.is_first())
+        if let Some(member_count) = engine.other_cluster(other_urls.clone()).await
+            && (member_count > 1 || !replicas.is_first())
         {
             return Err(anyhow!(
                 "replica {} has a cluster of its own, but the other replicas have one, too; delete `store/` in its \
@@ -290,13 +292,15 @@ pub(super) async fn check_for_other_clusters(
                 if replica.accepts_connections().await {
                     warn!(
                         replica = replica.name,
-                        "this replica is alone, although another one runs: do both have the same CA in `pki/`?"
+                        "another replica is running but has not joined; check that both have the same CA in `pki/`"
                     );
                 }
             }
         }
         sleep(OTHERS_CHECK_INTERVAL).await;
     }
+
+    // Another replica has joined, so stop checking. Returning would end the membership task.
     std::future::pending().await
 }
 
@@ -304,7 +308,8 @@ pub(super) async fn check_for_other_clusters(
 pub(super) async fn update_own_url(engine: &Engine, url: &str) {
     let local_id = engine.status().member_id;
     loop {
-        // A new member does not appear in its own member list until it has received the Raft log.
+        // Wait until this replica appears in its own member list, which for a new member happens
+        // only after it has received the Raft log.
         match engine
             .members()
             .into_iter()
@@ -338,6 +343,7 @@ pub(super) async fn remove_former_replicas(
     loop {
         sleep(FORMER_CHECK_INTERVAL).await;
 
+        // An empty replica list means that the list is not known yet, so keep every member.
         let is_listed = |member: &ClusterMember| {
             let replicas = replicas.borrow();
             replicas.is_empty()
@@ -345,16 +351,17 @@ pub(super) async fn remove_former_replicas(
                     replica.name == member.name || member.peer_urls.contains(&replica.url)
                 })
         };
-        let (listed, former): (Vec<_>, Vec<_>) = engine.members().into_iter().partition(is_listed);
+        let (listed_members, former_members): (Vec<_>, Vec<_>) =
+            engine.members().into_iter().partition(is_listed);
         let is_silent = |member: &&ClusterMember| !engine.has_contact(member.id);
-        if !engine.status().is_leader || listed.iter().any(|member| is_silent(&member)) {
+        if !engine.status().is_leader || listed_members.iter().any(|member| is_silent(&member)) {
             silent_since.clear();
             continue;
         }
 
-        let silent: Vec<_> = former.iter().filter(is_silent).collect();
-        silent_since.retain(|id, _| silent.iter().any(|member| member.id == *id));
-        for member in silent {
+        let silent_members: Vec<_> = former_members.iter().filter(is_silent).collect();
+        silent_since.retain(|id, _| silent_members.iter().any(|member| member.id == *id));
+        for member in silent_members {
             let since = silent_since.entry(member.id).or_insert_with(Instant::now);
             if since.elapsed() < FORMER_SILENCE {
                 continue;
@@ -372,9 +379,11 @@ pub(super) async fn remove_former_replicas(
     }
 }
 
-/// Deletes the publisher lock of a replica that does not respond, until the future is dropped.
+/// While this replica is the Raft leader, deletes the publisher lock if its holder stops
+/// responding. Runs until the future is dropped.
 ///
-/// The lease would keep it for some seconds more. If the replica still runs, the store refuses its writes.
+/// This makes failover a few seconds faster than waiting for the lock's lease to expire. It is safe
+/// if the holder is still running, because the store then refuses the holder's writes.
 pub(super) async fn release_lost_lock(engine: &Engine, client: &KvClient) {
     let mut leads_since = None;
     loop {
@@ -383,7 +392,7 @@ pub(super) async fn release_lost_lock(engine: &Engine, client: &KvClient) {
             leads_since = None;
             continue;
         }
-        // A new leader has not heard from the other replicas yet.
+        // Give the other replicas time to contact a new leader before judging them unresponsive.
         if leads_since.get_or_insert_with(Instant::now).elapsed() < CONTACT_TIME {
             continue;
         }
@@ -400,30 +409,30 @@ pub(super) async fn release_lost_lock(engine: &Engine, client: &KvClient) {
             .members()
             .into_iter()
             .find(|member| member.name.as_bytes() == lock.value());
-        if holder
-            .as_ref()
-            .is_none_or(|holder| engine.has_contact(holder.id))
-        {
+        let Some(holder) = holder else { continue };
+        if engine.has_contact(holder.id) {
             continue;
         }
 
-        // A leader that was paused has not heard from any replica, and may have lost leadership.
+        // The lock holder may only seem unresponsive because this process was paused. Confirm that
+        // this replica still leads, and give the holder another chance to respond.
         if engine.read_barrier().await.is_err() || !engine.status().is_leader {
             leads_since = None;
             continue;
         }
         sleep(RECHECK_DELAY).await;
-        if holder.is_some_and(|holder| engine.has_contact(holder.id)) {
+        if engine.has_contact(holder.id) {
             continue;
         }
 
+        // Make the deletion conditional on the lock's revision, so that a newer lock is not deleted.
         let fence = Fence {
             key: PUBLISHER_LOCK.to_owned(),
             create_revision: lock.create_revision(),
         };
         let (_sender, fence) = watch::channel(Some(fence));
-        // An error means that another replica has the lock, or that there is no quorum. The next
-        // check handles both cases.
+        // Ignore a failure to delete the lock: either another replica now holds it, or there is no
+        // quorum. The next check handles both cases.
         if client.fenced(fence).delete(PUBLISHER_LOCK).await.is_ok() {
             let holder = String::from_utf8_lossy(lock.value()).into_owned();
             warn!(

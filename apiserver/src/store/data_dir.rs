@@ -4,7 +4,7 @@
 //! <data>/cluster.json  name and ID of the cluster
 //!        .lock         locked while an apiserver runs
 //!        id            on Kubernetes: changes when the store continues without the data of other directories
-//!        generation    on Kubernetes: of the store in this directory
+//!        generation    on Kubernetes: an ID that changes each time the store is rebuilt
 //!        creating      exists until the store of a new cluster has started
 //!        forced        exists after a start with --force-new-cluster, until one without it
 //!        pki/ peers/ store/ backup/
@@ -21,14 +21,15 @@ use landbridge_pki::private_files::{
 };
 use serde::{Deserialize, Serialize};
 
-/// File with the ID of the store's data, see `backup/kubernetes/secrets.rs`.
+/// The name of the file with the random ID by which an outdated data directory is recognized. See
+/// `backup/kubernetes/secrets.rs`.
 pub(crate) const ID: &str = "id";
 /// The file with the store's generation, an ID that changes each time the store is rebuilt. See
 /// `placement.rs`.
 pub(super) const GENERATION: &str = "generation";
-/// File that exists while the cluster is being created.
+/// The name of the marker file that exists until the store of a new cluster has started.
 const CREATING: &str = "creating";
-/// File that exists after this replica has removed the others from the cluster.
+/// The name of the marker file that records that `--force-new-cluster` has already taken effect.
 const FORCED: &str = "forced";
 
 /// The data directory, locked by this process.
@@ -59,17 +60,17 @@ impl ClusterIdentity {
 }
 
 impl DataDir {
-    /// Opens or creates the data directory of a cluster.
+    /// Opens or creates the data directory of a cluster, and locks it for this process.
     ///
     /// # Errors
     /// If it belongs to another cluster, is in use, or is not writable.
     pub fn open(path: &Path, origin: &Origin) -> anyhow::Result<Self> {
         let identity = ClusterIdentity::new(origin);
-        // Check before changing anything.
-        let existing = read_identity(path)?;
+        // Check that the directory belongs to this cluster before changing anything in it.
+        let stored_identity = read_identity(path)?;
         let shown = path.display();
-        if let Some(existing) = &existing {
-            check(&path.display(), existing, &identity)?;
+        if let Some(stored_identity) = &stored_identity {
+            check(&path.display(), stored_identity, &identity)?;
         }
 
         let context = || format!("--data-dir: {shown} cannot be used");
@@ -90,8 +91,9 @@ impl DataDir {
             Err(TryLockError::Error(error)) => return Err(error).with_context(context),
         }
 
-        if existing.is_none() {
-            // If there is a CA, the operator has copied it from a cluster that already exists.
+        if stored_identity.is_none() {
+            // Mark the cluster as new only if the directory has no CA. An existing CA was copied by
+            // the operator from a cluster that already exists.
             if !path.join("pki/ca.crt").exists() {
                 write_private(&path.join(CREATING), &[]).with_context(context)?;
             }
@@ -101,7 +103,7 @@ impl DataDir {
 
         Ok(Self {
             path: path.to_owned(),
-            is_new: existing.is_none(),
+            is_new: stored_identity.is_none(),
             _lock: lock,
         })
     }
@@ -116,7 +118,8 @@ impl DataDir {
         self.join(CREATING).exists()
     }
 
-    /// Whether the other replicas are removed from the cluster, if `--force-new-cluster` is `set`.
+    /// Returns whether this start must remove the other replicas from the Raft cluster. `set` says
+    /// whether `--force-new-cluster` was given.
     ///
     /// The flag takes effect only once, because a service manager restarts the apiserver with the
     /// same flags. By then the other replicas have rejoined, and must not be removed again.
@@ -142,7 +145,8 @@ impl DataDir {
         self.remove(CREATING)
     }
 
-    /// Puts the store aside, because this replica was removed from the cluster. It joins again at the next start.
+    /// Renames `store/` to `store.outdated` after this replica was removed from the Raft cluster, so
+    /// that the replica rejoins without data at its next start.
     ///
     /// # Errors
     /// If the directory is not writable.
@@ -150,7 +154,7 @@ impl DataDir {
         put_aside(&self.path, "store")
     }
 
-    /// Declares the store's data in other directories outdated.
+    /// Gives this directory's store data a new ID, which makes other data directories outdated.
     ///
     /// # Errors
     /// If the directory is not writable.

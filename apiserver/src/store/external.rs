@@ -1,4 +1,4 @@
-//! An external etcd in place of the embedded store.
+//! Supports using an external etcd instead of the embedded store.
 //!
 //! ```text
 //! agents, peers, this apiserver ── their certificates ─► Proxy ── --kvstore-cert ─► etcd
@@ -33,7 +33,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 const START_LOCK_TTL: Duration = Duration::from_secs(10);
 const START_LOCK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Lists the `current` replicas as members. All replicas are assumed to listen on the same `port`.
+/// Returns a function that lists the `current` replicas as the members of the etcd proxy. All
+/// replicas are assumed to listen on the same `port`.
 pub(super) fn members(
     own_name: String,
     advertise: Vec<String>,
@@ -74,7 +75,7 @@ pub(super) async fn wait_until_etcd_responds(mut health: watch::Receiver<EtcdHea
     }
 }
 
-/// Fails when etcd has lost data.
+/// Waits until the external etcd is found to have lost data, and then returns an error.
 pub(super) async fn check_for_loss(mut health: watch::Receiver<EtcdHealth>) -> anyhow::Result<()> {
     health
         .wait_for(|health| *health == EtcdHealth::LostData)
@@ -104,7 +105,8 @@ impl Owner {
         Ok(format!("{}\n{}", self.cluster, read_text(&self.cas)?))
     }
 
-    /// Refuses an etcd that another installation uses, or Cilium. The publisher would delete their records.
+    /// Records this installation as the owner of the external etcd. Fails if Cilium or another
+    /// installation already uses the etcd, because the publisher would delete their records.
     pub(super) async fn claim(&self, store: &KvClient) -> anyhow::Result<()> {
         const ADVICE: &str = "use another etcd, or delete its keys below cilium/ and landbridge/";
 
@@ -130,6 +132,7 @@ impl Owner {
             },
         };
 
+        // An existing owner record belongs to this installation if they have a CA in common.
         let record = String::from_utf8_lossy(&record.value);
         let (name, cas) = record.split_once('\n').unwrap_or_default();
         ensure!(
@@ -179,7 +182,8 @@ fn with_advice(error: ClientError) -> anyhow::Error {
     }
 }
 
-/// Waits until no other replica starts, so that only one fills an empty etcd. The lock ends with the lease.
+/// Acquires the startup lock in the external etcd, so that only one replica at a time fills an empty
+/// etcd. The lock is released when the returned lease ends.
 ///
 /// # Errors
 /// If the store does not respond.

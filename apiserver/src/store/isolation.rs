@@ -1,4 +1,4 @@
-//! Cuts a member of the store off from the others, for drills.
+//! Cuts a store member off from the other members, to simulate a network partition in a failure drill.
 //!
 //! ```text
 //! Isolation in landbridge/lock/, with a lease ─► each replica: blocks its connections with the member
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
-/// Key of the present [`Isolation`].
+/// The store key of the record that names the member that a failure drill currently isolates.
 pub const ISOLATION: &str = "landbridge/lock/isolated-member";
 /// Maximum time for which a store member is isolated, even if the isolation record asks for longer.
 const MAX_LEASE: Duration = Duration::from_mins(1);
@@ -37,13 +37,14 @@ pub struct Isolation {
     pub end: i64,
 }
 
-/// Isolates the member in the record until its lease ends. Runs until the future is dropped.
+/// Watches the isolation record that failure drills write, and blocks Raft traffic with the member
+/// that it names until the record is deleted or expires. Runs until the future is dropped.
 pub(super) async fn follow_isolation(engine: &Engine, client: &KvClient) {
     let mut feed = client.feed(ISOLATION);
     let mut deadline: Option<Instant> = None;
-    let mut isolated = None;
+    let mut isolated_member = None;
     loop {
-        let ended = async {
+        let expiry = async {
             match deadline {
                 Some(deadline) => sleep_until(deadline).await,
                 None => std::future::pending().await,
@@ -54,10 +55,10 @@ pub(super) async fn follow_isolation(engine: &Engine, client: &KvClient) {
                 Some(FeedEvent::Upsert(record)) => serde_json::from_slice::<Isolation>(&record.value).ok(),
                 Some(FeedEvent::Delete { .. }) => None,
                 Some(_) => continue,
-                // The client has stopped.
+                // The watch ends only when the store client stops, so wait to be cancelled.
                 None => return std::future::pending().await,
             },
-            () = ended => None,
+            () = expiry => None,
         };
 
         let was_isolated = deadline.is_some();
@@ -65,11 +66,12 @@ pub(super) async fn follow_isolation(engine: &Engine, client: &KvClient) {
             Instant::now() + Duration::from_millis(isolation.lease_millis.into()).min(MAX_LEASE)
         });
         let member = isolation.as_ref().map(|isolation| isolation.member);
-        // Do not heal the partition when the lease is renewed: the member could use the gap.
-        if member != isolated {
+        // Unblock Raft traffic only if the isolated member changes. Doing so on every renewal of the
+        // isolation would briefly let the member's messages through.
+        if member != isolated_member {
             engine.partition().heal();
         }
-        isolated = member;
+        isolated_member = member;
 
         if let Some(Isolation { fault, member, .. }) = isolation {
             isolate(engine, member);

@@ -13,7 +13,8 @@ use landbridge_kvstore_server::engine::counters::{Counter, Durations, SYNC_BUCKE
 use super::StoreMembers;
 
 impl StoreMembers {
-    /// Encodes the metrics of this replica's store.
+    /// Encodes the Raft leadership, failed write and disk sync metrics of this replica's store,
+    /// under etcd's metric names. With an external etcd, only the leadership metrics exist.
     ///
     /// # Errors
     /// If the encoder fails.

@@ -16,7 +16,7 @@ pub(crate) struct PeerExports {
     peers: RecordFeed<(ClusterName, Peer)>,
     canaries: RecordFeed<()>,
     exports: RecordFeed<(ClusterName, Arc<ExportedService>)>,
-    /// Cache of the exports, grouped by service. A change resets it to `None`.
+    /// A cache of the peers' service exports, grouped by service. It is cleared when an export changes.
     by_service: Option<Arc<Exports>>,
 }
 
@@ -66,7 +66,8 @@ impl PeerExports {
         self.peers.records().values()
     }
 
-    /// Whether all exports are known. They are not if the store has lost its data, and a peer has not responded since.
+    /// Returns whether the service exports of all peers have been copied. After the local store has
+    /// lost its data, this is false until every peer has responded again.
     pub(crate) fn is_complete(&self) -> bool {
         let mut confirmed = self
             .peers()
@@ -81,8 +82,8 @@ impl PeerExports {
     /// Returns the service exports of all peers. The same `Arc` is returned as long as no export
     /// changes.
     pub(crate) fn exports(&mut self) -> Arc<Exports> {
-        // Canaries, the keys that mark the exports as complete, are written after the exports but
-        // arrive on a separate watch, which may be ahead.
+        // Apply pending export changes first. The keys that mark a peer's exports as complete arrive
+        // on a separate watch, which may be ahead.
         if self.exports.catch_up() {
             self.by_service = None;
         }

@@ -1,14 +1,17 @@
-//! Replicas that the scheduler of Kubernetes places. Each has the name of its node, and keeps its data there.
+//! Decides how a replica starts when Kubernetes schedules the apiserver pods. Each replica is named
+//! after its node, and keeps its data on that node.
 //!
 //! ```text
-//! ConfigMap landbridge-members   generation of the store, and its members ◄── the leader, or a replica that founds a store
-//! pods, nodes ───────────────────► Situation ─► Step: run, join, wait, or found a new generation from the copies
+//! ConfigMap landbridge-members ─┬─► Situation ─► Step: run, join, wait, or rebuild from the backup
+//! pods, nodes ──────────────────┘
 //! ```
 //!
+//! - The `ConfigMap` lists the store's members and its generation, an ID that changes with each
+//!   rebuild. It is written by the Raft leader, or by the replica that creates a store.
 //! - A member counts as gone only on hard evidence: its Node is deleted, its pod has ended on a node
 //!   that responds, or it has no data. An unresponsive node may still be part of a quorum.
 //! - Only one replica can replace the `ConfigMap`. So a store is rebuilt once, and members of the former generation stop.
-//! - This module is pure. `kubernetes` reads and writes the objects.
+//! - This module does no I/O. The `kubernetes` submodule reads and writes the objects.
 
 mod kubernetes;
 
@@ -31,7 +34,7 @@ struct Members {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Member {
-    /// The member's client URLs.
+    /// The URLs at which clients reach this store member.
     urls: Vec<String>,
     has_lost_data: bool,
 }
@@ -83,7 +86,7 @@ impl Situation {
             .any(|(node, pod)| node != own_node && pod.is_ready && self.nodes[node])
     }
 
-    /// Returns the members that are gone, if the remaining members cannot form a quorum.
+    /// Returns the store members that are permanently gone, if the rest cannot form a quorum.
     fn lost_majority(&self, own_node: &str) -> Option<BTreeSet<String>> {
         let members = &self.record.as_ref()?.members;
         let is_gone = |node: &String| {
@@ -96,14 +99,14 @@ impl Situation {
             .filter(|(node, member)| member.has_lost_data || is_gone(node));
         let gone: BTreeSet<String> = gone.map(|(node, _)| node.clone()).collect();
 
-        // The member record may be outdated, so another ready pod counts as proof of a quorum.
-        (!gone.is_empty()
-            && gone.len() * 2 >= members.len()
-            && !self.has_ready_pod_besides(own_node))
-        .then_some(gone)
+        // The member list may be outdated, so another ready pod counts as proof of a quorum.
+        let has_too_few_members = !gone.is_empty() && gone.len() * 2 >= members.len();
+        let is_quorum_lost = has_too_few_members && !self.has_ready_pod_besides(own_node);
+        is_quorum_lost.then_some(gone)
     }
 
-    /// Decides how the replica on node `own_node` starts. `data_generation` is the generation of the store on that node.
+    /// Decides how the replica on `own_node` starts. `data_generation` identifies the rebuild of the
+    /// store that the node's data belongs to, and is `None` if the node has no data.
     fn step(&self, own_node: &str, data_generation: Option<&str>) -> Step {
         let has_leader = self.has_ready_pod_besides(own_node);
         let Some(record) = &self.record else {
@@ -117,7 +120,8 @@ impl Situation {
         let member = record.members.get(own_node);
         let has_data = data_generation == Some(&record.generation);
         match self.lost_majority(own_node) {
-            // A replica on a deleted node is about to be stopped.
+            // Rebuild the store only if this replica's node still exists, because a replica on a
+            // deleted node is about to be stopped.
             Some(gone) if self.nodes.contains_key(own_node) => Step::Found(gone),
             None if has_data && (member.is_some() || !has_leader) => Step::Run,
             None if has_leader => Step::Join,

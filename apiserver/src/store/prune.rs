@@ -19,7 +19,8 @@ fn prune_key() -> String {
         .to_string()
 }
 
-/// Requests that all replicas remove missing objects at once.
+/// Asks all replicas to delete the records of missing objects now, instead of holding back a mass
+/// deletion.
 pub(crate) async fn request_prune(store: &KvClient) -> Result<(), ClientError> {
     let lease = store.keep_lease(REQUEST_TTL).await?;
     store

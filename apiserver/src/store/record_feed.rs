@@ -1,4 +1,5 @@
-//! A view of records in the local store that a single task owns, so that a change needs no copy.
+//! An in-memory view of the local store's records under a key prefix. A single task owns the view,
+//! so changes are applied in place.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +39,8 @@ impl<T: PartialEq> RecordFeed<T> {
         &self.records
     }
 
-    /// Waits until a decoded record is different, and applies all changes that have arrived. Cancel safe.
+    /// Waits until a watched store record changes its decoded value, and applies all watch events
+    /// that have arrived. This method is cancel safe.
     pub(crate) async fn changed(&mut self) {
         loop {
             let event = self.next().await;
@@ -48,7 +50,7 @@ impl<T: PartialEq> RecordFeed<T> {
         }
     }
 
-    /// Applies the changes that have arrived. Returns whether a record is different.
+    /// Applies the pending watch events without waiting. Returns whether any decoded record changed.
     pub(crate) fn catch_up(&mut self) -> bool {
         let mut is_changed = false;
         while let Some(Some(event)) = self.feed.next().now_or_never() {

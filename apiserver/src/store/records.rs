@@ -16,12 +16,14 @@ pub struct Records<K, T> {
     pub unreadable: BTreeMap<String, String>,
 }
 
-/// The latest records of a prefix. `None` until the first list is complete.
+/// A channel with the latest snapshot of the store records under one key prefix. It holds `None`
+/// until the initial list is complete.
 pub type RecordView<K, T> = watch::Receiver<Option<Arc<Records<K, T>>>>;
 
-/// Watches `prefix` in the task `name`.
+/// Spawns a task called `name` that watches the store records under `prefix`, and returns a channel
+/// with their latest snapshot. A snapshot never contains a partial list.
 ///
-/// `decode` returns the name and the record of a key. The view never has a partial list.
+/// `decode` converts a stored key and value into the name and content of a record.
 pub(super) fn spawn_view<K, T>(
     tasks: &mut Tasks,
     name: &'static str,
@@ -42,7 +44,8 @@ where
     view
 }
 
-/// Whether the view has a record for which `is_match` holds. `false` before the first list.
+/// Returns whether any store record in `view` satisfies `is_match`. Returns `false` until the
+/// initial list is complete.
 pub fn has_record<K, T>(view: &RecordView<K, T>, is_match: impl Fn(&T) -> bool) -> bool {
     view.borrow()
         .as_ref()
@@ -92,6 +95,8 @@ async fn watch_records<K: Ord + Clone, T: Clone>(
                 continue;
             }
         }
+
+        // Send no snapshot during the initial list, so that subscribers never see a partial list.
         if is_complete {
             let records = by_key.values().cloned().collect();
             sender.send_replace(Some(Arc::new(Records {
@@ -102,7 +107,8 @@ async fn watch_records<K: Ord + Clone, T: Clone>(
     }
 }
 
-/// Waits for the first complete list. `None` if the task that watches the prefix has ended.
+/// Waits until `view` has its first complete snapshot of store records. Returns `None` if the task
+/// that watches the store has ended.
 pub async fn wait_for_records<K, T>(view: &mut RecordView<K, T>) -> Option<Arc<Records<K, T>>> {
     view.wait_for(Option::is_some).await.ok()?.clone()
 }

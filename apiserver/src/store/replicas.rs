@@ -8,13 +8,13 @@ use landbridge_objects::addresses::{comma_separated, url_host, url_port};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// A replica on the same network accepts a connection within this time.
+/// TCP connect timeout for checking whether another replica on the same network is running.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// All replicas, including this one.
+/// The list of all apiserver replicas, including the local replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replicas {
-    /// Index of this replica in `all`.
+    /// The index of the local replica in the list of all replicas.
     own: usize,
     all: Vec<Replica>,
 }
@@ -22,7 +22,7 @@ pub struct Replicas {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replica {
     pub name: String,
-    /// Where the stores of other replicas reach this one.
+    /// The Raft URL at which the other replicas reach this replica's store.
     pub url: String,
 }
 
@@ -57,7 +57,7 @@ impl Replicas {
         replicas: &[String],
         own_name: Option<&str>,
     ) -> anyhow::Result<Option<Self>> {
-        let mut all: Vec<Replica> = Vec::new();
+        let mut parsed_replicas: Vec<Replica> = Vec::new();
         for entry in replicas {
             let parsed = entry
                 .split_once('=')
@@ -65,7 +65,7 @@ impl Replicas {
             let (name, url) = parsed.with_context(|| {
                 format!("--replicas: invalid entry {entry:?}, use <name>=https://<host>:<port>")
             })?;
-            if let Some(other) = all
+            if let Some(other) = parsed_replicas
                 .iter()
                 .find(|other| other.name == name || other.url == url)
             {
@@ -75,28 +75,34 @@ impl Replicas {
                     other.url
                 );
             }
-            all.push(Replica {
+            parsed_replicas.push(Replica {
                 name: name.to_owned(),
                 url: url.to_owned(),
             });
         }
 
-        let names = comma_separated(all.iter().map(|replica| &replica.name));
+        let names = comma_separated(parsed_replicas.iter().map(|replica| &replica.name));
         let Some(own_name) = own_name else {
             ensure!(
-                all.is_empty(),
+                parsed_replicas.is_empty(),
                 "--name: missing, use the one of {names} that runs here"
             );
             return Ok(None);
         };
 
-        let own_index = all.iter().position(|replica| replica.name == own_name);
+        let own_index = parsed_replicas
+            .iter()
+            .position(|replica| replica.name == own_name);
         let own =
             own_index.with_context(|| format!("--name: not in --replicas, which has {names}"))?;
-        Ok(Some(Self { own, all }))
+        Ok(Some(Self {
+            own,
+            all: parsed_replicas,
+        }))
     }
 
-    /// Creates a list with this replica at the end, so that it is the first replica only if alone.
+    /// Creates a replica list with the local replica last. Only the first replica creates the Raft
+    /// cluster, so the local replica does so only if there are no others.
     pub(crate) fn after_others(own: Replica, mut others: Vec<Replica>) -> Self {
         others.push(own);
         Self {
@@ -109,7 +115,7 @@ impl Replicas {
         &self.all
     }
 
-    /// The replica that runs here.
+    /// Returns the replica that this process runs.
     pub fn own(&self) -> &Replica {
         &self.all[self.own]
     }
@@ -119,7 +125,7 @@ impl Replicas {
         &self.all[0]
     }
 
-    /// All replicas except for this one.
+    /// Returns all replicas except the local replica.
     pub fn others(&self) -> impl Iterator<Item = &Replica> {
         self.all.iter().filter(|replica| *replica != self.own())
     }
@@ -128,7 +134,7 @@ impl Replicas {
         self.own == 0
     }
 
-    /// Where this replica listens for the others, if its clients use `ip`.
+    /// Returns the address at which this replica listens for Raft traffic: `ip` with its Raft port.
     pub(crate) fn listen(&self, ip: IpAddr) -> SocketAddr {
         SocketAddr::new(ip, self.own().port())
     }

@@ -1,4 +1,5 @@
-//! Reads the pods and nodes of the replicas, and keeps the record of the members.
+//! Reads the apiserver's pods and nodes from Kubernetes, and maintains the `ConfigMap` that lists
+//! the store's members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -42,7 +43,7 @@ pub(crate) struct Placement {
     namespace: String,
     data_dir: PathBuf,
     own: Replica,
-    /// Where clients reach this replica.
+    /// The URLs at which clients reach this replica's store.
     advertise: Vec<String>,
     raft_port: u16,
 }
@@ -75,20 +76,17 @@ impl Placement {
         }
     }
 
-    /// Waits until this replica knows how to start, and prepares its data directory. Returns the replicas to start with.
+    /// Polls Kubernetes until it is clear whether this replica starts with its own data, joins the
+    /// other replicas or creates a new store. Prepares the data directory accordingly, and returns
+    /// the replica list to start the store with.
     ///
     /// # Errors
     /// If the directory is not writable.
     pub(crate) async fn prepare(&self) -> anyhow::Result<Replicas> {
-        let mut last_state = None;
-        let mut state_since = Instant::now();
+        let mut last_decision = None;
+        let mut decided_at = Instant::now();
         loop {
-            let data_generation = self
-                .data_dir
-                .join("store")
-                .exists()
-                .then(|| self.generation())
-                .transpose()?;
+            let data_generation = self.data_generation()?;
             let (situation, version) = match self.read().await {
                 Ok(seen) => seen,
                 Err(error) => {
@@ -97,27 +95,30 @@ impl Placement {
                         "cannot find the other replicas"
                     );
                     if data_generation.is_some() {
-                        // The local data includes the member list, so the store can start anyway.
+                        // Start without the Kubernetes API, because the store data on this node
+                        // includes the member list.
                         return Ok(Replicas::after_others(self.own.clone(), Vec::new()));
                     }
-                    last_state = None;
+                    last_decision = None;
                     sleep(CHECK_INTERVAL).await;
                     continue;
                 }
             };
 
+            // Track how long the decision has been stable, because a store is only rebuilt after
+            // its members have been gone for `CONFIRMATION_TIME`.
             let step = situation.step(&self.own.name, data_generation.as_deref());
             let mut record = situation.record.clone().unwrap_or_default();
-            let state = Some((step.clone(), record.generation.clone()));
-            if state != last_state {
+            let decision = Some((step.clone(), record.generation.clone()));
+            if decision != last_decision {
                 info!(?step, members = ?record.members.keys(), "looked for the other replicas");
-                last_state = state;
-                state_since = Instant::now();
+                last_decision = decision;
+                decided_at = Instant::now();
             }
 
             match step {
-                // List the other members too. A replica that never finished joining would create a
-                // new cluster if it were alone in the list.
+                // Include the other members even when starting from local data. A replica that never
+                // finished joining would create a new Raft cluster if it were alone in the list.
                 Step::Run => {
                     return Ok(Replicas::after_others(
                         self.own.clone(),
@@ -140,21 +141,9 @@ impl Placement {
                     self.write(&record, version).await;
                 }
                 Step::Found(gone)
-                    if gone.is_empty() || state_since.elapsed() >= CONFIRMATION_TIME =>
+                    if gone.is_empty() || decided_at.elapsed() >= CONFIRMATION_TIME =>
                 {
-                    let generation = format!("{:016x}", fastrand::u64(..));
-                    let record = Members {
-                        generation,
-                        members: [self.own_member()].into(),
-                    };
-                    if self.write(&record, version).await {
-                        if !gone.is_empty() {
-                            warn!(
-                                ?gone,
-                                "the store has lost its majority for good, rebuilding it from its copies"
-                            );
-                        }
-                        self.start_without_data(&record.generation)?;
+                    if self.create_store(&gone, version).await? {
                         return Ok(Replicas::after_others(self.own.clone(), Vec::new()));
                     }
                 }
@@ -164,7 +153,34 @@ impl Placement {
         }
     }
 
-    /// Keeps the member record up to date while this replica is the leader.
+    /// Registers a new store, with this replica as its only member, in the members `ConfigMap`, and
+    /// sets old local data aside. Returns `false` if the write fails, for example because another
+    /// replica was faster. `gone` names the lost members of the previous store.
+    async fn create_store(
+        &self,
+        gone: &BTreeSet<String>,
+        version: Option<String>,
+    ) -> anyhow::Result<bool> {
+        let record = Members {
+            generation: format!("{:016x}", fastrand::u64(..)),
+            members: [self.own_member()].into(),
+        };
+        if !self.write(&record, version).await {
+            return Ok(false);
+        }
+
+        if !gone.is_empty() {
+            warn!(
+                ?gone,
+                "the store has permanently lost its quorum, rebuilding it from the backup"
+            );
+        }
+        self.start_without_data(&record.generation)?;
+        Ok(true)
+    }
+
+    /// Polls the apiserver pods in Kubernetes, and keeps the `ConfigMap` that lists the store's
+    /// members up to date while this replica is the Raft leader.
     ///
     /// `store` has a value once the store is running. `placed` receives the replicas that have a pod.
     ///
@@ -178,6 +194,8 @@ impl Placement {
         let generation = self.generation()?;
         loop {
             if let Ok((situation, version)) = self.read().await {
+                // Each rebuild gives the store a new generation ID, so a different ID in the
+                // `ConfigMap` means that this replica's data is obsolete.
                 let is_current = situation
                     .record
                     .as_ref()
@@ -200,12 +218,8 @@ impl Placement {
                     );
                 }
 
-                placed.send_replace(
-                    self.others(&situation)
-                        .into_iter()
-                        .chain([self.own.clone()])
-                        .collect(),
-                );
+                placed.send_replace(self.scheduled_replicas(&situation));
+
                 if let Some(engine) = engine.filter(|engine| engine.status().is_leader) {
                     let record = Members {
                         generation: generation.clone(),
@@ -220,8 +234,8 @@ impl Placement {
         }
     }
 
-    /// The variant of [`Placement::prepare`] for an external etcd. The members `ConfigMap` then
-    /// only decides which replica may create the CA.
+    /// Finds the other replicas at startup when the store is an external etcd. The members
+    /// `ConfigMap` then only decides which replica may create the CA.
     pub(crate) async fn prepare_without_data(&self) -> Replicas {
         loop {
             match self.read().await {
@@ -247,7 +261,9 @@ impl Placement {
         }
     }
 
-    /// [`Placement::follow`] with an external etcd: each pod is a member. Runs until the future is dropped.
+    /// Keeps the members `ConfigMap` up to date when the store is an external etcd, where every
+    /// apiserver pod is a member. Sends the replicas that have a pod to `placed`. Runs until the
+    /// future is dropped.
     pub(crate) async fn follow_without_data(
         self,
         store: watch::Receiver<Option<StoreMembers>>,
@@ -262,12 +278,7 @@ impl Placement {
                     .get(&self.own.name)
                     .is_some_and(|pod| pod.url.is_some())
             {
-                placed.send_replace(
-                    self.others(&situation)
-                        .into_iter()
-                        .chain([self.own.clone()])
-                        .collect(),
-                );
+                placed.send_replace(self.scheduled_replicas(&situation));
 
                 let members = store
                     .borrow()
@@ -288,11 +299,14 @@ impl Placement {
                     ..Members::default()
                 };
 
-                let is_known = situation.record.is_some_and(|known| {
-                    known.members.keys().eq(record.members.keys())
-                        && known.members.get(&self.own.name) == record.members.get(&self.own.name)
+                // Every replica writes the `ConfigMap`, so compare only the member names and this
+                // replica's own entry. Each replica is responsible for its own URLs.
+                let is_up_to_date = situation.record.is_some_and(|stored_record| {
+                    stored_record.members.keys().eq(record.members.keys())
+                        && stored_record.members.get(&self.own.name)
+                            == record.members.get(&self.own.name)
                 });
-                if !is_known && !record.members.is_empty() {
+                if !is_up_to_date && !record.members.is_empty() {
                     self.write(&record, version).await;
                 }
             }
@@ -308,6 +322,13 @@ impl Placement {
                 has_lost_data: false,
             },
         )
+    }
+
+    /// Returns all replicas whose pod has an address, with this replica last.
+    fn scheduled_replicas(&self, situation: &Situation) -> Vec<Replica> {
+        let mut replicas = self.others(situation);
+        replicas.push(self.own.clone());
+        replicas
     }
 
     fn others(&self, situation: &Situation) -> Vec<Replica> {
@@ -340,6 +361,16 @@ impl Placement {
         others.filter_map(replica).collect()
     }
 
+    /// Returns the ID of the store rebuild that this node's data belongs to, or `None` if the node
+    /// has no store data.
+    fn data_generation(&self) -> anyhow::Result<Option<String>> {
+        if self.data_dir.join("store").exists() {
+            self.generation().map(Some)
+        } else {
+            Ok(None)
+        }
+    }
+
     fn generation(&self) -> anyhow::Result<String> {
         let path = self.data_dir.join(GENERATION);
         match fs::read_to_string(&path) {
@@ -350,7 +381,8 @@ impl Placement {
 
     fn start_without_data(&self, generation: &str) -> anyhow::Result<()> {
         create_private_dir(&self.data_dir)?;
-        // The keys for peers may be outdated, too. They are restored from their Secret.
+        // Set the client keys for peers aside along with the store, because they may be outdated
+        // too. They are restored from their Secret.
         ["store", "peers"]
             .into_iter()
             .try_for_each(|part| put_aside(&self.data_dir, part))?;
@@ -384,7 +416,7 @@ impl Placement {
         Ok((situation, version))
     }
 
-    /// Adds the apiserver pods that are scheduled and have not ended.
+    /// Adds the apiserver pods that are scheduled and have not terminated to `situation`.
     async fn read_pods(&self, situation: &mut Situation) -> anyhow::Result<()> {
         for pod in Api::<core::Pod>::namespaced(self.client.clone(), &self.namespace)
             .list(&ListParams::default().labels(PODS))
@@ -399,26 +431,27 @@ impl Placement {
                 continue;
             };
 
-            let known = situation.pods.entry(node).or_default();
+            // A pod that is being deleted still counts as present, but has no URL and is not ready.
+            let node_pod = situation.pods.entry(node).or_default();
             if pod.metadata.deletion_timestamp.is_none() {
                 let address = status
                     .host_ip
                     .and_then(|address| address.parse::<IpAddr>().ok());
-                *known =
-                    Pod {
-                        url: address.map(|address| {
-                            format!("https://{}", SocketAddr::new(address, self.raft_port))
-                        }),
-                        is_ready: status.conditions.iter().flatten().any(|condition| {
-                            condition.type_ == "Ready" && condition.status == "True"
-                        }),
-                    };
+                let url = address
+                    .map(|address| format!("https://{}", SocketAddr::new(address, self.raft_port)));
+                let is_ready = status
+                    .conditions
+                    .iter()
+                    .flatten()
+                    .any(|condition| condition.type_ == "Ready" && condition.status == "True");
+                *node_pod = Pod { url, is_ready };
             }
         }
         Ok(())
     }
 
-    /// Adds the nodes of all members and pods, and whether each node responds.
+    /// Looks up the Node of each store member and apiserver pod, and records in `situation` whether
+    /// the node responds. Deleted nodes are left out.
     async fn read_nodes(&self, situation: &mut Situation) -> anyhow::Result<()> {
         let members = situation
             .record
@@ -429,12 +462,14 @@ impl Placement {
             .chain([&self.own.name])
             .cloned()
             .collect();
+
         for name in names {
             if let Some(node) = Api::<core::Node>::all(self.client.clone())
                 .get_opt(&name)
                 .await?
             {
-                // A node without an agent responds, although it is not Ready.
+                // Only a `Ready` status of `Unknown` means that a node is unresponsive. A node without
+                // an agent is not ready, but still responds.
                 let mut conditions = node
                     .status
                     .into_iter()
@@ -484,6 +519,7 @@ impl Placement {
         };
 
         match &written {
+            // A conflict is not logged, because it only means that another replica wrote first.
             Err(Error::Api(status)) if status.code == 409 => {}
             Err(error) => warn!(%error, "cannot write the ConfigMap {CONFIG_MAP}"),
             Ok(_) => info!(members = ?record.members.keys(), "recorded the members of the store"),
