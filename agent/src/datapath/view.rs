@@ -113,6 +113,8 @@ pub(crate) enum QueryError {
 #[derive(Clone, Debug)]
 pub(crate) struct EndpointStatus {
     pub(crate) record: EndpointRecord,
+    /// The pod IPs, one for each IP family.
+    pub(crate) addresses: Vec<IpAddr>,
     /// The security identity in the BPF maps, or the published identity until the maps have one.
     pub(crate) identity: Option<u32>,
 }
@@ -535,6 +537,7 @@ impl NodeState<'_> {
         endpoints
             .map(|record| EndpointStatus {
                 record: record.clone(),
+                addresses: record.addresses(self.endpoints.network()),
                 identity: identity(record),
             })
             .collect()

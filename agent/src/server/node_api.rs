@@ -229,9 +229,10 @@ impl Node for NodeService {
     ) -> Result<Response<node::GetStatusResponse>, Status> {
         let endpoints = self.view.endpoints().await;
         let endpoints = endpoints.map_err(|error| Status::unavailable(chain(&error)))?;
-        let endpoints = endpoints
-            .into_iter()
-            .map(|EndpointStatus { record, identity }| node::Endpoint {
+        let endpoints = endpoints.into_iter().map(
+            |EndpointStatus {
+                 record, identity, ..
+             }| node::Endpoint {
                 namespace: record.namespace.to_string(),
                 pod: record.pod.to_string(),
                 addresses: vec![record.address.to_string()],
@@ -244,7 +245,8 @@ impl Node for NodeService {
                     container_id: record.attachment.container_id,
                     interface: record.attachment.interface,
                 }),
-            });
+            },
+        );
 
         Ok(Response::new(node::GetStatusResponse {
             cluster: self.node.cluster.to_string(),

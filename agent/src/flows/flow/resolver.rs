@@ -215,15 +215,9 @@ impl FlowResolver {
     /// Records DNS responses for every IP of the pod that asked. A dual-stack pod may send its
     /// query over one IP family and then connect over the other.
     fn learn_host_names(&mut self, events: &[DnsEvent], endpoints: &[EndpointStatus]) {
-        let mut ips_by_interface = BTreeMap::<&str, Vec<IpAddr>>::new();
-        for endpoint in endpoints {
-            ips_by_interface
-                .entry(&endpoint.record.host_interface)
-                .or_default()
-                .push(endpoint.record.address);
-        }
-        let pod_ips_by_address: BTreeMap<_, _> = ips_by_interface
-            .values()
+        let pod_ips_by_address: BTreeMap<_, _> = endpoints
+            .iter()
+            .map(|endpoint| &endpoint.addresses)
             .flat_map(|pod_ips| pod_ips.iter().map(move |address| (*address, pod_ips)))
             .collect();
 

@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::diagnosis::Diagnosis;
-use crate::datapath::view::{NodeView, QueryError};
+use crate::datapath::view::{EndpointStatus, NodeView, QueryError};
 use crate::host::network_namespace;
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -76,7 +76,7 @@ impl DrainedSockets {
             return Ok(None);
         };
 
-        let paths = self.namespace_paths().await?;
+        let paths = namespace_paths(&self.view.endpoints().await?);
 
         let now = unix_millis(SystemTime::now());
         let finished_schedules = backends
@@ -115,17 +115,19 @@ impl DrainedSockets {
             by_service,
         }))
     }
+}
 
-    /// Returns the path of each active pod's network namespace, keyed by pod IP.
-    async fn namespace_paths(&self) -> Result<BTreeMap<IpAddr, PathBuf>, QueryError> {
-        let mut paths = BTreeMap::new();
-        for endpoint in self.view.endpoints().await? {
-            if let Some(activation) = endpoint.record.activation {
-                paths.insert(endpoint.record.address, activation.network_namespace.into());
+/// Returns the path of each active pod's network namespace, keyed by pod IP.
+fn namespace_paths(endpoints: &[EndpointStatus]) -> BTreeMap<IpAddr, PathBuf> {
+    let mut paths = BTreeMap::new();
+    for endpoint in endpoints {
+        if let Some(activation) = &endpoint.record.activation {
+            for address in &endpoint.addresses {
+                paths.insert(*address, PathBuf::from(&activation.network_namespace));
             }
         }
-        Ok(paths)
     }
+    paths
 }
 
 /// Enters each network namespace, and closes the connections of its drained backends that are due
@@ -196,4 +198,45 @@ fn is_due(cookie: u64, ramp: &Ramp, now: i64) -> bool {
     const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
     let place = ((cookie.wrapping_mul(SPREAD) >> 32) * u64::from(Ramp::ALL)) >> 32;
     place >= ramp.at(now).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use landbridge_kvstore_schema::ObjectName;
+
+    use super::*;
+    use crate::datapath::endpoints::record::{Activation, Attachment, EndpointRecord};
+
+    #[test]
+    fn both_addresses_of_a_dual_stack_pod_lead_to_its_namespace() {
+        let addresses: [IpAddr; 2] = ["10.1.1.3", "fd10:1::3"].map(|ip| ip.parse().unwrap());
+        let record = EndpointRecord {
+            id: 1,
+            attachment: Attachment {
+                container_id: "web".to_owned(),
+                interface: "eth0".to_owned(),
+            },
+            namespace: ObjectName::new("shop").unwrap(),
+            pod: ObjectName::new("web").unwrap(),
+            address: addresses[0],
+            host_interface: "lb1".to_owned(),
+            chained: Vec::new(),
+            paced_rate: 0,
+            activation: Some(Activation {
+                pod_mac: [2; 6],
+                host_mac: [4; 6],
+                network_namespace: "/run/netns/web".to_owned(),
+                is_rate_limited: false,
+                network: String::new(),
+            }),
+        };
+        let endpoint = EndpointStatus {
+            record,
+            addresses: addresses.to_vec(),
+            identity: None,
+        };
+
+        let expected = addresses.map(|address| (address, PathBuf::from("/run/netns/web")));
+        assert_eq!(namespace_paths(&[endpoint]), BTreeMap::from(expected));
+    }
 }
