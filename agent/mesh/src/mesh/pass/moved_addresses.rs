@@ -8,6 +8,7 @@ use landbridge_kvstore_schema::{ClusterName, IpPrefix};
 
 use super::{Changes, Difference, NodeChange};
 use crate::address_ranges::{Range, Ranges};
+use crate::mesh::changes::local_name;
 use crate::nodes::topology::Topology;
 use crate::records::Records;
 use crate::{MapContents, Mesh};
@@ -280,11 +281,10 @@ impl Mesh {
         changes
             .services
             .extend(local_services.map(|(name, _)| name.clone()));
-        for name in remote_services {
+        for shared_name in remote_services {
+            let name = local_name(&self.records.services, shared_name);
             changes.policies |= self.policies.refer_to(name);
-            changes
-                .services
-                .insert(crate::mesh::changes::local_name(&self.records.services, name).clone());
+            changes.services.insert(name.clone());
         }
     }
 }

@@ -384,6 +384,45 @@ fn check_services_in_rules(name: ServiceName) {
     assert_eq!(accepted(&mut mesh), [false, false, true, false]);
 }
 
+#[test]
+fn a_remote_backend_leaves_the_rules_when_its_address_becomes_a_cluster_ip() {
+    for name in ["shop/db", "shop/db.clusterset"] {
+        let rule = PolicyRule {
+            services: vec![ServiceName {
+                namespace: None,
+                name: named(name).name,
+            }],
+            ..allow(Vec::new())
+        };
+        let mut mesh = cart_and_web(&[ingress(vec![rule])]);
+        let global_service = LocalService {
+            global: true,
+            ..LocalService::default()
+        };
+        put(&mut mesh, &local_service(name, &global_service)).unwrap();
+
+        let shared_name = named(name).shared_name().to_string();
+        let backends = [("192.0.2.1", vec![("", Protocol::Tcp, 80)])];
+        put(&mut mesh, &service_record("b", &shared_name, &backends)).unwrap();
+        let backend = Peer::Outside(ip("192.0.2.1"));
+        assert!(accepts(&mut mesh, backend, 6, 80), "{name}");
+
+        let new_service = LocalService {
+            addresses: vec![backend.address()],
+            ..LocalService::default()
+        };
+        let mut maps = mesh.desired();
+        put(&mut mesh, &local_service("shop/new", &new_service)).unwrap();
+        for write in mesh.pass(&maps).writes {
+            maps.apply(&write);
+        }
+
+        let set = maps.endpoints[&address("10.1.1.10")].ingress;
+        let sender = (backend.identity(&maps), backend.address());
+        assert!(!map_allows_at(&maps, set, sender, 6, 80), "{name}");
+    }
+}
+
 /// In tunnels, packets of a node have the address of its router. Users know only the address of the node.
 #[test]
 fn a_range_with_a_node_includes_its_router() {
