@@ -666,3 +666,27 @@ fn obstacles_before_the_first_packet_are_named() {
     let unknown = mesh.depart(&maps, false, &question("shop/x", pod_of_b("shop/db"), 5432));
     assert_eq!(first_obstacle(&unknown).0, StepKind::Source);
 }
+
+#[test]
+fn the_only_port_of_a_service_must_have_the_traced_protocol() {
+    let service = LocalService {
+        addresses: vec![ip("10.96.0.10")],
+        ports: vec![local_port(("", Protocol::Udp, 53))],
+        ..LocalService::default()
+    };
+    let mut mesh = mesh_with(&[], &[]);
+    put(&mut mesh, &local_service("shop/dns", &service)).unwrap();
+    let maps = mesh.desired();
+
+    for port in [53, 0] {
+        let destination = Destination::Service {
+            service: named("shop/dns"),
+            cluster: None,
+        };
+        let departure = mesh.depart(&maps, false, &question("shop/p0", destination, port));
+        assert_eq!(
+            step(&departure.steps, StepKind::Destination).text,
+            "service shop/dns has no port 53/TCP, only 53/UDP"
+        );
+    }
+}

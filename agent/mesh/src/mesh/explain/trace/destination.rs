@@ -342,28 +342,30 @@ fn select_port<'a>(
     service: &'a LocalService,
     question: &Question,
 ) -> Result<&'a LocalPort, Resolved> {
-    match (question.port, &service.ports[..]) {
-        (0, [only_port]) => Ok(only_port),
+    let number = match (question.port, &service.ports[..]) {
+        (0, [only_port]) => only_port.port.get(),
         (0, _) => {
             let text = format!("service {name} has several ports: {}", ports(service));
-            Err(fail(
+            return Err(fail(
                 None,
                 text,
                 format!("name one of them, such as {name}:80"),
-            ))
+            ));
         }
-        (number, ports) => ports
-            .iter()
-            .find(|port| {
-                port.port.get() == number
-                    && protocol_numbers(port.protocol).contains(&question.protocol)
-            })
-            .ok_or_else(|| undeclared_port(name, service, question)),
-    }
+        (number, _) => number,
+    };
+
+    service
+        .ports
+        .iter()
+        .find(|port| {
+            port.port.get() == number
+                && protocol_numbers(port.protocol).contains(&question.protocol)
+        })
+        .ok_or_else(|| undeclared_port(name, service, &port_text(question.protocol, number)))
 }
 
-fn undeclared_port(name: &NamespacedName, service: &LocalService, question: &Question) -> Resolved {
-    let asked = port_text(question.protocol, question.port);
+fn undeclared_port(name: &NamespacedName, service: &LocalService, asked: &str) -> Resolved {
     let text = format!("service {name} has no {asked}, only {}", ports(service));
     fail(
         Some(Reason::NO_SERVICE_BACKEND),
