@@ -77,7 +77,7 @@ pub use prefilter::Prefilter;
 pub use problem::{ApplyError, Problem};
 pub use routing::{
     ListenerPort, RouteEntry, RouteTable, RouteTables, RoutedListener, RoutedRequest, Routing,
-    changed_path,
+    changed_path, routed_host,
 };
 pub use services::drains::{DrainedBackend, DrainedBackends};
 pub use services::dsr::DsrSettings;

@@ -410,6 +410,15 @@ impl RouteTable {
     }
 }
 
+/// Returns the part of a `Host` header that routes match, without a port or a final dot.
+pub fn routed_host(authority: &str) -> &str {
+    authority
+        .rsplit_once(':')
+        .filter(|(_, port)| !port.ends_with(']'))
+        .map_or(authority, |(host, _)| host)
+        .trim_end_matches('.')
+}
+
 /// Returns a request path after a rewrite or redirect. `prefix` is the path that the route matched.
 pub fn changed_path(path: &str, change: Option<&PathChange>, prefix: &str) -> String {
     let changed = match change {
@@ -653,5 +662,17 @@ mod tests {
             );
         }
         assert!(RouteMatch::pattern("a)|(b").is_err());
+    }
+
+    #[test]
+    fn routes_match_the_host_without_port_and_final_dot() {
+        for (authority, host) in [
+            ("shop.example:80", "shop.example"),
+            ("shop.example.:80", "shop.example"),
+            ("[fd00::1]", "[fd00::1]"),
+            ("[fd00::1]:80", "[fd00::1]"),
+        ] {
+            assert_eq!(routed_host(authority), host);
+        }
     }
 }

@@ -14,7 +14,7 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode, Uri, Version};
-use landbridge_agent_mesh::changed_path;
+use landbridge_agent_mesh::{changed_path, routed_host};
 use landbridge_kvstore_schema::{Cors, Filters, Header, HeaderChanges, PathChange, Redirect};
 
 /// A request that has passed this many proxies is considered to be in a routing loop.
@@ -42,11 +42,7 @@ pub(super) fn host(headers: &HeaderMap) -> Cow<'_, str> {
         .get(HOST)
         .and_then(|host| host.to_str().ok())
         .unwrap_or_default();
-    let host = host
-        .rsplit_once(':')
-        .filter(|(_, port)| !port.ends_with(']'))
-        .map_or(host, |(host, _)| host);
-    let host = host.trim_end_matches('.');
+    let host = routed_host(host);
     if host.bytes().any(|byte| byte.is_ascii_uppercase()) {
         host.to_ascii_lowercase().into()
     } else {

@@ -8,7 +8,7 @@ use landbridge_kvstore_schema::{BackendPort, Gateway, ListenerProtocol, Namespac
 use super::{Destination, Question, Sender, Step, StepKind};
 use crate::{
     ListenerPort, Mesh, Request, RequestTarget, RouteEntry, RouteTable, RouteTables, RoutedRequest,
-    changed_path,
+    changed_path, routed_host,
 };
 
 /// The maximum number of route backends to trace.
@@ -47,11 +47,7 @@ impl Mesh {
             ),
             _ => (None, String::new()),
         };
-        let host = authority
-            .split(':')
-            .next()
-            .unwrap_or_default()
-            .to_ascii_lowercase();
+        let host = routed_host(&authority).to_ascii_lowercase();
         let request = target.as_ref().map(|(method, target)| {
             let (path, query) = target.split_once('?').unwrap_or((target, ""));
             RoutedRequest {
