@@ -3,6 +3,7 @@
 
 pub(crate) mod progress;
 
+use std::cmp;
 use std::collections::BTreeSet;
 use std::env;
 use std::fmt;
@@ -22,7 +23,7 @@ use crate::client::contexts::Contexts;
 use crate::client::mesh::{Member, Mesh};
 use crate::terminal::cells::names;
 use crate::terminal::completion::{clusters, services};
-use crate::{PARTIAL, REFUSED, runtime};
+use crate::{PARTIAL, REFUSED, TIMED_OUT, runtime};
 
 /// The exit code for a drain that did not start, was undone, or whose state is unknown.
 const FAILED: u8 = 1;
@@ -277,9 +278,7 @@ impl Drain {
         for (member, watched) in started_drains {
             let outcome = self.wait.follow(&watched, member).await?;
             drains.extend(outcome.last_status);
-            if outcome.exit_code != 0 {
-                exit_code = outcome.exit_code;
-            }
+            exit_code = worse_exit_code(exit_code, outcome.exit_code);
         }
 
         self.say(format_args!(
@@ -307,6 +306,17 @@ impl Drain {
     fn say(&self, line: fmt::Arguments<'_>) -> anyhow::Result<()> {
         say(&self.output, line)
     }
+}
+
+/// Returns the more severe of two exit codes. A drain that may still admit new connections is worse
+/// than a drain that only has connections left open.
+fn worse_exit_code(first: u8, second: u8) -> u8 {
+    cmp::max_by_key(first, second, |code| match *code {
+        0 => 0,
+        TIMED_OUT => 1,
+        PARTIAL => 2,
+        _ => 3,
+    })
 }
 
 /// Returns the name of the cluster that is drained when `member` receives `request`.
@@ -737,5 +747,13 @@ mod tests {
             Part::of(&drain).to_string(),
             "service shop/cart in cluster b"
         );
+    }
+
+    #[test]
+    fn the_worst_outcome_of_all_clusters_is_the_exit_code() {
+        for (milder, worse) in [(0, TIMED_OUT), (TIMED_OUT, PARTIAL), (PARTIAL, FAILED)] {
+            assert_eq!(worse_exit_code(milder, worse), worse);
+            assert_eq!(worse_exit_code(worse, milder), worse);
+        }
     }
 }
