@@ -98,11 +98,11 @@ impl Mesh {
                 Member::open_within(context, timeout).await,
             )
         };
-        let mut tasks: JoinSet<_> = clusters.into_iter().map(open).collect();
+        let tasks: JoinSet<_> = clusters.into_iter().map(open).collect();
 
         let mut mesh = Self::default();
         let mut failures = Vec::new();
-        while let Some(Ok((name, result))) = tasks.join_next().await {
+        for (name, result) in tasks.join_all().await {
             if let Err(error) = result.and_then(|member| mesh.add_member(member)) {
                 failures.push((name, error));
             }

@@ -161,7 +161,7 @@ impl Answer {
             }
         }
 
-        while let Some(Ok((index, response))) = calls.join_next().await {
+        for (index, response) in calls.join_all().await {
             let way = &mut self.ways[index];
             match response {
                 Ok(response) => {
