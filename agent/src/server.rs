@@ -225,11 +225,18 @@ impl GrpcServer {
                 .await
         };
 
+        // Without a timeout, a client that stops reading would block the shutdown.
+        let stop_timeout = async {
+            stop.cancelled().await;
+            sleep(STOP_TIMEOUT).await;
+        };
+
         // Without certificates there is no TCP port, so serve only the Unix socket.
         let Some((listener, files)) = self.port else {
             return tokio::select! {
                 served = local_server => Ok(served?),
                 never = count_traffic => never,
+                () = stop_timeout => Ok(()),
             };
         };
 
@@ -270,8 +277,7 @@ impl GrpcServer {
             never = accept => never,
             never = revoked::follow(store, revoked) => never,
             never = count_traffic => never,
-            // Without a timeout, a client that stops reading would block the shutdown.
-            () = async { stop.cancelled().await; sleep(STOP_TIMEOUT).await } => Ok(()),
+            () = stop_timeout => Ok(()),
         }
     }
 
