@@ -19,6 +19,7 @@ struct OtherNetwork {
     daemon_set: &'static str,
     /// The product name of the CNI or service proxy, as shown in error messages.
     name: &'static str,
+    /// Advice for the user, in which `NAMESPACE` stands for the namespace of the `DaemonSet`.
     removal_steps: &'static str,
 }
 
@@ -41,7 +42,7 @@ const OTHER_NETWORKS: [OtherNetwork; 15] = [
     OtherNetwork {
         daemon_set: "aws-node",
         name: "the CNI plugin of EKS",
-        removal_steps: "run: kubectl delete daemonset --namespace kube-system aws-node",
+        removal_steps: "run: kubectl delete daemonset --namespace NAMESPACE aws-node",
     },
     OtherNetwork {
         daemon_set: "calico-node",
@@ -71,18 +72,18 @@ const OTHER_NETWORKS: [OtherNetwork; 15] = [
     OtherNetwork {
         daemon_set: "kindnet",
         name: "the network of kind",
-        removal_steps: "run: kubectl delete daemonset --namespace kube-system kindnet",
+        removal_steps: "run: kubectl delete daemonset --namespace NAMESPACE kindnet",
     },
     OtherNetwork {
         daemon_set: "kube-flannel-ds",
         name: "Flannel",
-        removal_steps: "run: kubectl delete namespace kube-flannel; then delete the interface flannel.1 and \
-         /etc/cni/net.d/10-flannel.conflist on all nodes",
+        removal_steps: "run: kubectl delete daemonset --namespace NAMESPACE kube-flannel-ds; then \
+         delete the interface flannel.1 and /etc/cni/net.d/10-flannel.conflist on all nodes",
     },
     OtherNetwork {
         daemon_set: "kube-proxy",
         name: "kube-proxy",
-        removal_steps: "run: kubectl delete daemonset --namespace kube-system kube-proxy; then run kube-proxy --cleanup on all nodes, or \
+        removal_steps: "run: kubectl delete daemonset --namespace NAMESPACE kube-proxy; then run kube-proxy --cleanup on all nodes, or \
          restart them",
     },
     OtherNetwork {
@@ -243,6 +244,7 @@ fn daemon_set_problems(facts: &Facts, values: &Values) -> Vec<String> {
         if let Some(namespace) = facts.daemon_sets.get(daemon_set)
             && !may_stay(daemon_set, values)
         {
+            let removal_steps = removal_steps.replace("NAMESPACE", namespace);
             let alternative = if EXCLUSIVE.contains(&daemon_set) {
                 ""
             } else {
@@ -576,7 +578,7 @@ mod tests {
         let expected = [
             "upgrade it to 1.30",
             "5 apiservers need",
-            "kubectl delete namespace kube-flannel",
+            "--namespace kube-flannel kube-flannel-ds",
             "--disable-kube-proxy",
             "10.1.0.7",
             "fd10:1::/64",
@@ -622,6 +624,20 @@ mod tests {
 
             assert_eq!(daemon_set_problems(&facts, &values()).len(), problem_count);
             assert_eq!(removable_namespaces, expected_namespaces);
+        }
+    }
+
+    #[test]
+    fn removal_advice_names_the_namespace_of_the_daemon_set() {
+        for name in ["aws-node", "kindnet", "kube-flannel-ds", "kube-proxy"] {
+            let facts = Facts {
+                daemon_sets: [(name.to_owned(), "network".to_owned())].into(),
+                ..Facts::default()
+            };
+
+            let problem = daemon_set_problems(&facts, &values()).concat();
+            let command = format!("kubectl delete daemonset --namespace network {name};");
+            assert!(problem.contains(&command), "{problem}");
         }
     }
 }
