@@ -36,6 +36,7 @@ pub const AGENT_SETTINGS: &[Setting] = &[
     Setting::new("bandwidth-manager", &["bandwidthManager.enabled"]),
     Setting::new("chained", &["cni.chainingMode"]),
     Setting::new("forwarding-mode", &["loadBalancer.mode"]),
+    Setting::new("host-policy-audit-mode", &["hostFirewall.auditMode"]),
     Setting::new("hubble", &["hubble.enabled"]),
     Setting::new("map-size", &["bpf.mapSizes"]),
     Setting::new("migration", &["migration.enabled"]),
@@ -87,8 +88,9 @@ pub fn translate_flags(message: &str) -> Cow<'_, str> {
 fn replace_flags(message: &str) -> String {
     let is_separator = |character: char| !character.is_alphanumeric() && character != '-';
     let mut translated = String::new();
+    let mut pieces = message.split_inclusive(is_separator).peekable();
 
-    for piece in message.split_inclusive(is_separator) {
+    while let Some(piece) = pieces.next() {
         let word = piece.trim_end_matches(is_separator);
         let flag = word.strip_prefix("--");
         let mut settings = AGENT_SETTINGS.iter().chain(APISERVER_SETTINGS);
@@ -96,7 +98,11 @@ fn replace_flags(message: &str) -> String {
         if let Some(setting) = settings.find(|setting| flag == Some(setting.flag)) {
             translated.push_str("chart value ");
             translated.push_str(&setting.values.join(" or "));
-            translated.push_str(&piece[word.len()..]);
+
+            // In `--map-size policy=…`, the map's name is a key below the chart value.
+            let has_key =
+                piece == "--map-size " && pieces.peek().is_some_and(|next| next.ends_with('='));
+            translated.push_str(if has_key { "." } else { &piece[word.len()..] });
         } else {
             translated.push_str(piece);
         }
@@ -177,6 +183,15 @@ mod tests {
             ("raise --mtu", "raise chart value MTU"),
             ("--cluster-id: 0…", "chart value cluster.id: 0…"),
             ("(--hubble=true)", "(chart value hubble.enabled=true)"),
+            (
+                "raise --map-size policy=… of it",
+                "raise chart value bpf.mapSizes.policy=… of it",
+            ),
+            ("--map-size or a=1", "chart value bpf.mapSizes or a=1"),
+            (
+                "--host-policy-audit-mode",
+                "chart value hostFirewall.auditMode",
+            ),
             ("change --hubble-listen", "change --hubble-listen"),
             ("pod shop/web--mtu", "pod shop/web--mtu"),
             ("connect --encryption on", "connect --encryption on"),

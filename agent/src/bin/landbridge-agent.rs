@@ -10,6 +10,7 @@ use landbridge_agent::cleanup::CleanupArgs;
 use landbridge_agent::config::{Args, Config};
 use landbridge_agent::flows::monitor::MonitorArgs;
 use landbridge_agent::preflight;
+use landbridge_daemon::chart::translate_flags;
 use landbridge_daemon::shutdown_signal;
 use tracing::{error, info};
 
@@ -53,7 +54,8 @@ fn exit_code(outcome: anyhow::Result<()>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{error:#}");
+            let message = format!("{error:#}");
+            eprintln!("{}", translate_flags(&message));
             ExitCode::FAILURE
         }
     }
