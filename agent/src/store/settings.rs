@@ -134,15 +134,10 @@ impl StoreSettings {
 
     /// Returns the endpoints of the store that are given by IP address.
     pub(crate) fn addresses(&self) -> BTreeSet<SocketAddr> {
-        let address_of = |url: &String| {
-            let (host, port) = host_and_port(url)?;
-            Some(SocketAddr::new(host.parse().ok()?, port))
-        };
-
         self.client
             .endpoints
             .iter()
-            .filter_map(address_of)
+            .filter_map(|url| address_of(url))
             .collect()
     }
 }
@@ -168,5 +163,31 @@ impl StoreArgs {
             key: self.tls_key.clone()?,
             server_name: None,
         })
+    }
+}
+
+/// Returns the IP address and port of a URL, or `None` if its host is not an IP address.
+fn address_of(url: &str) -> Option<SocketAddr> {
+    let (host, port) = host_and_port(url)?;
+    // Drop the zone of an address such as `fe80::1%2`, because packets do not carry it.
+    let ip = host.split_once('%').map_or(host, |(ip, _)| ip);
+    Some(SocketAddr::new(ip.parse().ok()?, port))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_with_an_ip_address_are_recognized() {
+        for (url, expected) in [
+            ("https://10.0.0.1:2379/", Some("10.0.0.1:2379")),
+            ("https://[fd00::1]:2379", Some("[fd00::1]:2379")),
+            ("https://[fe80::1%2]:2379", Some("[fe80::1]:2379")),
+            ("https://store:2379", None),
+        ] {
+            let address = address_of(url).map(|address| address.to_string());
+            assert_eq!(address.as_deref(), expected, "{url}");
+        }
     }
 }
