@@ -93,7 +93,12 @@ fn convert_request(request: &pb::RangeRequest) -> Result<RangeRequest, Status> {
             "RangeStream does not support revision filters",
         ));
     }
-    Ok(store_request)
+
+    // Each page starts after the last key of the previous page, so pages must be in key order.
+    Ok(RangeRequest {
+        sort: None,
+        ..store_request
+    })
 }
 
 /// One response of a streamed range.
@@ -221,5 +226,27 @@ fn after(range: &KeyRange, key: &[u8]) -> KeyRange {
     match range {
         KeyRange::Single(_) | KeyRange::From(_) => KeyRange::From(next),
         KeyRange::Between(_, end) => KeyRange::Between(next, end.clone()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sort_target_without_an_order_is_ignored() {
+        for target in [
+            SortTarget::Version,
+            SortTarget::Create,
+            SortTarget::Mod,
+            SortTarget::Value,
+        ] {
+            let request = pb::RangeRequest {
+                key: Bytes::from_static(b"a"),
+                sort_target: target.into(),
+                ..pb::RangeRequest::default()
+            };
+            assert_eq!(convert_request(&request).unwrap().sort, None, "{target:?}");
+        }
     }
 }
