@@ -3,6 +3,7 @@
 //! bcrypt is slow on purpose. It runs on blocking threads with limited concurrency, so that a flood
 //! of login attempts slows down only other login attempts.
 
+use std::sync::Arc;
 use std::thread::available_parallelism;
 
 use bytes::Bytes;
@@ -15,7 +16,7 @@ const MAX_PASSWORD: usize = 72;
 /// Hashes and verifies passwords, and limits the number of concurrent bcrypt operations.
 #[derive(Debug)]
 pub(in crate::grpc) struct Passwords {
-    permits: Semaphore,
+    permits: Arc<Semaphore>,
 }
 
 impl Default for Passwords {
@@ -23,7 +24,7 @@ impl Default for Passwords {
     fn default() -> Self {
         let processors = available_parallelism().map_or(1, std::num::NonZero::get);
         Self {
-            permits: Semaphore::new((processors / 2).max(1)),
+            permits: Arc::new(Semaphore::new((processors / 2).max(1))),
         }
     }
 }
@@ -56,13 +57,37 @@ impl Passwords {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let _permit = self
-            .permits
-            .acquire()
+        let permit = Arc::clone(&self.permits)
+            .acquire_owned()
             .await
             .map_err(|_| Status::cancelled("the server has stopped"))?;
-        tokio::task::spawn_blocking(work)
-            .await
-            .map_err(|error| Status::internal(error.to_string()))
+
+        // The blocking task owns the permit, because it keeps running if the request is canceled.
+        tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            work()
+        })
+        .await
+        .map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn canceled_request_holds_its_permit_while_the_work_runs() {
+        let passwords = Passwords::default();
+        let total_permits = passwords.permits.available_permits();
+        let (_sender, receiver) = std::sync::mpsc::channel::<()>();
+
+        // Poll the request once and drop it. The work blocks until the end of the test.
+        let request = passwords.run(move || receiver.recv());
+        assert!(request.now_or_never().is_none());
+
+        assert_eq!(passwords.permits.available_permits(), total_permits - 1);
     }
 }
