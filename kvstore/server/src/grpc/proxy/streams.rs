@@ -11,7 +11,7 @@ use super::etcd::{broken, forwarded, relayed};
 use super::{Caller, pb, status};
 use crate::access::PermissionChanges;
 
-/// Maximum number of watches that one stream may create. The client then has to open a new stream.
+/// Maximum number of watches that one stream may have at a time.
 const MAX_WATCHES: usize = 1024;
 
 /// Authorizes each request of a lease keep-alive stream, and forwards it to etcd.
@@ -63,7 +63,7 @@ pub(super) fn watch(
     let session = Session {
         changes: caller.authorizer.changes(),
         caller,
-        ranges: Vec::new(),
+        watches: Vec::new(),
         requests: Some(requests),
         to_etcd,
         responses,
@@ -76,8 +76,8 @@ pub(super) fn watch(
 struct Session {
     caller: Caller,
     changes: PermissionChanges,
-    /// The key ranges of all watches that were created on this stream.
-    ranges: Vec<KeyRange>,
+    /// The watches of this stream, in the order in which the client requested them.
+    watches: Vec<Watch>,
     /// The client's requests, or `None` after the client has closed its side. The watches keep
     /// running.
     requests: Option<Streaming<pb::WatchRequest>>,
@@ -108,7 +108,11 @@ impl Session {
                     }
                     None => self.requests = None,
                 },
-                response = self.responses.next() => return response.unwrap_or_else(|| Err(status::stopped())),
+                response = self.responses.next() => {
+                    let response = response.ok_or_else(status::stopped)??;
+                    update_watches(&mut self.watches, &response);
+                    return Ok(response);
+                }
             }
         }
     }
@@ -118,7 +122,7 @@ impl Session {
         else {
             return Ok(());
         };
-        if self.ranges.len() >= MAX_WATCHES {
+        if self.watches.len() >= MAX_WATCHES {
             return Err(status::too_many_requests());
         }
 
@@ -128,16 +132,74 @@ impl Session {
         } else {
             create.key.clone()
         };
-        self.ranges
-            .push(KeyRange::new(key, create.range_end.clone()));
-        self.check(self.ranges.len() - 1)
+        let range = KeyRange::new(key, create.range_end.clone());
+        self.watches.push(Watch { id: None, range });
+        self.check(self.watches.len() - 1)
     }
 
     /// Checks that the user may read the watched ranges, starting at `first_index`.
     fn check(&self, first_index: usize) -> Result<(), Status> {
         let permissions = self.caller.permissions()?;
-        Ok(self.ranges[first_index..]
+        Ok(self.watches[first_index..]
             .iter()
-            .try_for_each(|range| permissions.read(range))?)
+            .try_for_each(|watch| permissions.read(&watch.range))?)
+    }
+}
+
+struct Watch {
+    /// The watch ID, or `None` until etcd has answered the create request.
+    id: Option<i64>,
+    range: KeyRange,
+}
+
+/// Applies a response from etcd to the watches of a stream.
+fn update_watches(watches: &mut Vec<Watch>, response: &pb::WatchResponse) {
+    // etcd answers create requests in order, including those that it rejects.
+    if response.created
+        && let Some(index) = watches.iter().position(|watch| watch.id.is_none())
+    {
+        if response.canceled {
+            watches.remove(index);
+        } else {
+            watches[index].id = Some(response.watch_id);
+        }
+    } else if response.canceled && response.compact_revision == 0 {
+        // A compacted watch stays until the client cancels it. The compaction notice may arrive
+        // after the ID was reused, and must not exempt the new watch from permission checks.
+        watches.retain(|watch| watch.id != Some(response.watch_id));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn canceled_and_rejected_watches_are_forgotten() {
+        for (case, watch_id, created, canceled, compact_revision, expected_ids) in [
+            ("event", 1, false, false, 0, vec![Some(1), None]),
+            ("created", 2, true, false, 0, vec![Some(1), Some(2)]),
+            ("duplicate ID", 1, true, true, 0, vec![Some(1)]),
+            ("canceled", 1, false, true, 0, vec![None]),
+            ("compacted", 1, false, true, 5, vec![Some(1), None]),
+        ] {
+            let watch = |id| Watch {
+                id,
+                range: KeyRange::Single("a".into()),
+            };
+            let mut watches = vec![watch(Some(1)), watch(None)];
+            let response = pb::WatchResponse {
+                watch_id,
+                created,
+                canceled,
+                compact_revision,
+                ..pb::WatchResponse::default()
+            };
+
+            update_watches(&mut watches, &response);
+
+            let ids: Vec<_> = watches.iter().map(|watch| watch.id).collect();
+            assert_eq!(ids, expected_ids, "{case}");
+        }
     }
 }
