@@ -95,6 +95,17 @@ mod tests {
     }
 
     #[test]
+    fn keys_too_long_to_share_a_page_are_read_as_written() {
+        for key_len in [2_100, 9_000] {
+            let entries: Content = (0..5)
+                .map(|byte| (vec![byte; key_len], vec![byte]))
+                .collect();
+            let bytes = written(&[("long", entries.clone())]);
+            assert_eq!(read_all(&bytes, "long").unwrap(), entries);
+        }
+    }
+
+    #[test]
     fn buckets_of_any_size_are_read_as_written() {
         // One leaf, several leaves, values larger than a page, and branches of branches.
         for values in [

@@ -127,6 +127,7 @@ impl<'a> Tree<'a> {
 
         tree.levels.push(arrange(
             entries.iter().map(|(key, value)| key.len() + value.len()),
+            1,
             next_page_id,
         ));
         while let Some(child_level) = tree
@@ -136,7 +137,8 @@ impl<'a> Tree<'a> {
         {
             let keys = (0..child_level.len())
                 .map(|page| tree.first_key(tree.levels.len() - 1, page).len());
-            let level = arrange(keys, next_page_id);
+            // Two children per branch page make each level smaller, however long the keys are.
+            let level = arrange(keys, 2, next_page_id);
             tree.levels.push(level);
         }
         tree
@@ -177,13 +179,20 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// Packs items with the given byte lengths into consecutive bbolt pages. An item that is larger
-/// than a page continues in overflow pages.
-fn arrange(lengths: impl Iterator<Item = usize>, next_page_id: &mut u64) -> Vec<Page> {
+/// Packs items with the given byte lengths into consecutive bbolt pages. Every page but the last
+/// gets at least `min_items` items, and continues in overflow pages if they do not fit.
+fn arrange(
+    lengths: impl Iterator<Item = usize>,
+    min_items: usize,
+    next_page_id: &mut u64,
+) -> Vec<Page> {
     let mut pages: Vec<Page> = Vec::new();
     let mut used_bytes = PAGE_SIZE;
     for (index, length) in lengths.enumerate() {
-        if used_bytes + HEADER + length > PAGE_SIZE {
+        let has_min_items = pages
+            .last()
+            .is_none_or(|page| page.end - page.first >= min_items);
+        if has_min_items && used_bytes + HEADER + length > PAGE_SIZE {
             pages.push(Page {
                 id: *next_page_id,
                 first: index,
