@@ -173,33 +173,36 @@ impl Spares {
     /// [`WalError::NoRoom`] if the file cannot be created. No data is lost.
     pub(super) fn take(&self, len: u64) -> Result<Ready, WalError> {
         let mut state = self.shared.state();
-        if let Some(ready) = state.ready.take_if(|ready| ready.len >= len) {
-            state.requested_len = None;
-            return Ok(ready);
-        }
-
-        // Create the file on this thread unless the background thread is preparing a file that is
-        // long enough. The background thread is idle while any file is ready, even a shorter file.
-        let is_being_prepared = self.helper.is_some()
-            && state.ready.is_none()
-            && state
-                .requested_len
-                .is_some_and(|requested_len| requested_len >= len);
-        if !is_being_prepared {
-            let path = self.shared.next_path(&mut state, len);
-            drop(state);
-            return self
-                .shared
-                .make(&path, len, Preallocation::OnDemand)
-                .map_err(|source| self.no_room(source));
-        }
-
-        // Wait until the background thread has finished the file or has reported an error.
         loop {
-            if let Some(ready) = state.ready.take() {
+            if let Some(ready) = state.ready.take_if(|ready| ready.len >= len) {
                 state.requested_len = None;
                 return Ok(ready);
             }
+
+            // Segments grow until they reach the full size, so a shorter file will never be used.
+            if let Some(outgrown) = state.ready.take_if(|ready| ready.len < self.shared.len) {
+                // If the removal fails, the file is removed when the log is next opened.
+                drop(self.shared.disk.remove(&outgrown.path));
+                state.requested_len = None;
+            }
+
+            // Create the file on this thread unless the background thread is preparing a file that
+            // is long enough. The background thread is idle while any file is ready.
+            let is_being_prepared = self.helper.is_some()
+                && state.ready.is_none()
+                && state
+                    .requested_len
+                    .is_some_and(|requested_len| requested_len >= len);
+            if !is_being_prepared {
+                let path = self.shared.next_path(&mut state, len);
+                drop(state);
+                return self
+                    .shared
+                    .make(&path, len, Preallocation::OnDemand)
+                    .map_err(|source| self.no_room(source));
+            }
+
+            // Wait until the background thread has finished the file or has reported an error.
             if let Some(error) = &state.last_error {
                 let error = io::Error::new(error.kind(), error.to_string());
                 return Err(self.no_room(error));
@@ -392,4 +395,42 @@ pub(super) fn fill_with_zeros(file: &dyn DiskFile, from: u64, to: u64) -> io::Re
         offset += len as u64;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wal::disk::memory::MemoryDisk;
+
+    #[test]
+    fn short_ready_file_is_discarded_unless_it_has_the_full_size() {
+        const FULL_LEN: u64 = 8192;
+
+        for (ready_len, is_kept) in [(FULL_LEN / 2, false), (FULL_LEN, true)] {
+            let files = SpareFiles {
+                ready: None,
+                raw: Vec::new(),
+            };
+            let spares = Spares::new(
+                Arc::new(MemoryDisk::default()),
+                Path::new("/"),
+                FULL_LEN,
+                DiskSpace::default(),
+                Preallocation::OnDemand,
+                files,
+            )
+            .unwrap();
+            let ready = spares.make_new(ready_len).unwrap();
+            let path = ready.path.clone();
+            spares.shared.state().ready = Some(ready);
+
+            assert_eq!(spares.take(2 * FULL_LEN).unwrap().len, 2 * FULL_LEN);
+
+            assert_eq!(spares.len(), usize::from(is_kept), "{ready_len}");
+            assert_eq!(
+                spares.shared.disk.open(&path, Access::Read).is_ok(),
+                is_kept
+            );
+        }
+    }
 }
