@@ -61,10 +61,12 @@ impl Values {
         Some(self.text(name)).filter(|text| !text.is_empty())
     }
 
-    /// Whether a flag has a value other than one of the spellings of `false`.
+    /// Whether a switch is on, or a flag of another kind has a value.
     pub(crate) fn is_enabled(&self, name: &str) -> bool {
-        self.some(name)
-            .is_some_and(|text| parse_switch(text) != Some(false))
+        find(name).is_some_and(|flag| match flag.kind {
+            Kind::Switch => self.switch(name),
+            _ => self.some(name).is_some(),
+        })
     }
 
     /// Returns the value of a flag as a list, split at commas.

@@ -128,6 +128,8 @@ fn certificate_checks_are_never_silently_ignored() {
         (peer_flags, "--peer-trusted-ca-file", "a"),
         (peer_flags, "--peer-crl-file", "a"),
         (peer_flags, "--peer-cert-allowed-cn", "a"),
+        (peer_flags, "--peer-cert-allowed-cn", "0"),
+        (peer_flags, "--peer-cert-allowed-cn", "false"),
         (peer_flags, "--peer-cert-allowed-hostname", "a"),
     ] {
         let line = format!(
