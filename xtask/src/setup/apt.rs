@@ -109,6 +109,7 @@ impl Release {
     pub(crate) fn package_names(&self, prefix: &str) -> anyhow::Result<Vec<String>> {
         let names = process::run_quietly(
             Command::new("apt-cache")
+                .env("LC_ALL", "C")
                 .args(self.options())
                 .args(["pkgnames", prefix]),
         )?;

@@ -76,6 +76,7 @@ pub(crate) fn go() -> Option<PathBuf> {
 pub(crate) fn offered_packages(installed: &BTreeSet<String>, extras: &[Extra]) -> Offered {
     let output = process::query(
         Command::new("apt-cache")
+            .env("LC_ALL", "C")
             .arg("policy")
             .args(packages::all(extras)),
     )
