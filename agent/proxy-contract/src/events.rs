@@ -155,3 +155,38 @@ impl Outcome {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// The agent and the proxy may run different versions during an upgrade.
+    #[test]
+    fn response_keeps_its_wire_format() {
+        let message = json!({
+            "time": {"secs_since_epoch": 1, "nanos_since_epoch": 0},
+            "connection": {
+                "client": "10.0.0.1:1000",
+                "server": "10.0.0.2:80",
+                "is_tcp": true,
+                "is_ingress": false,
+                "peer": 7,
+            },
+            "verdict": "Allowed",
+            "policies": [],
+            "rule": null,
+            "details": "Overloaded",
+            "response": [
+                {"Http": {"method": "GET", "protocol": "HTTP/2", "status": 200, "grpc_status": 0}},
+                {"secs": 2, "nanos": 3},
+            ],
+        });
+
+        let event: RequestEvent = serde_json::from_str(&message.to_string()).unwrap();
+
+        assert_eq!(serde_json::to_value(&event).unwrap(), message);
+        assert_eq!(event.response.unwrap().latency, Duration::new(2, 3));
+    }
+}

@@ -92,3 +92,29 @@ mod stats_as_array {
         Deserialize::deserialize(deserializer).map(ConnectStats)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// The agent and the proxy may run different versions during an upgrade.
+    #[test]
+    fn counts_keep_their_wire_format() {
+        let message = json!({
+            "client": "10.0.0.1",
+            "gateway": null,
+            "service": 9,
+            "backend": "10.0.0.2:80",
+            "isUdp": false,
+            "counts": [1, 2, 3, 4, 5, 6, 7],
+            "serverErrors": 8,
+        });
+
+        let results: ResultCounts = serde_json::from_str(&message.to_string()).unwrap();
+
+        assert_eq!(serde_json::to_value(&results).unwrap(), message);
+        assert_eq!(results.counts, ConnectStats([1, 2, 3, 4, 5, 6, 7]));
+    }
+}
