@@ -10,11 +10,18 @@
 //! The apiserver's copy may be older than what the node has read directly. Falling back to the copy
 //! therefore applies only the changes that the node has not seen. Drains from both sources apply
 //! immediately, because the node reports the revision of the local store that it follows.
+//!
+//! A node must never have a record that was withdrawn before the node's [`Epoch`], because the peer
+//! then reuses the record's address. So the node waits for a copy with an older epoch to catch up,
+//! and takes over a copy with a newer epoch completely.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_kvstore_client::{FeedEvent, Write};
-use landbridge_kvstore_schema::{ClusterName, Drains, Epoch, cluster_of_config_key};
+use landbridge_kvstore_schema::{
+    ClusterName, Drains, Epoch, LandbridgeRecord as _, cluster_of_config_key,
+};
 
 use crate::store::feeds::{Change, StoreEvent};
 
@@ -40,9 +47,11 @@ struct PeerCopy {
     is_direct: bool,
     /// The connected cluster's records as they were last sent to the reconciler, by store key.
     applied: BTreeMap<String, Vec<u8>>,
-    /// Changes to the local apiserver's cache that are held back while the cluster's store is read
-    /// directly. Only changes that differ from the applied records are kept. `None` is a deletion.
-    held: BTreeMap<String, Option<Vec<u8>>>,
+    /// The cached records that differ from the applied records. `None` means that the cache lacks
+    /// the record.
+    cache_differences: BTreeMap<String, Option<Vec<u8>>>,
+    /// The keys whose latest change came from the cache and has been held back.
+    held: BTreeSet<String>,
 }
 
 impl Copies {
@@ -81,29 +90,32 @@ impl Copies {
             return vec![event];
         }
 
-        let copy = self.0.entry(cluster).or_default();
-        if !copy.is_direct {
+        let copy = self.0.entry(cluster.clone()).or_default();
+        if !copy.is_direct && copy.cache_differences.is_empty() {
             copy.set(key, value);
             return vec![event];
         }
 
-        if copy.applied.get(key).map(Vec::as_slice) == value {
-            copy.held.remove(key);
+        copy.hold(key, value);
+        let mut events = if copy.is_direct {
+            Vec::new()
         } else {
-            copy.held.insert(key.to_owned(), value.map(<[u8]>::to_vec));
-        }
+            copy.follow_cache(&cluster)
+        };
 
-        // Replace the withheld change with a progress event, so that the reconciler still learns
+        // Replace the original change with a progress event, so that the reconciler still learns
         // the current store revision.
-        let progress =
-            |feed, revision| vec![StoreEvent::Feed(feed, FeedEvent::Progress { revision })];
+        let progress = |feed, revision| StoreEvent::Feed(feed, FeedEvent::Progress { revision });
         match event {
             StoreEvent::Feed(feed, FeedEvent::Upsert(record)) => {
-                progress(feed, record.mod_revision)
+                events.push(progress(feed, record.mod_revision))
             }
-            StoreEvent::Feed(feed, FeedEvent::Delete { revision, .. }) => progress(feed, revision),
-            _ => Vec::new(),
+            StoreEvent::Feed(feed, FeedEvent::Delete { revision, .. }) => {
+                events.push(progress(feed, revision))
+            }
+            _ => {}
         }
+        events
     }
 
     /// Forgets a disconnected cluster, and returns `config_deletion` followed by deletions of all
@@ -177,33 +189,83 @@ impl Copies {
             return Vec::new();
         };
         copy.is_direct = false;
-        let held = std::mem::take(&mut copy.held);
-        copy.apply(
-            held.into_iter()
-                .map(|(key, value)| write(key, value))
-                .collect(),
-        )
+        copy.follow_cache(peer)
     }
 }
 
 impl PeerCopy {
-    /// Stores a record as applied, or deletes it if `value` is `None`. Returns whether it changed.
-    fn set(&mut self, key: &str, value: Option<&[u8]>) -> bool {
-        let old_value = match value {
+    /// Stores a record as applied, or deletes it if `value` is `None`. Returns the previous value.
+    fn set(&mut self, key: &str, value: Option<&[u8]>) -> Option<Vec<u8>> {
+        match value {
             Some(value) => self.applied.insert(key.to_owned(), value.to_vec()),
             None => self.applied.remove(key),
+        }
+    }
+
+    /// Remembers a change to the apiserver's cache without applying it.
+    fn hold(&mut self, key: &str, value: Option<&[u8]>) {
+        if self.applied.get(key).map(Vec::as_slice) == value {
+            self.cache_differences.remove(key);
+            self.held.remove(key);
+        } else {
+            self.cache_differences
+                .insert(key.to_owned(), value.map(<[u8]>::to_vec));
+            self.held.insert(key.to_owned());
+        }
+    }
+
+    /// Applies the cached records that may be newer than the applied records. They are applied in
+    /// key order, which puts the epoch last.
+    fn follow_cache(&mut self, peer: &ClusterName) -> Vec<StoreEvent> {
+        let keys: Vec<&String> = match self.compare_cached_epoch(peer) {
+            Ordering::Less => return Vec::new(),
+            Ordering::Equal => self.held.iter().collect(),
+            Ordering::Greater => self.cache_differences.keys().collect(),
         };
-        old_value.as_deref() != value
+
+        let writes = keys
+            .into_iter()
+            .filter_map(|key| self.cache_differences.get_key_value(key))
+            .map(|(key, value)| write(key.clone(), value.clone()))
+            .collect();
+        self.apply(writes)
+    }
+
+    /// Compares the [`Epoch`] in the apiserver's cache with the epoch that the node has applied.
+    fn compare_cached_epoch(&self, peer: &ClusterName) -> Ordering {
+        let key = Epoch::copy_key(peer);
+        let number = |value: Option<&Vec<u8>>| Some(Epoch::decode(&key, value?).ok()?.number);
+
+        match self.cache_differences.get(&key) {
+            Some(cached) => number(cached.as_ref()).cmp(&number(self.applied.get(&key))),
+            None => Ordering::Equal,
+        }
     }
 
     /// Applies `writes`, and returns an event for each changed record. Ignores the peer's config.
     fn apply(&mut self, writes: Vec<Write>) -> Vec<StoreEvent> {
-        let changes = writes.into_iter().filter(|write| {
-            let (key, value) = parts(write);
+        let mut events = Vec::new();
+
+        for write in writes {
+            let (key, value) = parts(&write);
+            if !key.starts_with(CACHE_PREFIX) {
+                continue;
+            }
+
             self.held.remove(key);
-            key.starts_with(CACHE_PREFIX) && self.set(key, value)
-        });
-        changes.map(StoreEvent::Direct).collect()
+            let previous = self.set(key, value);
+            if previous.as_deref() == value {
+                continue;
+            }
+
+            let cached = self.cache_differences.remove(key).unwrap_or(previous);
+            if cached.as_deref() != value {
+                self.cache_differences.insert(key.to_owned(), cached);
+            }
+            events.push(StoreEvent::Direct(write));
+        }
+
+        events
     }
 }
 
@@ -240,6 +302,21 @@ mod tests {
     #[derive(Default)]
     struct Agent(Copies, BTreeMap<String, String>);
 
+    fn feed_event(key: String, value: Option<&[u8]>) -> StoreEvent {
+        let event = match value {
+            Some(value) => FeedEvent::Upsert(KeyValue {
+                key,
+                value: value.to_vec().into(),
+                create_revision: 7,
+                mod_revision: 7,
+                version: 1,
+                lease: 0,
+            }),
+            None => FeedEvent::Delete { key, revision: 7 },
+        };
+        StoreEvent::Feed(0, event)
+    }
+
     impl Agent {
         fn after(
             &mut self,
@@ -269,18 +346,7 @@ mod tests {
             } else {
                 format!("{NODES}{key}")
             };
-            let event = match value {
-                Some(value) => FeedEvent::Upsert(KeyValue {
-                    key,
-                    value: value.into(),
-                    create_revision: 7,
-                    mod_revision: 7,
-                    version: 1,
-                    lease: 0,
-                }),
-                None => FeedEvent::Delete { key, revision: 7 },
-            };
-            self.after(|copies, _| copies.filter(StoreEvent::Feed(0, event)))
+            self.after(|copies, _| copies.filter(feed_event(key, value.map(str::as_bytes))))
         }
 
         fn read(&mut self, update: fn(Vec<Write>) -> Update, nodes: &[(&str, &str)]) -> String {
@@ -312,6 +378,78 @@ mod tests {
             "",
             "it is disconnected"
         );
+    }
+
+    /// A change in the history of a peer. The node record stands for any record that is withdrawn.
+    #[derive(Clone, Copy, Debug)]
+    enum PeerChange {
+        Publish,
+        Withdraw,
+        Epoch(u64),
+    }
+
+    impl PeerChange {
+        fn write(self) -> Write {
+            match self {
+                Self::Publish => write(format!("{NODES}n1"), Some("1".into())),
+                Self::Withdraw => write(format!("{NODES}n1"), None),
+                Self::Epoch(number) => write(
+                    Epoch::copy_key(&"lyon".parse().unwrap()),
+                    Some(format!(r#"{{"number":{number}}}"#).into()),
+                ),
+            }
+        }
+
+        fn cache_event(self) -> StoreEvent {
+            let write = self.write();
+            let (key, value) = parts(&write);
+            feed_event(key.to_owned(), value)
+        }
+    }
+
+    #[test]
+    fn a_record_stays_withdrawn_after_its_epoch_whichever_source_lags() {
+        let history = [
+            PeerChange::Epoch(1),
+            PeerChange::Publish,
+            PeerChange::Withdraw,
+            PeerChange::Epoch(2),
+        ];
+        let progress = 0..=history.len();
+
+        for (cached_count, direct_count, is_cache_first) in
+            itertools::iproduct!(progress.clone(), progress, [true, false])
+        {
+            let mut agent = Agent::default();
+            agent.copied(CONFIG, Some(""));
+            agent.read(Update::List, &[]);
+
+            for is_cache in [is_cache_first, !is_cache_first] {
+                if is_cache {
+                    for change in &history[..cached_count] {
+                        agent.after(|copies, _| copies.filter(change.cache_event()));
+                    }
+                } else {
+                    let writes = history[..direct_count].iter().map(|change| change.write());
+                    agent.after(|copies, lyon| {
+                        copies.update(lyon, Update::Changes(writes.collect()))
+                    });
+                }
+            }
+
+            // The direct read fails, and the cache delivers the rest of the history.
+            let mut states = vec![agent.after(Copies::fall_back)];
+            for change in &history[cached_count..] {
+                states.push(agent.after(|copies, _| copies.filter(change.cache_event())));
+            }
+
+            let case = format!("{cached_count} cached, {direct_count} direct: {states:?}");
+            assert_eq!(states.last().unwrap(), "", "{case}");
+            if direct_count == history.len() {
+                assert!(states.iter().all(String::is_empty), "{case}");
+            }
+            assert_eq!(agent.copied("n2", Some("1")), "n2=1", "{case}");
+        }
     }
 
     #[test]
