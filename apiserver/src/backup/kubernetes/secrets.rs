@@ -371,10 +371,17 @@ fn local_keys(dir: &Path) -> anyhow::Result<Entries> {
             continue;
         }
         for file in KEY_FILES {
-            // Skip missing files, because a new peer's key has no certificate yet.
-            if let Ok(content) = fs::read(entry.path().join(file)) {
-                keys.insert(format!("{peer}.{file}"), content);
-            }
+            let path = entry.path().join(file);
+            let content = match fs::read(&path) {
+                // Skip missing files, because a new peer's key has no certificate yet.
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+                {
+                    continue;
+                }
+                content => content.with_context(|| format!("cannot read {}", path.display()))?,
+            };
+            keys.insert(format!("{peer}.{file}"), content);
         }
     }
     Ok(keys)
