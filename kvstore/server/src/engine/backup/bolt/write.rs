@@ -179,20 +179,21 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// Packs items with the given byte lengths into consecutive bbolt pages. Every page but the last
-/// gets at least `min_items` items, and continues in overflow pages if they do not fit.
+/// Packs items with the given byte lengths into consecutive bbolt pages. Every page gets at
+/// least `min_items` items, and continues in overflow pages if they do not fit.
 fn arrange(
-    lengths: impl Iterator<Item = usize>,
+    lengths: impl ExactSizeIterator<Item = usize>,
     min_items: usize,
     next_page_id: &mut u64,
 ) -> Vec<Page> {
+    let item_count = lengths.len();
     let mut pages: Vec<Page> = Vec::new();
     let mut used_bytes = PAGE_SIZE;
     for (index, length) in lengths.enumerate() {
-        let has_min_items = pages
-            .last()
-            .is_none_or(|page| page.end - page.first >= min_items);
-        if has_min_items && used_bytes + HEADER + length > PAGE_SIZE {
+        let may_start_page = pages.last().is_none_or(|page| {
+            page.end - page.first >= min_items && item_count - index >= min_items
+        });
+        if may_start_page && used_bytes + HEADER + length > PAGE_SIZE {
             pages.push(Page {
                 id: *next_page_id,
                 first: index,
@@ -294,4 +295,24 @@ fn write_page(out: &mut dyn Write, parts: &[&[u8]]) -> io::Result<()> {
         written += part.len();
     }
     out.write_all(&[0; PAGE_SIZE][..written.next_multiple_of(PAGE_SIZE) - written])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_branch_page_has_two_children() {
+        for key_len in [17, 2_100] {
+            for child_count in 2..300 {
+                let pages = arrange(std::iter::repeat_n(key_len, child_count), 2, &mut 0);
+
+                assert!(
+                    pages.iter().all(|page| page.end - page.first >= 2),
+                    "{child_count} keys of {key_len} bytes"
+                );
+                assert_eq!(pages.last().unwrap().end, child_count);
+            }
+        }
+    }
 }
