@@ -119,7 +119,7 @@ pub(crate) fn cidr_key(prefix: IpPrefix) -> CidrKey {
     }
 }
 
-/// Shortens the prefix of `key` to `len` bits.
+/// Returns the CIDR with prefix length `len` that contains the CIDR `key`.
 pub(crate) fn shortened(key: CidrKey, len: u32) -> CidrKey {
     let mask = u128::MAX
         .checked_shl(u128::BITS.saturating_sub(len))
@@ -191,7 +191,7 @@ impl<T> Ranges<T> {
     }
 }
 
-/// Collects ranges, skipping any range that overlaps an earlier range.
+/// Builds a set of disjoint address ranges. A range that overlaps an earlier range is left out.
 impl FromIterator<Range> for Ranges<()> {
     fn from_iter<I: IntoIterator<Item = Range>>(all: I) -> Self {
         let mut ranges = Self::default();
@@ -229,14 +229,14 @@ impl Blocks {
         self.0.keys().copied()
     }
 
-    /// Whether any counted address lies in the same /16 or /64 block as `address`. If not,
-    /// `address` itself is certainly not among the counted addresses.
+    /// Whether `address` may be one of the IPs that were added. Only /16 or /64 blocks are
+    /// compared, so false positives are possible, but false negatives are not.
     pub(crate) fn may_contain(&self, address: IpAddr) -> bool {
         self.0.contains_key(&Range::block(address))
     }
 
-    /// Whether `ranges` overlaps a /16 or /64 block that contains a counted address. If not, none
-    /// of the counted addresses is in `ranges`.
+    /// Whether `ranges` may contain one of the IPs that were added. Only /16 or /64 blocks are
+    /// compared, so false positives are possible, but false negatives are not.
     pub(crate) fn may_overlap(&self, ranges: &Ranges<()>) -> bool {
         self.0.keys().any(|block| ranges.overlaps(*block))
     }

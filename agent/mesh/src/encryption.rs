@@ -82,8 +82,9 @@ pub struct EncryptedNode {
     pub underlay: IpAddr,
     /// The local node's tunnel address, or `None` if it has no address in the same IP family.
     pub source: Option<IpAddr>,
-    /// The address at which the remote agent confirms that it has installed a WireGuard key. It is
-    /// `None` if health probes cannot reach the node either.
+    /// The remote node's router IP, at which its agent confirms that it has installed a WireGuard
+    /// key. `None` if the node has no such address, in which case health probes cannot reach it
+    /// either.
     pub router: Option<IpAddr>,
     pub keys: Option<NodeKeys>,
     /// The node's possible WireGuard endpoints, in the order in which to try them. Never empty.

@@ -296,8 +296,9 @@ impl Prober {
     pub fn on_notice(&mut self, now: Instant, sender: &NodeRef, notice: &Notice) {
         let is_allowed = [&self.this_node.cluster, notice.cluster()].contains(&&sender.cluster);
         if is_allowed && let Some(sender) = self.targets.get(sender) {
-            // A node that was itself cut off from the network sees all other nodes fail and
-            // recover. If it asks to probe a whole cluster, probe only the unreachable nodes.
+            // An unreachable sender may itself have been cut off from the network, and so wrongly
+            // believe that a whole cluster failed or recovered. In that case, probe only the nodes
+            // that this node considers unreachable.
             let only_unreachable = !sender.is_reachable() && matches!(notice, Notice::Cluster(_));
             self.probe_reported_nodes(now, notice, only_unreachable);
         }
@@ -423,11 +424,11 @@ impl Prober {
         let last_change = self
             .last_changes
             .insert(cluster.clone(), (node.clone(), now));
-        let is_second_change = last_change.is_some_and(|(other, changed_at)| {
+        let other_node_just_changed = last_change.is_some_and(|(other, changed_at)| {
             other != *node && now < changed_at + ESCALATION_WINDOW
         });
 
-        let notice = if is_second_change {
+        let notice = if other_node_just_changed {
             // Two nodes have failed or recovered in quick succession, so probe their whole cluster.
             let notice = Notice::Cluster(cluster.clone());
             let only_unreachable = false;
@@ -452,7 +453,8 @@ impl Prober {
 
         // Report the failure or recovery, unless other nodes are responsible for that. A local node
         // is reported to all clusters, and a remote node only to the local cluster.
-        if self.targets[node].role() != Role::Watched {
+        let is_reported_by_others = self.targets[node].role() == Role::Watched;
+        if !is_reported_by_others {
             let local_cluster = &self.this_node.cluster;
             let receivers = self
                 .targets

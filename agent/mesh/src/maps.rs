@@ -36,17 +36,18 @@ pub struct MapContents {
     pub cidrs: BTreeMap<CidrKey, IpcacheEntry>,
     /// The CIDRs that the rules of all policy rule sets refer to.
     pub ip_blocks: BTreeMap<BlockKey, BlockEntry>,
-    /// Maps a node's router address (the gateway of its pods) to the node IP that is looked up in
-    /// `ip_blocks` in its place.
+    /// Maps the gateway address of each node's pods to that node's IP, so that CIDR policy rules
+    /// treat the gateway address like the node IP.
     pub routers: BTreeMap<Address, Address>,
     /// The entries of the other nodes in the `NODES` array. Unused array elements are omitted.
     pub nodes: BTreeMap<NodeNumber, NodeEntry>,
-    /// The destinations that must not receive unencrypted packets. The value is the node number
-    /// for an underlay address, and 0 for a pod CIDR.
+    /// The destinations that must not receive unencrypted packets. The value is the node's index in
+    /// the `NODES` array for a node IP, and 0 for a pod CIDR.
     pub encrypted: BTreeMap<CidrKey, u32>,
     /// The ports that the host firewall never blocks.
     pub exemptions: BTreeSet<Exemption>,
-    /// Addresses of other nodes with a host policy.
+    /// The IPs of other nodes that have a host firewall policy. Pods reach these nodes through the
+    /// tunnel, so that the firewall learns the pods' identities.
     pub node_addresses: BTreeMap<Address, NodeAddress>,
     /// The endpoints of this node's pods, and of the node itself under [`Endpoint::HOST_KEY`].
     pub endpoints: BTreeMap<Address, Endpoint>,
@@ -190,8 +191,9 @@ impl MapContents {
         let (wrong_blocks, unused_blocks): (Vec<&BlockKey>, Vec<&BlockKey>) =
             stale(&self.ip_blocks, &actual.ip_blocks).partition(|key| used_sets.contains(&key.set));
 
-        // The policy map also lists the known identities, under the set ID `NOT_ENFORCED`. Write
-        // them last, when the endpoints already use the rules for these identities.
+        // Policy map entries with the set ID `NOT_ENFORCED` are not rules. Each marks a security
+        // identity as covered by the current rules, so write them last, after the endpoints have
+        // switched to those rules.
         let (known_identities, rules): (Vec<_>, Vec<_>) = changed(&self.policy, &actual.policy)
             .partition(|(key, _)| key.set == PolicySet::NOT_ENFORCED);
 
@@ -324,20 +326,31 @@ impl MapContents {
 
     /// Returns a copy of `actual` with only the policy rules and CIDRs that are still desired. In
     /// the copy, endpoints whose rules change deny all traffic.
+    ///
+    /// This intermediate state frees map space when the old and the new rules do not fit together.
+    /// Endpoints and CIDRs that are no longer desired are removed only if `deletions` is set.
     fn with_blocked_endpoints(&self, actual: &Self, deletions: bool) -> Self {
         let mut blocked = actual.clone();
-        blocked
-            .endpoints
-            .retain(|address, _| !deletions || self.endpoints.contains_key(address));
+        if deletions {
+            blocked
+                .endpoints
+                .retain(|address, _| self.endpoints.contains_key(address));
+        }
+
+        // Block each direction in which policy is enforced and the rule set changes. `DENY_ALL` has
+        // no rules, so also mark every kind of policy lookup as unnecessary.
+        let must_block = |current: PolicySet, desired: PolicySet| {
+            current != PolicySet::NOT_ENFORCED && current != desired
+        };
         for (address, endpoint) in &mut blocked.endpoints {
             let Some(desired) = self.endpoints.get(address) else {
                 continue;
             };
-            if ![PolicySet::NOT_ENFORCED, desired.ingress].contains(&endpoint.ingress) {
+            if must_block(endpoint.ingress, desired.ingress) {
                 endpoint.ingress = PolicySet::DENY_ALL;
                 endpoint.ingress_unused_forms = KeyForms::ALL;
             }
-            if ![PolicySet::NOT_ENFORCED, desired.egress].contains(&endpoint.egress) {
+            if must_block(endpoint.egress, desired.egress) {
                 endpoint.egress = PolicySet::DENY_ALL;
                 endpoint.egress_unused_forms = KeyForms::ALL;
             }

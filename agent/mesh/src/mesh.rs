@@ -85,8 +85,8 @@ pub struct Mesh {
     hosts: Hosts,
     /// The encryption modes of all clusters.
     encryption: Encryption,
-    /// The epochs, which are markers in a cluster's stream of records. They identify the nodes that
-    /// may still attribute a reused address to its previous pod.
+    /// Tracks how far other nodes have applied this cluster's record changes, to identify the nodes
+    /// that may still attribute a reused IP to its previous pod.
     epochs: Epochs,
     /// The drains and traffic shifts with which operators move service traffic away from backends.
     traffic: Traffic,
@@ -180,8 +180,8 @@ struct Observations {
     reachability: Reachability,
     /// The quality of the paths to reachable nodes.
     quality: PathQuality,
-    /// The IDs of the clusters that had backends in the maps when the agent started. Their paths do
-    /// not have to be tested again before they are used.
+    /// The IDs of the clusters that had backends in the BPF maps when the agent started. These
+    /// backends stay in use without waiting for health probes to verify the network path.
     in_use_at_start: BTreeSet<u16>,
     /// The path MTUs that probes have discovered.
     path_mtus: PathMtus,
@@ -193,12 +193,13 @@ struct Observations {
 /// contents.
 #[derive(Clone, Debug, Default)]
 struct Caches {
-    /// The connected clusters that have a cluster ID and all sync canaries, the keys that mark each
-    /// kind of record as complete.
+    /// The connected clusters that have a cluster ID and have marked every kind of record as fully
+    /// published.
     synced_clusters: Arc<[ClusterName]>,
-    /// The connected clusters that have IP records in each /16 or /64 address block.
+    /// An index from each /16 (IPv4) or /64 (IPv6) prefix to the connected clusters that have
+    /// published addresses within it.
     block_users: BlockUsers,
-    /// The service ports that routes refer to, computed on first use.
+    /// The service ports that Gateway API routes refer to, computed on first use.
     route_needs: OnceLock<RouteNeeds>,
     /// The nodes and addresses of this cluster alone, used to detect records of other clusters that
     /// claim a local address.
@@ -349,8 +350,8 @@ impl Mesh {
     pub fn set_path_quality(&mut self, quality: &PathQuality) -> bool {
         let mut quality = quality.clone();
 
-        // Treat the paths to clusters that already had backends in the maps at startup as verified,
-        // so that an agent restart does not take these backends out of use.
+        // Health probes normally have to verify the network path to a cluster first. Exempt the
+        // clusters that were in use before the agent restarted, so that their backends stay in use.
         let was_in_use = |peer: &Peer| {
             peer.records
                 .id()
@@ -367,7 +368,8 @@ impl Mesh {
         }
 
         if self.records.complete {
-            // Forget disconnected clusters, so that their paths are verified again on reconnecting.
+            // A cluster that is disconnected and later reconnected must pass the health probes
+            // again, even if it was in use when the agent started.
             let ids: BTreeSet<u16> = self
                 .records
                 .peers
@@ -409,8 +411,8 @@ impl Mesh {
         self.observed.address_conflicts = conflicts;
     }
 
-    /// Sets the services whose backends in a given cluster are withdrawn by a failure drill.
-    /// Returns whether this set has changed.
+    /// Sets the backends, by service and cluster, that a failure drill removes from load balancing
+    /// to simulate an outage. Returns whether this set has changed.
     pub fn set_withdrawn<'a>(&mut self, parts: impl Iterator<Item = &'a ClusterPart>) -> bool {
         let withdrawn = parts.filter_map(|ClusterPart { cluster, part }| match part {
             Part::Service(service) => Some((service.clone(), cluster.clone())),
@@ -512,7 +514,8 @@ impl Mesh {
     /// Returns all current problems: rejected store records, and everything that had to be ignored
     /// when the map contents were last computed.
     pub fn problems(&self) -> Vec<Problem> {
-        // A configured cluster without an assigned ID has lost that ID to another cluster.
+        // If two clusters are configured with the same cluster ID, only one is assigned the ID.
+        // Report a conflict for the other.
         let id_conflicts = self
             .records
             .peers
@@ -653,8 +656,9 @@ impl Mesh {
         called.collect()
     }
 
-    /// Returns the drains that have taken effect in the maps. `actual` must be the most recently
-    /// computed map contents, and nothing may have changed since.
+    /// Reports, for each cluster, this node's progress in removing drained backends from the BPF
+    /// maps. `actual` must be the most recently computed map contents, and nothing may have changed
+    /// since.
     pub fn applied_drains(&self, actual: &MapContents) -> BTreeMap<ClusterName, AppliedDrains> {
         let topology = self.current_topology();
         let peer_records = self.peer_records();

@@ -17,7 +17,7 @@ impl fmt::Display for NodeRef {
     }
 }
 
-/// Names this node and its cluster.
+/// Identifies the node on which this agent runs, and that node's cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalNode {
     pub cluster: ClusterName,
@@ -59,7 +59,8 @@ pub enum AddressOwner {
     Node(NodeRef),
     /// The address belongs to a service of the local cluster.
     Services(ClusterName),
-    /// No owner is possible: the address is loopback, link-local or the like.
+    /// The address has a special purpose, such as loopback or link-local, so no node or service may
+    /// own it.
     SpecialPurpose,
 }
 

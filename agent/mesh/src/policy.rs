@@ -91,8 +91,8 @@ const MAX_ADDRESSES: usize = 4096;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Policies {
     records: BTreeMap<NamespacedName, Policy>,
-    /// Policies with peers that must be matched by address. In the copy in `records`, these peers
-    /// are replaced by their addresses.
+    /// The original form of each policy whose peer pods must be matched by IP address instead of by
+    /// identity. `records` holds a rewritten copy that lists the addresses.
     by_address: BTreeMap<NamespacedName, Policy>,
     /// Problems with resolving peers in remote clusters, as of the last [`Policies::rule_sets_of`].
     peer_problems: Vec<Problem>,
@@ -100,7 +100,8 @@ pub(crate) struct Policies {
     unreadable: BTreeMap<NamespacedName, Selector>,
     /// The node selectors of all host policies, including the policies that cannot be decoded.
     of_nodes: BTreeMap<NamespacedName, Selector>,
-    /// Policies that do not fit into a map, as of the last [`Policies::rule_sets_of`].
+    /// The policies that did not fit into a BPF map during the last [`Policies::rule_sets_of`],
+    /// each with the map that was full.
     without_room: BTreeMap<NamespacedName, FullMap>,
     /// A cache of policy rules whose selectors are resolved to the current identities, filled when
     /// a pod needs them. A value is `None` if the policy has more rules than fit into the policy
@@ -114,12 +115,12 @@ pub(crate) struct Policies {
     /// For policies that match peers by address, a cache of the identities that each selector may
     /// match. Only conditions on identity labels are considered.
     selectors_by_address: SelectorCache,
-    /// A cache of the policies that select each subject (group of local pods with the same rules).
-    /// A node has few subjects, but a cluster may have many policies.
+    /// A cache of the policies that select each group of local pods. A node has few such groups,
+    /// but a cluster may have many policies.
     selected: BTreeMap<Subject, SelectedPolicies>,
     /// The policies that have changed since they were last matched against the local pods.
     changed: BTreeSet<NamespacedName>,
-    /// The subject (group of pods with the same rules) of each local pod, as of the last
+    /// Maps each local pod to the group of pods that share its rules, as of the last
     /// [`Policies::rule_sets_of`].
     subjects: BTreeMap<NamespacedName, Subject>,
     /// The policies that select each group of local pods with the same rules.
@@ -130,8 +131,9 @@ pub(crate) struct Policies {
     pub(crate) cidr_identities: CidrIdentities,
     pub(crate) authentication: Authentication,
     rule_sets: RuleSets,
-    /// The identities that the policy map lists as known, by cluster. A cluster has such a list only
-    /// if a deny rule also applies to its pods with unknown identities.
+    /// The identities that the policy map lists for each cluster, so that the datapath can tell
+    /// them from unknown identities. A cluster has this list only if a rule denies its unknown
+    /// pods.
     known: BTreeMap<ClusterName, BTreeSet<u32>>,
 }
 
@@ -254,7 +256,8 @@ impl Policies {
         self.rule_sets.find(set)?.allows_query(name)
     }
 
-    /// Returns the numbers of the `toFQDNs` selectors in a rule set that match a name.
+    /// Returns the IDs of the `toFQDNs` selectors in a rule set that match a DNS name. Policy map
+    /// keys use these IDs in place of a security identity.
     pub(crate) fn matching_selectors(&self, set: PolicySet, name: &str) -> Vec<u32> {
         self.rule_sets
             .find(set)
@@ -265,7 +268,7 @@ impl Policies {
             .collect()
     }
 
-    /// Looks up a `toFQDNs` selector of a rule set by its number.
+    /// Looks up a `toFQDNs` selector of a rule set by the ID that represents it in the policy map.
     pub(crate) fn selector(&self, set: PolicySet, number: u32) -> Option<&DnsPattern> {
         self.rule_sets
             .find(set)?
@@ -299,7 +302,8 @@ impl Policies {
             .any(|policy| peer_addresses::include(policy, labels, pod))
     }
 
-    /// Whether rules depend on an address in a remote cluster, given the labels of its identity.
+    /// Whether a policy that matches pods by IP address depends on a given pod of a remote cluster.
+    /// `labels` are the labels of the pod's identity.
     pub(crate) fn need_remote_address(&self, labels: &Labels, owner: &IpOwner) -> bool {
         self.by_address
             .values()
@@ -342,8 +346,8 @@ impl Policies {
             || self.known.contains_key(cluster)
     }
 
-    /// Records that a store record of `cluster` has changed which policy rules
-    /// [depend on](Self::depend_on), such as a pod with named ports.
+    /// Schedules a rescan of the named ports in `cluster`. Call this after a change to a store
+    /// record that policy rules [depend on](Self::depend_on), such as a pod with named ports.
     pub(crate) fn note_cluster(&mut self, cluster: &ClusterName) {
         self.receivers.note_cluster(cluster);
     }
@@ -390,8 +394,8 @@ impl Policies {
         self.receivers = Receivers::default();
     }
 
-    /// Compiles the policies into rule sets for `pods` and for the node itself. Returns the rule set
-    /// IDs of each subject (a group of pods with the same rules), and the BPF map entries.
+    /// Compiles the policies into rule sets for `pods` and for the node itself. Returns the rule
+    /// set IDs of each group of pods that share their rules, and the BPF map entries.
     ///
     /// A pod with unknown labels gets empty rule sets, which allow nothing.
     pub(crate) fn rule_sets_of(
@@ -415,7 +419,8 @@ impl Policies {
             .map(|(subject, _)| (subject.clone(), self.selecting(subject, context)))
             .collect();
 
-        // Merge each group's policies, and assign IDs to the resulting rule sets and their CIDRs.
+        // Merge the policies of each group of pods, and assign IDs to the resulting rule sets and
+        // their CIDRs.
         let merged = self.merge_within_limits(subjects.keys(), context);
         let used_sets = merged.values().flat_map(ResolvedPolicy::rule_sets);
         self.cidr_identities =
@@ -520,7 +525,8 @@ impl Policies {
         }
     }
 
-    /// Returns the rule set IDs and lookup hints for the merged policies of a group of pods.
+    /// Returns the rule set IDs for the merged policies of a group of pods, with bitmaps that let
+    /// the datapath skip policy lookups that cannot match.
     fn endpoint_rules(&self, policy: &ResolvedPolicy) -> EndpointRules {
         let ingress = policy.ingress.as_ref();
         let egress = policy.egress.as_ref();
@@ -571,8 +577,8 @@ impl Policies {
             merged.insert(subject.clone(), self.block(&subject, policy_map));
         }
 
-        // Use the remaining space for the entries that mTLS rules add at the other end of a
-        // connection.
+        // Both ends of a connection must know that it uses mTLS. Use the remaining map space to
+        // mirror each mTLS requirement to the local pods at the other end.
         let used_entries: usize = merged
             .values()
             .flat_map(ResolvedPolicy::rule_sets)
@@ -645,13 +651,13 @@ impl Policies {
         }
     }
 
-    /// Finds the policies that select each subject, which is a group of local pods with the same
-    /// rules. Where possible, the previous result is reused and only changed policies are rechecked.
+    /// Finds the policies that select each group of local pods. Where possible, the previous result
+    /// is reused and only changed policies are rechecked.
     fn update_selected(&mut self, subjects: &BTreeMap<Subject, Option<&Labels>>) {
         let changed = std::mem::take(&mut self.changed);
         let mut previous_selection = std::mem::take(&mut self.selected);
         // If many policies have changed, a full scan is faster than looking up each of them.
-        let are_many_new = changed.len() > self.records.len() / 8;
+        let needs_full_scan = changed.len() > self.records.len() / 8;
 
         for (subject, labels) in subjects {
             let Some(labels) = *labels else {
@@ -667,7 +673,7 @@ impl Policies {
 
             let reusable_selection = previous_selection
                 .remove(subject)
-                .filter(|selection| selection.labels == *labels && !are_many_new);
+                .filter(|selection| selection.labels == *labels && !needs_full_scan);
             let names = if let Some(SelectedPolicies { mut names, .. }) = reusable_selection {
                 names.retain(|name| !changed.contains(name));
                 names.extend(
@@ -709,8 +715,7 @@ impl Policies {
         readable.chain(&self.unreadable)
     }
 
-    /// Returns the resolved rules of the policies that select a subject, which is a group of local
-    /// pods with the same rules.
+    /// Returns the resolved rules of the policies that select a group of local pods.
     ///
     /// A policy that cannot be decoded or does not fit into the maps blocks all traffic of these
     /// pods, so the other policies do not matter.
@@ -722,7 +727,7 @@ impl Policies {
                 .flat_map(|selected| &selected.names)
         };
         let unreadable = names().filter(|name| self.unreadable.contains_key(*name));
-        let mut blocking: Vec<NamespacedName> = unreadable.cloned().collect();
+        let mut blocking_policies: Vec<NamespacedName> = unreadable.cloned().collect();
 
         let mut resolved = ActivePolicies::new();
         for (name, policy) in names().filter_map(|name| self.records.get_key_value(name)) {
@@ -734,8 +739,8 @@ impl Policies {
                 .iter()
                 .filter(|port| port_names.contains(port.name.as_str()));
             let ports: BTreeSet<NamedPort> = ports.cloned().collect();
-            let by_ports = self.resolved.entry(name.clone()).or_default();
-            let rules = by_ports.entry(ports).or_insert_with_key(|ports| {
+            let cached_rules = self.resolved.entry(name.clone()).or_default();
+            let rules = cached_rules.entry(ports).or_insert_with_key(|ports| {
                 context
                     .resolve(name, policy, ports, &self.receivers, &mut self.selectors)
                     .map(Arc::new)
@@ -744,22 +749,24 @@ impl Policies {
             if let Some(rules) = rules {
                 resolved.push((name.clone(), Arc::clone(rules)));
             } else {
+                // This policy alone has more rules than fit into the policy map.
                 self.without_room
                     .insert(name.clone(), full_policy_map(context.limits.policy));
-                blocking.push(name.clone());
+                blocking_policies.push(name.clone());
             }
         }
 
-        if blocking.is_empty() {
+        if blocking_policies.is_empty() {
             return resolved;
         }
-        blocking
+        blocking_policies
             .into_iter()
             .map(|name| (name, Arc::new(ResolvedPolicy::deny_all())))
             .collect()
     }
 
-    /// Blocks all traffic of pods whose rules do not fit into the map. Reports their largest policy.
+    /// Blocks all traffic of a group of pods whose rules do not fit into a BPF map. Their largest
+    /// policy is reported as the cause.
     fn block(&mut self, subject: &Subject, map: FullMap) -> ResolvedPolicy {
         let policies = self.active.remove(subject).unwrap_or_default();
         if let Some((name, _)) = policies.into_iter().max_by_key(|(_, rules)| rules.len()) {

@@ -45,9 +45,9 @@ impl Prefilter {
         self.keys_within(PREFILTER_LEN as usize)
     }
 
-    /// Returns at most `room` sorted prefilter map keys, and a message for each object that is not
-    /// fully applied. An object that does not fit is skipped, as is a CIDR that blocks a needed
-    /// destination.
+    /// Returns at most `room` sorted prefilter map keys, and a message for each `Prefilter` object
+    /// that is not fully applied. An object whose CIDRs do not all fit is skipped, as is a CIDR
+    /// that would cut the node off from an essential destination.
     fn keys_within(&self, room: usize) -> (Vec<PrefilterKey>, Vec<String>) {
         let cut_off = self.cut_off();
         let mut keys = Vec::new();

@@ -21,7 +21,7 @@ pub enum ApplyError {
     #[error("key {key:?} has an invalid {part} name")]
     Name {
         key: String,
-        /// Which name in the key is invalid: `cluster` or `object`.
+        /// Which name in the store key is invalid: the `cluster` name or the `object` name.
         part: &'static str,
     },
     /// The value has a wrong format, or does not match its key or cluster.
@@ -119,7 +119,7 @@ pub enum Problem {
         "{addresses} addresses of cluster {cluster} are ignored because they belong to others, for example {example}"
     )]
     AddressClaims {
-        /// The cluster that publishes the addresses.
+        /// The cluster that publishes records for IP addresses that it does not own.
         cluster: ClusterName,
         /// The number of addresses that are ignored because the publishing cluster does not own
         /// them.

@@ -158,7 +158,8 @@ impl Records {
         is_decoded || self.undecoded.contains_key(name)
     }
 
-    /// Whether the cluster has no records, and no record kind is marked as synced.
+    /// Whether nothing has been received for the cluster: neither a record, nor the notice that all
+    /// records of some kind have been listed.
     pub(crate) fn is_empty(&self) -> bool {
         self.nodes.is_empty()
             && self.identities.is_empty()
@@ -238,8 +239,8 @@ impl Records {
                 }
                 self.services.insert(service.clone(), decoded);
             }
-            // Ignore endpoint slices, which add nothing to services, and exports, which agents
-            // never use.
+            // Agents need neither `EndpointSlice` records, which only repeat what the service
+            // records contain, nor `ServiceExport` records.
             RecordName::EndpointSlice(_) | RecordName::ServiceExport(_) => {}
         }
         Ok(())
@@ -260,7 +261,8 @@ impl Records {
         }
     }
 
-    /// Wraps `details` in an `Arc`, reusing the identity's previous details if they are equal.
+    /// Returns a shared copy of a pod's named ports and labels, or `None` if the pod has none. To
+    /// save memory, the last copy for the same identity is reused if it is equal.
     fn share_details(
         &mut self,
         identity: NumericIdentity,

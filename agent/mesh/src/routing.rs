@@ -107,7 +107,7 @@ struct Paths {
 }
 
 impl Routing {
-    /// Returns the names of the Services that have the addresses of Gateways.
+    /// Returns the name of the Service that exposes each Gateway.
     pub(crate) fn gateway_services(&self) -> impl Iterator<Item = NamespacedName> {
         self.gateways.iter().filter_map(|(name, gateway)| {
             NamespacedName::new(name.namespace.as_str(), &gateway.service).ok()
@@ -328,7 +328,7 @@ impl RouteTable {
         })
     }
 
-    /// Whether the path of a request to this host can decide which rule matches.
+    /// Whether any route for `host` is limited to certain request paths.
     pub fn looks_at_paths(&self, host: &str) -> bool {
         self.0.fitting(host).any(|paths| {
             let has_prefix = paths.prefixes.keys().any(|prefix| !prefix.is_empty());
@@ -336,8 +336,8 @@ impl RouteTable {
         })
     }
 
-    /// Returns the route entry for a connection with the given server name, or for a connection
-    /// that has no server name.
+    /// Returns the route entry for a connection that is routed without an HTTP request. `host` is
+    /// the TLS server name (SNI), if the connection has one.
     pub fn for_connection(&self, host: &str) -> Option<&RouteEntry> {
         self.find(
             &RoutedRequest {
@@ -483,7 +483,8 @@ impl RouteEntry {
             return false;
         }
 
-        // Patterns are numbered in this order: the path, the headers, and the query parameters.
+        // The compiled regular expressions share one list: index 0 is for the path, followed by one
+        // index for each header and then for each query parameter.
         if path.kind == MatchKind::RegularExpression
             && !self.matches_pattern(0, request.path.as_bytes())
         {

@@ -188,8 +188,8 @@ impl<'a> Services<'a> {
         let mut failovers = BTreeMap::new();
         let mut without_backends = BTreeSet::new();
 
-        // Forget the slow starts of services that do not fit into the maps. These services are not
-        // updated, so their next slow start step would stay due.
+        // Stop ramping up traffic (slow start) for services that do not fit into the maps. Nothing
+        // advances their ramp-up, so its next step would be overdue forever.
         slow_start.retain(|name| served_names.contains(name));
         for (name, service) in served_services {
             let settings = settings_of(service, ids[name]);
@@ -231,8 +231,8 @@ impl<'a> Services<'a> {
         problems.sort_unstable();
         problems.dedup();
 
-        // If a map is full, any change may make room for another service. Recording no free room
-        // disables incremental updates.
+        // While a map is full, any change may make room for a service that was left out. Setting
+        // the free room to `None` makes the next update recompute all services.
         let is_full = problems.iter().any(Problem::is_full_service_map);
         let free_room = if is_full { None } else { Some(budget.room) };
         let ids = ids
@@ -267,8 +267,8 @@ impl<'a> Services<'a> {
 
             let owner = owners.get(&frontend.internal_key()).copied();
             if owner != Some(name) {
-                // The internal and the external frontend share an address, so report only one of
-                // them.
+                // An address can have one frontend for in-cluster clients and another for external
+                // clients. Report the address conflict only once.
                 if frontend.key.scope == ServiceKey::INTERNAL {
                     problems.push(match owner {
                         Some(owner) => Problem::FrontendTaken {
@@ -456,10 +456,11 @@ impl<'a> Services<'a> {
             }
         }
 
-        let in_service = candidates
+        // Count the backends that receive new connections.
+        let active_candidates = candidates
             .iter()
             .filter(|candidate| !candidate.is_draining && candidate.share > 0);
-        let in_service = count_backends(in_service.map(|candidate| &candidate.address));
+        let in_service = count_backends(active_candidates.map(|candidate| &candidate.address));
         CalledService {
             name: name.clone(),
             health: service.balance.failover.passive_health,
@@ -576,8 +577,9 @@ impl<'a> Services<'a> {
         }
     }
 
-    /// Returns the failover settings of one cluster of a service. The cluster's health starts out
-    /// with only the `not_ready` backends, which are counted for IPv4 and IPv6, in this order.
+    /// Returns the failover priority, weight and initial health counters of one cluster that
+    /// provides a service. `not_ready` holds the cluster's numbers of unready IPv4 and IPv6
+    /// backends, in this order. The ready backends are not counted yet.
     fn member<'s>(
         &self,
         service: &LocalService,
@@ -640,8 +642,9 @@ impl<'a> Services<'a> {
         }
     }
 
-    /// Returns the path fault that makes new connections avoid a reachable node. An untested path
-    /// counts only for remote nodes with a health address, which probes need to test the path.
+    /// Returns the network problem, if any, for which new connections should avoid a reachable
+    /// node. A path that health probes have not confirmed yet counts as a problem only if the node
+    /// is in another cluster and has an address that can be probed.
     fn path_fault(&self, node: &NodeRef) -> Option<PathFault> {
         let needs_proof = || {
             node.cluster != self.local.cluster
@@ -656,8 +659,8 @@ impl<'a> Services<'a> {
     }
 
     /// Describes a backend of the local cluster for backend selection. Returns `None` if the
-    /// backend cannot serve traffic, or if the cluster's backends have been withdrawn from the
-    /// service.
+    /// backend cannot serve traffic, or if a failover drill simulates the loss of this cluster's
+    /// backends.
     fn local_candidate<'s>(
         &self,
         service: &NamespacedName,
@@ -837,7 +840,7 @@ fn take_reduced_room(
     limits: &MapLimits,
     problems: &mut Vec<Problem>,
 ) -> Option<FullMap> {
-    let map = |name| FullMap {
+    let full_map = |name| FullMap {
         name,
         size: if name == "backends" {
             limits.backends
@@ -846,32 +849,34 @@ fn take_reduced_room(
         },
     };
 
-    // `take_room` returns `None` on success, so each `?` returns as soon as the frontend fits.
+    // Try to reserve the map entries after each reduction. `take_room` returns `None` on success,
+    // so each `?` returns as soon as the frontend fits.
     let mut full_map_name = take_room(spec, room)?;
     if !spec.standby.is_empty() {
         spec.standby.clear();
         problems.push(Problem::StandbyWithoutRoom {
             service: name.clone(),
-            map: map(full_map_name),
+            map: full_map(full_map_name),
         });
         full_map_name = take_room(spec, room)?;
     }
     if spec.backends.iter().any(|backend| backend.weight == 0) {
+        // A backend with weight 0 only serves existing sessions.
         spec.backends.retain(|backend| backend.weight > 0);
         problems.push(Problem::SessionsWithoutRoom {
             service: name.clone(),
-            map: map(full_map_name),
+            map: full_map(full_map_name),
         });
         full_map_name = take_room(spec, room)?;
     }
     if full_map_name == "tables" && drop_weights(spec) {
         problems.push(Problem::WeightsWithoutRoom {
             service: name.clone(),
-            map: map(full_map_name),
+            map: full_map(full_map_name),
         });
         full_map_name = take_room(spec, room)?;
     }
-    Some(map(full_map_name))
+    Some(full_map(full_map_name))
 }
 
 /// Gives all backends the same weight, so that the frontend needs no lookup table. Does nothing and
@@ -941,8 +946,8 @@ const fn settings_of(service: &LocalService, id: u32) -> ServiceSettings {
         affinity_seconds: service.balance.session_affinity_seconds,
         is_restricted: false,
         is_for_this_node: false,
-        // `Candidates::select` sets `tries`, `timeout_shift` and `is_per_request` for each
-        // frontend.
+        // The next three values are placeholders, which `Candidates::select` replaces when it
+        // selects the backends of each frontend.
         tries: 0,
         timeout_shift: 0,
         is_per_request: false,

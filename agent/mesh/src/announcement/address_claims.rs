@@ -45,7 +45,8 @@ const ANNOUNCEMENTS: u8 = 3;
 /// The reason why a node wants to hold a load balancer address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClaimKind {
-    /// The node owns the address of a service, which the datapath serves without any process.
+    /// The node owns a service's load balancer address. The BPF programs handle its traffic, so the
+    /// address works even while the agent and the proxy are down.
     Service,
     /// The node owns the address of a Gateway. It answers for the address only while its proxy runs.
     Gateway,
@@ -226,34 +227,36 @@ impl AddressClaims {
         }
 
         let claim = self.claims.get_mut(&address)?;
-        let last_holder = claim.other;
-        let since = last_holder.map_or(now, |last_holder| last_holder.since);
+        let previous_reply = claim.other;
+        let since = previous_reply.map_or(now, |previous_reply| previous_reply.since);
         claim.other = Some(OtherHolder {
             mac: owner,
             since,
             last: now,
         });
 
-        let is_held = matches!(claim.state, State::Held { .. });
-        // A standby node yields to a machine that keeps replying. That machine has no running
-        // agent, or it would have released the address after this node's first announcement.
+        let is_held_locally = matches!(claim.state, State::Held { .. });
+        // If this node only fills in for the address's owner, it yields to any machine that keeps
+        // replying for the address. That machine has no running agent, or it would have released
+        // the address after this node's first announcement.
         let must_yield = claim.kind == ClaimKind::GatewayStandby
             && now.duration_since(since) >= DEFENCE_INTERVAL;
         let has_lower_mac = self
             .local_macs
             .first()
             .is_some_and(|local_mac| *local_mac < owner);
-        if is_held && !must_yield && has_lower_mac {
+        if is_held_locally && !must_yield && has_lower_mac {
             // Defend the address: another node gives it up when it sees the announcement. Other
             // machines may reply to every announcement, so announcements are rate limited.
-            let is_due = last_holder
-                .is_none_or(|last_holder| now.duration_since(last_holder.last) >= DEFENCE_INTERVAL);
-            return is_due.then_some(ClaimAction::Announce(address));
+            let may_announce = previous_reply.is_none_or(|previous_reply| {
+                now.duration_since(previous_reply.last) >= DEFENCE_INTERVAL
+            });
+            return may_announce.then_some(ClaimAction::Announce(address));
         }
 
         claim.state = State::Asking { left: QUESTIONS };
         claim.next = now + RETRY_INTERVAL;
-        is_held.then_some(ClaimAction::Release(address))
+        is_held_locally.then_some(ClaimAction::Release(address))
     }
 
     /// Returns when [`due`](Self::due) has to be called next, or `None` if the node claims no

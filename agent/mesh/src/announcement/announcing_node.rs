@@ -32,7 +32,7 @@ const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers"
 
 /// The Gateway state that is needed to choose the node that announces a load balancer address.
 pub(crate) struct Gateways<'a> {
-    /// The Services of all Gateways.
+    /// The names of the Services that expose Gateways.
     pub(crate) services: BTreeSet<NamespacedName>,
     /// The nodes whose agent is running and serves Gateways, as shown by their
     /// [`GatewayLease`](landbridge_kvstore_schema::GatewayLease).
@@ -74,9 +74,9 @@ impl Services<'_> {
             }
             let is_gateway = gateways.services.contains(name);
 
-            // Skip a Gateway that has no endpoint on this node. The store alone is not reliable: if
-            // the agent and the proxy have died, it still lists the backend that vanished with the
-            // proxy's network namespace.
+            // Do not announce a Gateway's address unless one of its backends is running on this
+            // node. The store alone cannot tell: if the agent and the proxy have died, it still
+            // lists the backend that vanished with the proxy's network namespace.
             let is_own_backend =
                 |(address, _): (&IpAddr, _)| gateways.endpoints.contains_key(address);
             if is_gateway && !service.all_backends().any(is_own_backend) {
@@ -93,7 +93,8 @@ impl Services<'_> {
                 } else if is_gateway
                     && best_node(&candidates, address, has_agent).is_some_and(is_this_node)
                 {
-                    // The agent is down on all better-ranked nodes, so this node is the standby.
+                    // The agent is down on all better-ranked nodes, so this node stands by to take
+                    // over the Gateway's address if its owner stops answering.
                     ClaimKind::GatewayStandby
                 } else {
                     continue;

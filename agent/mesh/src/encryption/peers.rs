@@ -80,7 +80,8 @@ pub struct Peers {
     problems: BTreeSet<String>,
 }
 
-/// The last change of this node's private key.
+/// Tracks the latest change of this node's WireGuard private key, after which every peer needs a
+/// new handshake.
 #[derive(Clone, Copy, Debug)]
 struct KeyChange {
     changed_at: Instant,
@@ -105,7 +106,8 @@ struct Attempt {
 }
 
 impl Attempt {
-    /// Starts a handshake attempt, whose timeout grows exponentially with `number`.
+    /// Starts a WireGuard handshake attempt, whose timeout grows exponentially with the `number` of
+    /// earlier attempts.
     fn start(now: Instant, first_delay: Duration, number: u32, endpoint: SocketAddr) -> Self {
         let delay = first_delay * (1 << number.min(FAST_ATTEMPTS));
         Self {
@@ -191,6 +193,7 @@ impl Reconciliation<'_> {
             return setup;
         }
 
+        // Start over with the first attempt if the device has no peer for this key.
         let running_attempt = if self.device_peers.contains_key(&key) {
             session.attempt
         } else {
@@ -204,10 +207,15 @@ impl Reconciliation<'_> {
             // The handshake has timed out, so try the node's next endpoint.
             Some(attempt) if attempt.deadline <= self.now && self.restarts < MAX_RESTARTS => {
                 setup.endpoint = candidate(node, learned_endpoint, attempt.number + 1);
-                setup.must_restart = attempt.number < FAST_ATTEMPTS;
-                self.restarts += usize::from(setup.must_restart);
+                // The first few retries force a handshake by removing and adding the peer. That is
+                // slow, so `restarts` limits how often one reconciliation does it.
+                if attempt.number < FAST_ATTEMPTS {
+                    setup.must_restart = true;
+                    self.restarts += 1;
+                }
                 attempt.number + 1
             }
+            // The attempt is still running, or its retry has to wait for the next reconciliation.
             Some(_) => return setup,
         };
 
@@ -238,8 +246,9 @@ impl Reconciliation<'_> {
                 peer = None;
             }
 
-            // Do not change the endpoint of the node's next key. That key may have just been used
-            // from another endpoint, and be about to become the current key.
+            // During a key rotation, leave the endpoint of the peer for the node's next key
+            // unchanged. The node may have just used that key from another endpoint, and be about
+            // to switch to it.
             let is_current_key = address.is_some();
             let needs_endpoint = peer.is_none() || (is_current_key && has_new_endpoint);
             if needs_endpoint || peer.is_some_and(|peer| peer.address != address) {
@@ -342,7 +351,8 @@ impl<'a> KeyClaims<'a> {
             .filter(|other| *other != name)
     }
 
-    /// Returns the key that the WireGuard device uses for a node, if no node publishes that key.
+    /// Returns the key that the WireGuard device still has for a node whose store record lacks
+    /// keys. Returns `None` if another node has published that key.
     fn unpublished_key(&self, name: &NodeRef, node: &EncryptedNode) -> Option<PublicKey> {
         let key = *self.device_keys.get(&node.underlay)?;
         (self.holds(name, key) && !self.claimants.contains_key(&key)).then_some(key)
@@ -351,11 +361,12 @@ impl<'a> KeyClaims<'a> {
 
 type DevicePeers<'a> = BTreeMap<PublicKey, &'a DevicePeer>;
 
-/// The next handshake attempt with any node that has no WireGuard session.
+/// When the next WireGuard handshake retry is due, across all nodes that have no session.
 #[derive(Clone, Copy, Debug)]
 pub struct NextAttempt {
     pub due_at: Instant,
-    /// Whether an earlier attempt is expected to complete its handshake at any moment.
+    /// Whether a WireGuard handshake is still in its first few attempts, and so may complete at any
+    /// moment.
     pub expects_handshake: bool,
 }
 
@@ -398,10 +409,15 @@ impl Peers {
         let keys = self.accepted_keys(this_node, own_keys, plan, &actual);
         self.nodes.retain(|name, _| plan.nodes.contains_key(name));
 
+        // After this node's private key has changed, start a handshake with every peer, but only
+        // in the first reconciliation.
         let has_new_key = self
             .key_change
-            .as_mut()
-            .is_some_and(|change| !std::mem::replace(&mut change.has_started_handshakes, true));
+            .is_some_and(|change| !change.has_started_handshakes);
+        if let Some(change) = &mut self.key_change {
+            change.has_started_handshakes = true;
+        }
+
         let mut reconciliation = Reconciliation {
             now,
             local_key: own_keys.current,
@@ -484,7 +500,8 @@ impl Peers {
         let mut problems = BTreeSet::new();
         for (name, node) in &plan.nodes {
             let Some(keys) = node.keys else {
-                // A rebuilt store briefly has no WireGuard keys, so keep the key on the device.
+                // Node records briefly lack their WireGuard keys after the store is rebuilt, so
+                // keep using the key that the device already has for this node.
                 if let Some(key) = claims.unpublished_key(name, node) {
                     accepted.insert(
                         name,
@@ -512,8 +529,8 @@ impl Peers {
                 .filter(|next| *next != keys.current)
                 .and_then(accept_key);
 
-            // Switch to the node's next key once the node has started to use it, or if its current
-            // key was refused.
+            // During a key rotation, switch to the node's next key once the node has started to use
+            // it, or if another node claims its current key.
             let is_used = |key: &PublicKey| {
                 actual
                     .get(key)
@@ -577,7 +594,8 @@ impl Peers {
             .map(|(name, mode)| (name.clone(), empty(mode)))
             .collect();
 
-        // Only a few nodes without a session are reported by name, so list reachable nodes first.
+        // The report names only the first few nodes that lack a WireGuard session. Prefer nodes
+        // that health probes can reach over nodes that are down anyway.
         let mut nodes: Vec<_> = plan.nodes.iter().collect();
         nodes.sort_by_key(|(name, _)| !reachability.is_reachable(name));
         for (name, node) in nodes {
@@ -596,7 +614,9 @@ impl Peers {
                 continue;
             }
 
-            paths.unready += u32::from(reachability.is_reachable(name));
+            if reachability.is_reachable(name) {
+                paths.unready += 1;
+            }
             if paths.missing.len() < MAX_REPORTED {
                 let endpoints: Vec<_> = node.endpoints.iter().map(ToString::to_string).collect();
                 paths.missing.push(match node.keys {

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use crate::NodeRef;
 
 const ANSWER_LIFETIME: Duration = Duration::from_secs(2);
-/// How long other agents are polled at the short interval for whether they have the new key, while
-/// the key propagates through the stores.
+/// The initial period of a key rotation, while the new key propagates through the stores. During
+/// this period, other agents are asked more often whether they have the key.
 const FAST_TIME: Duration = Duration::from_secs(10);
 const FAST_INTERVAL: Duration = Duration::from_millis(200);
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,8 +51,8 @@ impl Rotation {
         self.answers.insert(node, now);
     }
 
-    /// Returns the next step of the rotation. `reachable` lists the nodes that would lose traffic
-    /// without the key. The other nodes learn the key from their store.
+    /// Returns the next step of the key rotation. The nodes in `reachable` must confirm the new key
+    /// before the switch, or they would lose traffic. Other nodes learn the key from their store.
     pub fn step<'a>(
         &mut self,
         now: Instant,

@@ -38,8 +38,9 @@ impl History {
         self.sent
     }
 
-    /// Handles the reply to a probe. `number` is `None` for probes that are not in the history. A
-    /// path becomes slow above `max_round_trip`, and recovers at three quarters of that value.
+    /// Updates the path's loss and latency state from the reply to a health probe. `number` is the
+    /// probe's sequence number, or `None` if its loss is not tracked. The path counts as slow above
+    /// `max_round_trip`, and recovers at three quarters of that value.
     pub(super) fn on_reply(
         &mut self,
         number: Option<u32>,

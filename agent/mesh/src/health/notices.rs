@@ -28,7 +28,8 @@ pub enum Notice {
 }
 
 impl Notice {
-    /// Parses `CLUSTER/NODE` or `CLUSTER`. Returns `None` if a name is invalid.
+    /// Parses the node or cluster to probe from `CLUSTER/NODE` or `CLUSTER`. Returns `None` if a
+    /// name is invalid.
     pub fn parse(text: &str) -> Option<Self> {
         Some(match text.split_once('/') {
             Some((cluster, node)) => Self::Node(NodeRef {
@@ -67,7 +68,7 @@ pub(super) struct NoticeQueue {
 struct Broadcast {
     notice: Notice,
     receivers: Vec<NodeRef>,
-    /// The number of nodes to which the current copy of the message has already been sent.
+    /// How many receivers have been sent the message so far. Each retransmission starts again at 0.
     sent: usize,
     copies_left: u8,
 }

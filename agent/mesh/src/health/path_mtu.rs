@@ -50,11 +50,12 @@ pub(super) struct PathMtu {
     full: u16,
     /// The largest probe size that got a reply, in bytes.
     works: u16,
-    /// The smallest probe size that got no reply, in bytes. It exceeds `full` if no size has failed.
+    /// The smallest probe size that got no reply, in bytes. It exceeds the expected path MTU if no
+    /// size has failed.
     fails: u16,
     lost: u8,
-    /// Whether full-size probes were lost again after the search. Without this confirmation, random
-    /// loss could be mistaken for an MTU limit.
+    /// Whether probes as large as the expected path MTU were lost again after the binary search
+    /// ended. Without this confirmation, random loss could be mistaken for an MTU limit.
     is_confirmed: bool,
     /// Whether a probe as large as the expected path MTU was ever answered.
     has_passed: bool,

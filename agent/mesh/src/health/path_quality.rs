@@ -17,16 +17,19 @@ use landbridge_kvstore_schema::{ClusterName, PathFault};
 use super::NodePath;
 use crate::NodeRef;
 
+/// The minimum number of bad paths needed to blame a whole cluster, or this node itself.
+const MIN_BAD_PATHS: usize = 2;
+
 /// The measured quality of the paths to reachable nodes. With the default, no node is avoided.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PathQuality {
     /// Nodes with a lossy or slow path.
     pub degraded: BTreeMap<NodeRef, PathFault>,
-    /// The clusters whose network paths have been verified by health probes. `None` treats all
-    /// clusters as verified.
+    /// The clusters that new connections may use, because health probes have verified the network
+    /// paths to them. `None` treats all clusters as verified.
     pub proven: Option<BTreeSet<ClusterName>>,
-    /// For each cluster, how many times the one-second connect timeout is halved
-    /// ([`ServiceSettings::timeout_shift`]). Nearby clusters use the maximum and are omitted.
+    /// The connect timeout for each cluster, as the number of times that one second is halved
+    /// ([`ServiceSettings::timeout_shift`]). Clusters with the shortest timeout are omitted.
     pub timeout_shifts: BTreeMap<ClusterName, u8>,
     /// Whether this node itself is the cause of its lossy or slow paths to other nodes.
     pub is_own_fault: bool,
@@ -59,9 +62,9 @@ impl PathQuality {
         for (cluster, paths) in clusters {
             // A remote cluster is used only after probes have found its path MTU and all its
             // reachable nodes have replied. From then on, the cluster stays verified.
-            let has_passed = reachable(&paths).any(|path| path.has_known_mtu)
+            let has_passed_probes = reachable(&paths).any(|path| path.has_known_mtu)
                 && reachable(&paths).all(|path| path.round_trip.is_some());
-            if has_passed || cluster == local_cluster || self.is_proven(cluster) {
+            if has_passed_probes || cluster == local_cluster || self.is_proven(cluster) {
                 next.proven.get_or_insert_default().insert(cluster.clone());
             }
 
@@ -72,6 +75,8 @@ impl PathQuality {
                 local_faults = faults;
             }
 
+            // Adapt the connect timeout, which is one second halved `shift` times, to the cluster's
+            // round-trip time. The shortest timeout is the default and is not stored.
             let previous_shift = self.timeout_shift(cluster);
             let shift = median_delay(&paths)
                 .map_or(previous_shift, |delay| timeout_shift(delay, previous_shift));
@@ -82,8 +87,9 @@ impl PathQuality {
 
         // If nearly all paths are bad, even within the local cluster, this node is the cause, and
         // avoiding other nodes would not help.
-        next.is_own_fault =
-            total_faults.bad >= 2 && total_faults.is_nearly_all() && local_faults.is_nearly_all();
+        next.is_own_fault = total_faults.bad >= MIN_BAD_PATHS
+            && total_faults.is_nearly_all()
+            && local_faults.is_nearly_all();
         if next.is_own_fault {
             next.degraded.clear();
         }
@@ -93,21 +99,21 @@ impl PathQuality {
     /// Marks the reachable nodes of one cluster whose paths are lossy or slow as degraded. Returns
     /// how many of the continuously probed paths are bad.
     fn add_degraded_nodes(&mut self, paths: &[(&NodeRef, &NodePath)]) -> Faults {
-        let watched_faults = || {
+        let continuous_probe_faults = || {
             reachable(paths)
                 .filter(|path| path.is_watched)
                 .map(|path| path.fault)
         };
         let faults = Faults {
-            bad: watched_faults().flatten().count(),
-            paths: watched_faults().count(),
+            bad: continuous_probe_faults().flatten().count(),
+            paths: continuous_probe_faults().count(),
         };
 
         // The measurements of rarely probed nodes may be stale, so judge these nodes by the
         // majority of the continuously probed nodes in their cluster.
-        let most_are_bad = faults.bad >= 2 && faults.bad * 2 > faults.paths;
+        let most_are_bad = faults.bad >= MIN_BAD_PATHS && faults.bad * 2 > faults.paths;
         let cluster_fault = if most_are_bad {
-            watched_faults().flatten().min()
+            continuous_probe_faults().flatten().min()
         } else {
             None
         };
@@ -178,9 +184,9 @@ fn median_delay(paths: &[(&NodeRef, &NodePath)]) -> Option<Duration> {
     delays.get(delays.len() / 2).copied()
 }
 
-/// Returns how many times a timeout of one second can be halved and still cover two round trips
-/// plus 25 ms. Exceeding `previous_shift` takes a further margin of 25%, because every change
-/// rewrites services.
+/// Returns how many times the one-second connect timeout can be halved and still cover two round
+/// trips plus 25 ms. The timeout only becomes shorter than before if it has 25% to spare, because
+/// every change rewrites service entries in the BPF maps.
 fn timeout_shift(delay: Duration, previous_shift: u8) -> u8 {
     let needed = delay * 2 + Duration::from_millis(25);
     let fits = |shift: &u8| {

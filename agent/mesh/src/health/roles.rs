@@ -14,8 +14,8 @@ const WATCH_ALL: usize = 28;
 /// Within its own cluster, a node continuously probes this many reachable nodes that follow it in
 /// name order. The same number of immediate successors are probed even if they are unreachable.
 const SUCCESSORS: usize = 4;
-/// How many times each node picks a remote cluster's node to probe continuously. A node picks more
-/// if a remote cluster would otherwise be left out.
+/// How many nodes of other clusters each node picks to probe continuously. The same node may be
+/// picked twice. A node picks more if a remote cluster would otherwise be left out.
 const SLOTS: usize = 12;
 /// The number of local nodes that notify the others when a given node of another cluster fails or
 /// recovers.
@@ -23,8 +23,9 @@ const REPORTERS: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
-    /// The target is probed only in the round-robin sweep and when another node asks for it. Other
-    /// nodes are notified of a change that these probes find, because they do not know of it yet.
+    /// The node is probed only when its turn comes in a round-robin over the nodes, or when another
+    /// node asks for a probe. A failure or recovery is reported to other nodes, which do not know
+    /// of it yet.
     Swept,
     /// The node is probed at every interval, but reporting its failure is left to other nodes.
     Watched,
@@ -56,6 +57,7 @@ pub(super) fn assign(this_node: &NodeRef, targets: &[(&NodeRef, bool)]) -> Vec<R
     let (earlier_nodes, later_nodes) =
         local_nodes.split_at(local_nodes.partition_point(|index| targets[*index].0 < this_node));
     let ring = later_nodes.iter().chain(earlier_nodes);
+    // Unreachable successors are probed too, but each adds a further reachable node to probe.
     let successors = ring.clone().take(SUCCESSORS);
     let reachable_successors = ring.filter(is_reachable).take(SUCCESSORS);
     for index in successors.chain(reachable_successors) {
@@ -66,13 +68,14 @@ pub(super) fn assign(this_node: &NodeRef, targets: &[(&NodeRef, bool)]) -> Vec<R
         return roles;
     }
 
-    // This node's index among the reachable local nodes determines which nodes of other clusters it
-    // probes continuously.
+    // The reachable local nodes share the probing of other clusters. In name order, each takes an
+    // equal run of slots, and each slot stands for one remote node to probe.
     let rank = earlier_nodes.iter().filter(is_reachable).count();
     let local_node_count = 1 + local_nodes.iter().filter(is_reachable).count();
     let slots_per_node = SLOTS.max(peer_clusters.len().div_ceil(local_node_count));
     for slot in rank * slots_per_node..(rank + 1) * slots_per_node {
         let (index, role) = remote_assignment(slot, &peer_clusters, targets);
+        // If a node is picked twice, keep the role with more duties.
         roles[index] = roles[index].max(role);
     }
     roles

@@ -20,7 +20,8 @@ const SIZED_PROBES: u16 = 4;
 pub(super) struct Target {
     address: IpAddr,
     role: Role,
-    /// How closely the node will be monitored after its next reply, when this value replaces `role`.
+    /// The monitoring role that takes effect at the node's next reply. Monitoring is not reduced
+    /// while the node may be failing.
     next_role: Role,
     state: State,
     /// When the next probe is due, or `None` while the target waits for its turn in the round-robin
@@ -43,8 +44,8 @@ pub(super) struct Target {
     limit_reached: Option<Instant>,
     /// Whether the node is suspected to have failed, in which case its probes time out sooner.
     is_suspect: bool,
-    /// When another node announced the failure or recovery that the next probes may find. An
-    /// announced change is not reported to other nodes again.
+    /// When the target's failure or recovery was announced among the nodes. This prevents a
+    /// duplicate announcement when local probes detect the same change.
     announced_at: Option<Instant>,
     round_trip: Option<Duration>,
     is_lost: bool,
@@ -58,7 +59,8 @@ pub(super) struct Target {
 struct PendingProbe {
     sequence: u16,
     sent_at: Instant,
-    /// The number of the probe in the [`History`], which does not track path MTU probes.
+    /// Identifies the probe in the packet loss [`History`]. `None` for path MTU probes, which do
+    /// not count toward packet loss.
     history_number: Option<u32>,
 }
 
@@ -73,7 +75,8 @@ struct SizedProbe {
 /// A health probe that is already recorded as sent, and that the caller has to transmit.
 pub(super) struct SentProbe {
     pub(super) sequence: u16,
-    /// The size of the IP packet in bytes, or `None` for the smallest size.
+    /// The IP packet size of a path MTU probe in bytes, or `None` for an ordinary probe of minimal
+    /// size.
     pub(super) len: Option<u16>,
 }
 
@@ -195,8 +198,8 @@ impl Target {
         }
     }
 
-    /// Changes the role, which determines how closely the target is monitored. A target that may be
-    /// failing keeps a higher role until its next reply, because this node may soon have to report
+    /// Changes how closely the target is monitored. If a reachable target has unanswered probes,
+    /// monitoring is not reduced until its next reply, because this node may soon have to report
     /// its failure.
     pub(super) fn set_role(&mut self, role: Role, now: Instant, options: &HealthOptions) {
         let is_in_doubt = self.state == State::Reachable && self.lost > 0;
@@ -225,8 +228,8 @@ impl Target {
         }
     }
 
-    /// Whether the target is not probed continuously, and an extra probe could detect the given
-    /// failure or recovery.
+    /// Whether an extra probe is useful for detecting the given failure or recovery: the target is
+    /// only probed occasionally, and its state does not reflect that change yet.
     pub(super) fn could_show(&self, change: Change) -> bool {
         let prior_state = if change == Change::Failed {
             State::Reachable
@@ -244,17 +247,17 @@ impl Target {
     }
 
     pub(super) fn on_notice(&mut self, probe_time: Instant, options: &HealthOptions) {
-        // Remember that another node has reported this node, to avoid a duplicate report. Skip this
-        // for a continuously probed node that still replies: if it fails, that happens after the
-        // other nodes have checked it, so the failure needs a new report.
+        // Remember that another node has announced the change, to avoid announcing it twice. The
+        // exception is a continuously probed target that still replies: if it fails later, the
+        // other nodes have already checked it and need a new announcement.
         if self.role == Role::Swept || self.lost >= 2 {
             self.announced_at = Some(probe_time);
         }
         self.suspect(probe_time, options);
     }
 
-    /// Returns `true` once when probes detect [`Change::Failed`], unless another node has already
-    /// announced the failure.
+    /// Returns whether this node should announce the target's failure ([`Change::Failed`]) to other
+    /// nodes. Returns `false` if this or another node has already announced the failure.
     pub(super) fn take_failure(&mut self, now: Instant, options: &HealthOptions) -> bool {
         let is_overdue = |sent| now > sent + options.interval + self.round_trip.unwrap_or_default();
         let has_failed = self.state == State::Reachable
@@ -285,8 +288,8 @@ impl Target {
         }
 
         // Keep path MTU probes out of the loss statistics, since their size may cause their loss.
-        let is_sized = sequence.is_multiple_of(SIZED_PROBES);
-        let history_number = if is_sized {
+        let is_mtu_probe = sequence.is_multiple_of(SIZED_PROBES);
+        let history_number = if is_mtu_probe {
             None
         } else {
             Some(self.history.on_probe())
@@ -301,7 +304,9 @@ impl Target {
 
         // Probe faster while the node may be failing, so that a few lost packets do not make it
         // unreachable.
-        let is_in_doubt = (self.lost >= 2 || self.is_suspect) && self.state != State::Unreachable;
+        // The count of unanswered probes includes the probe that is being sent.
+        let has_missed_reply = self.lost >= 2;
+        let is_in_doubt = (has_missed_reply || self.is_suspect) && self.state != State::Unreachable;
         let interval = if is_in_doubt {
             options.fast_interval()
         } else {
@@ -309,11 +314,11 @@ impl Target {
         };
         self.next_probe = self.needs_probes(now, options).then_some(now + interval);
 
-        let len = is_sized.then(|| self.send_sized(now, sequence));
+        let len = is_mtu_probe.then(|| self.send_sized(now, sequence));
         Some(SentProbe { sequence, len })
     }
 
-    /// Counts a probe that was just sent as lost. The count is reset when the node replies.
+    /// Adds a newly sent probe to the number of unanswered probes, which the next reply resets.
     fn count_unanswered_probe(&mut self, now: Instant, options: &HealthOptions) {
         let is_first_probe = self.last_probe.replace(now).is_none();
         if is_first_probe {
@@ -333,8 +338,9 @@ impl Target {
         let is_stable = match self.state {
             State::New | State::Recovering(_) => false,
             State::Reachable => self.lost == 0,
-            // Keep probing an unreachable node for a while after another node has reported on it. A
-            // single probe may be lost, or the node may return a moment later.
+            // Keep probing an unreachable node for a while after another node has announced its
+            // failure or recovery. A single probe may be lost, or the node may return a moment
+            // later.
             State::Unreachable => {
                 self.is_lost
                     && self
@@ -413,8 +419,9 @@ impl Target {
             .is_some_and(|announced_at| sent_at <= announced_at + options.interval);
         let silence = now.saturating_duration_since(self.silent_since);
         if self.is_suspect && silence < options.timeout() {
-            // A node that is suspected to have failed has a shortened timeout. This reply is within
-            // the normal timeout, so treat the node as reachable without a recovery period.
+            // The node may have been declared unreachable early, because a suspected failure
+            // shortens the timeout. It has replied within the normal timeout, so make it reachable
+            // without a recovery period.
             self.state = State::Reachable;
         }
         let change =

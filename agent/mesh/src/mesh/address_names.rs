@@ -136,8 +136,8 @@ impl Mesh {
             .explain(pod, &question, self.local.id.max_clusters().local_bits())
     }
 
-    /// Returns the address that policies match a peer by. The router address of another node is
-    /// replaced by that node's IP.
+    /// Returns the IP that policies are matched against for traffic with `address`. If `address` is
+    /// the source IP that another node uses to reach pods, this is that node's node IP.
     pub(super) fn address_in_policies(&self, address: IpAddr) -> IpAddr {
         let node = self
             .caches

@@ -26,7 +26,8 @@ enum KeyPrefix {
     Synced,
     Local,
     Shared,
-    /// Records that other clusters must not read, with the format of `State`.
+    /// The prefix of records that have the same format as those under `cilium/state`, but that
+    /// other clusters must not read.
     PrivateState,
 }
 
@@ -73,7 +74,8 @@ impl Mesh {
             return Ok(());
         }
 
-        // Remember the error for `Mesh::problems`, unless that method already finds it elsewhere.
+        // Remember why the key was rejected, so that `Mesh::problems` can report it. Skip invalid
+        // state records and address or cluster ID conflicts, which that method finds by itself.
         applied.inspect_err(|error| {
             let is_counted_elsewhere = match error {
                 ApplyError::Record(_) => {
@@ -326,7 +328,8 @@ impl Mesh {
         Ok(())
     }
 
-    /// Updates the retired WireGuard keys from their store record.
+    /// Applies a change to the list of WireGuard keys that an administrator has told nodes to
+    /// replace.
     fn apply_retired_keys(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
         self.recompute();
         self.encryption.retired = value
@@ -413,36 +416,30 @@ impl Mesh {
         let old_service = self.records.services.get(name).cloned();
         let applied = own_record(&mut self.records.services, name.clone(), key, value);
 
-        let addresses = self
-            .records
-            .services
-            .get(name)
-            .map(|service| &service.addresses);
-        if addresses != old_service.as_ref().map(|service| &service.addresses) {
+        let old_service = old_service.as_ref();
+        let new_service = self.records.services.get(name);
+
+        let old_cluster_ips = old_service.map(|service| &service.addresses);
+        let new_cluster_ips = new_service.map(|service| &service.addresses);
+        if new_cluster_ips != old_cluster_ips {
             self.caches.own_topology = None;
         }
 
-        let external_addresses = self
-            .records
-            .services
-            .get(name)
-            .map(|service| &service.external.addresses);
-        self.are_external_ranges_changed |= external_addresses
-            != old_service
-                .as_ref()
-                .map(|service| &service.external.addresses);
+        let old_external_ips = old_service.map(|service| &service.external.addresses);
+        let new_external_ips = new_service.map(|service| &service.external.addresses);
+        self.are_external_ranges_changed |= new_external_ips != old_external_ips;
 
-        // Incremental map updates cannot handle changes to announced load balancer addresses.
+        // Recompute all BPF map contents if the load balancer IPs that nodes announce have changed,
+        // because incremental updates do not cover them.
         let announced = |service: Option<&LocalService>| {
             service.map(|service| service.external.announced.clone())
         };
-        if announced(old_service.as_ref()).unwrap_or_default()
-            != announced(self.records.services.get(name)).unwrap_or_default()
+        if announced(old_service).unwrap_or_default() != announced(new_service).unwrap_or_default()
         {
             self.recompute();
         }
 
-        self.note_service(name, old_service.as_ref());
+        self.note_service(name, old_service);
         if *name == *KUBERNETES_API {
             self.note_api_servers();
         }
@@ -512,6 +509,8 @@ impl Mesh {
         key: &str,
         name: &RecordName,
     ) -> Result<(), ApplyError> {
+        // Take the index of the local cluster's addresses out of the cache, or rebuild it. It is put
+        // back after the check.
         let own_topology = self.caches.own_topology.take().unwrap_or_else(|| {
             let nodes = self
                 .records
@@ -640,9 +639,9 @@ impl Mesh {
     }
 }
 
-/// The records of this cluster that have a key in [`Layout::Private`], and whether each also has a
-/// key in [`Layout::State`]. A record briefly has both keys when its namespace starts or stops
-/// being global.
+/// Tracks the local records that are hidden from other clusters under a [`Layout::Private`] store
+/// key. The value says whether the record also has a public [`Layout::State`] key, which is briefly
+/// the case when its namespace starts or stops being global.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PrivateKeys(BTreeMap<RecordName, bool>);
 

@@ -76,7 +76,8 @@ impl Mesh {
         self.changes.as_ref().is_none_or(|changes| changes.policies)
     }
 
-    /// Whether [`Mesh::problems`] may be outdated until everything is computed again.
+    /// Whether [`Mesh::problems`] may be outdated, and will stay so until the next full
+    /// recomputation of the BPF map contents.
     pub const fn has_old_problems(&self) -> bool {
         self.has_old_problems
     }
@@ -175,8 +176,8 @@ impl Mesh {
                     .services
                     .insert(local_name(&self.records.services, service).clone());
             }
-            // These records need no map update here. Identities affect only policy rules, which
-            // `note_rules` handles.
+            // Endpoint slices, service exports and identities need no BPF map update here.
+            // Identities affect only policy rules, which `note_rules` handles.
             RecordName::EndpointSlice(_)
             | RecordName::ServiceExport(_)
             | RecordName::Identity(_) => {}
@@ -200,7 +201,9 @@ impl Mesh {
                 .peers
                 .get(cluster)
                 .map_or(&self.records.own, |peer| &peer.records);
-            // Check ownership, so that a peer cannot remove another cluster's identity from rules.
+            // Ignore a security identity that does not belong to the cluster that published the
+            // record. A peer could otherwise remove another cluster's identity from the policy
+            // rules.
             if records.id().is_some_and(|id| id.owns(*identity)) {
                 is_in_rules |= self.policies.set_labels(
                     cluster,
@@ -297,7 +300,8 @@ impl Mesh {
             .any(|service| self.caches.services_in_maps.has_external_backend(service));
         changes.services.insert(name.clone());
 
-        // If more than the backends has changed, remember the definition that the maps still hold.
+        // If the service has changed in anything other than its backends, remember its old
+        // definition, which describes the entries that are still in the BPF maps.
         let without_backends = |service: &LocalService| LocalService {
             backends: BTreeMap::new(),
             more_backends: BTreeMap::new(),

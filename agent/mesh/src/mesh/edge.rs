@@ -25,8 +25,8 @@ pub struct ReturnProbe {
     pub to: IpAddr,
     /// The IP of this node in the underlay network.
     pub own: IpAddr,
-    /// The router address of this node, which is unknown to the underlay network. The reply
-    /// arrives through the tunnel.
+    /// A source address that the underlay network does not know: this node's router IP. Replies to
+    /// this address arrive through the tunnel.
     pub foreign: IpAddr,
 }
 
@@ -125,6 +125,8 @@ impl Mesh {
                 && !node.routers.iter().any(|router| self.is_encrypted(*router))
         });
 
+        // Each target is probed from two sources: the node IP (`own`), and the router IP
+        // (`foreign`), which the underlay network does not know.
         let probe = |node: &MeshNode| {
             let (foreign, own) = this_node.routers_with_own_address().next()?;
             let to = node
@@ -146,8 +148,8 @@ impl Mesh {
             part: "object",
         })?;
 
-        // Mark the policies as changed, so that the next map update is reported as more than a
-        // change of individual addresses and services (`PassScope::Entries`).
+        // Treat a prefilter change as a policy change. Otherwise the next map update would be
+        // reported as affecting only individual addresses and services (`PassScope::Entries`).
         self.note_policies();
         self.records.prefilters.remove(&name);
         if let Some(value) = value {

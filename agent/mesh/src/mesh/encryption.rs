@@ -76,7 +76,8 @@ impl Mesh {
         this_node: Option<&MeshNode>,
         node: &MeshNode,
     ) -> EncryptedNode {
-        // Reject endpoints at addresses within the mesh, except for the node's own tunnel address.
+        // Reject a WireGuard endpoint whose IP belongs to a pod or node of the mesh, unless it is
+        // the IP at which `node` itself receives tunnel packets.
         let is_usable = |endpoint: &SocketAddr| {
             let owner = topology.node_with(endpoint.ip());
             endpoint.port() != 0
@@ -84,7 +85,8 @@ impl Mesh {
                 && owner.is_none_or(|owner| owner == node && endpoint.ip() == node.underlay)
         };
 
-        // Published endpoints are used only between clusters. The node IP is always a candidate.
+        // The WireGuard endpoints that a node advertises are only tried from other clusters. Its
+        // node IP is always tried.
         let is_remote = node.name.cluster != self.local.cluster;
         let mut endpoints: Vec<_> = node
             .endpoints
@@ -97,13 +99,15 @@ impl Mesh {
             endpoints.push(default_endpoint);
         }
 
+        // Choose addresses in an IP family that both nodes have: the local source IP of tunnel
+        // packets, and the remote node's IP inside the tunnel (its router address).
         let first_in_family = |addresses: &[IpAddr], other: IpAddr| {
             addresses
                 .iter()
                 .copied()
                 .find(|address| address.is_ipv4() == other.is_ipv4())
         };
-        let has_router_for = |router: &IpAddr| {
+        let is_family_shared = |router: &IpAddr| {
             this_node
                 .is_some_and(|this_node| first_in_family(&this_node.routers, *router).is_some())
         };
@@ -115,7 +119,7 @@ impl Mesh {
                     node.underlay,
                 )
             }),
-            router: node.routers.iter().copied().find(has_router_for),
+            router: node.routers.iter().copied().find(is_family_shared),
             keys: node.keys,
             endpoints,
         }
@@ -152,10 +156,11 @@ impl Mesh {
         self.recompute();
     }
 
-    /// Computes the `ENCRYPTED` map. The nodes must already have their indexes in the `NODES` map.
+    /// Computes the `ENCRYPTED` map: the node IPs and pod CIDRs that must not receive plaintext.
+    /// Its values are indexes into the `NODES` map, so these must be assigned first.
     pub(super) fn all_encrypted(&mut self, topology: &Topology) -> BTreeMap<CidrKey, u32> {
-        // A pod CIDR such as 10.0.0.0/8 may also contain node IPs or the store's address. Do not
-        // block unencrypted packets to such a CIDR.
+        // A wide pod CIDR such as 10.0.0.0/8 may also contain node IPs or the store's address,
+        // which must stay reachable without WireGuard. Do not block plaintext to such a CIDR.
         let is_needed = |cidr: IpPrefix| {
             let mut node_ips = topology
                 .nodes_in(Range::prefix(cidr))
@@ -180,7 +185,8 @@ impl Mesh {
             .collect()
     }
 
-    /// Returns the entries of `nodes` in the `ENCRYPTED` map.
+    /// Returns an `ENCRYPTED` map entry, from node IP to node index, for each of the `nodes` whose
+    /// cluster requires encryption.
     pub(super) fn encrypted_entries<'a>(
         &self,
         nodes: impl Iterator<Item = &'a MeshNode>,
@@ -190,7 +196,8 @@ impl Mesh {
         nodes.map(|(number, node)| (cidr_key(IpPrefix::host(node.underlay)), number.0))
     }
 
-    /// Whether a new node may change the pod CIDRs to which unencrypted packets are dropped.
+    /// Whether adding `node` requires recomputing the list of pod CIDRs that must not receive
+    /// plaintext.
     pub(super) fn changes_guards(&self, node: &MeshNode) -> bool {
         let contains = |range, address| covers(range, cidr_key(IpPrefix::host(address)));
         self.encryption.former().any(|range| overlaps(node, range))

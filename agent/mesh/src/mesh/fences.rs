@@ -16,16 +16,16 @@ use landbridge_kvstore_schema::{
 use super::Mesh;
 use crate::{ApplyError, MeshNode, NodeRef, Problem};
 
-/// The epochs (markers in a cluster's stream of records) that clusters have published, that nodes
-/// have confirmed, and that local pods require.
+/// Tracks how far each cluster's record changes have progressed, how far nodes have applied this
+/// cluster's changes, and how far they must get before they may reach each local pod.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Epochs {
     own: Epoch,
     of_peers: BTreeMap<ClusterName, u64>,
     /// For each cluster, how far its nodes have applied this cluster's stream of record changes.
     confirmations: BTreeMap<ClusterName, Confirmations>,
-    /// The epoch (marker in the record stream) that other nodes must confirm to reach each pod. See
-    /// [`Mesh::set_required_epochs`].
+    /// For each local pod, how far other nodes must have applied this cluster's record changes
+    /// before they may reach the pod. See [`Mesh::set_required_epochs`].
     required: BTreeMap<u32, u64>,
 }
 
@@ -34,11 +34,11 @@ pub(super) struct Epochs {
 /// sufficiently up to date.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fences {
-    /// The epoch (marker in the record stream) that a node must have confirmed to reach each pod,
-    /// keyed by the pod's interface index.
+    /// How far a node must have applied this cluster's record changes to reach each pod, as an
+    /// epoch number. The key is the pod's interface index.
     pub pods: BTreeMap<u32, u64>,
-    /// The last epoch (marker in the record stream) that each lagging node has confirmed, keyed by
-    /// the node's underlay addresses.
+    /// How far each lagging node has applied this cluster's record changes, as an epoch number. The
+    /// keys are the node's underlay addresses.
     pub stale_nodes: BTreeMap<Address, u64>,
 }
 
@@ -48,7 +48,7 @@ struct StaleNode<'a> {
 }
 
 impl Epochs {
-    /// Updates this cluster's epoch, the latest marker in its record stream. The previous epoch is
+    /// Updates the epoch that this cluster's record changes have reached. The previous value is
     /// kept if the store loses the key.
     pub(super) fn apply_own(&mut self, value: Option<&[u8]>) -> Result<(), ApplyError> {
         if let Some(value) = value {
@@ -72,8 +72,9 @@ impl Epochs {
         Ok(())
     }
 
-    /// Updates how far the nodes of the cluster `reader` have applied this cluster's record changes.
-    /// If the key is deleted, the last value is kept, because lagging nodes have not caught up.
+    /// Updates how far the nodes of the cluster `reader` have applied this cluster's record
+    /// changes. If the store key is deleted, the last value is kept, because a deletion does not
+    /// mean that lagging nodes have caught up.
     pub(super) fn apply_confirmations(
         &mut self,
         reader: ClusterName,
@@ -93,13 +94,13 @@ impl Epochs {
 }
 
 impl Mesh {
-    /// Returns this cluster's current epoch, the latest marker in its stream of records.
+    /// Returns the epoch up to which this node has received its own cluster's record changes.
     pub const fn epoch(&self) -> Epoch {
         self.epochs.own
     }
 
-    /// Returns the last epoch (marker in the record stream) received from each cluster. The epochs
-    /// count as applied once the next computed map writes have succeeded.
+    /// Returns how far this node has received each cluster's record changes, as an epoch number.
+    /// The changes count as applied only once the next update of the BPF maps has succeeded.
     pub fn epochs(&self) -> BTreeMap<ClusterName, u64> {
         let mut epochs = self.epochs.of_peers.clone();
         if self.epochs.own.number > 0 {
@@ -127,8 +128,8 @@ impl Mesh {
             .pod()
     }
 
-    /// Sets the epoch (marker in the record stream) that other nodes must have confirmed to
-    /// exchange packets with each pod. The key is the pod's interface index.
+    /// Sets how far other nodes must have applied this cluster's record changes before they may
+    /// exchange packets with each pod. `required` maps a pod's interface index to an epoch number.
     pub fn set_required_epochs(&mut self, required: BTreeMap<u32, u64>) {
         self.epochs.required = required;
     }
@@ -153,12 +154,11 @@ impl Mesh {
         fences
     }
 
-    /// Returns the other nodes that may still attribute a local pod's address to an earlier pod.
-    /// These nodes have not yet confirmed the epoch (a marker in this cluster's stream of record
-    /// changes) that the pod requires.
+    /// Returns the other nodes that may still attribute a local pod's address to an earlier pod,
+    /// because they have not confirmed applying enough of this cluster's record changes.
     fn stale_nodes(&self) -> Vec<StaleNode<'_>> {
-        // Ignore pods whose address is still published for an earlier pod. They are isolated no
-        // matter what other nodes have confirmed.
+        // Find the highest epoch that any local pod requires. Skip pods whose address the store
+        // still lists under an earlier pod, because they are isolated from all other nodes anyway.
         let epochs = self.epochs.required.values().copied();
         let Some(required) = epochs.filter(|epoch| *epoch != NOT_WITHDRAWN).max() else {
             return Vec::new();
@@ -169,8 +169,9 @@ impl Mesh {
 
         let mut stale_nodes = Vec::new();
         for (cluster, confirmations) in &self.epochs.confirmations {
-            // If a cluster as a whole lags, check all its nodes. Otherwise, only its stalled nodes
-            // can lag.
+            // If the cluster as a whole has not confirmed the required record changes, check all
+            // its nodes. Otherwise, check only those that are known to have stopped applying
+            // changes.
             let names: Vec<_> = match self.records_of(cluster) {
                 Some(records) if confirmations.epoch < required => records.nodes().keys().collect(),
                 _ => confirmations.stalled.keys().collect(),

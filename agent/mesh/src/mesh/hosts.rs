@@ -103,32 +103,33 @@ impl Mesh {
             return BTreeMap::new();
         }
 
-        let local_nodes = self
-            .with_numbers(topology.local_nodes())
-            .filter_map(|(number, node)| {
-                let record = self.records.own.nodes().get(&node.name.node);
-                let has_policy =
-                    record.is_some_and(|record| self.policies.select_node(&record.labels));
-                // Only the node IP needs an entry. Pods always reach the node's other addresses
-                // through the tunnel.
-                let address: Address = node.underlay.into();
-                let entry = NodeAddress {
-                    node: number,
-                    has_policy: has_policy.into(),
-                };
-                (has_policy || previous_entries.contains_key(&address)).then_some((address, entry))
-            });
+        let local_entries =
+            self.with_numbers(topology.local_nodes())
+                .filter_map(|(number, node)| {
+                    let record = self.records.own.nodes().get(&node.name.node);
+                    let has_policy =
+                        record.is_some_and(|record| self.policies.select_node(&record.labels));
+                    // Only the node IP needs an entry. Pods always reach the node's other addresses
+                    // through the tunnel.
+                    let address: Address = node.underlay.into();
+                    let entry = NodeAddress {
+                        node: number,
+                        has_policy: has_policy.into(),
+                    };
+                    (has_policy || previous_entries.contains_key(&address))
+                        .then_some((address, entry))
+                });
 
-        // Keep the existing entries for nodes of other clusters. They were added when encryption
-        // was turned off, so that established connections stay in the tunnel.
-        let peer_nodes = previous_entries
+        // Keep the nodes of other clusters that are already in the map. They were added when
+        // encryption was turned off, to keep established connections to those nodes in the tunnel.
+        let previous_nodes = previous_entries
             .keys()
             .filter_map(|address| topology.node_with((*address).into()));
-        let peer_nodes = peer_nodes.filter(|node| {
+        let peer_nodes = previous_nodes.filter(|node| {
             node.name.cluster != self.local.cluster
                 && previous_entries.contains_key(&node.underlay.into())
         });
-        let peer_nodes = self.with_numbers(peer_nodes).map(|(number, node)| {
+        let peer_entries = self.with_numbers(peer_nodes).map(|(number, node)| {
             (
                 node.underlay.into(),
                 NodeAddress {
@@ -138,8 +139,9 @@ impl Mesh {
             )
         });
 
-        local_nodes
-            .chain(peer_nodes)
+        // Leave half of the map free for the nodes that replace the current nodes.
+        local_entries
+            .chain(peer_entries)
             .take(NODE_ADDRESSES_LEN as usize / 2)
             .collect()
     }

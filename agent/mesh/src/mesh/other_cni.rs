@@ -22,7 +22,7 @@ use crate::Problem;
 pub enum OtherCni {
     #[default]
     None,
-    /// The other CNI connects all pods until the node is migrated.
+    /// The other CNI provides the network of all pods until the node is migrated to Landbridge.
     Migration,
     /// The other CNI creates the interfaces, addresses and routes of all pods.
     Chained,

@@ -59,8 +59,8 @@ pub enum PassScope {
     /// Only individual addresses and services were recomputed. Nodes, endpoints, health checks and
     /// announced addresses are unchanged.
     Entries,
-    /// Individual nodes, the policies or all services were recomputed, but not the addresses of all
-    /// pods.
+    /// The update recomputed the map entries of individual nodes, of the policies or of all
+    /// services, but did not rebuild the whole ipcache.
     Parts,
     Everything,
 }
@@ -174,6 +174,9 @@ impl Mesh {
 
         let mut changes = std::mem::take(self.changes.as_mut()?);
         let mut difference = Difference::default();
+
+        // Apply node changes first, because all other entries depend on the topology. Each step adds
+        // entries to `difference`, and may add work for the later steps to `changes`.
         let (topology, nodes) = self.follow_topology(&mut changes, actual, &mut difference)?;
 
         if changes.policies {
@@ -273,6 +276,7 @@ impl Mesh {
         actual_part.policy.clone_from(&actual.policy);
         actual_part.ip_blocks.clone_from(&actual.ip_blocks);
 
+        // The host firewall maps are also compared in full.
         desired.exemptions.clone_from(&self.hosts.exemptions);
         actual_part.exemptions.clone_from(&actual.exemptions);
         desired
@@ -282,16 +286,19 @@ impl Mesh {
             .node_addresses
             .clone_from(&actual.node_addresses);
 
-        let endpoints = desired
+        // Schedule an ipcache update for each local pod whose entry is missing or outdated.
+        let local_pods = desired
             .endpoints
             .iter()
             .filter(|(address, _)| **address != Endpoint::HOST_KEY);
-        let changed_endpoints = endpoints.filter(|(address, pod)| {
+        let changed_endpoints = local_pods.filter(|(address, pod)| {
             actual.ipcache.get(address) != Some(&ipcache::local_entry(pod))
         });
         changes
             .addresses
             .extend(changed_endpoints.map(|(address, _)| IpAddr::from(*address)));
+
+        // Host ports share a map with services, so they are recomputed together.
         changes.all_services |= self.host_ports() != self.caches.last_pass.host_ports;
     }
 
@@ -314,7 +321,8 @@ impl Mesh {
             let address = Address::from(*ip);
             let (record_entry, has_claims) = self.entry_of_records(topology, *ip);
 
-            // Only a full recomputation reports address conflicts, so flag the problems as outdated.
+            // Only a full recomputation reports address conflicts. If this address has a conflict,
+            // note that the list of reported problems is out of date.
             let conflicts_with_local_pod =
                 record_entry.is_some() && endpoints.contains_key(&address);
             self.has_old_problems |= has_claims || conflicts_with_local_pod;
@@ -339,8 +347,8 @@ impl Mesh {
         }
     }
 
-    /// Returns the ipcache entry that results from the IP records of an address, and whether a
-    /// cluster claims the address although it belongs to a different owner.
+    /// Returns the ipcache entry for `ip` according to the IP records that the clusters publish,
+    /// and whether any cluster has published the address without owning it.
     fn entry_of_records(&self, topology: &Topology, ip: IpAddr) -> (Option<IpcacheEntry>, bool) {
         let ipcache = self.ipcache(topology);
         let keys = [
@@ -372,8 +380,8 @@ impl Mesh {
         (first_entry, has_claims)
     }
 
-    /// Recomputes the frontends of the changed services, and updates their cached state and slow
-    /// starts. Returns `None` if all services have to be recomputed.
+    /// Recomputes the frontends of the changed services, and updates their cached state and the
+    /// traffic ramp-up of their new backends. Returns `None` if all services have to be recomputed.
     fn recompute_frontends(
         &mut self,
         topology: &Topology,
@@ -399,7 +407,7 @@ impl Mesh {
                 &mut slow_start,
             );
         if !changes.redefined.is_empty() {
-            // Forget the slow starts of services that were deleted.
+            // Stop tracking the traffic ramp-up for the backends of deleted services.
             slow_start.retain(|name| self.records.services.contains_key(name));
         }
 

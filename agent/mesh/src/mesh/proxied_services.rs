@@ -18,7 +18,8 @@ impl Mesh {
         &self.records.routing
     }
 
-    /// Returns the Gateways that this node should serve, each with the name of its pod.
+    /// Returns the Gateways that this node should serve, each with the name of the synthetic pod
+    /// that represents it on this node.
     pub fn gateway_pods(&self) -> impl Iterator<Item = (&NamespacedName, NamespacedName)> {
         self.records
             .routing

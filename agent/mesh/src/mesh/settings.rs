@@ -19,7 +19,8 @@ pub struct MeshSettings {
     pub ports: PortSettings,
     /// Whether node ports are also served at the loopback addresses.
     pub has_localhost_node_ports: bool,
-    /// The role of another CNI plugin on this node.
+    /// Whether another CNI plugin connects this node's pods, either during a migration or through
+    /// CNI chaining.
     pub other_cni: OtherCni,
     /// The settings for direct server return.
     pub dsr: DsrSettings,

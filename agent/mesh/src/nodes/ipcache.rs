@@ -66,7 +66,8 @@ impl<'a> Ipcache<'a> {
         }
     }
 
-    /// Adds the addresses of all nodes. `local_ips` are further addresses of this node.
+    /// Adds ipcache entries for the addresses of all nodes, and for the additional addresses of
+    /// this node in `local_ips`.
     pub(crate) fn add_nodes(&mut self, local_ips: &BTreeSet<IpAddr>) {
         let node_entries: Vec<_> = self
             .topology
@@ -110,8 +111,8 @@ impl<'a> Ipcache<'a> {
         } else {
             (identity::REMOTE_NODE, self.numbers.get(&node.name))
         };
-        // The address where tunnels end is reached without a tunnel. All other addresses of a node are
-        // reached through it, because without a tunnel nothing proves who the sender is.
+        // A node's tunnel endpoint address is reached directly. All its other addresses are reached
+        // through the tunnel, because only tunnel packets carry the sender's identity.
         let internal = node.internal.iter().map(move |ip| {
             (
                 *ip,
@@ -155,6 +156,8 @@ impl<'a> Ipcache<'a> {
                 *self.cidrs.entry(cidr_key(ip.covered())).or_insert(entry)
             };
 
+            // Each cluster allocates identities from its own range. An allocated identity outside
+            // this cluster's range means that another cluster claimed the address first.
             let belongs_to_other_cluster = existing.identity >= identity::FIRST_ALLOCATED
                 && records.id().is_some_and(|id| {
                     !id.identities()
@@ -196,7 +199,8 @@ impl<'a> Ipcache<'a> {
             .and_then(|host| self.topology.node_at(cluster, host));
 
         let node = match (node_by_host.or(node_by_range), owner.host) {
-            // A local pod outside the pod CIDRs belongs to the other CNI, and needs no tunnel.
+            // A local pod outside Landbridge's pod CIDRs is managed by another CNI on this node,
+            // and is reached without a tunnel.
             (Some(node), _)
                 if self.has_other_cni
                     && node_by_range.is_none()
@@ -204,8 +208,8 @@ impl<'a> Ipcache<'a> {
             {
                 Some(NodeNumber::NONE)
             }
-            // The local node has no index in the `NODES` map, so its pods yield `None`. They
-            // already have ipcache entries.
+            // This yields no entry for local pods, because the local node has no index in the
+            // `NODES` map. Their ipcache entries have already been added.
             (Some(node), _) => self.numbers.get(&node.name),
             // If the IP record names no node, use no tunnel and let the underlay network route it.
             (None, None) => Some(NodeNumber::NONE),
@@ -247,8 +251,8 @@ pub(crate) const UNUSED: IpcacheEntry = IpcacheEntry {
     node: NodeNumber::NONE,
 };
 
-/// Adds ipcache entries that reserve the service CIDRs for services. These entries also override
-/// any policy CIDRs that lie within a service CIDR.
+/// Adds ipcache entries that mark the service CIDRs as reserved. Any CIDR that a network policy
+/// names within a service CIDR is marked as reserved too.
 pub(crate) fn add_service_cidrs(
     cidrs: &mut BTreeMap<CidrKey, IpcacheEntry>,
     services: &[IpPrefix],

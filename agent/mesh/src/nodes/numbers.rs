@@ -22,7 +22,8 @@ pub(crate) struct NodeNumbers {
     /// The node numbers that were found in the `NODES` map at startup and are not yet matched to a
     /// node, because the map stores no node names.
     found: BTreeSet<(NodeEntry, NodeNumber)>,
-    /// The unassigned node numbers below `end`. All numbers from `end` upwards are unassigned too.
+    /// The free indexes of the `NODES` map below `end`, the index from which the rest of the map is
+    /// unused.
     gaps: BTreeSet<NodeNumber>,
     end: u32,
 }
@@ -93,7 +94,8 @@ impl NodeNumbers {
         self.gaps.extend(self.used.remove(node));
     }
 
-    /// Reclaims the index at which the `NODES` map held `entry` when the agent started.
+    /// Reclaims the index that a node had before the agent restarted, by looking for its `entry` in
+    /// the `NODES` map as it was at startup.
     fn take_found(&mut self, entry: NodeEntry) -> Option<NodeNumber> {
         let found = *self
             .found

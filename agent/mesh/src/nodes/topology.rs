@@ -27,7 +27,7 @@ const ROUTER_OFFSET: u128 = 1;
 /// The offset of a node's health address in its pod CIDR.
 const HEALTH_OFFSET: u128 = 2;
 
-/// A node with its addresses.
+/// A node of any cluster in the mesh, with the addresses and keys needed to reach it and its pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MeshNode {
     pub name: NodeRef,
@@ -75,13 +75,13 @@ impl MeshNode {
         let health =
             (node.ipv4_health.map(IpAddr::V4).into_iter()).chain(node.ipv6_health.map(IpAddr::V6));
         let mut health: Vec<_> = health.collect();
+        let health_in_pod_cidrs = addresses_in_pod_cidrs(&pod_cidrs, &health, HEALTH_OFFSET);
 
         // Landbridge puts the router and health addresses at fixed offsets in the pod CIDR, so a
         // node that declares other addresses is assumed to run Cilium.
         let fixed_addresses = |offset| addresses_in_pod_cidrs(&pod_cidrs, &[], offset);
         let is_cilium = routers != fixed_addresses(ROUTER_OFFSET)
-            || addresses_in_pod_cidrs(&pod_cidrs, &health, HEALTH_OFFSET)
-                != fixed_addresses(HEALTH_OFFSET);
+            || health_in_pod_cidrs != fixed_addresses(HEALTH_OFFSET);
 
         if pod_cidrs.is_empty() {
             // A node without pod CIDRs uses another CNI, so probe it at an internal node IP.
@@ -91,7 +91,7 @@ impl MeshNode {
             // router address instead, where the kernel answers.
             health.clone_from(&routers);
         } else {
-            health = addresses_in_pod_cidrs(&pod_cidrs, &health, HEALTH_OFFSET);
+            health = health_in_pod_cidrs;
         }
 
         Some(Self {
@@ -148,7 +148,7 @@ impl MeshNode {
             .any(|node_ip| node_ip == ip)
     }
 
-    /// Pod CIDRs and underlay addresses of the node.
+    /// Returns the addresses that the node claims as its own: its pod CIDRs and its node IPs.
     pub(crate) fn claims(&self) -> impl Iterator<Item = IpOrPrefix> {
         let cidrs = self.pod_cidrs.iter().copied().map(IpOrPrefix::prefix);
         cidrs.chain(self.underlay_addresses().map(IpOrPrefix::address))
@@ -180,7 +180,7 @@ fn addresses_in_pod_cidrs(
     addresses
 }
 
-/// Whether other machines can send packets to `ip`.
+/// Whether `ip` is a routable unicast address, unlike a loopback, link-local or multicast address.
 pub(crate) fn is_unicast(ip: IpAddr) -> bool {
     let is_special = match ip.to_canonical() {
         IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast() || ip.octets()[0] == 0,
@@ -195,7 +195,7 @@ pub(crate) fn is_unicast(ip: IpAddr) -> bool {
 pub(crate) struct Topology {
     /// Name of this cluster.
     local: ClusterName,
-    /// Service addresses of this cluster.
+    /// The service IPs of the local cluster, which nodes and pods of other clusters must not use.
     services: Ranges<()>,
     /// Whether tunnels end at a node's IPv6 address if it has one. See [`Topology::new`].
     prefers_ipv6: bool,
@@ -208,7 +208,7 @@ pub(crate) struct Topology {
     problems: Vec<Problem>,
 }
 
-/// Owner of an address range, from the perspective of a cluster that publishes a record about it.
+/// The result of checking whether an address range that a cluster claims already has an owner.
 pub(crate) enum Claim<'a> {
     Free,
     /// The address range belongs to the given node, which is in the cluster that claims the range.
@@ -348,7 +348,8 @@ impl Topology {
         }
 
         let node = Arc::new(node);
-        // A node's ranges may repeat or nest. Insert the largest first, to cover all its addresses.
+        // A node's address ranges may repeat or nest, and the index skips a range that overlaps an
+        // earlier range. Insert the largest first, so that all addresses are covered.
         for range in largest_first(node.ranges().collect()) {
             self.ranges.insert_if_free(range, Arc::clone(&node));
         }
@@ -376,7 +377,8 @@ impl Topology {
             .or_else(|| self.owner_besides_nodes(cluster, range))
     }
 
-    /// Returns an owner other than a node that prevents `cluster` from using an address in `range`.
+    /// Returns why a remote `cluster` may not use `range` even if no node owns it: the range
+    /// contains a local service IP or a special-purpose address.
     fn owner_besides_nodes(&self, cluster: &ClusterName, range: Range) -> Option<AddressOwner> {
         if *cluster == self.local {
             None
@@ -445,8 +447,8 @@ impl Topology {
         )
     }
 
-    /// Finds the owner of `range` from the perspective of `cluster`. Owners in other clusters have
-    /// precedence.
+    /// Checks whether `range` is free, belongs to a node of `cluster`, or has an owner outside
+    /// `cluster`. If it overlaps both kinds of owner, the outside owner is returned.
     pub(crate) fn claim(&self, cluster: &ClusterName, range: Range) -> Claim<'_> {
         if let Some(node) = self
             .nodes_in(range)

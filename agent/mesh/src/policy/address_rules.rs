@@ -70,7 +70,7 @@ fn within(range: IpPrefix, sorted: &[IpPrefix]) -> Range<usize> {
     start..start + sorted[start..].partition_point(|cidr| range.contains(cidr.network()))
 }
 
-/// The part of a rule that does not depend on the peer.
+/// The ports, verdict and L7 rules of a policy rule, without the CIDRs that it applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Ports {
     /// One policy key for each protocol and port prefix of the rule, with the peer left unset.
@@ -97,8 +97,8 @@ impl Ports {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct AddressRules(BTreeMap<Ports, BTreeSet<IpBlock>>);
 
-/// CIDR rules in the form that the BPF maps need: the peer numbers of each CIDR, and the policy
-/// rules for these numbers.
+/// CIDR rules in the form that the BPF maps need. Each CIDR maps to peer numbers, which take the
+/// place of a security identity in the keys of the policy rules.
 #[derive(Debug, Default)]
 pub(super) struct NumberedRules {
     pub(super) blocks: BTreeMap<IpPrefix, BlockEntry>,
@@ -115,8 +115,8 @@ struct RuleIndexes {
 }
 
 impl RuleIndexes {
-    /// Records that a rule selects the CIDR through `block`. Rules must be added in ascending
-    /// order.
+    /// Records that a policy rule applies to this CIDR. `block` says whether the rule also covers
+    /// pods and nodes. Rules must be added in ascending order of their index.
     fn add(&mut self, rule_index: usize, block: &IpBlock) {
         if self.outside.last() != Some(&rule_index) {
             self.outside.push(rule_index);
@@ -156,7 +156,8 @@ impl AddressRules {
         }
     }
 
-    /// Returns the size of the CIDR rules, counted as the number of port keys plus CIDRs.
+    /// Returns a measure of the size of these rules: the number of protocol and port prefixes that
+    /// they match, plus the number of CIDRs that they name.
     pub(super) fn len(&self) -> usize {
         let cidrs = self.0.values().flatten().flat_map(IpBlock::cidrs);
         self.0.keys().map(|ports| ports.keys.len()).sum::<usize>() + cidrs.count()
@@ -179,7 +180,8 @@ impl AddressRules {
             .map(|(key, verdict, _)| (key, verdict))
     }
 
-    /// Assigns a peer number to each CIDR. CIDRs with the same rules share a number.
+    /// Assigns each CIDR the number under which the datapath looks up its policy rules. CIDRs with
+    /// the same rules share a number.
     ///
     /// Returns `None` if the result would exceed `limit` rules, or if the CIDRs overlap so much
     /// that computing the result would take too long.
@@ -189,11 +191,12 @@ impl AddressRules {
         let ports: Vec<&Ports> = self.0.keys().collect();
 
         let mut numbered = NumberedRules::default();
-        // Peer number 0 means that no rule applies.
+        // Reserve the number 0 for CIDRs to which no policy rule applies.
         let mut peer_numbers = BTreeMap::from([(Vec::<usize>::new(), 0)]);
         let mut next_number = identity::FIRST_BLOCK;
         for (cidr, rule_indexes) in cidrs.into_iter().zip(rules_per_cidr) {
-            // The first CIDR with a new combination of rules allocates the peer number for it.
+            // Returns the number that identifies a set of policy rules. A set that has not been
+            // seen before gets the next free number, and its rules are added to the result.
             let mut number_for = |indexes: Vec<usize>| {
                 *peer_numbers.entry(indexes).or_insert_with_key(|indexes| {
                     let number = next_number;

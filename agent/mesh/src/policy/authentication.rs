@@ -40,23 +40,26 @@ pub(crate) struct Authentication {
     rules: BTreeMap<ClusterName, Vec<AuthenticationRule>>,
     /// The trust bundle of each cluster, including the local cluster.
     bundles: BTreeMap<ClusterName, Arc<TrustDomain>>,
-    /// The cached subject selectors of the mTLS rules whose peers include pods of this node.
+    /// Caches which pods each mTLS rule applies to, for the rules that cover connections with pods
+    /// of this node.
     selectors: SelectorCache,
     /// The problem to report if the last [`Authentication::extend`] had to skip an mTLS rule.
     pub(super) problem: Option<Problem>,
 }
 
-/// An mTLS rule whose peers include a pod of this node.
+/// A policy rule that requires mTLS between the policy's pods and a pod of this node.
 struct Mirrored<'a> {
     rule: &'a AuthenticationRule,
     /// The namespace of the rule's policy, or `None` for a cluster-wide policy.
     namespace: Option<ObjectName>,
-    /// The pods that the rule's policy applies to. Each pod and port needs one policy key.
+    /// The pods that the rule's policy applies to. Each combination of pod and port needs one
+    /// policy map entry.
     pods: Vec<(PeerKind, u32)>,
     ports: Vec<PolicyKey>,
 }
 
-/// The policy keys of a local pod's connections for which the other end requires mTLS.
+/// The policy map keys that match those connections of a local pod for which the other pod's policy
+/// requires mTLS.
 #[derive(Default)]
 struct MirroredKeys {
     ingress: Vec<PolicyKey>,
@@ -103,8 +106,8 @@ impl Authentication {
         self.selectors = SelectorCache::default();
     }
 
-    /// Adds the mTLS requirements of the other ends of connections to the rule sets of this node's
-    /// pods. `room` is the number of free entries in the policy map.
+    /// Makes this node's pods use mTLS wherever the policy of the pod at the other end requires it.
+    /// `room` is the number of free entries in the policy map.
     pub(super) fn extend(
         &mut self,
         merged: &mut BTreeMap<Subject, ResolvedPolicy>,
@@ -124,9 +127,9 @@ impl Authentication {
         self.require_mtls(merged, &added_keys, room);
     }
 
-    /// Returns the policy keys that must require mTLS for each identity in `pods`, because an mTLS
-    /// rule in any cluster selects the identity as a peer. Records a problem if a rule is skipped
-    /// because it needs too many keys.
+    /// Finds the connections of the local `pods` for which the other pod's policy, in any cluster,
+    /// requires mTLS. Returns the policy map keys that match these connections, by local identity.
+    /// Records a problem if a rule is skipped because it needs too many keys.
     fn mirrored_keys(
         &mut self,
         pods: &BTreeMap<NumericIdentity, &Labels>,
@@ -147,13 +150,14 @@ impl Authentication {
         let mut added_keys = BTreeMap::<_, MirroredKeys>::new();
         let mut used_selectors = BTreeSet::new();
         for (cluster, rules) in rules_by_cluster {
-            let rules = rules
+            let relevant_rules = rules
                 .iter()
                 .filter(|rule| pods.values().any(|labels| selects(rule, labels)));
-            let mut rules: Vec<_> = rules
+            let mut rules: Vec<_> = relevant_rules
                 .map(|rule| Mirrored::new(rule, &mut self.selectors, context))
                 .collect();
-            // Add small rules first, so that a large rule cannot displace them.
+            // Start with the rules that need the fewest policy map keys, so that one large rule
+            // cannot use up the key limit.
             rules.sort_by_key(Mirrored::len);
             used_selectors.extend(rules.iter().map(|mirrored| &mirrored.rule.subject));
 
@@ -169,13 +173,14 @@ impl Authentication {
             }
         }
 
+        // Evict the cached pod selectors that no mTLS rule uses any more.
         self.selectors.retain(&used_selectors);
         added_keys
     }
 
-    /// Requires mTLS for `added_keys` in the rule sets of the local pods. If an extended rule set
-    /// does not fit into the `room` free policy map entries, keeps the original and records a
-    /// problem.
+    /// Extends the rule sets of the local pods so that traffic matching `added_keys` requires mTLS.
+    /// `room` is the number of free policy map entries. A rule set that would not fit stays
+    /// unchanged, and a problem is recorded.
     fn require_mtls(
         &mut self,
         merged: &mut BTreeMap<Subject, ResolvedPolicy>,
@@ -201,7 +206,8 @@ impl Authentication {
                     extended_set.authenticate(*key);
                 }
 
-                // Count the whole extended rule set, because other pods may still use the original.
+                // The extended rule set needs new map entries for all of its rules, because other
+                // pods may still use the entries of the original set.
                 let cost = if counted_sets.contains(&extended_set) {
                     0
                 } else {
@@ -227,8 +233,8 @@ impl<'a> Mirrored<'a> {
     ) -> Self {
         let mut pods = Vec::new();
         context.pods(&rule.subject, false, selectors, &mut pods);
-        // The last namespace condition of the selector names the policy's namespace, because the
-        // apiserver appends that condition and removes conditions on other namespaces.
+        // Recover the policy's namespace from the last namespace expression in its pod selector.
+        // The apiserver appends that expression, and removes expressions for other namespaces.
         let namespace = rule
             .subject
             .expressions
@@ -300,7 +306,7 @@ fn add_keys<'a, 'r>(
                 ..*port
             })
         });
-        // The local pod is the rule's peer, so an ingress rule applies to the pod's egress.
+        // The rule belongs to the pod at the other end, whose ingress is the local pod's egress.
         if rule.is_ingress {
             pod_keys.egress.extend(keys);
         } else {

@@ -22,8 +22,8 @@ pub(crate) struct CidrIdentities {
 
 impl CidrIdentities {
     pub(super) fn new(mut ranges: BTreeSet<IpPrefix>) -> Self {
-        // A rule for `0.0.0.0/0` also matches the world identity, so IPv6 addresses must get a
-        // different identity in that case.
+        // A rule for `0.0.0.0/0` also matches the `world` identity. Give `::/0` its own identity,
+        // so that this IPv4 rule does not match external IPv6 addresses.
         if ranges.contains(&all_of_family(Ipv4Addr::UNSPECIFIED.into())) {
             ranges.insert(all_of_family(Ipv6Addr::UNSPECIFIED.into()));
         }
@@ -42,11 +42,11 @@ impl CidrIdentities {
             .find(|range| self.ranges.contains(range))
     }
 
-    /// Returns the contents of the `ROUTERS` BPF map, which translates router addresses to node
-    /// IPs.
+    /// Returns the contents of the `ROUTERS` BPF map, which translates a node's router address (the
+    /// IP that the node uses inside tunnels) to its node IP.
     ///
-    /// A CIDR that includes a node IP also applies to the node's router address, which the node
-    /// uses in tunnels. A node needs no entry if both addresses are in the same CIDRs.
+    /// This makes a CIDR rule that covers the node IP apply to the router address as well. A node
+    /// needs no entry if both addresses are in the same CIDRs.
     pub(crate) fn routers<'a>(
         &self,
         nodes: impl Iterator<Item = &'a MeshNode>,
@@ -70,8 +70,8 @@ impl CidrIdentities {
             .collect()
     }
 
-    /// Adds the CIDRs to the `CIDRS` map, except those within a pod CIDR of the mesh: pods have the
-    /// identities of their labels.
+    /// Adds the CIDRs of policy rules, with their identities, to the `CIDRS` map. Ranges within a
+    /// pod CIDR are left out, because a pod's identity comes from its labels.
     pub(crate) fn add_to(&self, cidrs: &mut BTreeMap<CidrKey, IpcacheEntry>) {
         let lengths: BTreeSet<u32> = cidrs.keys().map(|key| key.prefix_len).collect();
         let is_in_mesh = |key: &CidrKey| {

@@ -150,7 +150,8 @@ impl Policies {
         })
     }
 
-    /// Returns the numbers that represent a rule set's `toFQDNs` selectors as peers in policy keys.
+    /// Returns the pseudo-identities by which the policy map refers to a rule set's `toFQDNs`
+    /// selectors.
     pub(crate) fn name_selectors(&self, set: PolicySet) -> Vec<u32> {
         let selectors = self
             .rule_sets
@@ -164,8 +165,8 @@ impl Policies {
 /// Runs the datapath's policy lookup for a packet on the rules of a single policy. Returns the
 /// verdict (`None` if no rule matches) and the most specific match that led to it.
 ///
-/// `is_known` says whether the policy map lists the peer's identity as known. `shift` is the
-/// number of identity bits below the cluster ID.
+/// `is_known` says whether the rules were computed with knowledge of the peer's labels. `shift` is
+/// the number of identity bits below the cluster ID.
 fn evaluate(
     rules: &RuleSet,
     lookup: &PolicyLookup,
@@ -179,8 +180,9 @@ fn evaluate(
         ..
     } = *lookup;
 
-    // The CIDRs of a single policy have no peer numbers yet. Collect the CIDR rules that match the
-    // peer's address under one placeholder number, and let the lookup use that number.
+    // The datapath finds CIDR rules through a pseudo-identity, which is assigned only when policies
+    // are merged. For this single policy, collect the CIDR rules that match the peer's address
+    // under a placeholder identity, and let the lookup use that identity.
     let is_outside = peer >= identity::FIRST_LOCAL;
     let mut address_rules = RuleSet::default();
     for (key, verdict) in rules.by_address.at(lookup.peer_address.into(), is_outside) {
@@ -191,6 +193,8 @@ fn evaluate(
         outside: identity::FIRST_BLOCK,
         mesh: identity::FIRST_BLOCK,
     };
+
+    // The recorder stands in for the policy map, and remembers which rules have matched.
     let recorder = MatchRecorder {
         rules: [rules, &address_rules],
         is_known,
@@ -203,6 +207,8 @@ fn evaluate(
         shift,
         protocol,
         port,
+        // Try the port ranges of both rule sets, and skip a combination of peer and port wildcards
+        // only if neither set uses it.
         port_prefixes: rules.port_prefixes() | address_rules.port_prefixes(),
         unused_forms: KeyForms(rules.unused_forms().0 & address_rules.unused_forms().0),
     };
@@ -214,13 +220,15 @@ fn evaluate(
     }
 }
 
-/// A placeholder rule set ID for policy lookups, which work with the ID of any enforced rule set.
+/// The rule set ID that is used to evaluate a single policy, which has no ID of its own. Any value
+/// works, except the one that disables enforcement.
 const ANY_SET: PolicySet = PolicySet(1);
 
 /// Records the most specific rules that match during a lookup.
 struct MatchRecorder<'a> {
     rules: [&'a RuleSet; 2],
-    /// Whether the policy map lists the peer's identity as known. See [`PolicyKey::known`].
+    /// Whether the policy rules were computed with knowledge of the peer's labels. See
+    /// [`PolicyKey::known`].
     is_known: bool,
     allowing: Cell<PolicyMatch>,
     denying: Cell<PolicyMatch>,

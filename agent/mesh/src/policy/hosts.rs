@@ -7,7 +7,8 @@ use landbridge_kvstore_schema::{NamespacedName, NumericIdentity};
 
 use super::{Policies, PolicyContext, Subject};
 
-/// The pseudo pod name of the node. It cannot collide, because namespaces cannot contain a dot.
+/// The pod name that stands for the node itself in policies. No real pod can have this name,
+/// because its namespace contains a dot.
 pub(crate) static HOST: LazyLock<NamespacedName> =
     LazyLock::new(|| NamespacedName::new("reserved.host", "host").expect("both are valid names"));
 
@@ -51,7 +52,8 @@ impl Policies {
         };
     }
 
-    /// Returns this node as a subject to compute rule sets for, if a host policy selects it.
+    /// Returns the identity and labels from which this node's host firewall rules are computed, or
+    /// `None` if no host policy selects the node.
     pub(super) fn host_subject(&self, context: &PolicyContext<'_>) -> Option<Subject> {
         let node = context.records.nodes().get(&context.local.node);
         let no_labels = BTreeMap::new();

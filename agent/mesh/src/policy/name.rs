@@ -24,8 +24,9 @@ pub struct PolicyName {
 impl PolicyName {
     /// Derives the policy name and the rule number from the name of a store record.
     ///
-    /// The namespace of a record can have a suffix: `.rule-<n>` from the second rule, `.spec-<n>`,
-    /// or `.kubernetes`.
+    /// A suffix on the record's namespace tells where the rule comes from. `.kubernetes` stands for
+    /// a Kubernetes `NetworkPolicy`. `.rule-<n>`, used from the second rule on, and `.spec-<n>`
+    /// give the number of a rule in a Cilium policy.
     pub fn of_record(record: &NamespacedName) -> Self {
         let (namespace, suffix) = match record.namespace.as_str().split_once('.') {
             Some((namespace, suffix)) => (namespace, suffix),

@@ -39,10 +39,11 @@ pub(crate) struct Subject {
 /// The ports of pods that egress rules refer to by name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Receivers {
-    /// The port names in egress rules, each with whether a rule selects the destination pods by
-    /// address.
+    /// The port names that egress rules use. The value is `true` if any rule with that port name
+    /// selects its destinations by IP address.
     names: BTreeMap<String, bool>,
-    /// The named ports of each cluster. Clusters without matching ports have no entry.
+    /// The resolved port names per cluster. A cluster has no entry if none of its pods declares a
+    /// port name that egress rules use.
     clusters: BTreeMap<ClusterName, ClusterPorts>,
     /// Clusters whose named ports may have changed since the last update.
     changed: BTreeSet<ClusterName>,
@@ -51,16 +52,17 @@ pub(super) struct Receivers {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ClusterPorts {
     by_name: BTreeMap<String, BTreeMap<NumericIdentity, Ports>>,
-    /// Whether any named port of the cluster is tracked per pod address ([`Ports::ByAddress`]).
+    /// Whether any port name needs a separate policy rule for each pod IP ([`Ports::ByAddress`]).
     has_addresses: bool,
-    /// The number of named ports on which all pods of an identity agree ([`Ports::Same`]).
+    /// The number of ports that need only one policy rule per identity, because all its pods use
+    /// the same port number ([`Ports::Same`]).
     count: usize,
 }
 
 /// The ports that one port name resolves to on the pods of one identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Ports {
-    /// All pods of the identity have the same ports.
+    /// The name resolves to the same port numbers on all pods of the identity.
     Same(BTreeSet<NamedPort>),
     ByAddress(BTreeMap<IpAddr, BTreeSet<NamedPort>>),
 }
@@ -94,8 +96,8 @@ impl Receivers {
         let changed_clusters = std::mem::take(&mut self.changed);
         let mut has_changed = false;
         for (cluster, records) in context.all_records() {
-            // Always rescan clusters whose ports are tracked per pod address, because the addresses
-            // also depend on the nodes that own them.
+            // Always rescan a cluster that needs rules for individual pod IPs, because a change to
+            // its nodes can also change which IPs it owns.
             if has_new_name || changed_clusters.contains(cluster) || self.has_addresses(cluster) {
                 let ports = context.ports_in(cluster, records, &self.names);
                 has_changed |= self.clusters.remove(cluster) != ports;
@@ -160,7 +162,7 @@ impl Receivers {
         self.clusters.get(cluster).map_or(0, |ports| ports.count)
     }
 
-    /// Whether rules depend on the addresses of the pods in a cluster.
+    /// Whether a cluster's named ports need egress rules for individual pod IPs.
     pub(super) fn has_addresses(&self, cluster: &ClusterName) -> bool {
         self.clusters
             .get(cluster)
@@ -183,8 +185,8 @@ impl PolicyContext<'_> {
 
         let pods = self.declared_ports(cluster, records);
 
-        // Collect the port names that pods actually use, because a policy can list more names than
-        // all pods together.
+        // To bound the work, iterate over the port names that pods declare. Policies can list many
+        // more names.
         let used_names: BTreeSet<&str> = pods
             .iter()
             .flat_map(|(_, ports)| *ports)
@@ -196,11 +198,14 @@ impl PolicyContext<'_> {
             has_addresses: false,
             count: 0,
         };
-        for (name, by_address) in used_names
+        for (name, is_selected_by_address) in used_names
             .into_iter()
             .filter_map(|name| names.get_key_value(name))
         {
-            let mut ports = ports_by_identity(name, *by_address, &pods);
+            let mut ports = ports_by_identity(name, *is_selected_by_address, &pods);
+
+            // An identity needs rules per pod IP if its pods disagree on the port number, or if a
+            // rule selects them by address.
             if ports
                 .values()
                 .any(|ports| matches!(ports, Ports::ByAddress(_)))
@@ -209,6 +214,7 @@ impl PolicyContext<'_> {
                 cluster_ports.has_addresses = true;
             }
 
+            // Count the remaining ports, which need only one rule per identity.
             for identity_ports in ports.values() {
                 if let Ports::Same(shared_ports) = identity_ports {
                     cluster_ports.count += shared_ports.len();
@@ -252,8 +258,8 @@ impl PolicyContext<'_> {
             if *cluster == self.local.cluster {
                 return Some(with_name(&self.pods.get(&owner.pod()?)?.named_ports, name));
             }
-            // Check that the remote cluster owns the address, or it could open other clusters'
-            // ports.
+            // Ignore addresses that the remote cluster does not own. It could otherwise make a
+            // policy allow ports on the pods of other clusters.
             let owns_address =
                 is_single(ip) && self.topology.may_have(cluster, ip.covered().network());
             owns_address.then(|| with_name(owner.named_ports(), name))
@@ -270,8 +276,8 @@ impl PolicyContext<'_> {
     }
 }
 
-/// Returns the ports with the given name for each identity. The addresses of ports that are tracked
-/// [by address](Ports::ByAddress) are not filled in yet.
+/// Resolves a port name for each identity. Identities that need rules [per pod
+/// IP](Ports::ByAddress) get an empty entry, which the caller fills in.
 fn ports_by_identity(
     name: &str,
     by_address: bool,
@@ -368,7 +374,7 @@ pub(super) fn ingress_names<'a>(policies: impl Iterator<Item = &'a Policy>) -> B
         .collect()
 }
 
-/// The ports among `ports` that a rule refers to by name.
+/// Returns the pod ports whose name and protocol match one of a policy rule's `port_names`.
 pub(super) fn named<'a>(
     port_names: &'a [PortName],
     ports: &'a BTreeSet<NamedPort>,

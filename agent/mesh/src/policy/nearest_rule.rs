@@ -97,10 +97,11 @@ impl Policies {
         })
     }
 
-    /// Finds a policy that restricts a pod in this direction, and returns the expressions of its
-    /// subject selector that the pod's labels do not imply.
+    /// Finds a policy that makes a pod deny traffic by default in this direction, and returns the
+    /// extra conditions under which it also selects other pods with the same identity labels.
     ///
-    /// The policy also restricts every pod that has these labels and matches the expressions.
+    /// These conditions are the expressions of the policy's pod selector that do not already follow
+    /// from having those labels.
     pub(crate) fn restriction(
         &self,
         pod: &NamespacedName,
@@ -118,7 +119,8 @@ impl Policies {
         };
         let policy = policies.iter().find_map(|(name, _)| restricts(name))?;
 
-        // A positive condition on an identity label holds for every pod that has this pod's labels.
+        // If an `In` or `Exists` expression tests a label of the pod's security identity, every pod
+        // with the same identity labels satisfies it too, so it is not an extra condition.
         let is_implied = |expression: &LabelExpression| {
             matches!(
                 expression.operator,
@@ -446,7 +448,8 @@ fn describe_pods(selector: &Selector) -> String {
             (NAMESPACE_LABEL, LabelOperator::NotIn) => {
                 namespaces.push(format!("namespaces other than {values}"));
             }
-            // Omit existence checks, because every pod has a cluster label and a namespace label.
+            // Do not describe conditions on whether the cluster or namespace label exists, because
+            // every pod has both labels.
             (CLUSTER_LABEL | NAMESPACE_LABEL, _) => {}
             _ => {
                 let namespace_key = key.strip_prefix(NAMESPACE_LABELS_PREFIX);

@@ -21,7 +21,8 @@ use crate::Problem;
 use crate::nodes::ipcache::is_single;
 use crate::records::IpOwner;
 
-/// Whether the policy has peers that must be matched by address.
+/// Whether a policy selects services, or selects pods by labels that are not part of security
+/// identities. Both have to be resolved to IP addresses.
 pub(super) fn are_needed(policy: &Policy) -> bool {
     rules(policy).any(|rule| !rule.services.is_empty()) || selectors(policy).next().is_some()
 }
@@ -34,8 +35,8 @@ pub(super) fn may_include(policy: &Policy, labels: &Labels) -> bool {
 /// Whether a policy's rules depend on a pod address in another cluster. `labels` are the labels of
 /// the pod's identity.
 pub(super) fn depend_on(policy: &Policy, labels: &Labels, owner: &IpOwner) -> bool {
-    // A deny rule also depends on whether the cluster has any address whose identity the selector
-    // may match.
+    // A deny rule depends even on pods that it does not match. Until at least one candidate pod in
+    // a cluster has published its labels, the rule denies all candidate pods there.
     selectors(policy).any(|(rule, selector)| {
         selector.may_select(labels)
             && (rule.deny || selector.selects_remote(labels, owner) != Some(false))
@@ -49,8 +50,8 @@ pub(super) fn refer_to(policy: &Policy, service: &NamespacedName) -> bool {
         .any(|name| is_named(service, name))
 }
 
-/// Whether a rule selects the pod by a label that is not part of identities. `labels` are the
-/// labels of the pod's identity.
+/// Whether a local pod matches any of the policy's selectors that are resolved to IP addresses.
+/// `labels` are the labels of the pod's security identity.
 pub(super) fn include(policy: &Policy, labels: &Labels, pod: &LocalPod) -> bool {
     selectors(policy)
         .any(|(_, ByAddress { selector, .. })| selector::selects_pod(selector, labels, &pod.labels))
@@ -78,6 +79,7 @@ pub(super) fn with_addresses(
             let mut kept_peers = Vec::new();
             for peer in peers {
                 let Some(selector) = ByAddress::of(peer, pod_labels) else {
+                    // This peer needs no resolution to pod addresses.
                     kept_peers.push(peer.clone());
                     continue;
                 };
@@ -87,8 +89,8 @@ pub(super) fn with_addresses(
                 addresses.extend(remote_pods.addresses);
                 problem = problem.take().or(remote_pods.problem);
 
-                // A deny rule must fail closed. In clusters where addresses may be missing, deny
-                // every pod whose identity the selector may match.
+                // A deny rule must fail closed. In clusters where not all selected pods could be
+                // resolved to addresses, deny every pod whose identity the selector may match.
                 if rule.deny && !remote_pods.uncertain_clusters.is_empty() {
                     let broad_selector = selector.by_identity_in(remote_pods.uncertain_clusters);
                     kept_peers.push(PolicyPeer::Pods(broad_selector));
@@ -142,8 +144,9 @@ impl<'a> ByAddress<'a> {
             .all(|condition| condition.holds(identity))
     }
 
-    /// Returns a broader selector for all pods in `clusters` whose identity labels may match this
-    /// selector.
+    /// Returns a copy of this selector that is limited to `clusters`, and keeps only the conditions
+    /// on labels that are part of security identities. It may therefore match more pods in those
+    /// clusters.
     fn by_identity_in(self, clusters: Vec<String>) -> Selector {
         let key = LabelKey {
             source: Some("k8s".to_owned()),
@@ -163,7 +166,8 @@ impl<'a> ByAddress<'a> {
         }
     }
 
-    /// Whether the selector matches a remote pod. Returns `None` if a label is not published.
+    /// Whether the selector matches a remote pod. Returns `None` if the pod's cluster has not
+    /// published a label that the selector needs.
     fn selects_remote(self, identity: &Labels, owner: &IpOwner) -> Option<bool> {
         let mut extra_labels = BTreeMap::new();
         for key in self
@@ -172,8 +176,8 @@ impl<'a> ByAddress<'a> {
             .iter()
             .map(|expression| &expression.key.key)
         {
-            // Skip the lookup if the remote cluster already includes the label in the pod's
-            // identity.
+            // Read a label from the pod's IP record only if the pod's security identity does not
+            // already contain that label.
             if self.left_out.contains(key) && identity.get(key).is_none() {
                 extra_labels.extend(
                     owner
@@ -205,7 +209,7 @@ struct RemotePods {
 #[derive(Default)]
 struct RemoteSelection {
     addresses: Vec<IpAddr>,
-    /// The clusters in which the selector may match further pods whose addresses are not listed.
+    /// The clusters for which the list of matching pod addresses may be incomplete.
     uncertain_clusters: Vec<String>,
     problem: Option<Problem>,
 }
@@ -221,7 +225,8 @@ impl PolicyContext<'_> {
             .collect()
     }
 
-    /// Resolves a selector to pod addresses in every remote cluster, and keeps the first problem.
+    /// Resolves a selector to pod addresses in every remote cluster. If that fails in several
+    /// clusters, only the first failure is reported.
     fn select_in_remote_clusters(
         &self,
         policy: &NamespacedName,
@@ -258,14 +263,14 @@ impl PolicyContext<'_> {
         cluster: &ClusterName,
     ) -> RemotePods {
         let records = self.peers[cluster];
-        let identities = records
+        let cluster_identities = records
             .id()
             .into_iter()
             .flat_map(|id| identities.range(id.identities()));
-        let identities: BTreeMap<_, _> = identities
+        let labels_by_identity: BTreeMap<_, _> = cluster_identities
             .filter_map(|identity| records.identities().get_key_value(identity))
             .collect();
-        if identities.is_empty() {
+        if labels_by_identity.is_empty() {
             return RemotePods::default();
         }
 
@@ -273,7 +278,7 @@ impl PolicyContext<'_> {
         let mut has_published_labels = false;
         let mut has_unresolved_pod = false;
         for (ip, owner) in records.ips() {
-            let Some(labels) = identities.get(&owner.identity) else {
+            let Some(labels) = labels_by_identity.get(&owner.identity) else {
                 continue;
             };
             let address = ip.covered().network();
@@ -287,7 +292,8 @@ impl PolicyContext<'_> {
                         addresses.push(address);
                     }
                 }
-                // A pod cannot be resolved if its record is a whole CIDR, or lacks the labels.
+                // The selected pod's address is unknown if the IP record covers a whole CIDR.
+                // Whether the pod is selected is unknown if its labels are not published.
                 Some(true) | None => has_unresolved_pod = true,
             }
         }
@@ -317,8 +323,9 @@ impl PolicyContext<'_> {
         let ips = self.records.ips().iter().filter(|(ip, _)| is_single(**ip));
         let selected = ips.filter(|(_, owner)| {
             let pod = owner.pod().and_then(|pod| self.pods.get(&pod));
-            // Take the identity from the pod record. The IP record may still hold an earlier
-            // identity, and only a change of the pod causes the rules to be recomputed.
+            // Use the security identity in the pod's record, not the possibly outdated copy in its
+            // IP record. A later update of the IP record would not cause the policy rules to be
+            // recomputed.
             pod.and_then(|pod| Some((pod, identities.get(&NumericIdentity(pod.identity))?)))
                 .is_some_and(|(pod, labels)| selector::selects_pod(selector, labels, &pod.labels))
         });

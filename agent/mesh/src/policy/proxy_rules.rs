@@ -29,7 +29,7 @@ pub struct ProxyRules {
     pub pods: BTreeMap<IpAddr, ProxiedPod>,
     /// The rule sets, indexed by their ID in the BPF maps.
     pub rule_sets: BTreeMap<u32, ProxyRuleSet>,
-    /// Number of identity bits below the cluster ID.
+    /// The bit position at which the cluster ID starts within a security identity.
     pub identity_bits: u32,
     /// The trust domains of the local cluster and all connected clusters, by cluster ID.
     #[serde(default)]
@@ -45,7 +45,7 @@ pub struct TrustDomain {
 }
 
 impl ProxyRules {
-    /// Returns the trust domain of a pod's identity.
+    /// Returns the CAs that may sign certificates for pods with this security identity.
     pub fn trust_domain(&self, identity: u32) -> Option<&Arc<TrustDomain>> {
         if !is_allocated(identity) {
             return None;
@@ -54,7 +54,7 @@ impl ProxyRules {
             .get(&cluster_of(identity, self.identity_bits))
     }
 
-    /// Whether a pod has connections with mTLS.
+    /// Whether the pod needs a certificate, because its ingress or egress rules require mTLS.
     pub fn needs_certificate(&self, pod: &ProxiedPod) -> bool {
         [pod.ingress, pod.egress]
             .iter()
@@ -71,7 +71,7 @@ pub struct ProxiedPod {
     pub tag: u16,
     #[serde(default)]
     pub identity: u32,
-    /// The IDs of the pod's rule sets. One of the two sets may have no L7 rules.
+    /// The IDs of the pod's ingress and egress rule sets. One of the two sets may have no L7 rules.
     pub ingress: u32,
     pub egress: u32,
     /// Whether the pod is in audit mode, in which the proxy forwards requests that no rule allows.
@@ -85,7 +85,8 @@ pub struct ProxyRuleSet {
     pub lists: Vec<RuleList>,
     /// The IP protocols and port ranges that have L7 or mTLS rules.
     pub ports: Vec<(u8, RangeInclusive<u16>)>,
-    /// The DNS name patterns of the `toFQDNs` rules, each with the peer number that represents it.
+    /// The DNS name patterns of the `toFQDNs` rules, each with the number that stands for it in
+    /// policy lookups.
     pub selectors: BTreeMap<DnsPattern, NameSelector>,
     /// Whether the rule set requires mTLS for any connection.
     #[serde(default)]
@@ -103,13 +104,13 @@ pub(super) type Key = (u32, [u8; 2], u8, u8, u8);
 /// The L7 requests that a rule allows. Many policy keys share the same list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RuleList {
-    /// The record name of the policy that the rules come from. It is `None` for DNS rules, so that
-    /// namespaces with the same rules share a rule set.
+    /// The name under which the policy that defines these L7 rules is stored. It is `None` for DNS
+    /// rules, so that namespaces with identical DNS rules can share a rule set.
     pub record: Option<NamespacedName>,
     pub rules: Arc<Layer7Rules>,
 }
 
-/// What a rule set allows on a connection.
+/// The requests that a pod's policy rules allow on one connection, and whether they require mTLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Allowed {
     /// Whether a rule without L7 restrictions matches, which allows every request.
@@ -123,7 +124,8 @@ pub struct Allowed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NameSelector {
-    /// The number that represents the selector as a peer in the `POLICY` map.
+    /// The number that stands for this `toFQDNs` selector in the keys of the `POLICY` map, in place
+    /// of a peer's security identity.
     pub number: u32,
     /// A hash of the ports and requests that the `toFQDNs` selector allows. If several selectors
     /// have the same hash, an IP address needs to be associated with only one of them.
@@ -147,19 +149,23 @@ impl ProxyRuleSet {
             direction,
             ..
         } = *lookup;
-        self.ports.iter().find(|(rule_protocol, ports)| {
+        let is_proxied_port = self.ports.iter().any(|(rule_protocol, ports)| {
             *rule_protocol == protocol && ports.contains(&u16::from_be_bytes(port))
-        })?;
+        });
+        if !is_proxied_port {
+            return None;
+        }
 
         // A CIDR rule for an external address may have been added after the connection was opened.
         // Replace the `world` identity with a CIDR identity, so that the lookup checks CIDR rules.
-        let is_outside = lookup.peer == identity::WORLD && direction == Direction::Egress;
-        let peer = if is_outside {
+        let is_egress_to_world = lookup.peer == identity::WORLD && direction == Direction::Egress;
+        let peer = if is_egress_to_world {
             identity::FIRST_LOCAL
         } else {
             lookup.peer
         };
 
+        // As a side effect of the lookups, `finder` collects the L7 rules of each matching entry.
         let finder = Finder {
             set: self,
             lists: RefCell::default(),
@@ -172,6 +178,7 @@ impl ProxyRuleSet {
         let mut verdicts = 0;
         for peer in std::iter::once(&peer).chain(selectors) {
             let mut query = PolicyQuery {
+                // The ID is a placeholder, because `finder` searches only this rule set.
                 set: PolicySet(1),
                 peer: *peer,
                 shift: identity_bits,
@@ -187,6 +194,7 @@ impl ProxyRuleSet {
 
         let is_authenticated = verdicts & PolicyEntry::AUTHENTICATION != 0;
         if Decision::of(verdicts) != Decision::Allow {
+            // The connection is denied, so no request is allowed.
             return Some(Allowed {
                 is_authenticated,
                 ..Allowed::default()

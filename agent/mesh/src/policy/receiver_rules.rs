@@ -93,8 +93,8 @@ impl PolicyContext<'_> {
                     receiver.add_rules(rule, verdict, list, rule_set);
                 }
             } else if rule.deny {
-                // The cluster has too many pods or ports to list, so fail closed and deny all
-                // ports.
+                // The deny rule's port names match too many pods or ports to get a map entry each,
+                // so fail closed and deny all ports of the selected pods.
                 for receiver in selected_pods {
                     rule_set.add(receiver.identity_key(PolicyKey::default()), verdict);
                 }

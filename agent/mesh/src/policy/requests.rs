@@ -15,13 +15,15 @@ pub use target::RequestTarget;
 /// Finds the rules of a list that match the method, the host and the path of a request.
 #[derive(Debug)]
 pub struct HttpMatcher {
-    /// The distinct regular expressions for the method, the host and the path, in this order.
+    /// The regular expressions of all HTTP rules, without duplicates, in one set each for the
+    /// method, the host and the path.
     fields: [RegexSet; 3],
-    /// For each rule, the index of its expression in each of `fields`. `None` matches any value.
+    /// For each HTTP rule, the indexes of its method, host and path expressions in `fields`. `None`
+    /// means that the rule accepts any value.
     rules: Vec<[Option<usize>; 3]>,
 }
 
-/// The parts of an L7 request that flows record and that users can give on the command line.
+/// A summary of an L7 request, as recorded in flow logs or given by a user on the command line.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Request {
     /// An HTTP request, whose target consists of the path and the query.
@@ -116,8 +118,8 @@ impl Request {
             }
             (Self::Kafka { api, topic }, Layer7Rules::Kafka(rules)) => {
                 let allowing_rule = rules.iter().find(|rule| {
-                    // The request's version and client ID are unknown, so assume the rule's own
-                    // values.
+                    // The Kafka API version and client ID of the request are unknown, so assume
+                    // that they match the rule.
                     let version = rule.version.unwrap_or_default();
                     let client = rule.client_id.as_deref().unwrap_or_default();
                     match topic {

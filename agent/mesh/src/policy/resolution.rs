@@ -215,7 +215,8 @@ impl PolicyContext<'_> {
     }
 }
 
-/// The ports and the verdict of one policy rule, as policy keys whose peer is not set yet.
+/// The verdict of one policy rule, and the policy map keys for its ports. The keys are templates,
+/// which are completed for each peer that the rule selects.
 struct RuleKeys {
     verdict: PolicyVerdict,
     port_keys: Vec<PolicyKey>,
@@ -320,8 +321,8 @@ fn blocks(rule: &PolicyRule) -> Vec<IpBlock> {
     blocks.collect()
 }
 
-/// Returns the policy keys for the DNS server ports of a rule, with the peer left unset. Only
-/// single UDP and TCP ports are kept, because the DNS proxy supports no other protocols.
+/// Returns the policy map keys for the DNS server ports of a rule. The caller fills in the peer.
+/// Only single UDP and TCP ports are kept, because the DNS proxy supports no other protocols.
 fn dns_ports(rule: &DnsRule) -> Vec<PolicyKey> {
     let mut keys = ports(Some(&rule.ports));
     keys.retain(|key| {
@@ -330,7 +331,7 @@ fn dns_ports(rule: &DnsRule) -> Vec<PolicyKey> {
     keys
 }
 
-/// Returns the rule key for an ICMP type, with the peer left unset.
+/// Returns the policy map key that matches an ICMP type. The caller fills in the peer.
 fn icmp(icmp: IcmpType) -> PolicyKey {
     const IPPROTO_ICMP: u8 = 1;
     const IPPROTO_ICMPV6: u8 = 58;
@@ -347,7 +348,7 @@ fn icmp(icmp: IcmpType) -> PolicyKey {
     }
 }
 
-/// Returns the rule keys for a single named port, with the peer left unset.
+/// Returns the policy map keys that match a pod's named port. The caller fills in the peer.
 pub(super) fn named_port(port: &NamedPort) -> Vec<PolicyKey> {
     ports(Some(&[PolicyPort {
         protocol: port.protocol,
@@ -356,8 +357,9 @@ pub(super) fn named_port(port: &NamedPort) -> Vec<PolicyKey> {
     }]))
 }
 
-/// Returns a rule key for each protocol and port prefix, with the peer left unset.
-/// If `ports` is `None`, returns a single wildcard key that matches all traffic.
+/// Returns the policy map keys that match `ports`. The caller fills in the peer. A port range is
+/// split into bit prefixes, with one key per prefix and protocol. If `ports` is `None`, returns a
+/// single wildcard key that matches all traffic.
 pub(super) fn ports(ports: Option<&[PolicyPort]>) -> Vec<PolicyKey> {
     let Some(ports) = ports else {
         return vec![PolicyKey::default()];

@@ -24,7 +24,7 @@ pub(crate) struct RuleMaps {
     pub(crate) ip_blocks: BTreeMap<BlockKey, BlockEntry>,
 }
 
-/// The L7 rules of a policy key.
+/// The L7 rules that the proxy enforces for traffic that matches one entry of the policy map.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Proxied {
     /// Whether the key also has a rule without L7 restrictions, which allows every request.
@@ -37,7 +37,7 @@ struct Proxied {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RuleSet {
     rules: BTreeMap<PolicyKey, PolicyVerdict>,
-    /// The CIDR rules, until [`RuleSet::number_cidrs`] converts them to `blocks` and `rules`.
+    /// The CIDR rules that [`RuleSet::number_cidrs`] has not yet converted to BPF map entries.
     pub(super) by_address: AddressRules,
     blocks: BTreeMap<IpPrefix, BlockEntry>,
     /// The entries of `rules` that send packets to the proxy.
@@ -214,7 +214,8 @@ impl RuleSet {
         })
     }
 
-    /// Returns the indexes of a key's L7 rule lists in the sorted `lists`.
+    /// Returns the L7 rule lists that apply to a policy map key, as indexes into `lists`, which
+    /// holds all L7 rule lists of this set in sorted order.
     fn list_indexes(&self, key: &PolicyKey, lists: &[&RuleList]) -> Vec<usize> {
         self.proxied
             .get(key)
@@ -224,7 +225,8 @@ impl RuleSet {
             .collect()
     }
 
-    /// Returns the peer number of a `toFQDNs` selector, with a hash of what the selector allows.
+    /// Returns the ID that represents a `toFQDNs` selector in the policy map, together with a hash
+    /// of the ports and requests that the selector allows.
     fn name_selector(&self, pattern: &DnsPattern, lists: &[&RuleList]) -> NameSelector {
         let number = number_of(pattern);
         let first_key = PolicyKey {
@@ -247,7 +249,8 @@ impl RuleSet {
         }
     }
 
-    /// Returns each key with its verdict byte for the `POLICY` map.
+    /// Returns the keys that this rule set needs in the `POLICY` map, each with its encoded
+    /// verdict.
     fn verdicts(&self) -> impl Iterator<Item = (&PolicyKey, u8)> {
         let mtls_flag = |key| {
             if self.authenticated.contains(key) {
@@ -341,7 +344,8 @@ impl RuleSet {
         self.port_prefixes
     }
 
-    /// Returns the forms of policy key that no rule in the set uses, so that lookups can skip them.
+    /// Returns the combinations of peer kind and port wildcard that no rule in the set uses. The
+    /// datapath skips the policy map lookups for these combinations.
     pub(super) const fn unused_forms(&self) -> KeyForms {
         self.unused_forms
     }

@@ -1,4 +1,4 @@
-//! Evaluates selectors on labels.
+//! Matches the label selectors of network policies against pods and clusters.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ pub(super) fn may_select_in(selector: &Selector, cluster: &ClusterName) -> bool 
     on_cluster.all(|expression| expression.holds(&labels))
 }
 
-/// The clusters that a pod selector matches in their entirety.
+/// The clusters in which a label selector matches every pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Clusters<'a> {
     All,

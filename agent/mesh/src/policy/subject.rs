@@ -23,14 +23,14 @@ struct SubjectAlone {
 
 impl LandbridgeRecord for SubjectAlone {}
 
-/// Returns a selector for the pods that the policy at `key` may select.
+/// Returns a selector that covers all pods to which an undecodable policy record may apply.
 pub(super) fn of_unreadable(name: &NamespacedName, key: &str, value: &[u8]) -> Selector {
     if let Ok(SubjectAlone { subject }) = SubjectAlone::decode(key, value) {
         return subject;
     }
 
-    // Strip the rule number or policy kind that the apiserver appends to the namespace after a dot.
-    // Namespace names themselves cannot contain a dot.
+    // In a policy's store key, the namespace may be followed by a dot and a rule number or policy
+    // kind. Strip that suffix. Namespace names themselves cannot contain a dot.
     let namespace = match name.namespace.as_str().split_once('.') {
         Some((CLUSTERWIDE, _)) => return Selector::default(),
         Some((namespace, _)) => namespace,

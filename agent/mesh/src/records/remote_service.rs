@@ -27,7 +27,8 @@ pub(crate) struct BackendSettings {
     pub(crate) for_zones: Box<[String]>,
 }
 
-/// A list of named ports. The [`Ports`] type would need 300 bytes for a single port.
+/// A compact list of named ports. It replaces [`Ports`], which needs 300 bytes even for a single
+/// port.
 type PortList = Box<[(String, ServicePort)]>;
 
 impl From<ClusterService> for RemoteService {
@@ -77,7 +78,8 @@ impl RemoteService {
             .sum()
     }
 
-    /// Returns the names of the `local_ports` that send connections to this service's port `name`.
+    /// Returns the names of the local service's ports whose connections may go to the remote
+    /// service's port `name`.
     ///
     /// As in Cilium, an unnamed port matches every name. Landbridge applies that rule only if both
     /// services have a single port, or if the remote service has no port numbers to compare.
@@ -97,7 +99,8 @@ impl RemoteService {
         })
     }
 
-    /// Returns the name that this service's port `name` has among `local_ports`.
+    /// Translates a port name of the remote service to the name of the matching port of the local
+    /// service.
     ///
     /// A local port with the same name takes precedence over a local port with the same number.
     fn port_name<'a>(&self, name: &'a str, local_ports: &'a [LocalPort]) -> &'a str {

@@ -83,7 +83,8 @@ pub(crate) struct Candidate<'a> {
     /// The backend's share of its normal traffic: less than [`Ramp::ALL`] during a drain or a slow
     /// start, and 0 if the backend is out of service.
     pub(crate) share: u32,
-    /// Whether a forced drain for its service has taken the backend out of service.
+    /// Whether a forced drain has removed the backend, so that it is not used even if its service
+    /// has no other backends.
     pub(crate) is_removed: bool,
     pub(crate) location: Location,
     pub(crate) is_draining: bool,
@@ -91,8 +92,8 @@ pub(crate) struct Candidate<'a> {
     pub(crate) path_fault: Option<PathFault>,
     pub(crate) nearness: Nearness,
     pub(crate) address: IpAddr,
-    /// The name, protocol and number of each backend port. Remote ports use the local service's
-    /// names.
+    /// The name, protocol and number of each backend port. For a backend in another cluster, the
+    /// name is taken from the matching port of the local service.
     pub(crate) ports: Vec<(&'a str, Protocol, NonZeroU16)>,
 }
 
@@ -261,14 +262,15 @@ impl Candidates<'_> {
             backends,
             standby,
         };
+        // If the frontend uses direct server return, mark the backends that reply directly.
         self.dsr.mark(&frontend.key, spec)
     }
 
     /// Returns how many times the initial SYN timeout is halved for a TCP frontend. The cluster
     /// that needs the longest timeout decides.
     fn timeout_shift(&self, backends: &[Backend], settings: &ServiceSettings) -> u8 {
-        // Keep the full timeout with session affinity, so that one lost packet does not move a
-        // session.
+        // Do not shorten the SYN timeout for a service with session affinity, so that one lost
+        // packet does not move a client to another backend.
         if settings.affinity_seconds > 0 {
             return 0;
         }
@@ -399,6 +401,7 @@ impl Candidates<'_> {
         let scope = &frontend.backends;
         let is_ipv4 = frontend.key.address.is_ipv4();
         let is_healthy = *condition == Condition::HEALTHY;
+        // The failover threshold does not apply if only unhealthy backends are left.
         let min_healthy = if is_healthy {
             service.balance.failover.min_healthy_percent
         } else {
@@ -408,15 +411,18 @@ impl Candidates<'_> {
         let mut groups = Vec::new();
         let mut healthy_backends = Vec::new();
         for (level, backends) in levels {
-            // A level whose backends are all in a drain or slow start takes correspondingly less
-            // traffic.
+            // A backend in a drain or slow start takes only a fraction of its normal traffic. The
+            // largest fraction among the backends of a priority level caps the traffic of that
+            // level.
             let largest_share = backends
                 .values()
                 .map(|backend| backend.share)
                 .max()
                 .unwrap_or_default();
             let capacity = if is_healthy {
-                self.health(*level, is_ipv4).capacity(min_healthy)
+                self.health(*level, is_ipv4)
+                    .capacity(min_healthy)
+                    .min(largest_share)
             } else {
                 largest_share
             };
@@ -427,18 +433,14 @@ impl Candidates<'_> {
                         .map(|(destination, backend)| (*destination, backend.cluster)),
                 );
             }
-            groups.extend(self.by_distance(
-                backends,
-                *scope,
-                capacity.min(largest_share),
-                min_healthy,
-            ));
+            groups.extend(self.by_distance(backends, *scope, capacity, min_healthy));
         }
 
         distribute_load(&mut groups);
 
         let mut backends = with_weights(&groups);
         if service.balance.session_affinity_seconds > 0 && service.global {
+            // Add the unused healthy backends with weight 0, so that they keep their sessions.
             self.keep_clients(&mut backends, healthy_backends);
         }
         backends
@@ -470,8 +472,8 @@ impl Candidates<'_> {
             Vec::new()
         };
 
-        // Distant backends take only the traffic that the nearest shed during a drain or slow
-        // start.
+        // More distant backends get only the traffic that the nearest backends cannot take during a
+        // drain or slow start.
         let largest_share = near_backends
             .iter()
             .map(|(_, backend)| backend.share)
@@ -549,6 +551,7 @@ impl Candidates<'_> {
         backends: &[Backend],
     ) -> Option<FailoverReport> {
         let has_backends = |cluster: &&Member<'_>| cluster.health[family(is_ipv4)].known > 0;
+        // The preferred clusters have the best failover priority among the clusters with backends.
         let preferred_level = self
             .clusters
             .values()
@@ -576,6 +579,7 @@ impl Candidates<'_> {
             return None;
         }
 
+        // Express each cluster's part of the total weight on a scale where `Ramp::ALL` is 100%.
         let rounded_fraction = |weight: u64| {
             u32::try_from((weight * u64::from(Ramp::ALL) + total_weight / 2) / total_weight)
                 .unwrap_or(Ramp::ALL)
@@ -642,8 +646,9 @@ impl Candidates<'_> {
     }
 }
 
-/// Replaces the capacity in each group's `load` by the traffic that the group actually receives,
-/// filling the groups in order. Removes the groups that receive no traffic.
+/// Distributes a frontend's traffic over groups of backends, filling the groups in order, and
+/// removes the groups that get none. A group's `load` holds its capacity before the call, and its
+/// assigned traffic afterwards.
 fn distribute_load(groups: &mut Vec<Group>) {
     let capacities: Vec<u32> = groups.iter().map(|group| group.load).collect();
     for (group, load) in groups.iter_mut().zip(loads(&capacities)) {

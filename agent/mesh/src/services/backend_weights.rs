@@ -10,7 +10,7 @@ const MAX_WEIGHT: u64 = u16::MAX as u64;
 /// The IP address and the port of a backend, in network byte order.
 pub(crate) type Destination = (Address, [u8; 2]);
 
-/// The inputs for the weight of a backend.
+/// The values from which a backend's load balancing weight is computed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BackendShare {
     /// The ID of the cluster in which the backend runs.
@@ -24,7 +24,7 @@ pub(crate) struct BackendShare {
     pub(crate) share: u32,
 }
 
-/// A group of backends that together receive a fraction of all connections.
+/// A group of a service's backends that together receive a set fraction of its connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Group {
     /// The fraction of connections that this backend group receives relative to other groups, at
@@ -33,14 +33,14 @@ pub(crate) struct Group {
     pub(crate) backends: BTreeMap<Destination, BackendShare>,
 }
 
-/// Divides the load of each group among its clusters, and the weight of each cluster among its
-/// backends.
+/// Computes the load balancing weight of each backend. The connections of a backend group are
+/// divided among its clusters by cluster weight, and then among each cluster's backends.
 ///
-/// Without weights, or if all are 0, all backends of a group get the same weight. The weight of a
+/// If no cluster has a weight above 0, all backends of a group get the same weight. The weight of a
 /// backend that is being drained is reduced.
 ///
-/// The results are the smallest integers with the right proportions. They are rounded if these are
-/// too large.
+/// The weights are the smallest integers with the right proportions. If those integers are too
+/// large, the proportions are approximated.
 pub(crate) fn with_weights(groups: &[Group]) -> Vec<Backend> {
     let weights: Vec<Vec<u64>> = groups
         .iter()
@@ -69,8 +69,8 @@ pub(crate) fn with_weights(groups: &[Group]) -> Vec<Backend> {
     backends
 }
 
-/// Returns backend weights in proportion to the cluster weights and the traffic fraction of each
-/// backend. The weights are not yet reduced to the smallest integers.
+/// Splits each cluster's weight evenly among its backends, and scales down backends that are
+/// draining or in slow start. The weights are not yet reduced to the smallest integers.
 fn scaled(backends: &BTreeMap<Destination, BackendShare>) -> Vec<u64> {
     let mut counts: BTreeMap<u16, u64> = BTreeMap::new();
     for backend in backends.values() {

@@ -24,8 +24,8 @@ pub(crate) struct ServicesInMaps {
     external: BTreeSet<IpAddr>,
     /// The service that owns all ports of each load balancer address. See [`frontends::holders`].
     holders: BTreeMap<Address, NamespacedName>,
-    /// The free entries in the maps. `None` if a service did not fit, which forces a full
-    /// recomputation, because a change to any other service may make room for it.
+    /// The remaining capacity of the BPF service maps. `None` if a service did not fit, which
+    /// forces a full recomputation, because a change to any other service may make room for it.
     room: Option<MapLimits>,
     /// Services that fail over: some of their connections go to other clusters than the preferred
     /// ones.
@@ -42,7 +42,7 @@ pub(crate) struct ChangedFrontends {
     /// The previous frontends of services that were deleted or whose spec changed. They must be
     /// removed from the BPF maps, unless they also appear in `frontends`.
     pub(crate) removed: Vec<ServiceKey>,
-    /// Whether other clusters have backends that cannot be used.
+    /// Whether any of the changed services has unusable backends in another cluster.
     pub(crate) has_problems: bool,
 }
 
@@ -89,7 +89,7 @@ impl ServicesInMaps {
         &self.ids
     }
 
-    /// All cluster IPs and external addresses.
+    /// Returns the cluster IPs and external addresses of all services.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.declared.keys().copied()
     }
@@ -102,7 +102,8 @@ impl ServicesInMaps {
             .any(|(address, _)| self.external.contains(address))
     }
 
-    /// Removes a service. Returns `None` if another service may take over its address or ID.
+    /// Removes a service in an incremental update. Returns `None` if all services must be
+    /// recomputed instead, because another service may take over the freed address or ID.
     fn remove(
         &mut self,
         name: &NamespacedName,
@@ -134,8 +135,9 @@ impl ServicesInMaps {
         Some(())
     }
 
-    /// Adds a service, and returns its frontends without backends. Returns `None` if another
-    /// service has the same address or ID, or if the frontends do not fit.
+    /// Adds a service in an incremental update, and returns its frontends, whose backends are not
+    /// selected yet. Returns `None` if all services must be recomputed instead, because another
+    /// service has the same address or ID, or because the BPF maps are full.
     fn add(&mut self, name: &NamespacedName, service: &LocalService) -> Option<Frontends> {
         let id = first_id(name);
         if !self.used_ids.insert(id) {
@@ -202,8 +204,8 @@ impl Services<'_> {
         Some(changes)
     }
 
-    /// Returns the service if all of its frontends are cluster IPs, and no frontend can collide
-    /// with a host port.
+    /// Returns the service if it can be added or removed incrementally, which requires that all of
+    /// its frontends are cluster IPs and that none can collide with a host port.
     fn with_cluster_ips_only<'s>(&self, service: &'s LocalService) -> Option<&'s LocalService> {
         let has_others = service.external != ExternalAccess::default()
             || service.ports.iter().any(|port| port.node_port.is_some())
@@ -238,8 +240,8 @@ impl Services<'_> {
         let mut new_specs = Frontends::new();
         for frontend in frontends_of(service) {
             let Some(old_spec) = existing.get(&frontend.key) else {
-                // A frontend may be missing only if it is reserved, or another service holds its
-                // address.
+                // A frontend is rightly absent from the BPF maps if its address and port belong to
+                // a node, a pod or another service. Otherwise, recompute all services.
                 let holder = in_maps.holders.get(&frontend.key.address);
                 if self.reserved.keeps(service, &frontend.key)
                     || holder.is_some_and(|holder| holder != name)

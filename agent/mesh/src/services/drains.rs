@@ -29,13 +29,14 @@ pub struct DrainedBackends {
 pub struct DrainedBackend {
     pub service: NamespacedName,
     pub address: SocketAddr,
-    /// The fraction of the backend's connections that may stay open, as a function of time. With
-    /// `None`, all connections stay open.
+    /// The schedule for closing the drained backend's connections, which gives the fraction that
+    /// may still be open at each time. With `None`, all connections stay open.
     pub close: Option<Ramp>,
 }
 
-/// Whether a drain of `part` applies to the backends of a service on a node. Only node drains apply
-/// to a service that is not global, because it has no backends in other clusters to fall back to.
+/// Whether a drain applies to the backends that a service has on a node. A service that is not
+/// global is affected only by node drains, because it has no backends in other clusters to fall
+/// back to.
 fn concerns(
     part: &DrainedPart,
     name: &NamespacedName,
@@ -83,8 +84,9 @@ impl Services<'_> {
         applied_drains
     }
 
-    /// Finds the services whose frontends in `actual` still use fully drained backends. Returns the
-    /// cluster and the target of each such drain, together with the name of the service.
+    /// Finds the services that still send traffic to fully drained backends, according to the BPF
+    /// map contents in `actual`. Each result names the cluster, the part of it that is drained, and
+    /// the service.
     fn last_resorts<'s>(
         &'s self,
         services: &'s BTreeMap<NamespacedName, LocalService>,
@@ -171,9 +173,9 @@ impl Services<'_> {
             }
 
             // If several drains close connections, follow the schedule that ends first.
-            let close = applicable_drains()
-                .filter_map(|(_, note)| note.close)
-                .min_by_key(|ramp| ramp.end);
+            let close_schedule = applicable_drains()
+                .filter_map(|(_, drain)| drain.close)
+                .min_by_key(|schedule| schedule.end);
             for (address, backend) in service.all_backends() {
                 if self
                     .node_of_backend(*address, backend)
@@ -186,7 +188,7 @@ impl Services<'_> {
                     drained_backends.extend(ports.map(|address| DrainedBackend {
                         service: name.clone(),
                         address,
-                        close,
+                        close: close_schedule,
                     }));
                 }
             }

@@ -66,8 +66,9 @@ impl Services<'_> {
         };
 
         let can_reply = |address: &IpAddr| {
-            // The tunnel carries only the last eight bytes of a backend address, so the first eight
-            // bytes must match the address of the pods' gateway, from which they are restored.
+            // The tunnel header carries only the last eight bytes of the backend's address. The
+            // backend's node takes the first eight bytes from its own router IP, so DSR works only
+            // if both addresses share those bytes.
             let first_half = |address: IpAddr| Address::from(address).halves()[0];
             self.topology.node_with(*address).is_some_and(|node| {
                 settings.includes(self.local, node)
@@ -99,7 +100,8 @@ impl DsrBackends {
         self.has_protocol(protocol) && self.addresses.contains(address)
     }
 
-    /// Marks the backends of a frontend that reply directly, if the frontend uses DSR.
+    /// Sets the DSR flag on each backend in `spec` that can reply directly to clients. Does nothing
+    /// unless the frontend `key` is external and its protocol uses DSR.
     pub(crate) fn mark(&self, key: &ServiceKey, mut spec: ServiceSpec) -> ServiceSpec {
         if self.has_protocol(key.protocol) && key.scope == ServiceKey::EXTERNAL {
             // Replace random selection with a hash. A router may send an ICMP error to any node, so

@@ -18,8 +18,8 @@
 
 use landbridge_kvstore_schema::{ClusterName, LocalService, Ramp};
 
-/// The offset that moves a cluster to a lower tier of failover priority. It is larger than any
-/// cluster preference of a service.
+/// The penalty that is added to the failover priority level of a cluster with stale records, and
+/// added twice for a weight of 0. It outweighs any cluster order that a service configures.
 const TIER: usize = 1 << 20;
 
 /// Returns the failover priority level of a cluster for clients in `local_cluster`. Level 0 is the
@@ -54,8 +54,8 @@ pub(crate) struct Health {
     /// not count.
     pub(crate) known: u64,
     pub(crate) healthy: u64,
-    /// The sum of the traffic fractions of all healthy backends. A backend contributes
-    /// [`Ramp::ALL`] unless it is being drained, or has just become healthy.
+    /// The combined capacity of the healthy backends. A backend that takes its full load
+    /// contributes [`Ramp::ALL`], and a backend that is draining or in slow start contributes less.
     pub(crate) shares: u64,
     pub(crate) largest_share: u32,
     /// Whether any backend is in slow start because it has just become healthy.
@@ -71,7 +71,8 @@ impl Health {
         self.is_starting |= other.is_starting;
     }
 
-    /// Returns the part of all connections that the backends can take, at most [`Ramp::ALL`].
+    /// Returns the fraction of a service's connections that these backends can take, where
+    /// [`Ramp::ALL`] means all connections.
     ///
     /// It is 0 only if there is no healthy backend in service.
     pub(crate) fn capacity(&self, min_healthy_percent: u8) -> u32 {
@@ -92,7 +93,8 @@ impl Health {
             .unwrap_or(Ramp::ALL)
     }
 
-    /// Describes why the backends in `clusters` do not get all connections.
+    /// Explains to the user why a service's connections fail over from `clusters` to other
+    /// clusters.
     pub(crate) fn reason(&self, clusters: &str, min_healthy_percent: u8) -> String {
         let Self { known, healthy, .. } = *self;
         let is_low = healthy * 100 < known * u64::from(min_healthy_percent);

@@ -64,8 +64,8 @@ impl Frontend<'_> {
         self.key.is_node_port() && external.traffic == TrafficPolicy::Local
     }
 
-    /// Returns the key of the same address and port for internal clients. The service that owns
-    /// this key owns the address and port for all clients.
+    /// Returns the service map key with which clients in the mesh reach this address and port.
+    /// Conflicts between services are decided on this key, for external clients too.
     pub(crate) fn internal_key(&self) -> ServiceKey {
         ServiceKey {
             scope: ServiceKey::INTERNAL,
@@ -137,11 +137,14 @@ fn at_other_addresses(service: &LocalService) -> impl Iterator<Item = Frontend<'
         has_ipv4.then_some(ServiceKey::NODE_PORT),
         has_ipv6.then_some(ServiceKey::NODE_PORT6),
     ];
-    let node_ports = node_wildcards.into_iter().flatten().flat_map(|every_node| {
-        ports
-            .iter()
-            .filter_map(move |port| Some((every_node, port.node_port?, port)))
-    });
+    let node_ports = node_wildcards
+        .into_iter()
+        .flatten()
+        .flat_map(|node_wildcard| {
+            ports
+                .iter()
+                .filter_map(move |port| Some((node_wildcard, port.node_port?, port)))
+        });
     let external_ports =
         combinations(&external.addresses, ports).map(|(address, port)| (address, port.port, port));
 
@@ -166,7 +169,7 @@ fn at_other_addresses(service: &LocalService) -> impl Iterator<Item = Frontend<'
         })
 }
 
-/// Combines every address with every port.
+/// Pairs each of a service's IP addresses with each of its ports.
 fn combinations<'a>(
     addresses: impl IntoIterator<Item = &'a IpAddr>,
     ports: &'a [LocalPort],
@@ -250,8 +253,9 @@ pub(crate) fn holders<'a>(
     holders
 }
 
-/// Assigns each address and port to one service, by the key for internal clients. The first rule
-/// that applies decides:
+/// Decides which service owns each address and port, because several services may claim the same
+/// one. The result uses the service map keys for clients in the mesh. The first rule that applies
+/// decides:
 ///
 /// | address and port | owner |
 /// |---|---|
@@ -264,8 +268,8 @@ pub(crate) fn holders<'a>(
 /// | in `externalIPs` | the first service by name |
 ///
 /// Backends are protected because they include the Kubernetes API servers and the store, which
-/// nodes need to learn that an offending service was deleted. A service that is not served keeps
-/// its cluster IPs and backends, but owns no other addresses.
+/// nodes need to learn that an offending service was deleted. A service that does not fit into the
+/// BPF maps (`is_served` is false) keeps its cluster IPs and backends, but owns no other addresses.
 pub(crate) fn owners<'a>(
     services: &'a BTreeMap<NamespacedName, LocalService>,
     is_served: impl Fn(&NamespacedName) -> bool,
@@ -278,6 +282,7 @@ pub(crate) fn owners<'a>(
         }
     }
 
+    // The holder of a load balancer IP is the service that has a claim on all of its ports.
     let holders = holders(services, reserved);
     let mut external_ip_claims = Vec::new();
     for (name, service) in services.iter().filter(|(name, _)| is_served(name)) {

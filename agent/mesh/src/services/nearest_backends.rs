@@ -29,7 +29,8 @@ impl Place<'_> {
         }
     }
 
-    /// Evaluates the zone hints of a backend in a remote cluster. Without hints, it is not near.
+    /// Checks whether the topology hints of a remote cluster's backend include the client's zone. A
+    /// backend without hints counts as being outside that zone.
     pub(crate) fn nearness_from_elsewhere(self, zones: &[String]) -> Nearness {
         Nearness {
             node: Some(false),

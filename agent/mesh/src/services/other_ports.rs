@@ -34,6 +34,7 @@ fn port_mismatch(
     cluster: &ClusterName,
     remote_service: &RemoteService,
 ) -> Option<Problem> {
+    // Deduplicate the ports of all remote backends by name and protocol.
     let remote_ports = remote_service
         .backends()
         .flat_map(|(_, backend)| &backend.ports);
@@ -41,19 +42,22 @@ fn port_mismatch(
         .map(|(name, port)| ((name, protocol_numbers(port.protocol)), port))
         .collect();
 
+    // A local port matches a remote port if their names correspond and they share a protocol.
     let mut matched_local_names = BTreeSet::new();
     let mut unmatched_remote_port = None;
-    for ((name, protocols), port) in remote_ports {
-        let local_names: BTreeSet<&str> = remote_service.port_names(name, &service.ports).collect();
-        let fits = |local_port: &&LocalPort| {
+    for ((port_name, protocols), port) in remote_ports {
+        let local_names: BTreeSet<&str> = remote_service
+            .port_names(port_name, &service.ports)
+            .collect();
+        let is_match = |local_port: &&LocalPort| {
             local_names.contains(local_port.name.as_str())
                 && protocol_numbers(local_port.protocol)
                     .iter()
                     .any(|number| protocols.contains(number))
         };
-        let mut matching_ports = service.ports.iter().filter(fits).peekable();
+        let mut matching_ports = service.ports.iter().filter(is_match).peekable();
         if matching_ports.peek().is_none() {
-            unmatched_remote_port.get_or_insert((name, port));
+            unmatched_remote_port.get_or_insert((port_name, port));
         }
         matched_local_names.extend(matching_ports.map(|local_port| &local_port.name));
     }

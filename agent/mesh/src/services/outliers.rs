@@ -133,7 +133,7 @@ impl std::ops::AddAssign for BackendResults {
     }
 }
 
-/// A backend that is ejected for a client.
+/// Identifies an ejection: a failing backend, and the client whose new connections avoid it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EjectionKey {
     /// The client for which the backend is ejected: a pod, an external client, [`BackendKey::NODE`]
@@ -182,7 +182,8 @@ enum Client {
 }
 
 impl Client {
-    /// Classifies the client of a [`BackendKey`]. `pods` has the addresses of this node's pods.
+    /// Classifies the client address of a [`BackendKey`] as local to this node or external. `pods`
+    /// has the addresses of this node's pods.
     fn of(address: Address, pods: &BTreeMap<Address, u16>) -> Self {
         if address == BackendKey::OUTSIDE {
             Self::AllExternal
@@ -351,9 +352,9 @@ impl Outliers {
         }
     }
 
-    /// Records that the client of `key` called its backend through the Gateway with this address,
-    /// and got no answer. The backend's node is then asked whether a policy denies the Gateway,
-    /// because the backend's policies never see the client.
+    /// Records that a client got no answer from a backend that it called through `gateway`. The
+    /// backend's policies see only the Gateway's address, so that address is used when asking the
+    /// backend's node whether a policy has dropped the traffic.
     pub fn note_gateway(&mut self, now: Instant, key: &BackendKey, gateway: IpAddr) {
         let pair = Pair {
             client: Client::of(key.client, &self.pods),
@@ -432,8 +433,8 @@ impl Outliers {
         by_service
     }
 
-    /// Returns the queries about unanswered traffic to send to the nodes of backends after an
-    /// interval. An answer counts only if it arrives within a second.
+    /// Returns the queries that ask the nodes of backends why traffic went unanswered. They are
+    /// sent after each measurement interval, and a reply counts only if it arrives within a second.
     pub fn inquiries(&self, now: Instant) -> BTreeSet<Inquiry> {
         // Take queries from the services in rotation, so that a service with many unresponsive
         // backends cannot use up the query limit.
@@ -538,8 +539,8 @@ impl Outliers {
             .collect()
     }
 
-    /// Whether the proxy has to enforce the allowance (cap on new connections) with this key.
-    /// Limits on open connections are enforced only by the datapath.
+    /// Whether the proxy has to enforce the cap on new connections that is stored under `key`. The
+    /// proxy enforces ejections, while only the datapath enforces limits on open connections.
     pub fn is_for_proxy(&self, key: &BackendKey) -> bool {
         self.services.contains_key(&key.service)
     }
@@ -645,8 +646,8 @@ impl Service {
             .update_troublemakers(now, self.ejections.ejected(now));
     }
 
-    /// Returns the ejections that an operator should know about. It leaves out the ejections that a
-    /// policy has caused, and those that a single client has brought upon itself.
+    /// Returns the ejected backends to report to operators. Ejections are left out if the failures
+    /// were caused by a network policy, or by a single client rather than the backend.
     fn blamed_backends(&self, now: Instant) -> impl Iterator<Item = EjectedBackend> {
         let mut ejecting_pods: BTreeMap<BackendId, usize> = BTreeMap::new();
         for EjectedBackend { pair, .. } in self.ejections.ejected(now) {

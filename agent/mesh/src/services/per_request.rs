@@ -32,9 +32,9 @@ pub struct BalancedServices {
     /// family of this node's pods.
     pub backends: Vec<(RouteTarget, BalancedFrontend)>,
     pub gateways: BTreeMap<NamespacedName, GatewayEndpoint>,
-    /// The namespace of each pod on this node, which determines the pod's quota and the
-    /// namespace-specific routes that apply to its requests. Older proxies know the field by its
-    /// former name.
+    /// The namespace of each pod on this node, which determines the pod's resource quota in the
+    /// proxy and the routes that apply to its requests. The field is serialized as `consumers` for
+    /// compatibility with older proxies.
     #[serde(rename = "consumers")]
     pub pod_namespaces: BTreeMap<IpAddr, ObjectName>,
     /// The `NODES` map indexes of the nodes that do not reply to probes. Requests that can be
@@ -73,7 +73,8 @@ pub struct BalancedFrontend {
     /// The numeric ID of the service. See
     /// [`ServiceSettings::service`](landbridge_bpf_maps::ServiceSettings::service).
     pub service: u32,
-    /// The service port, used to look up the frontend's routes. `None` for the backend of a route.
+    /// The service port, used to look up the routes that are attached to it. It is `None` if this
+    /// frontend is itself the destination of a route.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<BackendPort>,
     pub settings: RequestBalancing,
@@ -115,6 +116,8 @@ impl BalancedServices {
             .map(|backend| backend.address.ip())
             .collect();
 
+        // Collect the pods that were backends earlier. Unlike external backends, pods have a
+        // security identity that was allocated in the mesh.
         let previous_pods = previous
             .all_backends()
             .filter(|backend| is_allocated(backend.identity));
@@ -134,6 +137,7 @@ impl BalancedServices {
             match identity_of(address) {
                 Some(_) if current_backends.contains(&address) => {}
                 Some(identity) => {
+                    // The pod has left its service but still exists, so it may have connections.
                     self.former_backends.insert(address, identity);
                 }
                 None if is_in_mesh(address) => self.deleted_backends.push_back(address),

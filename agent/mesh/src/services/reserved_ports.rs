@@ -66,8 +66,9 @@ impl ReservedPorts<'_> {
             return true;
         }
 
-        // Protect SSH and the `NodePort` range on node IPs only from `externalIPs`. If a load
-        // balancer assigns a node IP to a service, its administrator has chosen to allow that.
+        // A service that lists a node IP in `externalIPs` may not take over the node's SSH port or
+        // `NodePort` range. It may if a load balancer assigned the node IP, because an
+        // administrator has chosen to allow that.
         let is_declared = !service.external.assigned.contains(&address) && !frontend.is_node_port();
         let port = u16::from_be_bytes(frontend.port);
         let is_ssh = frontend.protocol == TCP && port == SSH_PORT;

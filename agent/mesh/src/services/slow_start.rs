@@ -74,8 +74,9 @@ impl SlowStart {
         starting.collect()
     }
 
-    /// Sets the healthy backends of a service. Returns the traffic fraction of each backend that
-    /// became healthy less than `seconds` ago. `now` is the current time in Unix milliseconds.
+    /// Sets the healthy backends of a service whose slow start lasts `seconds`. For each backend
+    /// that is still in slow start, returns how much of its normal traffic it gets, in thousandths.
+    /// `now` is the current time in Unix milliseconds.
     pub(crate) fn update(
         &mut self,
         service: &NamespacedName,
@@ -90,36 +91,37 @@ impl SlowStart {
         }
 
         let previous_starts = self.services.get(service).map(|backends| &backends.since);
-        let duration = i64::from(seconds) * 1000;
-        // Round start times down to a step of the ramp, so that backends which become healthy at
-        // about the same time ramp up together and need only one map write per step.
-        let step = duration / i64::from(seconds.min(MAX_STEPS));
-        let this_step = now - now.rem_euclid(step);
+        let duration_millis = i64::from(seconds) * 1000;
+        // Traffic increases in steps. Round start times down to a multiple of the step length, so
+        // that backends which become healthy at about the same time share one BPF map write per
+        // step.
+        let step_millis = duration_millis / i64::from(seconds.min(MAX_STEPS));
+        let current_step_start = now - now.rem_euclid(step_millis);
         let ramp = |start: i64| Ramp {
             start,
-            end: start + duration,
+            end: start + duration_millis,
             from: FIRST_SHARE,
             to: Ramp::ALL,
         };
 
         // Returns when a backend's slow start began, or `None` if the backend gets its full
         // traffic.
-        let start_of = |address: &IpAddr| {
+        let slow_start_time = |address: &IpAddr| {
             let start = match previous_starts {
                 Some(previous_starts) => match previous_starts.get(address) {
                     Some(previous_start) => (*previous_start)?,
-                    None => this_step,
+                    None => current_step_start,
                 },
-                // On a service's first update, only slow starts from before an agent restart
-                // continue.
+                // The service is seen for the first time. Its backends get their full traffic,
+                // unless they were in slow start before the agent restarted.
                 None => *restored.get(address)?,
             };
             // Clamp the start time, in case the clock was set back.
-            let start = start.min(this_step);
+            let start = start.min(current_step_start);
             (ramp(start).end > now).then_some(start)
         };
         let since: BTreeMap<_, _> = healthy
-            .map(|address| (address, start_of(&address)))
+            .map(|address| (address, slow_start_time(&address)))
             .collect();
 
         let active_ramps = || {
@@ -144,8 +146,8 @@ impl SlowStart {
         self.restored.retain(|service, _| exists(service));
     }
 
-    /// Returns when the traffic fraction of a backend in slow start changes next, in milliseconds
-    /// since 1970.
+    /// Returns the next time at which a backend in slow start is given more traffic, in
+    /// milliseconds since 1970.
     pub(crate) fn next_change(&self) -> Option<i64> {
         self.services
             .values()

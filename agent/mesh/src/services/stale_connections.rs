@@ -20,12 +20,13 @@ use crate::{MapContents, MapWrite, ServiceSpec};
 
 const TCP: u8 = 6;
 
-/// The changes to backends that cannot be derived from the current map contents.
+/// Node losses and identity changes, which can make connections to backends stale but are not
+/// visible in the current contents of the BPF maps.
 #[derive(Debug, Default)]
 pub struct BackendEvents {
     pub lost_nodes: BTreeSet<NodeNumber>,
-    /// The addresses whose identity has changed recently. A node that lagged behind the store sees
-    /// the reuse of an address as such a change.
+    /// The IPs whose security identity has changed recently. Such an IP may belong to a new pod,
+    /// because a node that lags behind the store can miss the old pod's deletion.
     pub relabelled: BTreeSet<Address>,
 }
 
@@ -94,8 +95,8 @@ impl MapContents {
         (self.ipcache.get(address)?.identity != entry.identity).then_some(*address)
     }
 
-    /// Looks up the frontend that a socket has called, like the BPF programs: a `NodePort` works at
-    /// every node of this cluster.
+    /// Looks up the service frontend for the address that a socket connected to. As in the BPF
+    /// programs, a `NodePort` matches on the IP of any node in this cluster.
     fn frontend(&self, called: &ServiceKey) -> Option<&ServiceSpec> {
         if let Some(spec) = self.services.get(called) {
             return Some(spec);

@@ -11,16 +11,17 @@ use landbridge_kvstore_schema::{
     ClientTraffic, ClusterName, Drains, NamespacedName, ObjectName, Ramp, TrafficRecords,
 };
 
-/// Traffic fractions change only at multiples of this interval. Each change recomputes all
-/// services, and a connected cluster may publish thousands of gradual changes.
+/// The interval at which gradual drains and traffic shifts update the backend weights. Updates are
+/// batched because each recomputes all services, and a peer may publish thousands of gradual
+/// changes.
 const STEP_MILLIS: i64 = 250;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Traffic {
-    /// The store records that drain or shift traffic. A cluster that takes nothing out of service
-    /// has no entry.
+    /// The store records that drain clusters, nodes or services, or shift traffic between clusters.
+    /// Clusters that drain nothing are omitted.
     records: TrafficRecords,
-    /// Each service and cluster for which a failover drill simulates the loss of all backends.
+    /// The pairs of service and cluster whose backends are treated as gone during a failover drill.
     withdrawn: BTreeSet<(NamespacedName, ClusterName)>,
     /// The current time, in milliseconds since 1970.
     now: i64,
@@ -60,7 +61,8 @@ impl Traffic {
     /// Sets the current time in milliseconds since 1970. Returns whether the distribution of
     /// traffic may have changed.
     pub(crate) fn set_time(&mut self, now: i64) -> bool {
-        // The distribution of traffic may also change if the clock was set back.
+        // Recompute the backend weights if the next step of a gradual traffic shift is due, or if
+        // the clock was set back, which may undo earlier steps.
         let is_due = self.next_change.is_some_and(|next| next <= now)
             || (now < self.now && self.ramps().next().is_some());
         self.now = now;
@@ -95,7 +97,8 @@ impl Traffic {
         self.records.share(service, cluster, node, self.now)
     }
 
-    /// Whether a forced drain has removed the backends of a service on a node.
+    /// Whether a drain forces the removal of a service's backends on a node, even if they are the
+    /// service's last backends.
     pub(crate) fn removes(
         &self,
         service: &NamespacedName,
@@ -105,7 +108,8 @@ impl Traffic {
         self.records.removes(service, cluster, node, self.now)
     }
 
-    /// Returns a cluster in which a forced drain has removed backends of a service.
+    /// Returns a cluster in which a drain has forcibly removed backends of `service`, if there is
+    /// one.
     pub(crate) fn removed_in(&self, service: &NamespacedName) -> Option<&ClusterName> {
         let removes = |drains: &Drains| {
             let mut nodes = drains.forced_on_nodes.keys().map(Some).chain([None]);

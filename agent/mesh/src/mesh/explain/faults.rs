@@ -44,8 +44,8 @@ pub enum UnknownPart {
 }
 
 impl Mesh {
-    /// Returns the targets of a fault that affects packets between this node and `part`. The set is
-    /// empty if `part` is this node.
+    /// Returns the BPF map keys for injecting a fault between this node and the cluster, node or
+    /// service that `part` names. The set is empty if `part` is this node.
     ///
     /// # Errors
     /// [`UnknownPart`] if the mesh has no such cluster, node or service.
@@ -99,7 +99,7 @@ struct BackendSocket {
 }
 
 impl BackendSocket {
-    /// Returns one fault target for each IP protocol of the port.
+    /// Returns the BPF map keys for injecting a fault at this backend port, one per IP protocol.
     fn fault_targets(self) -> impl Iterator<Item = FaultTarget> {
         let address = Address::from(self.address);
         let port = self.port.get().to_be_bytes();

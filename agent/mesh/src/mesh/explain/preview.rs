@@ -112,7 +112,8 @@ struct Evaluation<'a> {
 }
 
 impl Evaluation<'_> {
-    /// Evaluates the L3 and L4 rules for a peer identity or a `toFQDNs` selector number.
+    /// Evaluates the connection against the L3 and L4 rules. `peer` stands for the other end: it is
+    /// a security identity, or the number that the rules use for a `toFQDNs` selector.
     fn explain(&self, peer: u32) -> Option<PolicyExplanation> {
         let lookup = PolicyLookup {
             peer,
@@ -322,7 +323,8 @@ impl Mesh {
         let old_verdict = self.verdict(old_version, seen, ends);
         let new_verdict = self.verdict(new_version, seen, ends);
 
-        // If the old verdict depends on an unknown DNS name, use what the node has observed.
+        // If the old policies' verdict depends on an unknown DNS name, go by whether the node
+        // actually denied the connection.
         let old_effect = match old_verdict.effect {
             Effect::DependsOnName if seen.was_denied => Effect::Dropped,
             Effect::DependsOnName => Effect::Allowed,
@@ -496,8 +498,9 @@ impl Mesh {
             Direction::Egress => (seen.client, seen.server),
         };
 
-        // Give an external peer a CIDR identity, because it may match a CIDR in the new rules. This
-        // does not apply if a node has masqueraded the peer's address.
+        // Evaluate a peer outside the mesh by its address, because the new rules may have a
+        // matching CIDR. Skip this if a node has masqueraded the peer, which hides its real
+        // address.
         let is_peer_external = peer_end.identity >= identity::FIRST_LOCAL
             || peer_end.identity == identity::WORLD && !self.is_in_mesh()(peer_end.address);
         let peer = if is_peer_external {

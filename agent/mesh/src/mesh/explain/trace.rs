@@ -43,7 +43,8 @@ pub struct Question {
     pub port: u16,
     /// The L7 request that the connection would carry.
     pub request: Option<Request>,
-    /// Whether the standby backends of a service get connections, because all its other backends are ejected for the sender.
+    /// Whether the sender falls back to the service's standby backends, because outlier detection
+    /// has ejected all regular backends.
     pub uses_standby: bool,
 }
 
@@ -58,7 +59,8 @@ pub enum Sender {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Destination {
     Address(IpAddr),
-    /// A DNS name in lower case without the final dot, and one of its addresses.
+    /// A destination given as a DNS name (in lower case, without the final dot), and an address
+    /// that the name resolves to.
     Host(String, IpAddr),
     Pod {
         cluster: ClusterName,
@@ -76,15 +78,16 @@ pub enum Destination {
 /// The part of a connection trace that takes place on the sender's node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Departure {
-    /// The trace steps that lead up to resolving the destination to an address.
+    /// The initial steps of the trace, up to the point where the destination address is known.
     pub steps: Vec<Step>,
-    /// One path for each backend of a service, or a single path for other destinations. The list is
-    /// empty if one of `steps` fails.
+    /// The traced paths: one per backend of a service, or a single path for other destinations.
+    /// Empty if the trace has already failed in its initial steps.
     pub ways: Vec<Way>,
     /// The number of service backends that were not traced, because a trace covers only a sample.
     pub omitted: usize,
-    /// The backends to which L7 routes forward the traffic. For a Gateway, these hops come after the
-    /// paths in `ways`. For routes that apply at the sender, they replace these paths.
+    /// The backends to which L7 routes forward the traffic. Traffic to a Gateway first takes the
+    /// traced paths to the Gateway. If the routes apply at the sender, these hops replace the
+    /// traced paths.
     pub next_hops: Vec<NextHop>,
 }
 

@@ -15,7 +15,8 @@ use crate::{MapContents, Mesh};
 type Cidrs = BTreeMap<CidrKey, IpcacheEntry>;
 
 impl Mesh {
-    /// Computes the `CIDRS` and `ROUTERS` maps with the entries of `nodes`. Must be called after
+    /// Computes the `CIDRS` map (CIDR to identity and node) and the `ROUTERS` map (pod gateway
+    /// address to node IP). Per-node entries are included only for `nodes`. Must be called after
     /// [`Mesh::endpoints_and_policy`].
     pub(super) fn cidrs_and_routers<'a>(
         &self,
@@ -30,7 +31,8 @@ impl Mesh {
         );
         self.policies.cidr_identities.add_to(&mut cidrs);
         ipcache::add_service_cidrs(&mut cidrs, self.served_cidrs());
-        // Mark announced load balancer addresses as unused, because only their service ports answer.
+        // Mark announced load balancer addresses as unused, so that the datapath refuses packets to
+        // them unless they match a service port.
         cidrs.extend(self.announced_keys().map(|key| (key, ipcache::UNUSED)));
         (
             cidrs,
@@ -50,8 +52,9 @@ impl Mesh {
         announced.map(|address| cidr_key(IpPrefix::host(*address)))
     }
 
-    /// Returns the `CIDRS` keys that an incremental update always compares: the keys for
-    /// `policy_cidrs`, service CIDRs, CIDR records, load balancer addresses and changed nodes.
+    /// Returns the keys of the `CIDRS` map that every incremental update checks for changes: the
+    /// keys for `policy_cidrs`, service CIDRs, CIDR records, load balancer addresses and changed
+    /// nodes.
     fn cidr_keys_to_compare<'a>(
         &'a self,
         policy_cidrs: impl Iterator<Item = &'a IpPrefix>,
@@ -81,27 +84,29 @@ impl Mesh {
         actual: &MapContents,
         Difference {
             desired,
-            actual: actual_part,
+            actual: actual_to_compare,
         }: &mut Difference,
     ) {
         let new_cidrs: BTreeSet<IpPrefix> = self.policies.cidr_identities.ranges().collect();
         let mut keys = self.cidr_keys_to_compare(old_cidrs.union(&new_cidrs), changed_nodes);
 
-        let nodes_with_keys = keys
+        let nodes_owning_keys = keys
             .iter()
             .filter_map(|key| topology.node_with(key.address.into()));
-        // Also recompute the nodes inside an added or removed policy CIDR, because they may gain or
-        // lose the entries for their router addresses.
+        // Also recompute the nodes inside an added or removed policy CIDR. They may gain or lose
+        // the `ROUTERS` entries that make CIDR rules treat their pod gateway like their node IP.
         let nodes_in_changed_ranges = old_cidrs
             .symmetric_difference(&new_cidrs)
             .flat_map(|range| topology.nodes_in(Range::prefix(*range)));
-        let nodes: BTreeMap<_, _> = nodes_with_keys
+        let nodes: BTreeMap<_, _> = nodes_owning_keys
             .chain(nodes_in_changed_ranges)
             .map(|node| (&node.name, node))
             .collect();
         keys.extend(nodes.values().copied().flat_map(keys_of));
         (desired.cidrs, desired.routers) = self.cidrs_and_routers(nodes.into_values());
 
+        // Estimate how full the maps can get during the update. The CIDR limit applies both to
+        // `cidrs` and to `ip_blocks`, which holds the CIDRs of policy rules.
         let new_blocks = desired
             .ip_blocks
             .keys()
@@ -109,7 +114,8 @@ impl Mesh {
             .count();
         let peak_len = (actual.cidrs.len() + keys.len()).max(actual.ip_blocks.len() + new_blocks);
         if peak_len <= self.settings.limits.cidrs {
-            actual_part.cidrs = keys
+            // Everything fits, so compare only the entries that were recomputed.
+            actual_to_compare.cidrs = keys
                 .iter()
                 .filter_map(|key| Some((*key, *actual.cidrs.get(key)?)))
                 .collect();
@@ -117,14 +123,15 @@ impl Mesh {
                 .iter()
                 .filter(|key| key.prefix_len == u128::BITS)
                 .map(|key| key.address);
-            actual_part.routers = hosts
+            actual_to_compare.routers = hosts
                 .filter_map(|host| Some((host, *actual.routers.get(&host)?)))
                 .collect();
         } else {
-            // The maps may fill up. Compare all entries, since the write order depends on free space.
+            // The BPF maps may overflow during this update. Fall back to comparing their full
+            // contents, because the order of the writes depends on how much space is free.
             (desired.cidrs, desired.routers) = self.cidrs_and_routers(topology.nodes());
-            actual_part.cidrs.clone_from(&actual.cidrs);
-            actual_part.routers.clone_from(&actual.routers);
+            actual_to_compare.cidrs.clone_from(&actual.cidrs);
+            actual_to_compare.routers.clone_from(&actual.routers);
         }
     }
 }

@@ -13,8 +13,8 @@ use crate::nodes::topology::Topology;
 use crate::records::Records;
 use crate::{MapContents, Mesh};
 
-/// An incremental map update may always cover this many addresses, which is enough for all pods of
-/// a full node.
+/// The lowest limit on how many addresses are updated incrementally before a full recomputation is
+/// used instead. It is enough for all pods of a full node.
 const MIN_ADDRESS_LIMIT: usize = 512;
 
 impl Mesh {
@@ -96,7 +96,7 @@ impl Mesh {
             .iter()
             .map(|name| (name.clone(), topology.node(name).cloned()))
             .collect();
-        let records = changes.nodes.iter().map(|name| {
+        let new_node_records = changes.nodes.iter().map(|name| {
             let records = self.records_of(&name.cluster);
             (
                 name,
@@ -108,7 +108,7 @@ impl Mesh {
             .replace_services(cluster_ips, self.service_addresses())
             .is_some()
             && topology
-                .replace_nodes(&records.collect::<Vec<_>>())
+                .replace_nodes(&new_node_records.collect::<Vec<_>>())
                 .is_some();
         if !is_updated_in_place {
             // An address conflict may affect other nodes too. Rebuild the topology and compare all
@@ -175,7 +175,7 @@ impl Mesh {
         actual: &MapContents,
         Difference {
             desired,
-            actual: actual_part,
+            actual: old_entries,
         }: &mut Difference,
     ) -> Option<()> {
         if !self.caches.last_pass.node_problems.is_empty() {
@@ -184,14 +184,15 @@ impl Mesh {
 
         let old_nodes = || nodes.iter().filter_map(|change| change.before.as_ref());
         let new_nodes = || nodes.iter().filter_map(|change| change.after.as_ref());
-        if new_nodes().any(|node| self.changes_guards(node)) {
+        let may_change_blocked_cidrs = new_nodes().any(|node| self.changes_guards(node));
+        if may_change_blocked_cidrs {
             return None;
         }
 
-        actual_part
+        old_entries
             .encrypted
             .extend(self.encrypted_entries(old_nodes()));
-        actual_part.nodes.extend(
+        old_entries.nodes.extend(
             self.with_numbers(old_nodes())
                 .map(|(number, node)| (number, self.node_entry(node))),
         );
@@ -213,12 +214,13 @@ impl Mesh {
             self.numbers.release(&removed_node.name);
         }
 
-        if nodes
+        // Only the addresses of the local cluster's nodes have service entries for node ports.
+        let has_local_change = nodes
             .iter()
-            .any(|change| change.name.cluster == self.local.cluster)
-        {
+            .any(|change| change.name.cluster == self.local.cluster);
+        if has_local_change {
             desired.services = self.node_marks(new_nodes(), &actual.services);
-            actual_part.services = self.node_marks(old_nodes(), &actual.services);
+            old_entries.services = self.node_marks(old_nodes(), &actual.services);
         }
         Some(())
     }
@@ -226,10 +228,10 @@ impl Mesh {
     /// Marks the addresses, policy rules and services that depend on the changed nodes for
     /// recomputation. Returns the node IPs and pod CIDRs of these nodes, and their pods' addresses.
     fn mark_node_changes(&self, nodes: &[NodeChange], changes: &mut Changes) -> BTreeSet<IpPrefix> {
-        let mut hosts: BTreeMap<&ClusterName, BTreeSet<IpAddr>> = BTreeMap::new();
+        let mut node_ips_by_cluster: BTreeMap<&ClusterName, BTreeSet<IpAddr>> = BTreeMap::new();
         let mut cidrs: BTreeSet<IpPrefix> = BTreeSet::new();
         for node in nodes.iter().flat_map(NodeChange::versions) {
-            hosts
+            node_ips_by_cluster
                 .entry(&node.name.cluster)
                 .or_default()
                 .extend(node.underlay_addresses());
@@ -241,14 +243,14 @@ impl Mesh {
         }
 
         // Also include the pods on the changed nodes whose addresses lie outside the pod CIDRs.
-        let covered = ranges_of(&cidrs);
-        for (cluster, hosts) in hosts {
+        let node_ranges = ranges_of(&cidrs);
+        for (cluster, node_ips) in node_ips_by_cluster {
             let pods = self.records_of(cluster).into_iter().flat_map(Records::ips);
             let pods =
-                pods.filter(|(_, owner)| owner.host.is_some_and(|host| hosts.contains(&host)));
+                pods.filter(|(_, owner)| owner.host.is_some_and(|host| node_ips.contains(&host)));
             cidrs.extend(
                 pods.map(|(ip, _)| ip.covered())
-                    .filter(|pod| !covered.contains(pod.network())),
+                    .filter(|pod| !node_ranges.contains(pod.network())),
             );
         }
 

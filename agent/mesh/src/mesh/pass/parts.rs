@@ -1,5 +1,5 @@
-//! Computes the parts of the map contents that an incremental update can replace independently of
-//! each other.
+//! Computes the contents of the node, address, service and endpoint BPF maps separately, so that an
+//! incremental update can recompute only some of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -59,7 +59,8 @@ impl Mesh {
             .collect()
     }
 
-    /// Computes the `IPCACHE` map, after [`Mesh::number_nodes`].
+    /// Computes the `IPCACHE` map. Its entries refer to nodes by index, so [`Mesh::number_nodes`]
+    /// must run first.
     pub(super) fn all_addresses(
         &mut self,
         topology: &Topology,

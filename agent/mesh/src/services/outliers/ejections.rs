@@ -33,8 +33,8 @@ const FAILURE_WINDOW: Duration = Duration::from_mins(1);
 const MAX_EJECTION: Duration = Duration::from_mins(5);
 /// How long a backend gets a limited number of connections after its ejection ends.
 const TRIAL: Duration = Duration::from_secs(6);
-/// A stalled connection is detected only when its client gives up. After an ejection, a hanging
-/// backend therefore stays at the lowest connection rate for this much longer.
+/// How much longer a backend that was ejected for hanging stays at the lowest connection rate when
+/// it returns. A stalled connection takes time to detect, because its client has to give up first.
 const STALL_DELAY: Duration = Duration::from_secs(2);
 /// The time since its last failure after which an ejected backend may return early, so that a
 /// currently failing backend can be ejected within the `max-ejected` limit. An ejected backend gets
@@ -52,7 +52,7 @@ const MIN_HOSTS_ON_TRIAL: usize = 2;
 /// The maximum number of external hosts whose failures count towards ejecting a backend for all
 /// external clients. Failures of further hosts are ignored.
 const MAX_HOSTS: usize = 1024;
-/// The maximum number of failure states that one service tracks for individual external clients.
+/// For how many pairs of external client and backend a service keeps a failure history.
 const MAX_EXTERNAL_SUSPECTS: usize = 1024;
 
 /// The backends of one service that have failed recently, for each client.
@@ -133,8 +133,8 @@ impl Ejections {
 
         let mut outliers = Vec::new();
         for (pair, evidence) in collect_evidence(outcomes) {
-            // Socket-level load balancing selects the client's own pod as the backend before any
-            // BPF program knows the client, so an ejection cannot avoid that pod.
+            // Never eject a pod for its own connections. That would have no effect, because
+            // socket-level load balancing selects the pod before any BPF program knows the client.
             let is_own_pod = pair.backend.address == pair.client.address();
             if is_own_pod || !can_eject(service, pair.backend) {
                 continue;
@@ -177,8 +177,9 @@ impl Ejections {
     /// Ejects a backend for a client if the `max-ejected` limit allows it, or if an ejection
     /// without recent failures can be ended to make room.
     fn eject(&mut self, now: Instant, service: &CalledService, pair: Pair) {
-        // A backend that fails in the trial period after its ejection keeps its place within
-        // `max-ejected`. Otherwise two dead backends would keep replacing each other.
+        // A backend that fails in the trial period after its ejection is ejected again without
+        // ending another ejection, if it may exceed `max-ejected`. Otherwise two dead backends
+        // would keep putting each other back into service.
         let may_exceed_limit = self.may_exceed_limit(now, service, pair);
         let is_on_trial = self
             .suspects
@@ -196,8 +197,8 @@ impl Ejections {
         self.keep_backend_for_external_clients(now, service, pair);
     }
 
-    /// Ends the ejections of individual external clients if the new ejection of `pair` would leave
-    /// them without any backend.
+    /// Ends the ejections that apply to an individual external client if ejecting the given backend
+    /// would leave that client without any backend.
     ///
     /// This can happen because an external client is subject both to its own ejections and to the
     /// ejections for all external clients.
@@ -244,7 +245,7 @@ impl Ejections {
         is_refusing && leaves_a_backend && service.health.max_ejected_percent > 0
     }
 
-    /// Returns whether the `max-ejected` limit allows ejecting the backend of `pair`. If the limit
+    /// Returns whether the `max-ejected` limit allows ejecting a backend for a client. If the limit
     /// is reached, tries to make room by ending the ejections of backends that have not failed
     /// recently.
     fn make_room(&mut self, now: Instant, service: &CalledService, pair: Pair) -> bool {
@@ -276,8 +277,8 @@ impl Ejections {
         true
     }
 
-    /// Returns the ejected pods that count towards the same `max-ejected` limit as `pair`, each
-    /// with the time of its last failure.
+    /// Returns the pods that are ejected for a client and count towards the same `max-ejected`
+    /// limit as the given backend, each with the time of its last failure.
     fn ejected_pods(&self, now: Instant, pair: Pair) -> BTreeMap<Address, Instant> {
         let first = Pair {
             client: pair.client,
@@ -357,8 +358,8 @@ fn shares_limit(pair: Pair, other: Pair) -> bool {
         && pair.backend.address.is_ipv4() == other.backend.address.is_ipv4()
 }
 
-/// Attributes the connection results of an interval to the individual clients and to the state that
-/// all external clients share.
+/// Returns the successes and errors of one measurement interval, by client and backend. The results
+/// of external clients are also summed up, so that a backend can be ejected for all of them.
 fn collect_evidence(outcomes: &BTreeMap<Pair, Outcome>) -> BTreeMap<Pair, Evidence> {
     let mut evidence: BTreeMap<Pair, Evidence> = BTreeMap::new();
     for (pair, outcome) in outcomes {
@@ -368,7 +369,8 @@ fn collect_evidence(outcomes: &BTreeMap<Pair, Outcome>) -> BTreeMap<Pair, Eviden
         let mut client_errors = outcome.errors;
 
         if pair.client.is_external() {
-            // A client cannot provoke refusals, so count them for all external clients instead.
+            // A client cannot make a backend refuse connections, so count refusals towards ejecting
+            // the backend for all external clients instead of just this client.
             client_errors.refused = 0;
             let shared_evidence = evidence
                 .entry(pair.with_client(Client::AllExternal))
@@ -377,8 +379,8 @@ fn collect_evidence(outcomes: &BTreeMap<Pair, Outcome>) -> BTreeMap<Pair, Eviden
             shared_evidence.is_served |= outcome.is_served;
             shared_evidence.errors.refused += outcome.errors.refused;
 
-            // A client can provoke other errors, so list them per host to cap each host's
-            // influence.
+            // A client can provoke errors other than refusals. List them per host, so that a single
+            // host cannot get the backend ejected for everyone.
             let has_address = pair.client != Client::AllExternal;
             if has_address && !outcome.is_denied && count_failures(&client_errors) > 0 {
                 let host = pair.client.host();
@@ -439,7 +441,8 @@ impl Suspect {
     fn add(&mut self, now: Instant, evidence: Evidence) -> bool {
         // Ignore results during an ejection, because they belong to connections opened before it
         // began.
-        if self.allowance(now) == Some(0) {
+        let is_ejected = self.allowance(now) == Some(0);
+        if is_ejected {
             return false;
         }
         if now >= self.last_failure + FAILURE_WINDOW {
@@ -467,15 +470,15 @@ impl Suspect {
 
         // Do not let successes outweigh stalls just after an ejection, because a hanging backend
         // accepts more and more connections before the first stalls are detected.
-        let stalls_on_trial = self.is_on_probation(now) && errors.stalled > 0;
-        if self.streak.successes >= self.streak.failures && !stalls_on_trial {
+        let stalls_on_probation = self.is_on_probation(now) && errors.stalled > 0;
+        if self.streak.successes >= self.streak.failures && !stalls_on_probation {
             self.streak = Streak::default();
         }
         count_failures(&errors) > 0
     }
 
-    /// Whether a single failure ejects the backend again, which is also the case during the trial
-    /// period after an ejection.
+    /// Whether a single failure ejects the backend again. That holds until the trial period after
+    /// an ejection ends, and for a while longer if no connection has proven the backend's recovery.
     fn is_on_probation(&self, now: Instant) -> bool {
         let has_just_returned = self
             .returns_at
@@ -506,8 +509,8 @@ impl Suspect {
         self.streak = Streak::default();
     }
 
-    /// Returns how many connections the backend may get in an interval, or `None` if it is in
-    /// service.
+    /// Returns how many connections an ejected or recovering backend may get per measurement
+    /// interval, or `None` if the backend gets its normal traffic.
     fn allowance(&self, now: Instant) -> Option<u32> {
         let Some(on_trial) = now.checked_duration_since(self.returns_at?) else {
             return Some(0);

@@ -32,24 +32,25 @@ pub struct Inquiry {
     pub is_udp: bool,
 }
 
-/// A client, described by how its packets reach the backend.
+/// The client whose traffic went unanswered. The variant determines which source address the
+/// backend sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum InquiryClient {
     /// A client whose packets keep their source IP: a pod, or an external client with direct server
     /// return.
     Direct(IpAddr),
-    /// The client is the node that sends the query.
+    /// The unanswered traffic came from the querying node itself.
     Node,
-    /// An external client. If the backend is on another node, the packets are masqueraded with the
-    /// address of the node that sends the query.
+    /// An external client whose traffic the querying node forwards. A backend on another node sees
+    /// the querying node's address as the source.
     Forwarded(IpAddr),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct InquiryAnswer {
-    /// Whether a policy drops the client's packets.
+    /// Whether the backend's ingress policy drops the client's packets.
     pub is_denied: bool,
     pub datagrams: DatagramCounts,
 }
@@ -69,7 +70,8 @@ pub struct DatagramCounts {
 #[serde(rename_all = "camelCase")]
 pub struct InquiryMessage {
     pub inquiry: Inquiry,
-    /// The answer of the backend's node, or `None` if the message is a query.
+    /// What the backend's node knows about the unanswered traffic, or `None` if this message is the
+    /// query.
     pub answer: Option<InquiryAnswer>,
 }
 
@@ -107,8 +109,8 @@ impl From<DatagramCounts> for BackendResults {
     }
 }
 
-/// The UDP traffic of external clients in the last two intervals, which this node reports when
-/// other nodes ask about its backends.
+/// Per-backend UDP statistics of external clients for the last two measurement intervals. They are
+/// used to answer other nodes' queries about this node's backends.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RecentDatagrams {
     current: BTreeMap<BackendId, BackendResults>,

@@ -48,8 +48,8 @@ pub(super) struct Outcome {
     /// Whether the backend has sent a response that was not an error.
     pub(super) is_served: bool,
     pub(super) errors: ConnectErrors,
-    /// Whether a policy at the backend drops the client's packets, which explains
-    /// `errors.unanswered`.
+    /// Whether a network policy at the backend drops the client's packets, and is thus the reason
+    /// why they go unanswered.
     pub(super) is_denied: bool,
 }
 
@@ -80,13 +80,13 @@ pub(super) struct Settlement {
 /// received a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Audience {
-    /// The TCP connections of a pod or of the node.
+    /// A single local pod, or the node itself, that calls the service over TCP.
     Client(Client),
     /// The TCP connections of all external clients to a backend port. They are grouped by port
     /// because many external clients connect only once.
     ExternalTcp([u8; 2]),
-    /// All UDP traffic to a backend port. It is grouped by port because a long-lived socket only
-    /// ever talks to one backend.
+    /// All UDP clients of a backend port. They form one group because a long-lived socket only ever
+    /// talks to one backend, so it cannot show whether other backends reply.
     Udp([u8; 2]),
 }
 
@@ -124,8 +124,9 @@ struct Unsettled {
 }
 
 impl Unsettled {
-    /// Adds the `new` failures of an interval, and cancels `taken_back` failures. Returns the
-    /// number of failures that are now too old to be cancelled.
+    /// Adds the `new` failures of a measurement interval, and cancels `taken_back` pending
+    /// failures, for example because of late replies. Returns the number of failures that have been
+    /// pending for two intervals and are now final.
     fn advance(&mut self, new: i64, taken_back: i64) -> u64 {
         let mut to_take = taken_back.max(0);
         let mut deduct = |count: i64| {
@@ -147,8 +148,8 @@ impl Unsettled {
 #[derive(Clone, Copy, Debug)]
 struct Answers {
     /// The last measurement interval in which the backend sent a SYN-ACK or a UDP reply.
-    answered_in: Option<u64>,
-    /// The last interval in which the backend sent a response.
+    seen_alive_in: Option<u64>,
+    /// The last measurement interval in which the backend sent application data.
     responded_in: Option<u64>,
     /// The last measurement interval in which the backend's node reported the backend's UDP
     /// traffic. This is used only with direct server return.
@@ -174,7 +175,8 @@ impl Settlement {
         self.interval += 1;
         self.remove_expired(now);
 
-        // Record the backends' replies first, because they decide whether unanswered packets count.
+        // Record the backends' replies first, because a recent reply can keep unanswered packets
+        // from counting as failures.
         let mut by_group: BTreeMap<Pair, BackendResults> = BTreeMap::new();
         for (pair, counts) in results {
             *by_group.entry(pair.group()).or_default() += *counts;
@@ -218,8 +220,9 @@ impl Settlement {
             self.settle_connections(pair, counts)
         };
 
-        // With direct server return, an entire connection can be spoofed. Ignore stalled
-        // connections in that case as long as the backend responds to any external client.
+        // With direct server return, an attacker can spoof a connection that sends data and never
+        // gets a response. Do not count such stalled connections against a backend that has
+        // recently responded to any external client.
         let may_be_spoofed = has_dsr && self.is_recent(pair, |answers| answers.responded_in);
         if self.expects_responses(pair) && !may_be_spoofed {
             outcome.errors.stalled = non_negative(counts.get(Stalled));
@@ -265,8 +268,9 @@ impl Settlement {
         !is_denied && !is_one_way && !self.is_answering(pair)
     }
 
-    /// Handles the reply of a backend's node to a query about unanswered traffic. The reply is
-    /// ignored unless the client is waiting for that backend.
+    /// Records what a backend's node has reported about a client's unanswered traffic: whether a
+    /// policy denied it and, with direct server return, whether the backend sent UDP replies. The
+    /// report is ignored if the client has no pending failures with that backend.
     pub(super) fn apply_answer(
         &mut self,
         now: Instant,
@@ -317,17 +321,19 @@ impl Settlement {
     fn record_answers(&mut self, now: Instant, group: Pair, counts: &BackendResults) {
         let is_udp = group.backend.is_udp;
         let responses = counts.get(Responded);
+        // With TCP, a single response shows that the protocol is not one-way.
         if !is_udp && responses > 0 {
-            self.record_response(now, group);
+            self.mark_responses_expected(now, group);
         }
 
-        // Unanswered SYNs of local clients always count, so no history is needed to judge them.
+        // Keep no reply history for local TCP clients. Their unanswered SYNs count as failures even
+        // if the backend has recently accepted other connections.
         if !is_udp && !group.client.is_external() {
             return;
         }
 
         let answers = self.answers.entry(group).or_insert(Answers {
-            answered_in: None,
+            seen_alive_in: None,
             responded_in: None,
             reported_in: None,
             refused_in: None,
@@ -337,7 +343,7 @@ impl Settlement {
         answers.updated_at = now;
         let sign_of_life = if is_udp { Responded } else { Accepted };
         if counts.get(sign_of_life) > 0 {
-            answers.answered_in = Some(self.interval);
+            answers.seen_alive_in = Some(self.interval);
         }
         if responses > 0 {
             answers.responded_in = Some(self.interval);
@@ -354,12 +360,12 @@ impl Settlement {
         if is_udp && responses > 0 && !is_mostly_one_way {
             answers.replying_intervals = answers.replying_intervals.saturating_add(1);
             if answers.replying_intervals >= REPLYING_INTERVALS {
-                self.record_response(now, group);
+                self.mark_responses_expected(now, group);
             }
         }
     }
 
-    fn record_response(&mut self, now: Instant, group: Pair) {
+    fn mark_responses_expected(&mut self, now: Instant, group: Pair) {
         let first = Responses {
             first_interval: self.interval,
             last_at: now,
@@ -400,10 +406,11 @@ impl Settlement {
     /// Datagrams count as errors only if the backend has not replied recently, and either refuses
     /// traffic or is expected to reply. `has_dsr` says whether replies bypass this node.
     fn settle_datagrams(&mut self, pair: Pair, counts: &BackendResults, has_dsr: bool) -> Outcome {
-        // The datapath counts every sampled request as `Unanswered`. Take the requests that have
-        // waited long enough for a reply, minus the requests that were already counted as refused.
+        // The datapath counts every sampled datagram to a backend as `Unanswered`, even if a reply
+        // follows. Judge only the datagrams whose reply is due by now, leaving out those that an
+        // ICMP error has refused.
         let pending = self.pending.entry(pair).or_default();
-        let requests = pending
+        let due_requests = pending
             .unanswered
             .advance(counts.get(Unanswered), counts.get(Refused));
 
@@ -414,22 +421,25 @@ impl Settlement {
         };
         // With direct server return, only a report from the backend's node shows that replies are
         // missing.
-        let is_observable = !has_dsr || self.is_recent(pair, |answers| answers.reported_in);
+        let can_detect_missing_replies =
+            !has_dsr || self.is_recent(pair, |answers| answers.reported_in);
 
         if self.is_answering(pair) {
-            // With direct server return, the replies bypass this node, so count the requests in
-            // their place.
+            // With direct server return, this node cannot count the replies. The backend is known
+            // to be replying, so count each request as a success.
             if has_dsr {
-                accepted = accepted.max(requests.cast_signed());
+                accepted = accepted.max(due_requests.cast_signed());
             }
-        } else if requests > 0 && is_observable {
+        } else if due_requests > 0 && can_detect_missing_replies {
             // After a recent refusal, count unanswered datagrams as refused too, because Linux
             // sends only about one ICMP error per second to each client (`icmp_ratelimit`).
             if self.is_recent(pair, |answers| answers.refused_in) {
-                errors.refused += requests;
-            } else if self.expected_replies(pair) {
-                errors.unanswered = requests;
+                errors.refused += due_requests;
+            } else if self.was_reply_expected(pair) {
+                errors.unanswered = due_requests;
             }
+
+            // The backend's streak of intervals with replies has ended.
             if let Some(answers) = self.answers.get_mut(&pair.group()) {
                 answers.replying_intervals = 0;
             }
@@ -452,14 +462,14 @@ impl Settlement {
     /// Whether a UDP port was already expected to reply [`PENDING_INTERVALS`] ago, when the
     /// datagrams that are now timing out were sent. If not, the backend's node was never asked
     /// whether a policy dropped these datagrams, so they must not count as failures.
-    fn expected_replies(&self, pair: Pair) -> bool {
+    fn was_reply_expected(&self, pair: Pair) -> bool {
         let responses = self.responses.get(&Audience::of(pair));
         responses
             .is_some_and(|responses| self.interval >= responses.first_interval + PENDING_INTERVALS)
     }
 
     fn is_answering(&self, pair: Pair) -> bool {
-        self.is_recent(pair, |answers| answers.answered_in)
+        self.is_recent(pair, |answers| answers.seen_alive_in)
     }
 
     /// Whether an event of a backend, such as a reply or a refusal, happened within the last

@@ -1,9 +1,10 @@
 //! Tracks the recent connection results of a service, and decides whether it has too many errors.
 //!
-//! A client can provoke unanswered packets, stalls and server errors with its own requests. Reports
-//! include these errors, but the `max-errors` check ignores them for the client with the most
-//! errors if the backend still serves other clients. The check also ignores them at backends that
-//! only this client uses, because the ejections that it caused have sent it there.
+//! One client must not be able to make a healthy service look broken, for example by sending
+//! requests that always hang or fail. So the `max-errors` check ignores the errors of the worst
+//! client at backends that still serve other clients. If that client's errors get a backend
+//! ejected, and it moves to a backend that no other client uses, its errors there are ignored too.
+//! Reports still list all errors.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -19,16 +20,18 @@ use super::{BackendId, CalledService, Client, MEMORY, Pair};
 
 /// The length of the sliding window over which a service's connections and errors are reported.
 const WINDOW: Duration = Duration::from_secs(10);
-/// Minimum number of errors that counts as a problem, unless no connection was accepted.
+/// The minimum number of errors at which a service can be reported as having too many. If the
+/// service accepted no connection at all, a single failed connection is enough.
 const MIN_ERRORS: u64 = 3;
 /// The number of clients whose errors are tracked individually in each interval, in order to find
 /// the client with the most errors.
 const MAX_CLIENTS: usize = 16;
-/// Stalls and unanswered packets are blamed on the client if the backend has served another client
-/// within this time.
+/// When a backend does not respond to one client, but has served another client within this time,
+/// the backend is assumed to be healthy and the error is attributed to the client.
 const SILENCE_GRACE: Duration = Duration::from_secs(5);
-/// Server errors are blamed on the client if the backend has served another client within this
-/// time. The period is long, because most applications have a request that always fails.
+/// When a backend returns server errors to one client, but has served another client within this
+/// time, the errors are attributed to the client's requests. The period is long, because even a
+/// healthy application usually has some request that always fails.
 const SERVER_ERROR_GRACE: Duration = Duration::from_mins(1);
 
 /// The total accepted connections and errors of a service since outlier detection began tracking
@@ -134,18 +137,20 @@ impl Statistics {
             }
             all_errors += errors;
 
-            // Attribute to the client only those failed connections that it may have provoked.
+            // Count the errors per client host and backend. Unless the client has another way to
+            // provoke failures, attribute at most one failed connection to it per unanswered
+            // connection attempt.
             let pair = pair.with_client(pair.client.host());
             if errors.failed > errors.unanswered && !self.can_cause_failures(pair) {
                 errors.failed = errors.unanswered;
             }
-            if count_inducible(&errors) > 0 {
+            if count_provokable(&errors) > 0 {
                 *by_client.entry(pair).or_default() += errors;
             }
         }
 
         let mut by_client = Vec::from_iter(by_client);
-        by_client.sort_by_key(|(_, errors)| Reverse(count_inducible(errors)));
+        by_client.sort_by_key(|(_, errors)| Reverse(count_provokable(errors)));
         by_client.truncate(MAX_CLIENTS);
         by_client.shrink_to_fit();
 
@@ -157,16 +162,17 @@ impl Statistics {
         }
     }
 
-    /// Whether a client's own requests may have caused failures other than unanswered packets.
+    /// Whether a client may have made its own requests fail, by exceeding a Gateway's request limit
+    /// or by provoking server errors from the backend.
     fn can_cause_failures(&self, pair: Pair) -> bool {
-        // An external client can cause failures that have no backend, because a Gateway rejects
-        // requests over the client's limit before it selects a backend.
+        // The request failed before a backend was selected. Only an external client can cause that,
+        // by exceeding its request limit at a Gateway.
         if pair.backend.address.is_none() {
             return matches!(pair.client, Client::External(_));
         }
 
-        // Check the client's recent server errors, because a server error that reaches the client
-        // is also counted as a failed request one second later.
+        // A server error that reaches the client is counted as a failed request one second later,
+        // so look for the server error in the earlier measurement intervals.
         self.recent
             .iter()
             .flat_map(|interval| &interval.by_client)
@@ -197,7 +203,7 @@ impl Statistics {
 
         // Leave out errors that one client has provoked, so that it cannot make the service look
         // broken.
-        let client_errors = self.excused_errors(now);
+        let client_errors = self.provoked_errors_of_worst_client(now);
         let service_errors = ConnectErrors {
             refused: errors.refused,
             unanswered: errors.unanswered - client_errors.unanswered,
@@ -215,9 +221,10 @@ impl Statistics {
         }
     }
 
-    /// Whether a client has probably caused its own failure at `failed_at`. This is assumed if the
-    /// backend has served another client since then or shortly before `now`, or if the backend's
-    /// only client has already caused the ejection of a working backend.
+    /// Whether the client, rather than the backend, is probably responsible for a failure at
+    /// `failed_at`. This is assumed if the backend has served another client since the failure or
+    /// shortly before `now`. For a backend without other clients, it is assumed if the same kind of
+    /// error from this client has recently caused a healthy backend to be ejected.
     pub(super) fn is_fault_of_client(
         &self,
         now: Instant,
@@ -233,8 +240,8 @@ impl Statistics {
 
         match self.last_served_other(pair) {
             Some(served_at) if served_at >= failed_at || now < served_at + grace => true,
-            // Blame the backend, because it recently had other clients and has stopped serving them
-            // too.
+            // Attribute the failure to the backend, because it has stopped serving its other recent
+            // clients too.
             Some(served_at) if now < served_at + SERVER_ERROR_GRACE => false,
             _ => self
                 .troublemakers
@@ -250,24 +257,25 @@ impl Statistics {
         Some(served.at)
     }
 
-    /// Records the client hosts that have probably provoked an ejection themselves, because the
-    /// ejected backend has served other hosts since their last failure.
+    /// Records the client hosts whose requests have probably caused a healthy backend to be
+    /// ejected. A backend counts as healthy if it has served another host since it last failed this
+    /// client.
     pub(super) fn update_troublemakers(
         &mut self,
         now: Instant,
         ejected: impl Iterator<Item = EjectedBackend>,
     ) {
         for ejection in ejected {
-            // Ejections for unanswered packets are not blamed on the client, because packet loss
-            // causes them as well.
-            let is_inducible = matches!(
+            // Do not hold the client responsible if the backend was ejected for unanswered
+            // connection attempts, because packet loss can cause those as well.
+            let is_provokable = matches!(
                 ejection.cause,
                 EjectionCause::Stalled | EjectionCause::ServerErrors
             );
             let has_served_since =
                 self.last_served_other(ejection.pair) > Some(ejection.last_failure);
 
-            if is_inducible && has_served_since && ejection.pair.client != Client::AllExternal {
+            if is_provokable && has_served_since && ejection.pair.client != Client::AllExternal {
                 self.troublemakers
                     .insert(ejection.pair.client.host(), (ejection.cause, now));
             }
@@ -286,44 +294,45 @@ impl Statistics {
 
     /// Sums up the recent errors that each client has probably provoked itself, and returns the sum
     /// for the client with the most such errors.
-    fn excused_errors(&self, now: Instant) -> ConnectErrors {
+    fn provoked_errors_of_worst_client(&self, now: Instant) -> ConnectErrors {
         let mut by_client: BTreeMap<Client, ConnectErrors> = BTreeMap::new();
         for interval in &self.recent {
             for (pair, errors) in &interval.by_client {
-                let excused = by_client.entry(pair.client).or_default();
-                let is_own_fault = |cause| self.is_fault_of_client(now, *pair, cause, interval.at);
+                let provoked = by_client.entry(pair.client).or_default();
+                let is_provoked = |cause| self.is_fault_of_client(now, *pair, cause, interval.at);
 
-                if is_own_fault(EjectionCause::Stalled) {
-                    excused.stalled += errors.stalled;
+                if is_provoked(EjectionCause::Stalled) {
+                    provoked.stalled += errors.stalled;
                 }
-                if is_own_fault(EjectionCause::Unanswered) {
-                    excused.unanswered += errors.unanswered;
+                if is_provoked(EjectionCause::Unanswered) {
+                    provoked.unanswered += errors.unanswered;
                 }
-                if is_own_fault(EjectionCause::ServerErrors) {
-                    excused.server_errors += errors.server_errors;
+                if is_provoked(EjectionCause::ServerErrors) {
+                    provoked.server_errors += errors.server_errors;
                 }
 
-                // Failed connections carry no cause. If unanswered packets cannot explain all
-                // failures at a backend, assume that server errors caused them.
+                // The counter of failed connections does not say why they failed. If it exceeds the
+                // number of unanswered connection attempts at a backend, assume that server errors
+                // were the cause.
                 let has_backend = !pair.backend.address.is_none();
                 let cause_of_failures = if has_backend && errors.failed > errors.unanswered {
                     EjectionCause::ServerErrors
                 } else {
                     EjectionCause::Unanswered
                 };
-                if is_own_fault(cause_of_failures) {
-                    excused.failed += errors.failed;
+                if is_provoked(cause_of_failures) {
+                    provoked.failed += errors.failed;
                 }
             }
         }
 
-        let worst = by_client.into_values().max_by_key(count_inducible);
+        let worst = by_client.into_values().max_by_key(count_provokable);
         worst.unwrap_or_default()
     }
 }
 
 /// Counts the errors that a client can cause with its own requests.
-fn count_inducible(errors: &ConnectErrors) -> u64 {
+fn count_provokable(errors: &ConnectErrors) -> u64 {
     errors.stalled + errors.failed.max(errors.unanswered + errors.server_errors)
 }
 
@@ -334,7 +343,8 @@ fn is_too_many(errors: &ConnectErrors, accepted: u64, health: &PassiveHealth) ->
     let failed_attempts = errors.refused + errors.unanswered + errors.server_errors;
     let not_accepted = failed_attempts.max(errors.failed);
 
-    // Stalled connections were also counted as accepted, so do not add them to the total twice.
+    // A stalled connection was accepted but never got a response. It is already part of the
+    // accepted count, so do not add it to the total again.
     let bad_connections = not_accepted + errors.stalled;
     let all_connections = not_accepted + accepted.max(errors.stalled);
 

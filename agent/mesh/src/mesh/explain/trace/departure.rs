@@ -17,7 +17,8 @@ use crate::{AddressName, Mesh, NodeRef};
 
 /// The maximum number of backends to trace. They are spread over as many nodes as possible.
 const MAX_WAYS: usize = 16;
-/// The maximum size of the sample from which the traced backends are selected.
+/// The maximum number of a service's backends that are considered when choosing which backends to
+/// trace.
 const SAMPLE_LEN: usize = 512;
 const ICMP: u8 = 1;
 const ICMP6: u8 = 58;
@@ -247,7 +248,8 @@ impl Mesh {
             && let Some(obstacle) = &mut step.obstacle
             && obstacle.missing_rule.take().is_some()
         {
-            // The address of an external host may change, so do not suggest a rule for the address.
+            // Suggest allowing the external host by DNS name instead of by IP address, because its
+            // address may change.
             obstacle.advice = format!(
                 "allow {name} with toFQDNs in a CiliumNetworkPolicy, as in docs/dns-policies.md"
             );

@@ -225,7 +225,8 @@ impl Mesh {
         };
         let (steps, targets) = self.at_address(maps, &question, *address, cluster);
         if steps.is_empty() {
-            // No service step means that the BPF maps lack this service port, although it is declared.
+            // The lookup returns no trace steps if the address is not a service frontend. So the
+            // service declares this port, but the BPF maps lack it.
             return self.missing_from_maps(name);
         }
         (steps, targets)

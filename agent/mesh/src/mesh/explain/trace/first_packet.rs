@@ -232,6 +232,7 @@ impl FirstPacket {
         }
 
         match entry {
+            // This identity marks a service CIDR, so the packet is for an unused service IP.
             IpcacheEntry {
                 identity: identity::UNKNOWN,
                 ..

@@ -22,16 +22,16 @@ impl Mesh {
             );
         };
 
-        let other_ports = self.problems_of_maps().find(|problem| {
+        let port_mismatch = self.problems_of_maps().find(|problem| {
             matches!(problem, Problem::OtherPorts { service, cluster: other, .. }
                 if service == name && cluster.is_none_or(|cluster| cluster == other))
         });
-        if let Some(problem) = other_ports {
+        if let Some(problem) = port_mismatch {
             return ("has no backend that fits".to_owned(), problem.to_string());
         }
 
         if let Some(cluster) = cluster {
-            return self.why_none_of(name, cluster, has_others);
+            return self.why_none_in_cluster(name, cluster, has_others);
         }
 
         let local = &self.local.cluster;
@@ -87,7 +87,7 @@ impl Mesh {
 
     /// Returns why a service uses no backend in the remote `cluster`, followed by advice on how to
     /// fix it. `has_others` says whether the service uses backends in other clusters.
-    fn why_none_of(
+    fn why_none_in_cluster(
         &self,
         name: &NamespacedName,
         cluster: &ClusterName,

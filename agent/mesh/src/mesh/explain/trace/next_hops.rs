@@ -89,6 +89,8 @@ impl Mesh {
             (None, Sender::Node) => return Vec::new(),
         };
 
+        // An HTTP request selects one rule per table, and is matched as if it had no headers.
+        // Without a request, any rule may apply.
         let entries: Vec<_> = match request {
             Some(request) => routes
                 .iter()
@@ -97,7 +99,7 @@ impl Mesh {
             None => routes.iter().flat_map(|routes| routes.entries()).collect(),
         };
 
-        let gateway = gateway.and_then(|(name, _)| Gateway::pod(name, &self.local.node));
+        let gateway_pod = gateway.and_then(|(name, _)| Gateway::pod(name, &self.local.node));
         let advice = format!(
             "look at the status of the routes, or at: clusterctl status {}",
             self.local.cluster
@@ -113,7 +115,7 @@ impl Mesh {
             );
             return vec![NextHop {
                 step: Step::failed(StepKind::Routing, None, text, advice),
-                gateway,
+                gateway: gateway_pod,
                 backend: None,
                 request: None,
             }];
@@ -125,11 +127,12 @@ impl Mesh {
             .into_iter()
             .flat_map(|entry| hops_of_rule(entry, &owner, &advice, request, authority));
         let hops = hops.filter(|hop| {
-            seen_hops.insert(hop.backend.clone().ok_or_else(|| hop.step.text.clone()))
+            let backend_or_message = hop.backend.clone().ok_or_else(|| hop.step.text.clone());
+            seen_hops.insert(backend_or_message)
         });
         hops.take(MAX_HOPS)
             .map(|hop| NextHop {
-                gateway: gateway.clone(),
+                gateway: gateway_pod.clone(),
                 ..hop
             })
             .collect()
@@ -230,6 +233,7 @@ fn hops_of_rule(
     authority: &str,
 ) -> Vec<NextHop> {
     let rule = entry.rule();
+    // Show the route name `KIND/NAMESPACE/NAME` as `KIND NAMESPACE/NAME`.
     let route = format!("{} of {owner}", entry.name.replacen('/', " ", 1));
     let final_hop = |step| NextHop {
         step,

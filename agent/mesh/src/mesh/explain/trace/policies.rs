@@ -228,7 +228,8 @@ impl Mesh {
                 format!("no DNS rule allows {pod} to ask for {name}"),
                 advice,
             )),
-            // A pod without DNS rules fails this step only if it relies on a `toFQDNs` rule.
+            // Without DNS rules, the node does not learn which IPs the pod resolves. Report that as
+            // a failure only if the connection depends on a `toFQDNs` rule.
             None => selector.map(|_| {
                 let text = format!(
                     "{pod} has no DNS rule, so the node does not learn the addresses of {name}"
@@ -277,8 +278,8 @@ impl Mesh {
             return (text, obstacle(unusable, advice));
         }
 
-        // A policy that exceeds its namespace's budget may have a rule for this connection, so
-        // report the budget instead of suggesting a new rule.
+        // A policy that exceeds a resource quota of its namespace allows nothing, even if it has a
+        // rule for this connection. Report the quota instead of suggesting a new rule.
         let refused = self.policies.refused(pod);
         if let Some(policy) = refused.iter().find(|policy| policies.contains(policy)) {
             let text =

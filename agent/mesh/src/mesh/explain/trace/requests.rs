@@ -11,7 +11,8 @@ use crate::{Allowed, Mesh, PolicyLookup, ProxyRuleSet, Request, RequestTarget, R
 const MAX_LISTED: usize = 5;
 
 impl Mesh {
-    /// Returns the mTLS and L7 policy steps for a pod, if its connection goes through the proxy.
+    /// Returns the trace steps that describe the proxy's mTLS and L7 policy checks for a pod. The
+    /// list is empty if the connection does not go through the proxy.
     pub(super) fn proxy_steps(
         &self,
         endpoint: &Endpoint,
