@@ -21,9 +21,10 @@ use crate::rules::Access;
 pub(crate) enum Traffic {
     /// A connection whose requests are authorized one by one.
     Connection,
-    /// Bytes in a protocol that no rule can look into.
+    /// Traffic in a protocol that L7 rules cannot inspect.
     Opaque,
-    /// TLS that is passed through, with the name from its `ClientHello` in lower case.
+    /// A TLS connection that is forwarded without decryption. The server name (SNI) is in lower
+    /// case.
     Tls {
         server_name: Option<String>,
     },
@@ -53,7 +54,8 @@ pub(crate) enum Decision<'a> {
 pub(crate) enum Denial {
     NoRule,
     MtlsRequired,
-    /// Servers may disagree about what the request means, so no rule can allow it.
+    /// The request is denied because it is ambiguous: the server might interpret it differently
+    /// than the proxy does.
     Ambiguous(Defect),
 }
 
@@ -76,8 +78,8 @@ pub(crate) fn authorize<'a>(
     security: Security,
     traffic: &'a Traffic,
 ) -> Decision<'a> {
-    // Audit mode needs no check here, because the mTLS requirement in `access` already takes it
-    // into account.
+    // Deny plaintext if mTLS is required. Policy audit mode was already taken into account when
+    // that requirement was computed.
     if access.is_authenticated && security == Security::Plain {
         return Decision::Deny(Denial::MtlsRequired);
     }

@@ -67,7 +67,8 @@ pub(crate) struct Balancer {
 pub(crate) struct Directory {
     routes: watch::Sender<Arc<Routes>>,
     frontends: Mutex<Frontends>,
-    /// Failures of connections whose backend the datapath has selected.
+    /// The failure counts of proxied connections whose backend was selected by the BPF datapath
+    /// rather than by the proxy.
     direct_results: Mutex<Results>,
     backend_relabelled: watch::Sender<()>,
 }
@@ -119,7 +120,7 @@ impl Directory {
         let _ = self.routes.subscribe().wait_for(is_removed).await;
     }
 
-    /// Returns a channel that fires when a backend that is in use gets another identity.
+    /// Returns a channel that is notified when the security identity of a backend in use changes.
     pub(crate) fn backend_relabellings(&self) -> watch::Receiver<()> {
         self.backend_relabelled.subscribe()
     }
@@ -134,8 +135,8 @@ impl Directory {
         }
     }
 
-    /// Returns the load balancing state with which a pod, identified by its IP and endpoint tag,
-    /// calls the backend service of a route.
+    /// Returns the backends and connection settings that a pod uses for the service to which a
+    /// route forwards. `tag` distinguishes the pod from earlier pods with the same IP.
     pub(crate) fn service_for_pod(&self, port: &BackendPort, address: IpAddr, tag: u32) -> Service {
         Service {
             caller: self.caller(Source::Pod { address, tag }, route_target(port, address)),
@@ -176,7 +177,8 @@ impl Directory {
         })
     }
 
-    /// Reports that a pod's connection has failed although the datapath saw it being accepted.
+    /// Counts a failure of the proxy to connect to a backend on behalf of a pod. The BPF datapath
+    /// cannot count it, because it saw the proxy accept the pod's connection.
     pub(crate) fn count_failed_connection(&self, ends: &Intercepted, error: &DialError) {
         let client = ends.client.ip();
         let mut results = lock(&self.direct_results);
@@ -213,7 +215,7 @@ impl Directory {
         Arc::clone(caller)
     }
 
-    /// Applies new routes, new services, or both.
+    /// Replaces the proxy's routes and services. An argument of `None` keeps the current value.
     pub(crate) fn update(&self, routing: Option<Routing>, services: Option<BalancedServices>) {
         if routing.is_none() && services.is_none() {
             return;

@@ -49,7 +49,7 @@ pub(crate) struct Revocation {
     response_waker: AtomicWaker,
 }
 
-/// A request body that fails once its request is revoked.
+/// A request body that fails as soon as the policies no longer allow its request.
 pub(crate) struct Revocable<B> {
     body: B,
     revocation: Option<SharedRevocation>,
@@ -151,7 +151,8 @@ impl Revocation {
         .await;
     }
 
-    /// Fails if the request is revoked. Otherwise a later revocation wakes the response's task.
+    /// Fails if the policies no longer allow the request. Otherwise registers the task that handles
+    /// the response, to be woken if that happens later.
     pub(crate) fn check_response(&self, context: &Context<'_>) -> Result<(), BoxError> {
         self.check(&self.response_waker, context)
     }
@@ -166,7 +167,8 @@ impl Revocation {
 }
 
 impl<B> Revocable<B> {
-    /// Wraps a request body. If `revocation` is `None`, the body is passed on unchanged.
+    /// Wraps a request body so that a policy change can abort it. If `revocation` is `None`, the
+    /// body is never aborted.
     pub(crate) const fn new(body: B, revocation: Option<SharedRevocation>) -> Self {
         Self { body, revocation }
     }

@@ -70,8 +70,8 @@ pub(crate) struct Selection {
     pub(crate) identity: BackendIdentity,
 }
 
-/// A request or a tunnel that is checked again whenever the rules or an identity change, until the
-/// grant is dropped.
+/// The authorization of one open request or tunnel. Until it is dropped, it is checked again
+/// whenever the policy rules or a security identity change.
 pub(crate) struct Grant {
     pub(crate) traffic: Traffic,
     /// The backend that the proxy has selected, or `None` if the traffic goes to the server that
@@ -208,8 +208,9 @@ impl Connection {
         }
     }
 
-    /// Prompts the client to send a packet, so that the proxy learns the peer's current security
-    /// identity. The datapath attaches that identity to the packet, even if the peer is the server.
+    /// Prompts the client to send a packet, so that the proxy learns the current security identity
+    /// of the local pod's peer. The datapath attaches that identity to the client's packets,
+    /// whether the peer is the client (ingress) or the server (egress).
     pub(crate) fn probe_client(&self) {
         self.client_probe.fire();
     }
@@ -239,7 +240,8 @@ impl Connection {
         (grant, rights)
     }
 
-    /// Registers the tunnel that follows a request whose upgrade the server has accepted.
+    /// Registers an upgraded HTTP connection, such as a WebSocket, to be authorized again when the
+    /// policy rules change. `request` is the request that asked for the upgrade.
     pub(crate) fn grant_upgrade(&self, request: &Grant) -> (Arc<Grant>, Rights) {
         let traffic = match &request.traffic {
             Traffic::Request(head) => Traffic::Upgraded(head.clone()),
@@ -269,7 +271,8 @@ impl Connection {
         }
     }
 
-    /// Authenticates the client if a rule requires mTLS of a server on this node.
+    /// Performs the mTLS handshake with the client, if the server is a pod on this node whose
+    /// policy requires authentication.
     pub(crate) async fn accept_client(&self, client: Transport) -> io::Result<Transport> {
         let mut client = tapped(client, Arc::clone(&self.client_probe));
 
@@ -281,9 +284,9 @@ impl Connection {
             return Ok(client);
         }
 
-        // Wait for the client's first data packet, which carries the identity to expect in its
-        // certificate. A client whose labels just changed may have had another identity in its
-        // SYN.
+        // Wait for the client's first data packet, from which the proxy learns the security
+        // identity that the client's certificate must have. The identity from the SYN may be
+        // outdated if the client's labels have just changed.
         let first_data = std::future::poll_fn(|context| client.poll_readable(context));
         let _ = tokio::time::timeout(HANDSHAKE_TIMEOUT, first_data).await;
 
@@ -351,12 +354,13 @@ impl Connection {
         Ok(tapped(dialed.transport, observer))
     }
 
-    /// Returns how to reach the backend of an attempt. The client's policies decide about mTLS.
+    /// Returns the addresses and the method for connecting to the backend that load balancing has
+    /// selected in `attempt`. mTLS is used if the client's policies require it.
     pub(crate) fn selection(&self, service: &Service, attempt: &Attempt) -> Selection {
         let ends = attempt.ends(SocketAddr::new(service.source, self.client.port()));
 
-        // Only pods use mTLS here. If a Gateway's connection needs mTLS, the datapath redirects
-        // it to the proxy a second time.
+        // Use mTLS only when connecting on behalf of a pod. If a Gateway's connection to a backend
+        // needs mTLS, the datapath redirects that connection to the proxy again.
         let needs_mtls = service.method.origin() == Origin::Client
             && self.context.dialer.authenticator.is_required(&ends);
         let method = if needs_mtls {
@@ -405,8 +409,8 @@ impl Connection {
         }
     }
 
-    /// Records whether the connection to the other pod uses mTLS. Fails if the rules have changed
-    /// during the handshake, so that the connection must not be used.
+    /// Records whether the connection to the other pod uses mTLS. Fails if the policy rules changed
+    /// during the handshake and no longer allow the connection.
     fn set_link(&self, link: Link) -> Result<(), Cutoff> {
         let state = &mut *lock(&self.state);
         state.standing.set_link(link, &state.rules.borrow());

@@ -17,7 +17,7 @@ use crate::transport::{self, Transport};
 
 /// Opens TCP connections. Tests replace the kernel with pipes in memory.
 pub(crate) trait Network: Send + Sync {
-    /// Connects to the server of `ends`, from the address of its client.
+    /// Opens a TCP connection to the server address in `ends`, with the client's IP as the source.
     fn connect(&self, ends: Intercepted, origin: Origin) -> BoxFuture<'_, io::Result<Transport>>;
 }
 
@@ -104,8 +104,8 @@ impl Dialer {
         }
     }
 
-    /// Waits briefly for the certificate of a new pod or Gateway. Call this before starting a
-    /// timeout whose expiry would be blamed on the server.
+    /// Waits briefly until a new pod or Gateway has its mTLS certificate. Call this before starting
+    /// the connect timeout, so that the wait does not count as a server failure.
     pub(crate) async fn prepare(&self, hop: &Hop) {
         if !matches!(hop.method, DialMethod::AsClient) {
             self.authenticator.wait_for_certificate(&hop.ends).await;
@@ -120,9 +120,9 @@ impl Dialer {
 
     /// Opens the TCP connection to the server in `hop`, without starting TLS.
     pub(crate) async fn open(&self, hop: &Hop) -> Result<Transport, DialError> {
-        // Check up front that mTLS can succeed for a Gateway. Its handshake only happens when
-        // the datapath redirects this connection to the proxy again, where a failure would look
-        // like a reset by the backend.
+        // Fail early if a Gateway cannot use mTLS. The handshake happens later, when the datapath
+        // redirects this connection back to the proxy, and a failure there would look like a reset
+        // by the backend.
         if hop.method.origin() == Origin::Gateway && self.authenticator.is_required(&hop.ends) {
             Box::pin(self.authenticator.ready(&hop.ends)).await?;
         }
@@ -176,7 +176,8 @@ impl DialError {
             .map(|rejection| Self::Handshake(printable_reason(rejection)))
     }
 
-    /// Whether the server or the path to it has caused the error, so that it counts towards an ejection.
+    /// Whether the server or the network caused the error. Only such errors count towards ejecting
+    /// the server from load balancing.
     pub(crate) const fn is_fault_of_server(&self) -> bool {
         match self {
             Self::Refused | Self::Unanswered | Self::Handshake(_) => true,

@@ -38,9 +38,10 @@ use crate::rules::Rules;
 
 /// How long the proxy waits for the answer of a DNS server. Cilium uses the same timeout.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often expired addresses are removed.
+/// How often the addresses learned from DNS answers are checked for expiry and removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
-/// Minimum interval between saves of the learned names, which a new proxy restores after a crash.
+/// The minimum interval between saves of the DNS names that pods have resolved. A new proxy
+/// restores the names after a crash.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between saves of the learned DNS names is at least this many times the duration
 /// of the last save.
@@ -85,7 +86,8 @@ struct State {
 
 impl DnsProxy {
     pub(crate) fn new(folder: Folder, maps: ProxyMaps) -> Self {
-        // If the saved names are lost, learned addresses stay allowed, but their names are unknown.
+        // Restore the DNS names that the previous proxy saved. If the file is unreadable, the
+        // resolved addresses stay allowed, but their names are unknown.
         let saved = fs::read(folder.names())
             .ok()
             .and_then(|text| serde_json::from_slice(&text).ok());
@@ -142,7 +144,7 @@ impl DnsProxy {
         self.open.get() > 0
     }
 
-    /// The UDP ports of DNS servers in the rules.
+    /// Returns the UDP ports on which the policies have DNS rules.
     pub(crate) fn ports(&self) -> BTreeSet<u16> {
         let state = self.state.borrow();
         let ports = state
@@ -188,7 +190,8 @@ impl DnsProxy {
         Arc::clone(&state.rules)
     }
 
-    /// Returns the numbers of the `toFQDNs` selectors that match a name of the server.
+    /// Returns the pseudo-identities of the `toFQDNs` selectors that match a DNS name which the
+    /// client has resolved to the packet's destination.
     pub(crate) fn selectors(&self, packet: &Intercepted) -> Vec<u32> {
         let is_external = matches!(packet.peer, identity::WORLD | identity::FIRST_LOCAL);
         if packet.is_ingress || !is_external {
@@ -262,7 +265,7 @@ impl DnsProxy {
             .and_then(|(pod, _)| Some((pod, state.selectors.get(&pod.egress)?)));
 
         // A pod without egress rules needs no addresses in the BPF map.
-        let is_learned = pod.is_none_or(|(pod, selectors)| {
+        let addresses_fit = pod.is_none_or(|(pod, selectors)| {
             let expires_at = ProxyMaps::now() + ProxyMaps::time(answer.ttl) + NameEntry::GRACE;
             state.names.learn(
                 &mut state.maps,
@@ -277,7 +280,7 @@ impl DnsProxy {
         state.is_unsaved |= !answer.addresses.is_empty();
         state.record(packet, Verdict::Allowed, question, Some(answer));
 
-        if is_learned {
+        if addresses_fit {
             return Action::Forward(());
         }
 

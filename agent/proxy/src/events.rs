@@ -34,7 +34,8 @@ const MAX_REASON_CHARS: usize = 300;
 /// The proxy stops recording events if the agent has not polled for this long.
 const LEASE: Duration = Duration::from_secs(5);
 
-/// A request that waits for its response.
+/// The state that is kept from the start of a request, so that its outcome and latency can be
+/// recorded when it ends.
 pub(crate) struct Pending {
     pub(crate) verdict: Verdict,
     packet: Intercepted,
@@ -61,7 +62,8 @@ struct Records {
 #[derive(Default)]
 struct PodRecords {
     requests: usize,
-    /// A latency histogram per key, as sorted pairs of microseconds and number of requests.
+    /// A request latency histogram for each set of metric labels. A histogram is a sorted list of
+    /// pairs: a latency in microseconds, and the number of requests with that latency.
     counts: HashMap<CountKey, Vec<(u32, u64)>>,
 }
 
@@ -172,12 +174,12 @@ impl Recorder {
         records.count(pending.packet, is_denied, outcome, duration);
     }
 
-    /// Records that a connection as a whole was allowed.
+    /// Records an "allowed" flow event for a whole connection rather than for a single request.
     pub(crate) fn note_allowed(&self, packet: Intercepted, details: impl FnOnce() -> Details) {
         self.begin_with(packet, Verdict::Allowed, &Access::default(), None, details);
     }
 
-    /// Records that a connection as a whole was denied.
+    /// Records a "denied" flow event for a whole connection rather than for a single request.
     pub(crate) fn note_denied(&self, packet: Intercepted, details: impl FnOnce() -> Details) {
         self.begin_with(packet, Verdict::Denied, &Access::default(), None, details);
     }
@@ -219,8 +221,9 @@ impl Records {
         }
     }
 
-    /// Reserves room for the events of a request, and returns whether there was room. Denied and
-    /// audited requests have twice the limit, so that allowed requests cannot crowd them out.
+    /// Reserves buffer space for the flow events of a request, and returns whether that succeeded.
+    /// The buffer limit is twice as high for denied and audited requests, so that allowed requests
+    /// cannot crowd them out.
     fn take_room(&mut self, pod: IpAddr, verdict: Verdict, now: Instant) -> bool {
         if self
             .events_taken_at
@@ -292,7 +295,8 @@ pub(crate) fn printable_reason(error: &dyn Display) -> String {
     printable.take(MAX_REASON_CHARS).collect()
 }
 
-/// Converts a duration to microseconds, rounded to five significant bits.
+/// Returns the latency histogram bucket for a duration: its value in microseconds, rounded to five
+/// significant bits.
 fn rounded(duration: Duration) -> u32 {
     let micros = u32::try_from(duration.as_micros()).unwrap_or(u32::MAX);
     let unit = 1 << (u32::BITS - micros.leading_zeros()).saturating_sub(5);

@@ -57,8 +57,8 @@ const ENTRY_LIFETIME: Duration = Duration::from_secs(70);
 /// costs a server only a few connections.
 const MAX_EARLY_DIALS_OF_CLIENT: usize = 256;
 const MAX_EARLY_DIALS_OF_POD: usize = 1024;
-/// Server connections that are opened before their client is accepted may use at most the number of
-/// free file descriptors divided by this value.
+/// Limits the server connections that the proxy opens ahead of accepting their clients to a
+/// fraction (one in this many) of the free file descriptors.
 const DESCRIPTOR_FRACTION: usize = 8;
 /// The maximum number of half-open connections that are tracked per client. Beyond it, the
 /// packets of the client's new connections are dropped.
@@ -243,32 +243,34 @@ impl Gate {
         }
         self.next_clean_up = now + SERVER_LIFETIME / 4;
 
-        let mut abandoned = Vec::new();
-        let mut expired = Vec::new();
+        let mut closed_server_connections = Vec::new();
+        let mut expired_ids = Vec::new();
         for (id, entry) in &mut self.entries {
             let age = now.saturating_duration_since(entry.updated_at);
             let is_dialing = matches!(entry.server, Server::Dialing(_));
-            // Track a pod's connection as long as the kernel may still complete the handshake,
-            // because its peer identity is needed then.
-            let lifetime = if is_dialing || is_allocated(entry.ends.peer) {
+            // Remember a half-open connection with a pod until the kernel gives up on the
+            // handshake, because the proxy needs the pod's security identity if it completes.
+            let is_peer_a_pod = is_allocated(entry.ends.peer);
+            let lifetime = if is_dialing || is_peer_a_pod {
                 ENTRY_LIFETIME
             } else {
                 SERVER_LIFETIME
             };
 
             if age >= lifetime {
-                expired.push(*id);
+                expired_ids.push(*id);
             } else if age >= SERVER_LIFETIME && matches!(entry.server, Server::Connected(_)) {
-                // Close only the server connection, and keep the peer identity.
+                // Close the unused server connection, but remember the peer's security identity in
+                // case the client still completes its handshake.
                 entry.server = Server::None;
-                abandoned.push(entry.ends);
+                closed_server_connections.push(entry.ends);
             }
         }
 
-        for ends in abandoned {
+        for ends in closed_server_connections {
             self.end_early_dial(&ends);
         }
-        for id in expired {
+        for id in expired_ids {
             self.remove(id);
         }
     }

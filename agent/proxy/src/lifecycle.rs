@@ -1,4 +1,5 @@
-//! The life cycle of every TCP connection through the proxy.
+//! The life cycle of every TCP connection through the proxy. The table shows which component
+//! performs each step for a direct connection, a service with L7 load balancing, and a Gateway.
 //!
 //! | step | direct | balanced service | Gateway |
 //! |---|---|---|---|
@@ -124,7 +125,8 @@ async fn serve_balanced(
     serve_with_server(connection, client, Side::new(server)).await
 }
 
-/// Serves a connection that has one server, in the protocol that the rules expect.
+/// Proxies a client's connection to a single, already connected server, and enforces any L7 rules
+/// on the traffic.
 async fn serve_with_server(
     connection: &Arc<Connection>,
     mut client: Side,
@@ -188,7 +190,8 @@ impl Protocol {
             {
                 Self::Tls
             }
-            // A Kafka frame starts with its length, which is less than 2^27.
+            // A Kafka frame starts with a big-endian length below 2^27, so its first byte is less
+            // than 8.
             Some(0..8) if access.has(|rules| matches!(rules, Layer7Rules::Kafka(_))) => Self::Kafka,
             Some(b'A'..=b'z' | b'\r')
                 if access.has(|rules| matches!(rules, Layer7Rules::Http(_))) =>

@@ -1,4 +1,4 @@
-//! The proxy of a node.
+//! The entry point of the L7 proxy that runs on each node.
 
 use std::process::ExitCode;
 

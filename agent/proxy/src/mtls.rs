@@ -82,7 +82,8 @@ struct Parties {
 
 impl Authenticator {
     pub(crate) fn new(rules: watch::Receiver<Arc<Rules>>, recorder: Recorder) -> Self {
-        // AES-128 is the fastest choice on CPUs with AES instructions, and as strong as the keys.
+        // Prefer AES-128, which is fastest on CPUs with AES instructions. A stronger cipher would
+        // gain nothing, because the keys used in the handshake are no stronger.
         let provider = CryptoProvider {
             cipher_suites: vec![
                 cipher_suite::TLS13_AES_128_GCM_SHA256,

@@ -130,9 +130,9 @@ struct Proxy {
     context: Arc<Context>,
     workers: Workers,
     gate: Gate,
-    /// A second packet socket, opened when a new proxy asks to take over. It queues copies of the
-    /// packets that the datapath holds back, so that this proxy misses no identity change before it
-    /// notices the takeover.
+    /// A second packet socket, opened when a new proxy asks to take over. It queues the packets
+    /// that reveal a peer's new security identity, which this proxy would otherwise miss once the
+    /// new proxy reads from the shared socket.
     drain_socket: Option<DrainSocket>,
     dns: Rc<DnsProxy>,
     balancer: Balancer,
@@ -147,7 +147,8 @@ struct Proxy {
     tasks: JoinSet<()>,
 }
 
-/// The packet socket from which a replaced proxy learns about identity changes while it drains.
+/// The packet socket from which a replaced proxy learns that the peer of one of its remaining
+/// connections has a new security identity.
 struct DrainSocket {
     socket: OwnedFd,
     opened_at: Instant,
@@ -255,9 +256,9 @@ fn confine(namespace: &OwnedFd) -> io::Result<()> {
     Ok(set_no_new_privs(true)?)
 }
 
-/// Starts receiving the packets that the datapath holds back for the proxy. Uses the inherited
-/// packet socket, where packets have queued up while no proxy was running, or opens a new
-/// socket if an older version has passed none.
+/// Starts receiving the packets that need the proxy's approval: SYNs, and the first packet after a
+/// peer's security identity changes. Uses the inherited packet socket, where packets have queued up
+/// while no proxy was running, or opens a new socket if an older version has passed none.
 fn open_gate(context: Arc<Context>, handover: &mut Handover) -> io::Result<Gate> {
     if let Some(inherited) = handover
         .listeners
@@ -335,7 +336,8 @@ impl Proxy {
         drop(self.gate);
 
         // A replaced proxy waits instead of exiting. Otherwise Kubernetes or systemd would restart
-        // it, and it would take over from its successor again.
+        // it, and it would take over from its successor again. The wait ends once no proxy on the
+        // node sends heartbeats.
         while !stop_signal.has_arrived && self.handover.sender.is_supervised && self.dns.is_alive()
         {
             let _ = timeout(INTERVAL, stop_signal.wait()).await;
@@ -423,8 +425,8 @@ impl Proxy {
         self.datagram_routes.pin_sessions();
         self.context.draining.cancel();
 
-        // The new proxy now answers the packets that the datapath holds back. This proxy gets
-        // copies of them on its own socket, so it still learns when the identity of a peer changes.
+        // Leave the shared packet socket to the new proxy. Read copies of its packets from a
+        // separate socket, to keep learning when a peer's security identity changes.
         let own_socket = match self.drain_socket.take() {
             Some(DrainSocket { socket, .. }) => Ok(socket),
             None => listen_for_held_packets(),
@@ -440,8 +442,9 @@ impl Proxy {
         self.tasks.shutdown().await;
     }
 
-    /// Keeps enforcing the policies on the open connections until the last one has closed, the
-    /// timeout has passed, or no proxy is left for which the datapath would forward packets.
+    /// Keeps enforcing policies on the open connections until they have all closed or the timeout
+    /// has passed. Stops early if no new proxy sends heartbeats, because the datapath then drops
+    /// the packets of these connections.
     async fn drain(&mut self, drain_timeout: Duration, mut has_successor: bool) {
         let start = Instant::now();
         let mut last_seen_alive = start;
@@ -473,8 +476,8 @@ impl Proxy {
         self.workers.clean_up() + self.datagram_routes.open_sessions()
     }
 
-    /// Updates peer identities from the packets that the datapath holds back, for the given
-    /// duration and without answering the packets.
+    /// For the given duration, watches the packet socket for peers whose security identity has
+    /// changed, and updates their open connections. Releasing the packets is left to the new proxy.
     async fn observe_for(&mut self, duration: Duration) {
         let observe = async {
             loop {
@@ -507,7 +510,7 @@ impl Proxy {
             .changed::<Svids>(|| self.folder.certificates())
         {
             Some(Ok(svids)) => self.context.dialer.authenticator.set_certificates(&svids),
-            // The error is not logged, because it may quote a private key.
+            // Leave the parse error out of the warning, because it may quote a private key.
             Some(Err(_)) => warn!(
                 "cannot read the certificates, keeping the old ones: use the same version for agent and proxy"
             ),
@@ -526,8 +529,8 @@ impl Proxy {
             "the agent has removed the interface of this proxy: start it again"
         );
 
-        // Close the extra packet socket if a new proxy asked for the sockets but never took
-        // over.
+        // Close the packet socket that was opened for draining if a new proxy began a takeover but
+        // never completed it.
         self.drain_socket
             .take_if(|socket| socket.opened_at.elapsed() > SUCCESSOR_RESTART_TIMEOUT);
 
@@ -604,8 +607,8 @@ impl Proxy {
         }
     }
 
-    /// Updates the peer identity of an open connection from `ends`. Returns false if there is no
-    /// such connection.
+    /// Applies the peer's security identity from an intercepted packet to the open connection that
+    /// the packet belongs to. Returns false if there is no such connection.
     fn follow_peer(&self, ends: &Intercepted) -> bool {
         // Reload the rules first. The agent writes the rules for a new identity before the
         // datapath admits its packets.
@@ -622,8 +625,9 @@ impl Proxy {
 
         let mut server = None;
         if arrival == Arrival::WithRules {
-            // The proxy may have connected to the server, or learned a newer peer identity, before
-            // it accepted the client.
+            // While the client's SYN was delayed, the proxy may already have connected to the
+            // server or seen a newer security identity for the peer. Reuse that connection and
+            // identity.
             let prepared = self.gate.take(&ends);
             ends.peer = prepared.peer.unwrap_or(ends.peer);
             server = prepared.server;
@@ -635,9 +639,10 @@ impl Proxy {
         self.context.set_rules(&self.dns.rules());
 
         let selectors = self.dns.selectors(&ends);
-        let Some(connection) = self.workers.admit(ends, selectors, room_above(&client)) else {
-            // The connection is reset, because the client could mistake a regular close for an
-            // empty response.
+        let free_descriptors = room_above(&client);
+        let Some(connection) = self.workers.admit(ends, selectors, free_descriptors) else {
+            // Refuse the connection with a reset, because the client could mistake a regular close
+            // for an empty response.
             let _ = sockets::reset_on_close(&client);
             return;
         };
@@ -688,8 +693,8 @@ impl Proxy {
             opened_at: Instant::now(),
         });
 
-        // The sockets of port 53 come first, because one message can pass only a limited number of
-        // file descriptors.
+        // Hand over the sockets of the standard DNS port first, so that they are not left out if
+        // the message reaches its limit of file descriptors.
         let mut ports: Vec<_> = self.dns_ports.iter().collect();
         ports.sort_by_key(|(port, _)| **port != landbridge_proxy_contract::dns::PORT);
         let udp_sockets = ports.into_iter().flat_map(|(_, port)| &port.sockets);
@@ -703,7 +708,8 @@ impl Proxy {
     }
 }
 
-/// Answers DNS queries over TCP. The main thread does that, because it owns the learned names.
+/// Answers DNS queries over TCP. This runs on the main thread, which owns the mapping of domain
+/// names to IPs that is learned from DNS answers.
 async fn serve_dns(
     dns: Rc<DnsProxy>,
     connection: Arc<Connection>,

@@ -14,7 +14,8 @@ use tokio::io::AsyncReadExt as _;
 
 use crate::transport::Transport;
 
-/// Longest wait for the first request. After that, the timeouts of the server apply.
+/// How long the proxy waits for the first request on a connection. Once that request has arrived,
+/// timeouts are left to the upstream server.
 pub(crate) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 /// The number of bytes from a client that protocol detection needs.
 pub(crate) const FIRST_BYTES: usize = 4;
@@ -38,7 +39,8 @@ impl Side {
     /// [`FIRST_BYTES`] bytes, at the end of the stream, or when `needs_more` returns false.
     pub(crate) async fn read_first(&mut self, needs_more: fn(&[u8]) -> bool) -> io::Result<()> {
         while self.unread.len() < FIRST_BYTES && needs_more(&self.unread) {
-            // Waiting for data before the read means that an idle connection needs no buffer.
+            // Allocate the read buffer only once data has arrived, so that idle connections need no
+            // buffer.
             poll_fn(|context| self.transport.poll_readable(context)).await?;
 
             self.unread.reserve(FIRST_READ_BYTES);

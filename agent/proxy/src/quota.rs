@@ -27,7 +27,8 @@ use crate::sockets::client_network;
 
 /// A server's resource quota is this many times as large as a client's quota.
 const CLIENTS_PER_SERVER: usize = 4;
-/// The size of a namespace's quota, in server quotas. One overloaded pod must leave room for the other pods of its namespace.
+/// A namespace's quota is this many times as large as a server's quota, so that one overloaded pod
+/// leaves room for the other pods of its namespace.
 const SERVERS_PER_NAMESPACE: usize = 2;
 /// The maximum number of quotas that a connection counts against: client, server and namespace.
 const MAX_OWNERS: usize = 3;
@@ -44,7 +45,8 @@ pub(crate) enum Resource {
     /// Bytes of Kafka responses in memory. They have their own limit, because a broker reads the next request only after it has
     /// sent its response.
     ResponseBytes,
-    /// HTTP/2 connections with large flow control windows. Further connections are slower on paths with a high latency.
+    /// The number of HTTP/2 connections that get large flow control windows. Connections beyond
+    /// this quota still work, but are slower on paths with a high latency.
     LargeWindows,
 }
 
@@ -54,9 +56,9 @@ pub(crate) enum Resource {
 /// not wait for bytes that its first pass holds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Owner {
-    /// A pod of this node with egress rules.
+    /// A local pod whose outgoing connections pass the proxy because of its egress rules.
     Sender(IpAddr, ClientKind),
-    /// A client of pods with ingress rules.
+    /// A client whose connections pass the proxy because of the ingress rules of local pods.
     Client(IpAddr, ClientKind),
     Server(IpAddr),
     SenderNamespace(ObjectName),
@@ -110,7 +112,8 @@ impl Resource {
 
     const fn client_limit(self) -> usize {
         match self {
-            // Stay below the 4,536 source ports that the proxy has for connections to one server.
+            // Keep a client's quota below the 4,536 source ports that the proxy can use for
+            // connections to one server.
             Self::Connections | Self::Requests => 4096,
             Self::RequestBytes | Self::ResponseBytes => 128 << 20,
             Self::LargeWindows => 64,
@@ -209,7 +212,8 @@ impl Quotas {
             let limit = owner.limit(Resource::Connections);
             let open_connections = limit - quota.free_connections();
 
-            // The effective limit shrinks as the process runs out of file descriptors.
+            // Lower the connection limit as the process runs out of file descriptors, so that some
+            // remain for new clients.
             let effective_limit = limit.min(owner.fair_connections(free_descriptors));
             if open_connections >= effective_limit {
                 self.warn_about(&owner, ends);
@@ -230,7 +234,7 @@ impl Quotas {
         Some(share)
     }
 
-    /// Whether the server on this node can get no further connection, whichever client opens it.
+    /// Whether the local pod that a connection goes to has no connection quota left for any client.
     /// If so, the connection is recorded as refused.
     pub(crate) fn is_server_full(
         &self,

@@ -190,7 +190,8 @@ impl Routes {
         let Keys {
             source, clients, ..
         } = &*self.compiled.keys;
-        // Errors are not logged, because the policy's status already reports them.
+        // An invalid TLS configuration is not logged, because the status of the backend TLS policy
+        // already reports it.
         let build_config = || {
             let client_certificate = source.gateways.get(gateway)?.client_certificate.as_ref();
             BackendTls::new(policy, client_certificate, is_http2, &source.certificates)

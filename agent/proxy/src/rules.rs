@@ -34,10 +34,11 @@ pub(crate) struct List {
     names: OnceLock<Patterns<()>>,
 }
 
-/// What the rules of a pod allow on a connection. By default, nothing.
+/// The requests that a pod's L7 policy allows on a connection. The default value allows none.
 #[derive(Debug, Default)]
 pub(crate) struct Access {
-    /// Whether the peer may send anything to the port, so that the proxy only reports its requests.
+    /// Whether the policy allows all requests on the connection, in which case the proxy only
+    /// reports them.
     pub(crate) allows_all: bool,
     pub(crate) is_audited: bool,
     /// Whether the connection between the client's proxy and the server's proxy must use mTLS.
@@ -55,8 +56,8 @@ impl Rules {
     pub(crate) fn followed_by(&self, settings: Settings) -> Self {
         let lists = self.lists_for(&settings);
 
-        // If the L7 rules are unchanged, the version that preceded them remains the previous
-        // version.
+        // Remember the rules from before the last rule change, because the BPF maps may still use
+        // them. An update that changes only other settings must not displace them.
         let previous = if settings.rules == self.settings.rules {
             self.previous.as_deref()
         } else {
@@ -110,23 +111,24 @@ impl Rules {
         Some((pod, self.settings.rules.rule_sets.get(&pod.egress)?))
     }
 
-    /// Returns what a new connection or a datagram may carry. `selectors` are the `toFQDNs`
-    /// selectors that match a name of the server.
+    /// Returns which requests the L7 policy allows on a new connection or in a datagram.
+    /// `selectors` are the `toFQDNs` selectors that match a DNS name of the server.
     pub(crate) fn for_new(&self, packet: &Intercepted, selectors: &[u32]) -> Access {
         self.find(packet, selectors)
             .or_else(|| self.previous.as_ref()?.find(packet, selectors))
             .unwrap_or_default()
     }
 
-    /// Returns what an established connection may carry from now on, or `None` for no change.
+    /// Returns which requests the current L7 policy allows on an established connection, or `None`
+    /// if the connection keeps its earlier permissions.
     pub(crate) fn for_open(&self, packet: &Intercepted, selectors: &[u32]) -> Option<Access> {
         // A connection without L7 rules is left to the BPF programs, which check every packet.
         let without_rules = || self.settings.are_in_maps.then(Access::everything);
         self.find(packet, selectors).or_else(without_rules)
     }
 
-    /// Returns what a pod may send to a backend that the proxy has selected. The BPF programs check
-    /// only the backend's address and port.
+    /// Returns which requests the L7 policy allows a pod to send to a backend that the proxy has
+    /// selected. The BPF programs check only the backend's address and port.
     pub(crate) fn for_backend(&self, packet: &Intercepted) -> Access {
         let access = self
             .find(packet, &[])
@@ -140,8 +142,9 @@ impl Rules {
         }
     }
 
-    /// Returns whether the client's egress rules, in the version that the BPF maps hold, are also
-    /// enforced on a connection that was intercepted for the server's ingress rules.
+    /// For a connection that was intercepted at the server's ingress, returns whether the client is
+    /// a local pod whose L7 egress rules are enforced on it too. Uses the version of the rules that
+    /// is in the BPF maps.
     pub(crate) fn has_client_rules(&self, packet: &Intercepted) -> bool {
         let rules_in_maps = self.previous_in_maps().unwrap_or(self);
         let Some(server) = rules_in_maps.settings.rules.pods.get(&packet.server.ip()) else {
@@ -158,7 +161,8 @@ impl Rules {
             .is_some_and(|access| access.is_enforced())
     }
 
-    /// Returns the previous version of the rules while the BPF maps do not have this version yet.
+    /// Returns the previous L7 rules if the BPF maps have not been updated to the current rules
+    /// yet.
     fn previous_in_maps(&self) -> Option<&Self> {
         if self.settings.are_in_maps {
             None
@@ -190,11 +194,13 @@ impl Rules {
 
         let rule_set = rules.rule_sets.get(&rule_set_id)?;
         let allowed = rule_set.find(&lookup, selectors, rules.identity_bits)?;
-        let lists = self.lists.get(&rule_set_id)?;
+
+        // The lookup returns the applicable L7 rule lists as indexes into the rule set.
+        let all_lists = self.lists.get(&rule_set_id)?;
         let lists = allowed
             .lists
             .into_iter()
-            .filter_map(|index| lists.get(index).cloned())
+            .filter_map(|index| all_lists.get(index).cloned())
             .collect();
 
         // In audit mode, mTLS is not required of a peer that cannot use it, such as a non-pod peer.

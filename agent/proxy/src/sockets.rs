@@ -32,14 +32,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Source ports for forwarding a connection that came from another proxy. The ephemeral ports that
 /// Linux selects for pods are higher.
 const SECOND_HOP_PORTS: Range<u16> = 10_000..32_768;
-/// How many random source ports are tried. A client has at most 4,096 connections, so each port is
-/// in use with a probability of up to 0.2.
+/// How many random source ports are tried before an upstream connection fails. A client has at most
+/// 4,096 connections, so the chance that a port is already in use is at most 20%.
 const PORT_ATTEMPTS: u32 = 16;
 
-/// Estimates how many more file descriptors the process may open, from its newest descriptor.
+/// Estimates how many more files the process may open, as the open file limit minus the number of
+/// its `newest` file descriptor.
 ///
-/// Linux assigns the lowest free number. The estimate is therefore too high while there are gaps,
-/// but filling a gap uses none of the room above the highest descriptor.
+/// Linux assigns the lowest free number, so the estimate is too high if `newest` reused the number
+/// of a closed file. Such reuse does not consume the numbers that remain above the highest open
+/// descriptor.
 pub(crate) fn room_above(newest: &impl AsRawFd) -> usize {
     let limit = getrlimit(Resource::Nofile)
         .current
@@ -87,16 +89,19 @@ pub(crate) fn client_network(client: IpAddr) -> IpAddr {
     }
 }
 
-/// On whose behalf the proxy opens a connection.
+/// Whether the proxy opens an upstream connection on behalf of an intercepted client or a Gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// The proxy stands in for the client, and uses its address and its policies.
+    /// The upstream connection uses the original client's IP, and is subject to that client's
+    /// network policies.
     Client,
-    /// The connection leaves through the interface of a Gateway, which is the client.
+    /// The upstream connection is made by a Gateway, and leaves through the Gateway's own
+    /// interface.
     Gateway,
 }
 
-/// Uniquely identifies a proxied connection, independently of the identity of its peer.
+/// The unique key of a proxied connection. It omits the peer's security identity, so it stays the
+/// same if that identity changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ConnectionId {
     client: SocketAddr,
@@ -117,7 +122,8 @@ pub(crate) enum Arrival {
 }
 
 impl ConnectionId {
-    /// Returns the address of the other end, as seen from the pod whose rules apply.
+    /// Returns the IP that policy rules match as the peer: the client for ingress, and the server
+    /// for egress.
     pub(crate) const fn peer(&self) -> IpAddr {
         if self.is_ingress {
             self.client.ip()
@@ -153,8 +159,9 @@ pub(crate) fn identify(stream: &TcpStream) -> Option<(Intercepted, Arrival)> {
         return Some((ends, Arrival::WithRules));
     }
 
-    // No backend is selected yet, so the packet mark identifies the client pod (by its endpoint
-    // tag) instead of the peer. Move that value out of the peer field.
+    // The packet mark normally carries the peer's security identity. A load-balanced connection has
+    // no backend yet, so its mark carries a tag that identifies the client pod instead. Extract the
+    // tag, and use `world` as the peer's identity for now.
     let tag = std::mem::replace(&mut ends.peer, identity::WORLD);
     Some((ends, Arrival::Balanced(tag)))
 }
@@ -163,7 +170,8 @@ pub(crate) fn identify(stream: &TcpStream) -> Option<(Intercepted, Arrival)> {
 pub(crate) async fn connect(ends: Intercepted, origin: Origin) -> io::Result<TcpStream> {
     let client = ends.client.ip();
     if origin == Origin::Gateway {
-        return connect_from((client, 0).into(), ends.server, 0).await;
+        let no_mark = 0;
+        return connect_from((client, 0).into(), ends.server, no_mark).await;
     }
 
     // A pod drops packets from its own IP, so a pod that calls itself gets a substitute source IP.
@@ -178,6 +186,8 @@ pub(crate) async fn connect(ends: Intercepted, origin: Origin) -> io::Result<Tcp
         Proxy::EGRESS
     };
 
+    // Proxies have their own range of source ports, so the port shows whether the connection has
+    // already passed through the client's egress proxy.
     let comes_from_proxy = ends.is_ingress && ends.client.port() >= Proxy::FIRST_PORT;
     if !comes_from_proxy {
         return connect_from((source, 0).into(), ends.server, mark).await;

@@ -36,7 +36,8 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
     /// Sends a TCP keep-alive probe as soon as the connection has been idle for a second. Only a plain socket can do that.
     fn send_probe(&self) {}
 
-    /// Waits until a read may succeed, so that an idle connection needs no buffer.
+    /// Waits until a read may succeed. This lets the caller avoid holding a read buffer while the
+    /// connection is idle.
     fn poll_readable(&mut self, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

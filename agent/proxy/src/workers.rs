@@ -70,8 +70,8 @@ impl Workers {
         selectors: Vec<u32>,
         free_descriptors: usize,
     ) -> Option<Arc<Connection>> {
-        // A Gateway that calls another Gateway gets only the quota of an ordinary client. This ends
-        // a routing loop before it uses up all connections.
+        // A Gateway that calls another Gateway gets only the connection quota of an ordinary
+        // client, so that a routing loop between Gateways cannot use up all connections.
         let routes = self.context.directory.routes();
         let is_gateway = |address: SocketAddr| routes.gateway_at(address.ip()).is_some();
         let kind = if is_gateway(ends.client) && !is_gateway(ends.server) {
@@ -99,7 +99,8 @@ impl Workers {
         Some(connection)
     }
 
-    /// Whether the server of a new connection, or its namespace, has used up its quota.
+    /// Whether the destination of a new connection, or its namespace, has used up its quota of
+    /// proxied connections.
     pub(crate) fn is_server_full(&self, ends: &Intercepted) -> bool {
         let routes = self.context.directory.routes();
         self.quotas
@@ -111,8 +112,8 @@ impl Workers {
         self.quotas.exhausted(Instant::now())
     }
 
-    /// Hands a connection to the next worker thread. `server` is the server connection that was
-    /// opened while the client's SYN was held back.
+    /// Hands a connection to the next worker thread. `server` is the upstream socket, if the proxy
+    /// has connected to the server before completing the client's TCP handshake.
     pub(crate) fn serve(
         &mut self,
         connection: Arc<Connection>,
@@ -148,8 +149,8 @@ impl Workers {
         self.threads[self.next_worker].runtime.spawn(task);
     }
 
-    /// Updates the peer identity of an open connection from `ends`. Returns false if there is no
-    /// such connection.
+    /// Updates the security identity of an open connection's peer to the identity in `ends`.
+    /// Returns false if there is no such connection.
     pub(crate) fn follow_peer(&self, ends: &Intercepted) -> bool {
         let Some(connection) = self
             .connections
@@ -162,8 +163,8 @@ impl Workers {
         true
     }
 
-    /// Sends TCP keep-alive probes on the connections with these peers, to learn their current
-    /// identities.
+    /// Sends TCP keep-alive probes on the connections with these peers, so that the replies reveal
+    /// the peers' current security identities.
     pub(crate) fn probe_peers(&self, peers: &HashSet<IpAddr>) {
         for (id, connection) in &self.connections {
             if peers.contains(&id.peer())

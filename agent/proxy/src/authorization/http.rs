@@ -18,10 +18,11 @@ use landbridge_kvstore_schema::{HeaderMatch, HttpRule, Mismatch};
 use super::{Decision, MatchedRule, Rule};
 use crate::rules::Access;
 
-/// The values of `Connection` that the server receives. Any other value names a header that the
-/// next proxy would remove after the rules have matched it.
+/// The `Connection` header values that are forwarded to the server. With any other value, a client
+/// could make a later proxy strip a header that the policy requires.
 const CONNECTION_OPTIONS: [&str; 4] = ["close", "keep-alive", "te", "upgrade"];
-/// Headers that stay even if `Connection` names them, because they define the message.
+/// Headers that are forwarded even if `Connection` lists them as hop-by-hop, because they determine
+/// the request's host and body length.
 const ESSENTIAL_HEADERS: [&str; 3] = ["host", "content-length", "transfer-encoding"];
 
 /// The parts of a request that policies and routes look at.
@@ -61,8 +62,8 @@ pub(crate) enum Defect {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UpgradePolicy {
     WebSocketOnly,
-    /// Any protocol except those that carry further HTTP requests, which would bypass routes and
-    /// flows.
+    /// Allows an upgrade to any protocol that does not carry further HTTP requests. Such requests
+    /// would bypass routing and the flow log.
     AnyExceptHttp,
 }
 
@@ -77,8 +78,8 @@ impl Defect {
 }
 
 impl UpgradePolicy {
-    /// Returns the protocol upgrades that the matching rules permit. A rule without conditions
-    /// allows every request, so an upgrade cannot bypass it.
+    /// Returns the protocol upgrades that the matching rules permit. An upgrade could bypass a
+    /// rule's conditions, so only WebSocket is permitted unless some rule has no conditions.
     pub(super) fn of_rules(rules: &[MatchedRule<'_>]) -> Self {
         let has_no_conditions = |rule: &HttpRule| *rule == HttpRule::default();
         if http_rules(rules).any(has_no_conditions) {
@@ -109,7 +110,8 @@ impl UpgradePolicy {
     }
 }
 
-/// Whether an upgrade token stands for HTTP itself (RFC 7540, section 3.2, and RFC 2817).
+/// Whether a protocol in the `Upgrade` header, such as `h2c`, would carry further HTTP requests
+/// (RFC 7540, section 3.2, and RFC 2817).
 fn carries_http(protocol: &str) -> bool {
     let name = protocol.split('/').next().unwrap_or_default().trim();
     ["h2c", "h2", "http", "tls"]
@@ -171,7 +173,8 @@ impl Head {
         self.normal_target.as_ref().map(|normal| &normal.target)
     }
 
-    /// Returns a defect that makes the request unsafe to forward, whatever its path.
+    /// Returns whether the host or the body length is invalid or ambiguous, and which of the two.
+    /// Such a request is unsafe to forward, whatever its path.
     pub(crate) const fn framing_defect(&self) -> Option<Defect> {
         self.framing_defect
     }
@@ -204,7 +207,8 @@ impl Head {
             return rules;
         };
 
-        // Some servers decode escaped slashes, so the rules have to allow both readings.
+        // Some servers decode `%2F` to a slash, so the rules must allow the path both with and
+        // without that decoding.
         if let Some(decoded) = &normal.decoded
             && self.rules_for_target(access, decoded).is_empty()
         {
@@ -257,7 +261,8 @@ impl Head {
         }
     }
 
-    /// Returns the header conditions of the matching rules that have an action and are not met.
+    /// Returns the unmet header conditions of the matching rules that call for an action, such as
+    /// logging or replacing the header, instead of denying the request.
     pub(crate) fn mismatches<'a>(&self, decision: &Decision<'a>) -> Vec<&'a HeaderMatch> {
         let mut mismatches: Vec<_> = http_rules(decision.matched_rules())
             .flat_map(|rule| &rule.headers)
@@ -319,8 +324,9 @@ fn ignores_path(matched: &MatchedRule<'_>) -> bool {
     matched.http().is_some_and(|rule| rule.path.is_none())
 }
 
-/// Whether a rule changes the headers of requests to some paths. The server then has to read each
-/// path as the rules do, even if another rule allows all paths.
+/// Whether any rule applies header actions only to certain paths. Paths must then be normalized
+/// even if another rule allows all paths, or a client could avoid the actions by spelling a path
+/// differently.
 fn has_actions_for_paths(access: &Access) -> bool {
     let lists = access.lists.iter().filter_map(|list| list.http());
     lists.flat_map(|(rules, _)| rules).any(|rule| {
@@ -348,7 +354,8 @@ fn host_of(request: &Parts) -> Option<HeaderValue> {
 /// Whether the host of a request is valid. `host` is the result of [`host_of`], or empty.
 fn has_valid_host(request: &Parts, host: &HeaderValue) -> bool {
     if !host.is_empty() {
-        // gRPC sends the escaped name of its target, such as the path of a socket.
+        // Allow `%` in the host, because gRPC clients put their percent-encoded target there, such
+        // as the path of a Unix socket.
         let is_host_byte = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~:[]%".contains(byte);
         return host.as_bytes().iter().all(is_host_byte);
     }
@@ -382,7 +389,8 @@ fn set_target(request: &mut Parts, target: &PathAndQuery) {
     request.uri = Uri::from_parts(uri_parts).unwrap_or_else(|_| target.clone().into());
 }
 
-/// Removes an upgrade that `policy` does not allow, and the headers that `Connection` names.
+/// Removes the `Upgrade` header unless `policy` allows its protocol, and removes the hop-by-hop
+/// headers that the `Connection` header lists.
 pub(crate) fn remove_hop_by_hop(request: &mut Parts, policy: UpgradePolicy) {
     if request.headers.contains_key(UPGRADE) && !policy.allows(&request.method, &request.headers) {
         request.headers.remove(UPGRADE);
@@ -390,7 +398,8 @@ pub(crate) fn remove_hop_by_hop(request: &mut Parts, policy: UpgradePolicy) {
     remove_connection_tokens(&mut request.headers);
 }
 
-/// Reduces `Connection` to the known options, and removes the headers that its other tokens name.
+/// Keeps only standard options such as `close` in the `Connection` header. Any other value names a
+/// hop-by-hop header, which is removed along with the value.
 fn remove_connection_tokens(headers: &mut HeaderMap) {
     let has_upgrade = headers.contains_key(UPGRADE);
     let is_kept = |token: &str| {

@@ -29,7 +29,8 @@ use crate::transport::{Tap, tapped};
 
 /// The connect timeout for every backend attempt except the last.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Connect timeout of the last attempt. It covers three SYNs.
+/// The connect timeout for the last backend attempt. It is long enough for the kernel to send the
+/// SYN three times.
 const LAST_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a waiting request checks whether its backend hangs.
 const HANG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -164,8 +165,8 @@ impl Attempt {
         can_retry: impl Fn() -> bool,
         on_http2: &(dyn Fn(&Arc<Http2Status>) + Sync),
     ) -> Result<Response<Incoming>, Fault> {
-        // If the request times out during this wait, the flag keeps the backend from being
-        // blamed.
+        // Record that the request is waiting for a TLS certificate, so that a timeout during this
+        // wait does not count as a backend failure.
         self.is_waiting_for_certificate = true;
         dialer.prepare(hop).await;
         self.is_waiting_for_certificate = false;
@@ -238,7 +239,7 @@ impl Attempt {
         }
     }
 
-    /// Reports why the backend has not responded.
+    /// Reports to outlier detection why this attempt got no response, such as a refused connection.
     pub(crate) fn count_fault(&mut self, fault: &Fault) {
         let address = self.backend.address;
         let mut state = self.caller.state();
@@ -273,7 +274,8 @@ impl Attempt {
         }
     }
 
-    /// Reports that the client gets the error of this attempt, because no retry hides it.
+    /// Reports to outlier detection that this attempt's error reached the client, because the
+    /// attempt was not retried.
     pub(crate) fn count_error_for_client(&self) {
         let backend = Some(self.backend.address);
         self.caller
@@ -282,7 +284,8 @@ impl Attempt {
             .count(self.client, backend, Failed);
     }
 
-    /// Reports the result of a UDP session's recent datagrams.
+    /// Reports to outlier detection whether the backend answered, refused or ignored a UDP
+    /// session's recent datagrams.
     pub(crate) fn count_datagrams(&self, result: DatagramResult) {
         let address = self.backend.address;
         let mut state = self.caller.state();
@@ -296,8 +299,9 @@ impl Attempt {
             DatagramResult::Refused => {
                 state.results.count(self.client, Some(address), Refused);
             }
-            // Report the missing reply and let the agent judge it. The agent knows whether the
-            // service ever replies, and whether a policy has dropped the datagram.
+            // A missing UDP reply is not always a backend failure, so leave that decision to the
+            // agent. The agent knows whether the service ever replies, and whether a policy has
+            // dropped the datagram.
             DatagramResult::Silent => state.results.count(self.client, Some(address), Unanswered),
         }
     }
@@ -323,8 +327,8 @@ impl Attempt {
     }
 }
 
-/// Counts an attempt that the backend has left unanswered (a stall). As in the datapath, the
-/// attempt also counts as accepted.
+/// Reports to outlier detection that a backend accepted a connection but did not respond. As in the
+/// BPF datapath, this increments both the accepted and the stalled counter.
 fn count_stall(state: &mut State, client: IpAddr, backend: SocketAddr) {
     state.results.count(client, Some(backend), Accepted);
     state.results.count(client, Some(backend), Stalled);

@@ -41,9 +41,11 @@ const HANG_EVIDENCE: u32 = 5;
 const AVOID_HANGING_FROM: u32 = 64;
 /// How long a backend without requests keeps its connections.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
-/// Idle timeout for a backend that no longer gets traffic. It is short, so that a drain ends soon.
+/// How long idle connections stay open to a backend that the service no longer uses. The time is
+/// short, so that a drain ends soon.
 const UNUSED_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Ejections end this long after the agent's last message, as they do in the datapath.
+/// How long backends stay ejected from load balancing if the agent stops sending updates. The
+/// datapath uses the same time.
 const ALLOWANCE_LIFETIME: Duration = Duration::from_secs(10);
 
 pub(crate) struct Caller {
@@ -86,7 +88,7 @@ pub(super) struct State {
     allowances_expire_at: Instant,
 }
 
-/// A backend that has had traffic recently.
+/// The connection pool and request statistics of a backend that has had traffic recently.
 pub(super) struct Backend {
     source: BalancedBackend,
     pub(super) identity: BackendIdentity,
@@ -94,14 +96,16 @@ pub(super) struct Backend {
     pub(super) open_attempts: u32,
     last_request: Instant,
     last_response: Option<Instant>,
-    /// The requests that were sent since the last response and are still waiting.
+    /// Tracks the unanswered requests since the backend's last response, to detect that it hangs.
     silence: Option<Silence>,
 }
 
 struct Silence {
     since: Instant,
     waiting_requests: u32,
-    /// The value of [`State::quick_responses`] when the backend stopped responding.
+    /// The count of quick responses from all backends ([`State::quick_responses`]) when this
+    /// backend stopped responding. It shows how many requests the other backends have answered
+    /// since.
     quick_responses_before: u64,
 }
 
@@ -164,7 +168,8 @@ impl Caller {
         arrival.await?.map(drop).map_err(io::Error::other)
     }
 
-    /// The circuit breaker. Returns `None` if the client already has `limit` open requests.
+    /// Admits a request through the circuit breaker. Returns `None` if the client already has
+    /// `limit` open requests.
     ///
     /// Requests at hanging backends do not count, so that healthy backends keep getting requests.
     pub(crate) fn admit(self: &Arc<Self>, client: IpAddr, limit: u32) -> Option<OpenRequest> {
@@ -259,16 +264,16 @@ impl Caller {
         });
     }
 
-    /// Cancels attempts and connections to deleted backends. It does the same for backends on
-    /// unreachable nodes, if the service has better backends.
+    /// Cancels the requests and connections to deleted backends. Also cancels those to backends on
+    /// unreachable nodes, if the service now sends its traffic to other backends.
     pub(super) fn leave_backends(&self, services: &BalancedServices) {
         let frontend = self.frontend();
         let is_removed = self.is_removed();
         let has_backends = !frontend.source.backends.is_empty();
 
         for backend in self.state().backends.values() {
-            // The backend list of a removed service is outdated, so it may still contain a deleted
-            // backend.
+            // A backend that the service still lists is normally not treated as deleted. A removed
+            // service is the exception, because its backend list is no longer updated.
             let is_in_use = frontend.uses(&backend.source);
             let is_deleted = (is_removed || !is_in_use)
                 && services
@@ -482,7 +487,8 @@ impl State {
         }
     }
 
-    /// Returns the state of a backend that was just selected, with a pool that is fit for use.
+    /// Returns the state of a backend that was just selected for a request. Creates the backend's
+    /// connection pool, or replaces the pool if its connections can no longer be used.
     fn backend_entry(&mut self, selected: BalancedBackend, now: Instant) -> &mut Backend {
         let backend = self
             .backends
@@ -500,8 +506,8 @@ impl State {
         // Replace the connection pool if the backend's node was unreachable, or if the backend
         // address may now belong to another pod.
         if backend.pool.unreachable.is_cancelled() || backend.source.identity != selected.identity {
-            // Keep the old pool's cancellation token, so that its open streams also end if the node
-            // is lost later.
+            // Carry over the old pool's cancellation token, so that the streams still open in the
+            // old pool are also cancelled if the backend's node is later declared lost.
             let lost = if backend.pool.lost.is_cancelled() {
                 CancellationToken::new()
             } else {

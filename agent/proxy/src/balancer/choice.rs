@@ -21,7 +21,7 @@ pub(super) struct Load {
     pub(super) is_ejected: bool,
 }
 
-/// The inputs for selecting the backend of one attempt.
+/// The inputs for selecting a backend for a request or for one of its retries.
 pub(super) struct SelectionInput<'a> {
     /// The round-robin counter: the number of attempts of the calling pod or Gateway, excluding
     /// retries.

@@ -27,8 +27,9 @@ const HTTP2_LIMITS: Http2Limits = Http2Limits {
 /// Idle timeout of pooled HTTP/1 connections. It is below the 5 s after which Node.js and Apache
 /// close them.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Idle limit for reusing a connection for a request that cannot be retried. A request that races
-/// with the backend's FIN fails, and gunicorn closes idle connections after 2 s.
+/// How long a connection may have been idle and still be used for a request that cannot be retried.
+/// The request fails if the backend closes the connection at the same moment, which gunicorn does
+/// after 2 s.
 const UNREPEATABLE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) type PooledBody = Revocable<Replay>;
@@ -37,10 +38,10 @@ pub(crate) type PooledBody = Revocable<Replay>;
 #[derive(Debug)]
 pub(crate) enum Fault {
     Dial(DialError),
-    /// The backend takes no more requests on a connection, and has not started this one (RFC 9113,
-    /// section 8.7).
+    /// The backend stopped accepting requests on the connection before it processed this request,
+    /// so a retry is safe (RFC 9113, section 8.7).
     Unprocessed,
-    /// The connection has ended before the response.
+    /// The backend connection closed before the response arrived.
     Died,
     /// The backend's node no longer answers probes.
     Unreachable,
@@ -56,7 +57,8 @@ pub(super) struct Pool {
     /// requires mTLS can be added or removed at any time.
     plain: Connections,
     with_mtls: Connections,
-    /// Cancelled when the backend's node stops answering probes. It ends the wait for a connection.
+    /// Cancelled when the backend's node stops answering health probes, which fails the requests
+    /// that are waiting to connect to the backend.
     pub(super) unreachable: CancellationToken,
     /// Cancelled when the backend's node has been unreachable for a long time, or the backend pod
     /// is deleted. This aborts all connections of the pool.
@@ -91,8 +93,8 @@ struct Sent {
 }
 
 impl Fault {
-    /// Whether another backend may get the request. If the first backend may have processed it, the
-    /// request has to be idempotent.
+    /// Whether the failed request may be retried on another backend. If the first backend may have
+    /// processed the request, it has to be idempotent.
     pub(crate) const fn is_safe_to_repeat(&self, is_idempotent: bool) -> bool {
         match self {
             Self::Dial(_) | Self::Unprocessed => true,
@@ -288,8 +290,9 @@ impl Pool {
         Ok(Dialed { transport, peer })
     }
 
-    /// Opens a connection for the pool. It belongs to no client connection, so it has to check by
-    /// itself that the peer's certificate stays trusted.
+    /// Opens a backend connection for the pool, and closes it if the backend's CA stops being
+    /// trusted. A pooled connection needs its own check, because it is not tied to any client
+    /// connection.
     async fn dial_pooled(&self, sending: &Sending<'_>) -> Result<Transport, DialError> {
         let dialed = self.dial(sending.dialer, sending.hop).await?;
         let Some(peer) = dialed.peer else {

@@ -1,4 +1,5 @@
-//! Counts the results of attempts for the agent's outlier detection.
+//! Counts the proxy's connection results and server errors per backend. The agent polls these
+//! counts for outlier detection.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -9,11 +10,12 @@ use landbridge_proxy_contract::results::ResultCounts;
 
 /// The placeholder client IP that represents all external clients, like `BackendKey::OUTSIDE`.
 pub(super) const ALL_EXTERNAL_CLIENTS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
-/// Maximum number of client and backend pairs between two polls by the agent. Further clients are
-/// counted together.
+/// The maximum number of client and backend pairs that have their own connection statistics until
+/// the agent next fetches them. Further clients are counted together.
 const MAX_ENTRIES: usize = 4096;
 
-/// The outcomes of backend attempts that the agent has not fetched yet.
+/// The connection results and server errors per client and backend that the agent has not fetched
+/// yet.
 #[derive(Default)]
 pub(super) struct Results(HashMap<ResultKey, BackendResults>);
 

@@ -13,8 +13,8 @@ use crate::sync::lock;
 
 /// A request cannot be retried once more than this many bytes of its body have been sent.
 const MAX_BYTES: usize = 32 << 10;
-/// The reader number that marks an independent copy of a request body. Such a copy reads only
-/// buffered data, and stays valid when a retry starts a new reader.
+/// A reserved ID for readers that only replay a fully buffered request body. Unlike other readers,
+/// they stay valid when the request is retried.
 const COPY: u32 = u32::MAX;
 
 /// Streams a body, and keeps its first bytes for a retry.

@@ -1,5 +1,5 @@
-//! Tracks what an open connection may carry as the policy rules and the peer's identity change.
-//! This module does no I/O.
+//! Tracks which traffic the policies allow on an open connection, as the policies and the other
+//! pod's security identity change. This module does no I/O.
 
 use std::io;
 use std::sync::Arc;
@@ -13,14 +13,14 @@ use crate::rules::{Access, Rules};
 
 pub(super) struct Standing {
     ends: Intercepted,
-    /// The `toFQDNs` selectors that match a name of the server.
+    /// The `toFQDNs` policy selectors that match one of the server's DNS names.
     selectors: Vec<u32>,
     access: Arc<Access>,
-    /// How the connection to the other pod is secured. `None` before the handshake, and if each
-    /// request has its own backend.
+    /// Whether the connection to the other pod uses mTLS. `None` before the handshake, and if the
+    /// proxy selects a backend per request.
     link: Option<Link>,
-    /// Whether the client is on this node and had no egress rules when it connected. Its connection
-    /// then passes only the rules of the server.
+    /// Whether the client is a local pod that had no egress rules when it connected, so that the
+    /// connection is checked only against the server's ingress rules.
     has_unchecked_client: bool,
     /// The interface index of the pod on this node. `None` until the agent has listed the pod.
     pod_interface: Option<u32>,
@@ -32,8 +32,9 @@ pub(super) enum Link {
     Plain,
     Authenticated {
         peer: Box<Peer>,
-        /// What the rules allowed for the identity in the peer's certificate. It is set once the
-        /// peer's current identity differs from that identity.
+        /// The traffic that policies allowed for the security identity in the other pod's
+        /// certificate. It is set when that pod's identity changes, as an upper bound for the new
+        /// identity's permissions.
         proven_access: Option<Arc<Access>>,
     },
 }
@@ -98,8 +99,8 @@ impl Standing {
         self.ends
     }
 
-    /// Returns what the connection may carry. A connection that is about to be cut may carry
-    /// nothing.
+    /// Returns the traffic that policies allow on the connection. Nothing is allowed once the
+    /// connection has to be closed.
     pub(super) fn access(&self) -> Arc<Access> {
         match self.cutoff {
             Some(_) => Arc::default(),
@@ -160,7 +161,8 @@ impl Standing {
         true
     }
 
-    /// Recomputes what the connection may carry under `rules`, and whether it must be closed.
+    /// Re-evaluates the connection against the policy `rules`: which traffic is allowed, and
+    /// whether the connection must be closed.
     pub(super) fn review(&mut self, rules: &Rules) {
         if let Some(access) = rules.for_open(&self.ends, &self.selectors) {
             self.access = Arc::new(access);
@@ -232,8 +234,9 @@ impl Standing {
         let is_same_cluster =
             cluster_of(peer.identity(), identity_bits) == cluster_of(self.ends.peer, identity_bits);
 
-        // The rules for the certificate's identity disappear once no pod has that identity. So
-        // replace the remembered permissions only if that keeps the connection open.
+        // Refresh the permissions of the identity in the certificate only if that keeps the
+        // connection open. Policy rules for an identity disappear with its last pod, which must not
+        // close the connection.
         let proven_ends = Intercepted {
             peer: peer.identity(),
             ..self.ends

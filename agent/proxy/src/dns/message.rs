@@ -18,7 +18,7 @@ const MAX_ALIASES: usize = 16;
 const MAX_TTL: u32 = 86_400;
 /// Maximum number of distinct record types that are reported for an answer.
 const MAX_TYPES: usize = 8;
-/// The UDP payload size, in bytes, that a denial advertises through EDNS.
+/// The UDP payload size, in bytes, that the proxy advertises through EDNS when it denies a query.
 const EDNS_PAYLOAD_SIZE: u16 = 1232;
 
 /// An error reply that the proxy generates itself.

@@ -32,8 +32,8 @@ pub(super) trait AddressMap {
 #[derive(Debug, Default)]
 pub(super) struct Names {
     pods: BTreeMap<u16, PodNames>,
-    /// The endpoint tags of the pods that had egress rules when expired addresses were last
-    /// removed.
+    /// The tags that identify the pods that had egress rules at the last cleanup. A pod's addresses
+    /// are forgotten once it has had no rules at two cleanups in a row.
     known_tags: BTreeSet<u16>,
 }
 
@@ -156,7 +156,8 @@ impl Names {
         false
     }
 
-    /// Lets a pod connect to the addresses that it knows already, if its new rules allow their names.
+    /// After a policy change, lets a pod connect to the addresses that it has already resolved, if
+    /// the new rules allow their DNS names.
     pub(super) fn apply_rules(
         &self,
         map: &mut impl AddressMap,
@@ -237,7 +238,8 @@ fn allow(
     };
 
     for selector in selectors {
-        // The entry holds few selectors, so skip a selector if another allows the same ports.
+        // A map entry has room for only a few `toFQDNs` selectors, so skip this selector if the
+        // entry already allows the same ports.
         let is_covered = entry
             .selectors
             .iter()
@@ -246,9 +248,9 @@ fn allow(
             continue;
         }
 
-        // Insert the selector at the front, and drop the last array element that the current
-        // rules do not use. Other outdated selectors stay, because the BPF policy maps may
-        // still hold their rules.
+        // Insert the selector at the front. To make room, drop the last element that the current
+        // rules do not use, or else the oldest selector. Keep other outdated selectors, because the
+        // BPF policy maps may still refer to them.
         let unused_index = entry
             .selectors
             .iter()

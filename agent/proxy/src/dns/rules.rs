@@ -11,7 +11,8 @@ use crate::rules::Patterns;
 #[derive(Debug)]
 pub(super) struct RuleSet {
     selectors: Patterns<NameSelector>,
-    /// Maps the [`NameSelector::number`] of each `toFQDNs` selector to its [`NameSelector::ports`].
+    /// A hash of the ports and requests that each `toFQDNs` selector allows
+    /// ([`NameSelector::ports`]), keyed by [`NameSelector::number`].
     ports: HashMap<u32, u32>,
 }
 
@@ -31,8 +32,8 @@ impl RuleSet {
         self.selectors.matching(name).map(|(_, selector)| selector)
     }
 
-    /// Returns [`NameSelector::ports`] for the `toFQDNs` selector with this number, or `None` if
-    /// the pod's policies do not contain that selector.
+    /// Returns the hash of the ports and requests that a `toFQDNs` selector allows
+    /// ([`NameSelector::ports`]), or `None` if the pod's policies do not contain that selector.
     pub(super) fn ports_of(&self, number: u32) -> Option<u32> {
         self.ports.get(&number).copied()
     }

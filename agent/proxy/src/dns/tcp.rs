@@ -56,25 +56,27 @@ async fn answer_queries<S: AsyncRead + AsyncWrite + Unpin>(
             () = shutdown => return Ok(()),
         };
 
-        // Fetch the server's identity again, because it may have changed since the last query.
-        let packet = ends();
+        // Fetch the connection's addresses and the DNS server's security identity for each query,
+        // because the identity may change.
+        let connection = ends();
 
-        // The DNS rules for this connection were removed. Closing it makes the client reconnect.
+        // Close the connection if its DNS policy rules have been removed, so that the client
+        // reconnects.
         if proxy
             .rules()
-            .for_open(&packet, &[])
+            .for_open(&connection, &[])
             .is_some_and(|access| access.lists.is_empty())
         {
             return Ok(());
         }
 
-        let answer = match proxy.check_query(&packet, &query) {
+        let answer = match proxy.check_query(&connection, &query) {
             Action::Ignore => return Err(io::ErrorKind::InvalidData.into()),
             Action::Reply(reply) => reply,
             Action::Forward(question) => {
                 let result = timeout(
                     SERVER_TIMEOUT,
-                    forward_query(proxy, &mut server, connect, &packet, &question, &query),
+                    forward_query(proxy, &mut server, connect, &connection, &question, &query),
                 )
                 .await;
                 // Reply with SERVFAIL if the DNS server fails or times out.

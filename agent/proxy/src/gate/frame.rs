@@ -14,8 +14,8 @@ const HOP_LIMIT: u8 = 64;
 
 /// The header of a TCP segment that the datapath holds back until the proxy releases it.
 ///
-/// The data is not kept: it may be larger than the MTU, and its checksum may be unfinished. The
-/// sender retransmits it, which happens once for each change of its identity.
+/// The payload is discarded, because it may exceed the MTU and its checksum may be incomplete. This
+/// costs the sender one retransmission each time its security identity changes.
 pub(super) struct Segment {
     pub(super) ends: Intercepted,
     mark: u32,
@@ -58,8 +58,8 @@ impl Segment {
         self.header.syn && !self.header.ack
     }
 
-    /// Returns the frame that lets the segment, and all later ones with its identity, reach the
-    /// proxy's socket.
+    /// Builds the frame that tells the datapath to deliver this held TCP segment to the proxy's
+    /// socket, along with all later segments that carry the same security identity.
     pub(super) fn release(&self) -> Option<Vec<u8>> {
         let mut header = self.header.clone();
         // Clear the FIN flag: the segment is released without its payload, so a FIN would end

@@ -38,7 +38,8 @@ use crate::sync::lock;
 
 /// A session ends after this long without a datagram, as in Envoy.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
-/// A backend counts as silent if a datagram has had no reply for this long.
+/// How long to wait for a backend's reply before reporting a datagram to outlier detection as
+/// unanswered.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of sessions per listener, and across all listeners of a Gateway. Each session
 /// needs one of the Gateway's 4,536 source ports.
@@ -54,8 +55,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct DatagramRoutes {
     tasks: HashMap<ListenerId, DropGuard>,
-    /// Each new value makes the listeners give every UDP session a connected socket, which keeps
-    /// the session in this process during an upgrade.
+    /// Tells the UDP listeners that a new proxy is taking over their ports. They then give every
+    /// session a connected socket, which keeps the session in this process.
     pin_requests: watch::Sender<()>,
     /// Counts the open sessions through its reference count: each session holds a clone.
     session_counter: Arc<()>,
@@ -113,8 +114,8 @@ struct BackendPath {
 #[derive(Clone, Copy)]
 struct Times {
     last_use: Instant,
-    /// When the oldest datagram was sent that the backend has not answered and that has not timed
-    /// out yet.
+    /// When the session started waiting for a reply from the backend. It is reset to `None` when a
+    /// reply arrives or the wait times out.
     waiting_since: Option<Instant>,
 }
 
@@ -152,7 +153,8 @@ impl DatagramRoutes {
         directory: &Arc<Directory>,
         mut spawn: impl FnMut(BoxFuture<'static, ()>),
     ) {
-        // Listener tasks that are still in this map at the end are stopped when it is dropped.
+        // Move the tasks that are still needed back into `self.tasks`. The tasks of removed
+        // listeners stay behind, and stop when they are dropped.
         let mut previous_tasks = std::mem::take(&mut self.tasks);
         let routes = directory.routes();
 
@@ -307,8 +309,8 @@ impl Relay {
             .select(client.ip(), &[])
             .ok_or_else(no_backend)?;
 
-        // A draining proxy may still use many of the source ports. If binding fails, ending a
-        // session frees a port for the next datagram.
+        // During an upgrade, the old proxy may still hold many of the Gateway's source ports. If no
+        // port is free, evict a session so that the client's next datagram can get a port.
         let socket = bind((service.source, 0).into(), Type::DGRAM).inspect_err(|error| {
             if error.kind() == io::ErrorKind::AddrInUse {
                 self.make_room();
@@ -477,7 +479,8 @@ impl BackendPath {
                     }
                     self.pass_reply(&listener, client).await;
                 }
-                // The client has sent a datagram, so restart the loop with the reply timeout.
+                // A datagram was sent to the backend, so recompute the deadline to detect a missing
+                // reply.
                 () = self.started_waiting.notified() => {}
                 () = sleep_until(deadline) => {
                     let mut times = lock(&self.times);

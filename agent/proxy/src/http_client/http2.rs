@@ -27,8 +27,9 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 const PROBE_DELAY: Duration = Duration::from_secs(2);
 /// A server that accepts a connection but sends no SETTINGS within this time counts as frozen.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a new connection waits for the server's SETTINGS. gRPC clients wait equally long. It has
-/// to exceed [`PROBE_TIMEOUT`], because the client may be the probe of another proxy.
+/// How long a new connection waits for the server's SETTINGS frame, which is the same as in gRPC
+/// clients. It must exceed [`PROBE_TIMEOUT`], so that another proxy that checks the server's
+/// liveness through this proxy reaches its own timeout first.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug)]
@@ -104,8 +105,9 @@ impl<B: OutgoingBody> Http2Connections<B> {
         self.reserve_among(&connections)
     }
 
-    /// Reserves a stream. If no connection has room, it opens one by awaiting `dial`, and calls
-    /// `on_end` when that connection takes no more requests.
+    /// Reserves an HTTP/2 stream for one request. If no open connection is below its stream limit,
+    /// opens a new connection with `dial`, and calls `on_end` once that connection takes no more
+    /// requests.
     pub(crate) async fn reserve(
         &self,
         dialer: &Arc<Dialer>,
@@ -177,7 +179,7 @@ impl<B: OutgoingBody> Connection<B> {
             "the server process does not respond"
         });
 
-        let (sender, mut driver) = Builder::new(TokioExecutor::new())
+        let (sender, driver) = Builder::new(TokioExecutor::new())
             .initial_max_send_streams(0)
             .initial_stream_window_size(limits.stream_window_bytes)
             .initial_connection_window_size(limits.connection_window_bytes())
@@ -289,10 +291,12 @@ impl Drop for ReadCounter {
     }
 }
 
-/// Finds a frozen server on behalf of clients whose keep-alive pings the proxy answers.
+/// Detects a server process that has stopped responding. Clients cannot detect this themselves,
+/// because the proxy answers their HTTP/2 keep-alive pings.
 ///
-/// It cannot forward the pings: gRPC servers close a connection that is pinged more often than they
-/// allow (gRFC A8), and a pooled connection has many clients. It opens a second connection instead.
+/// The proxy cannot forward the pings: gRPC servers close a connection that is pinged more often
+/// than they allow (gRFC A8), and a pooled connection has many clients. The prober tests the server
+/// by opening a second connection instead.
 struct Prober {
     dialer: Arc<Dialer>,
     hop: Hop,

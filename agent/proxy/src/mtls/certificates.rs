@@ -18,8 +18,8 @@ use crate::sync::lock;
 
 /// How long the first connections of a new or relabelled pod wait for its certificate.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// If no connection has needed a missing certificate for this long, the next connection waits for
-/// it with a new deadline.
+/// How long a missing certificate is remembered after a connection last needed it. After this time,
+/// connections wait for the certificate again instead of failing immediately.
 const WAIT_MEMORY: Duration = Duration::from_mins(1);
 
 #[derive(Default)]

@@ -61,8 +61,8 @@ const SMALL_WINDOWS: Http2Limits = Http2Limits {
     stream_window_bytes: 32 << 10,
     ..LARGE_WINDOWS
 };
-/// How long an HTTP/1 connection stays open after its service has lost L7 load balancing. A
-/// response closes it sooner.
+/// How long an HTTP/1 connection may stay open after L7 load balancing is turned off for its
+/// service. If a response is sent during this time, the connection is closed after it.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the proxy checks whether the client of an open HTTP/1 request is still there.
 const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -76,7 +76,7 @@ const REQUEST_BEGINNINGS: [&[u8]; 9] = [
 
 /// Where the requests of a connection go.
 pub(crate) enum Destination {
-    /// The server that the client has called, over this open connection.
+    /// Requests go to the client's original destination, over this already established connection.
     Server(Transport),
     /// Requests are balanced across the backends of a service. `tag` distinguishes the client pod
     /// from earlier pods with the same IP.
@@ -104,7 +104,7 @@ struct Session {
     http2_servers: Mutex<HashMap<usize, Weak<Http2Status>>>,
 }
 
-/// Adapts a session to hyper's `Service` trait.
+/// Implements hyper's `Service` trait to handle the requests of one client connection.
 struct Responder<'a>(&'a Arc<Session>);
 
 enum Forwarding {
@@ -124,12 +124,14 @@ struct ClientRequest {
 struct PendingTunnel {
     client: OnUpgrade,
     server: OnUpgrade,
-    /// Lets a policy change revoke the tunnel. It is `None` for a Gateway, whose policies the
-    /// datapath enforces.
+    /// The policy decision that allowed the upgraded connection, which a policy change can revoke.
+    /// It is `None` for a Gateway, whose policies the datapath enforces.
     grant: Option<Arc<Grant>>,
-    /// Keeps the backend known to the balancer, which cuts the tunnel if its node is lost.
+    /// Held so that the load balancer keeps tracking the backend, and closes the upgraded
+    /// connection if the backend's node is lost.
     _attempt: Option<Attempt>,
-    /// Keeps the tunnel counted towards the request limit of a Gateway's client.
+    /// Held so that the upgraded connection still counts towards a Gateway's limit on open requests
+    /// per client.
     open_request: Option<OpenRequest>,
 }
 
@@ -286,7 +288,8 @@ impl Session {
     ) -> io::Result<()> {
         let mut served = pin!(served);
 
-        // This future yields true if the reason for closing the connection is idleness.
+        // Wait for a reason to close the client connection. The result is true only if the reason
+        // is the idle timeout.
         let should_close = when_woken(async {
             tokio::select! {
                 biased;
@@ -373,8 +376,8 @@ impl Session {
 
     /// Completes when the proxy should close an unused connection.
     ///
-    /// Between pods, that applies only before the first request that reaches a server. Later, the
-    /// client and the server decide, as they do without the proxy.
+    /// A connection between pods times out only until its first request reaches a server. After
+    /// that, the client and the server decide when to close it, as they do without the proxy.
     async fn idle(self: &Arc<Self>) {
         loop {
             sleep(FIRST_REQUEST_TIMEOUT).await;
@@ -418,7 +421,8 @@ impl Session {
         }
     }
 
-    /// Completes when the client has closed or reset its connection, even behind unread input.
+    /// Completes when the client has closed or reset its connection, even if the socket still holds
+    /// data that the proxy has not read.
     async fn client_closed(&self) {
         loop {
             sleep(CLIENT_CHECK_INTERVAL).await;

@@ -147,8 +147,9 @@ async fn forward_requests(
             ..
         } = checked;
 
-        // Denied topics stay in memory until the response is built, so in that case the memory
-        // quota stays reserved in the queue. Otherwise it is released after forwarding.
+        // Keep the request's memory quota reserved until the response is built if the response
+        // needs the names of denied topics. Otherwise release the quota after forwarding the
+        // request.
         let (queued_permit, _forwarding_permit) = if keeps_denied_topics(&reply) {
             (Some(permit), None)
         } else {
@@ -197,8 +198,8 @@ async fn forward_responses(
         let in_flight = tokio::select! {
             biased;
             in_flight = queue.recv() => in_flight,
-            // With an empty queue, the broker owes no response. So end the connection if the
-            // broker closes it or sends unexpected data.
+            // No request is waiting for a response, so end the connection if the broker sends any
+            // data or closes its side.
             ended = frames.fill(1) => return ended.map(drop),
         };
         let Some(InFlightRequest {
@@ -310,7 +311,8 @@ fn record_request(
     // denied.
     let is_refused = checked.forwarded.is_empty() && matches!(checked.reply, Reply::Close);
 
-    // Report denied topics first, so that the limit on reported topics does not hide them.
+    // Each topic comes with the rule that allows it, or `None` if it is denied. Report denied
+    // topics first, so that the limit on reported topics does not hide them.
     let denied_topics = checked.verdicts.iter().filter(|(_, rule)| rule.is_none());
     let allowed_topics = checked.verdicts.iter().filter(|(_, rule)| rule.is_some());
     let reported = denied_topics
@@ -428,7 +430,8 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         let mut frame = Vec::with_capacity(len);
         frame.put(self.buffer.split_to(len.min(self.buffer.len())));
 
-        // Read the rest directly into the frame, without reading into the next frame.
+        // Read the missing bytes of the Kafka frame straight from the connection, and stop at the
+        // frame's end.
         let rest = async {
             while frame.len() < len {
                 let missing_bytes = len - frame.len();

@@ -85,7 +85,8 @@ pub(crate) async fn run(client: Side, server: Side) -> io::Result<()> {
     }
 }
 
-/// Completes when `sender` has closed its direction and was reset later.
+/// Waits until `sender` has half-closed its connection and then reset it, and returns the reset as
+/// an error.
 ///
 /// The proxy no longer reads from `sender` after its FIN, and so would miss the reset. If
 /// `receiver` hangs, only this check ends the tunnel.

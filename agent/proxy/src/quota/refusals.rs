@@ -33,8 +33,8 @@ impl Refusals {
         let pod = match owner {
             Owner::Sender(pod, _) | Owner::Server(pod) => Some(*pod),
             Owner::SenderNamespace(_) | Owner::ServerNamespace(_) => None,
-            // A client's exhausted quota is not reported: the client may be anyone on the internet,
-            // and the server still serves other clients.
+            // Do not report that a single client has used up its own quota at a server. Anyone on
+            // the internet could cause that, and other clients are not affected.
             Owner::Client(..) => return,
         };
 

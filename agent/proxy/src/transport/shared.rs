@@ -1,4 +1,5 @@
-//! A transport that one future reads and writes while another one watches for the peer to leave.
+//! Shares a connection between two futures: one reads and writes, while the other waits for the
+//! remote end to disconnect.
 
 use std::io;
 use std::pin::Pin;
@@ -112,8 +113,8 @@ impl AsyncWrite for SharedTransport {
         let mut state = lock(&self.0.state);
         let flushed = Pin::new(&mut state.transport).poll_flush(context);
 
-        // Track blocked flushes too, because TLS buffers a write and blocks only when it is
-        // flushed.
+        // A slow reader can also show up as a blocked flush, because TLS buffers writes and blocks
+        // only when they are flushed.
         state.is_flush_blocked = flushed.is_pending();
         flushed
     }
@@ -121,7 +122,7 @@ impl AsyncWrite for SharedTransport {
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut lock(&self.0.state).transport).poll_shutdown(context))?;
 
-        // The error only means that the connection was already marked as shut down.
+        // Ignore the error, which only means that the connection was already marked as shut down.
         let _ = self.0.shut_down.set(());
         Poll::Ready(Ok(()))
     }

@@ -22,7 +22,7 @@ pub(crate) trait Tap: Send + Unpin + 'static {
     /// Called when a read from the connection has failed.
     fn on_read_error(&mut self, _error: &io::Error) {}
 
-    /// Whether a read error stands for the regular end of the data.
+    /// Whether a read error should be treated as a normal end of the stream.
     fn is_end_of_file(&self, _error: &io::Error) -> bool {
         false
     }

@@ -34,7 +34,7 @@ use crate::sockets::Origin;
 /// Time limit for a mirrored request, including its response.
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A request on its way to the backends of one service.
+/// The state of one client request that is shared by all attempts to send it to a backend.
 struct Call<'a> {
     session: &'a Arc<Session>,
     service: &'a Service,
@@ -117,7 +117,8 @@ impl Session {
         }
     }
 
-    /// Records a request that goes to no backend, and discards its body.
+    /// Starts tracking a request that the proxy answers itself instead of forwarding it to a
+    /// backend, and discards the request body.
     pub(super) async fn begin_without_backend(
         self: &Arc<Self>,
         request: &ClientRequest,
@@ -175,6 +176,7 @@ impl Call<'_> {
                 self.handle_response(exchange, attempt, response, asks_for_tunnel)
             }
             Some(Err(fault)) => {
+                // Report the fault to outlier detection, even if a retry hides it from the client.
                 attempt.count_fault(&fault);
                 if self.may_retry_after(&attempt, &fault) {
                     // Record the status of the failed attempt for the flow log.
@@ -182,6 +184,7 @@ impl Call<'_> {
                     return Next::Retry;
                 }
 
+                // No retry follows, so also report that the client sees the error.
                 attempt.count_failure(&fault);
                 self.request.kind.discard(self.body.again()).await;
                 Next::Respond(exchange.fail(failure_for(fault)))
@@ -313,7 +316,8 @@ impl Call<'_> {
     }
 }
 
-/// Sends the copy of a request once, in the background, and discards the response.
+/// Mirrors a request: sends a copy to `service` in the background, without retries, and discards
+/// the response.
 pub(super) fn spawn_mirror(
     connection: &Arc<Connection>,
     service: Service,

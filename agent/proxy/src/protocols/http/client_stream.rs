@@ -125,7 +125,8 @@ impl ClientStream {
                     .has_two_lengths
                     .store(has_two_lengths(bytes), Relaxed);
 
-                // Skip the escaping inside a request body, even if its bytes look like a request line.
+                // Never percent-encode bytes of a request body, even if they look like a request
+                // line.
                 if !self.signals.is_between_requests.load(Relaxed) {
                     return None;
                 }

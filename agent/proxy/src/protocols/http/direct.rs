@@ -40,8 +40,9 @@ pub(super) struct Upstream {
 
 #[derive(Default)]
 struct EndSignal {
-    /// Set when the client requests a protocol upgrade, and cleared if the server declines. While
-    /// it is set, the end of HTTP does not mean that the server connection has closed.
+    /// Set when the client requests a protocol upgrade, and cleared if the server declines. An
+    /// upgrade ends the HTTP session with the server, which must not be mistaken for a closed
+    /// connection.
     is_upgrading: AtomicBool,
     ended: Notify,
 }
@@ -71,8 +72,8 @@ impl Session {
             client_upgrade = None;
         }
 
-        // An upgrade ends HTTP on the server connection, which must not close the client
-        // connection.
+        // A protocol upgrade ends the HTTP session with the server. Flag the upgrade, so that the
+        // proxy does not react by closing the client connection.
         upstream
             .end
             .is_upgrading
@@ -131,8 +132,8 @@ impl Upstream {
         self.has_started.load(Relaxed)
     }
 
-    /// Waits until the server takes no more requests. The client should then connect again, and
-    /// may reach another backend.
+    /// Waits until the connection to the server stops accepting requests. The client should then
+    /// reconnect, and may reach another backend.
     pub(super) async fn closed(&self) {
         self.end.ended.notified().await;
     }

@@ -63,8 +63,8 @@ pub(super) struct Exchange {
     kind: RequestKind,
     /// The pending flow log record of this request, or `None` once its outcome is recorded.
     flow: Option<Flow>,
-    /// Lets a policy change revoke the request. It is `None` for a Gateway, and for a request that
-    /// goes to no server.
+    /// The handle through which a policy change aborts this request. It is `None` if a Gateway
+    /// sends the request, or if the proxy answers the request itself.
     grant: Option<Arc<Grant>>,
     permit: Option<Permit>,
     /// Keeps the request counted towards the server's HTTP/2 stream limit until the response has
@@ -83,13 +83,14 @@ struct Flow {
 
 /// Why a request has no response from a server.
 pub(super) enum Failure {
-    /// The client gets a response from the proxy.
+    /// The proxy answers the failed request with its own error response.
     Refuse(Refusal),
-    /// The client sees what it would see without the proxy: a reset connection or stream.
+    /// The proxy resets the client's connection or stream, so that the failure looks as it would
+    /// without a proxy.
     Abort(BoxError),
 }
 
-/// The body of a response.
+/// The body of a response to the client. It keeps the request's state alive until it is dropped.
 pub(super) struct Reply {
     body: Either<Incoming, Full<Bytes>>,
     exchange: Exchange,
@@ -109,7 +110,8 @@ impl RequestKind {
         self.version < Version::HTTP_2
     }
 
-    /// Reads the body of a request that no server gets, so that the connection can be used again.
+    /// Reads and discards the body of an HTTP/1 request that is not forwarded, so that the client's
+    /// connection can be reused.
     pub(super) async fn discard(self, body: impl Body<Error: Into<BoxError>> + Unpin) {
         if !self.is_http1() || self.expects_continue {
             return;
@@ -160,8 +162,8 @@ impl Exchange {
         (exchange, refusal)
     }
 
-    /// Starts a request that the proxy's rules do not apply to: either it comes from a Gateway,
-    /// whose policies the datapath enforces, or it goes to no server.
+    /// Starts tracking a request without checking L7 policies. This is for requests from a Gateway,
+    /// whose policies the datapath enforces, and for requests that the proxy answers itself.
     pub(super) fn unchecked(
         session: &Arc<Session>,
         request: &ClientRequest,
@@ -218,7 +220,8 @@ impl Exchange {
         Some(self.grant.clone()?)
     }
 
-    /// Awaits `sending`, or returns `None` if a policy change revokes the request first.
+    /// Waits for `sending`, the future that forwards the request. Returns `None` if a policy change
+    /// revokes the request first.
     ///
     /// The future is passed by reference, because an async function would store a large argument
     /// twice.
@@ -277,7 +280,8 @@ impl Exchange {
         Ok(())
     }
 
-    /// Ends a request that has no response from a server.
+    /// Ends a request that no server has answered. Returns either an error response for the client,
+    /// or an error that resets the client's connection or stream.
     pub(super) fn fail(mut self, failure: Failure) -> Result<Response<Reply>, BoxError> {
         match failure {
             Failure::Refuse(refusal) => Ok(self.refuse(&refusal)),
@@ -291,7 +295,8 @@ impl Exchange {
     pub(super) fn refuse(self, refusal: &Refusal) -> Response<Reply> {
         let mut response = refusal.response(self.kind.is_grpc);
 
-        // With an ambiguous body length, the start of the next request cannot be found.
+        // Close an HTTP/1 connection after a request with an ambiguous body length, because the
+        // start of the next request cannot be found.
         if self.kind.is_http1() && *refusal == Refusal::Ambiguous(Defect::BodyLength) {
             close_after(&mut response);
         }
@@ -306,7 +311,7 @@ impl Exchange {
         self.reply(response.map(|body| Either::Right(Full::new(body))))
     }
 
-    /// Passes on the response of a server.
+    /// Turns the upstream server's response into the response to the client.
     pub(super) fn forward(self, response: Response<Incoming>) -> Response<Reply> {
         self.reply(response.map(Either::Left))
     }
@@ -392,10 +397,11 @@ impl Drop for Exchange {
 }
 
 impl Reply {
-    /// Keeps the request counted towards the service's limit until this body has ended.
+    /// Keeps the request counted towards the service's limit on concurrent requests until this
+    /// response body has ended.
     ///
-    /// At a Gateway, the tunnel after a protocol upgrade also counts, because all clients share the
-    /// Gateway's source ports.
+    /// If a request to a Gateway upgrades the protocol, it stays counted until the upgraded
+    /// connection closes, because all clients share the Gateway's source ports.
     pub(super) fn hold(&mut self, open_request: Option<OpenRequest>) {
         let session = &self.exchange.session;
 
@@ -499,8 +505,8 @@ fn flow_details(
         target.path()
     };
 
-    // Report an ambiguous path, host or body length only if no rule has matched the
-    // request.
+    // If no policy rule has matched the request, let the flow log show whether its path, host or
+    // body length was ambiguous.
     let defect = if decision.matched_rules().is_empty() {
         head.defect()
     } else {

@@ -28,7 +28,8 @@ const DEFAULT_MAX_AGE: u32 = 5;
 pub(super) struct Arrival<'a> {
     pub(super) is_secure: bool,
     pub(super) port: u16,
-    /// The path of the route match that selected the rule.
+    /// The path prefix by which the request matched the route rule. A rewrite or redirect may
+    /// replace it.
     pub(super) prefix: &'a str,
 }
 

@@ -1,4 +1,4 @@
-//! The responses that the proxy sends by itself.
+//! The HTTP error responses that the proxy generates when it denies or cannot forward a request.
 
 use std::borrow::Cow;
 
@@ -15,7 +15,7 @@ const UNIMPLEMENTED: u16 = 12;
 const INTERNAL: u16 = 13;
 const UNAVAILABLE: u16 = 14;
 
-/// Why the proxy answers in place of a server.
+/// The reason why the proxy answers a request with its own error instead of a server's response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
     Denied,

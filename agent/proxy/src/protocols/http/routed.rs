@@ -110,8 +110,8 @@ impl Session {
     fn find_route(&self, request: &mut ClientRequest) -> Result<Routing<'_>, Refusal> {
         let routes = self.connection.context.directory.routes();
 
-        // Look up a service's routes first, because a request to a service without routes stays
-        // unchanged.
+        // Look up the service's routes before modifying the request, because a request to a service
+        // without routes must stay unchanged.
         let service_table = match &self.forwarding {
             Forwarding::Service { service, .. } => match self.table_of_service(&routes, service) {
                 Some(table) => Some(table),

@@ -89,13 +89,13 @@ const INDEXES: Kind = Topics(&[all(Name), all(Indexes)]);
 /// omitted, unless the proxy generates the whole message.
 #[rustfmt::skip]
 static LAYOUTS: [Layout; 23] = [
-    // Produce
+    // `Produce` appends records to partitions.
     layout!(0 up to 12, flexible 9:
         [since(3, Text), all(Acks), all(Fixed(4)), all(Topics(&[all(Name), all(Partitions(&[all(Index), all(Bytes)]))]))]
         => [all(Topics(&[all(Name), all(Partitions(&[
             all(Index), all(Error), all(Unset(8)), since(2, Unset(8)), since(5, Unset(8)),
             since(8, Array(&[all(Fixed(4)), all(Text)])), since(8, Text)]))]))]),
-    // Fetch
+    // `Fetch` reads records from partitions.
     layout!(1 up to 12, flexible 12:
         [all(Fixed(4)), all(MaxWait), all(Fixed(4)), since(3, Fixed(4)), since(4, Fixed(1)), since(7, Session),
          all(Topics(&[all(Name), all(Partitions(&[
@@ -103,78 +103,79 @@ static LAYOUTS: [Layout; 23] = [
         => [since(1, Fixed(4)), since(7, Fixed(6)), all(Topics(&[all(Name), all(Partitions(&[
             all(Index), all(Error), all(Unset(8)), since(4, Unset(8)), since(5, Unset(8)),
             since(4, Array(&[all(Fixed(16))])), since(11, Unset(4)), all(Bytes)]))]))]),
-    // ListOffsets
+    // `ListOffsets` looks up partition offsets by timestamp.
     layout!(2 up to 11, flexible 6:
         [all(Fixed(4)), since(2, Fixed(1)), all(Topics(&[all(Name), all(Partitions(&[
             all(Index), since(4, Fixed(4)), all(Fixed(8)), Field(Fixed(4), 0, 0)]))]))]
         => [since(2, Fixed(4)), all(Topics(&[all(Name), all(Partitions(&[
             all(Index), all(Error), Field(Array(&[all(Fixed(8))]), 0, 0), since(1, Unset(16)), since(4, Unset(4))]))]))]),
-    // Metadata
+    // `Metadata` lists brokers, topics and partition leaders.
     layout!(3 up to 13, flexible 9:
         [all(Topics(&[since(10, Fixed(16)), all(Name)]))]
         => [since(3, Fixed(4)), all(Array(&[all(Fixed(4)), all(Text), all(Fixed(4)), since(1, Text)])), since(2, Text),
             since(1, Fixed(4)),
             all(Topics(&[all(Error), all(Name), since(10, Fixed(16)), since(1, Fixed(1)),
                 all(Array(&[all(Fixed(10)), since(7, Fixed(4)), all(Ints), all(Ints), since(5, Ints)])), since(8, Fixed(4))]))]),
-    // OffsetCommit
+    // `OffsetCommit` saves how far a consumer group has read.
     layout!(8 up to 9, flexible 8:
         [all(Text), since(1, Fixed(4)), since(1, Text), since(7, Text), Field(Fixed(8), 2, 4),
          all(Topics(&[all(Name), all(Partitions(&[all(Index), all(Fixed(8)), since(6, Fixed(4)), Field(Fixed(8), 1, 1), all(Text)]))]))]
         => [since(3, Fixed(4)), ERRORS]),
-    // OffsetFetch
+    // `OffsetFetch` returns how far a consumer group has read.
     layout!(9 up to 9, flexible 6:
         [Field(Text, 0, 7), Field(INDEXES, 0, 7), since(8, Array(&[all(Text), since(9, Text), since(9, Fixed(4)), all(INDEXES)]))]
         => [since(3, Fixed(4)), Field(OFFSETS, 0, 7), since(8, Array(&[all(Text), all(OFFSETS), all(Fixed(2))]))]),
-    // CreateTopics
+    // `CreateTopics` adds topics to the Kafka cluster.
     layout!(19 up to 7, flexible 5:
         [all(Topics(&[all(Name), all(Fixed(6)), all(Array(&[all(Fixed(4)), all(Ints)])), all(Array(&[all(Text), all(Text)]))]))]
         => [since(2, Fixed(4)), all(Topics(&[all(Name), since(7, Fixed(16)), all(Error), since(1, Text), since(5, Unset(6)),
             since(5, Array(&[all(Text), all(Text), all(Fixed(3))]))]))]),
-    // DeleteTopics
+    // `DeleteTopics` removes topics from the Kafka cluster.
     layout!(20 up to 5, flexible 4: [all(Names)] => [since(1, Fixed(4)), all(Topics(&[all(Name), all(Error), since(5, Text)]))]),
-    // DeleteRecords
+    // `DeleteRecords` deletes a partition's records before an offset.
     layout!(21 up to 2, flexible 2:
         [all(Topics(&[all(Name), all(Partitions(&[all(Index), all(Fixed(8))]))]))]
         => [all(Fixed(4)), all(Topics(&[all(Name), all(Partitions(&[all(Index), all(Unset(8)), all(Error)]))]))]),
-    // OffsetForLeaderEpoch
+    // `OffsetForLeaderEpoch` returns the offset at which a partition leader's term ended.
     layout!(23 up to 4, flexible 4:
         [since(3, Fixed(4)), all(Topics(&[all(Name), all(Partitions(&[all(Index), since(2, Fixed(4)), all(Fixed(4))]))]))]
         => [since(2, Fixed(4)), all(Topics(&[all(Name), all(Partitions(&[all(Error), all(Index), since(1, Unset(4)), all(Unset(8))]))]))]),
-    // AddPartitionsToTxn. Later versions are omitted, because only brokers use them.
+    // `AddPartitionsToTxn` adds partitions to a transaction. Later versions are omitted, because
+    // only brokers use them.
     layout!(24 up to 3, flexible 3: [all(Text), all(Fixed(10)), all(INDEXES)] => [all(Fixed(4)), ERRORS]),
-    // TxnOffsetCommit
+    // `TxnOffsetCommit` saves a consumer group's offsets as part of a transaction.
     layout!(28 up to 5, flexible 3:
         [all(Text), all(Text), all(Fixed(10)), since(3, Fixed(4)), since(3, Text), since(3, Text),
          all(Topics(&[all(Name), all(Partitions(&[all(Index), all(Fixed(8)), since(2, Fixed(4)), all(Text)]))]))]
         => [all(Fixed(4)), ERRORS]),
-    // CreatePartitions
+    // `CreatePartitions` adds partitions to existing topics.
     layout!(37 up to 3, flexible 2:
         [all(Topics(&[all(Name), all(Fixed(4)), all(Array(&[all(Ints)]))]))]
         => [all(Fixed(4)), all(Topics(&[all(Name), all(Error), all(Text)]))]),
-    // DescribeTopicPartitions
+    // `DescribeTopicPartitions` lists partitions with their leaders and replicas.
     layout!(75 up to 0, flexible 0:
         [all(Topics(&[all(Name)]))]
         => [all(Fixed(4)), all(Topics(&[all(Error), all(Name), all(Fixed(17)),
             all(Array(&[all(Fixed(14)), all(Ints), all(Ints), all(Ints), all(Ints), all(Ints)])), all(Fixed(4))]))]),
-    // FindCoordinator. Later versions are omitted, because their response repeats the
-    // coordinator keys of the request.
+    // `FindCoordinator` finds the broker that manages a consumer group or transaction. Later
+    // versions are omitted, because their response must echo the IDs in the request.
     layout!(10 up to 3, flexible 3: [] => [since(1, Fixed(4)), all(Error), since(1, Text), all(Unset(4)), all(Text), all(Unset(4))]),
-    // JoinGroup
+    // `JoinGroup` adds a member to a consumer group.
     layout!(11 up to 9, flexible 6: [] => [
         since(2, Fixed(4)), all(Error), all(Unset(4)), since(7, Text), all(Text), all(Text), since(9, Fixed(1)), all(Text), all(Ints)]),
-    // Heartbeat
+    // `Heartbeat` keeps a consumer's group membership alive.
     layout!(12 up to 4, flexible 4: [] => [since(1, Fixed(4)), all(Error)]),
-    // LeaveGroup
+    // `LeaveGroup` removes members from a consumer group.
     layout!(13 up to 5, flexible 4: [] => [since(1, Fixed(4)), all(Error), since(3, Ints)]),
-    // SyncGroup
+    // `SyncGroup` distributes partition assignments to the members of a consumer group.
     layout!(14 up to 5, flexible 4: [] => [since(1, Fixed(4)), all(Error), since(5, Text), since(5, Text), all(Bytes)]),
-    // InitProducerId
+    // `InitProducerId` assigns an ID to an idempotent or transactional producer.
     layout!(22 up to 6, flexible 2: [] => [all(Fixed(4)), all(Error), all(Unset(10)), since(6, Unset(10))]),
-    // AddOffsetsToTxn
+    // `AddOffsetsToTxn` includes a consumer group's offsets in a transaction.
     layout!(25 up to 4, flexible 3: [] => [all(Fixed(4)), all(Error)]),
-    // EndTxn
+    // `EndTxn` commits or aborts a transaction.
     layout!(26 up to 5, flexible 3: [] => [all(Fixed(4)), all(Error), since(5, Unset(10))]),
-    // ConsumerGroupHeartbeat
+    // `ConsumerGroupHeartbeat` maintains membership in Kafka's newer consumer group protocol.
     layout!(68 up to 1, flexible 0: [] => [all(Fixed(4)), all(Error), all(Text), all(Text), all(Fixed(8)), all(Unset(1))]),
 ];
 

@@ -84,7 +84,7 @@ impl Format {
             return out.put_uint(len as u64, width);
         }
 
-        // Flexible versions encode the length plus one as an unsigned varint.
+        // Kafka's compact encoding stores the length plus one as an unsigned varint.
         let mut rest = len + 1;
         while rest >= 0x80 {
             out.push(rest.to_le_bytes()[0] | 0x80);
@@ -155,7 +155,8 @@ impl Format {
                 continue;
             }
 
-            // The new topic list starts with its length and the added topics.
+            // Encode the start of the new topic list: the number of topics, followed by the topics
+            // that carry the error code.
             let mut list_start = Vec::new();
             self.put_len(
                 &mut list_start,
@@ -285,6 +286,7 @@ impl<'a> Reader<'a> {
     /// the field is invalid.
     fn field(&mut self, kind: Kind, parsed_fields: &mut Fields, topic: &mut Topic) -> Option<()> {
         match kind {
+            // Skip the fields that policies do not need.
             Kind::Fixed(len) | Kind::Unset(len) => drop(self.bytes(len)?),
             Kind::Text => drop(self.text()?),
             Kind::Bytes => drop(self.count().and_then(|len| self.bytes(len))?),
@@ -292,6 +294,8 @@ impl<'a> Reader<'a> {
                 self.count()
                     .and_then(|len| self.bytes(len.checked_mul(size_of::<i32>())?))?,
             ),
+
+            // Descend into arrays, which may contain topics or partitions.
             Kind::Array(layout) | Kind::Partitions(layout) => {
                 (0..self.count()?)
                     .try_for_each(|_| self.structure(layout, parsed_fields, topic))?;
@@ -302,6 +306,8 @@ impl<'a> Reader<'a> {
             }
             Kind::Topics(layout) => self.topics(layout, parsed_fields)?,
             Kind::Names => self.topics(&[], parsed_fields)?,
+
+            // Record the current topic's name, partition indexes and first error.
             Kind::Name => {
                 topic.name = match usize::try_from(self.len_or_null(true)?) {
                     Ok(len) => {
@@ -319,6 +325,8 @@ impl<'a> Reader<'a> {
                     topic.error_code = error_code;
                 }
             }
+
+            // Record the values that apply to the whole message.
             Kind::Acks => parsed_fields.acks = Some(self.i16()?),
             Kind::MaxWait => parsed_fields.max_wait_millis = self.i32()?,
             Kind::Session => {

@@ -14,12 +14,14 @@ use super::message::{Fields, Format, Reader, Topic};
 use crate::rules::Access;
 
 /// Error codes of the Kafka protocol.
+const NO_ERROR: i16 = 0;
 pub(super) const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
 const GROUP_AUTHORIZATION_FAILED: i16 = 30;
 const CLUSTER_AUTHORIZATION_FAILED: i16 = 31;
 const UNSUPPORTED_VERSION: i16 = 35;
 const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: i16 = 53;
-/// The highest version of `ApiVersions` that the proxy parses, and its first flexible version.
+/// The highest version of the `ApiVersions` request that the proxy parses, and the first version
+/// that uses Kafka's flexible encoding (compact lengths and tagged fields).
 const API_VERSIONS_MAX: i16 = 4;
 const API_VERSIONS_FLEXIBLE: i16 = 3;
 const METADATA: KafkaApi = KafkaApi(3);
@@ -30,7 +32,7 @@ const END_TXN: KafkaApi = KafkaApi(26);
 /// denied.
 const MAX_DELAY: Duration = Duration::from_secs(5);
 
-/// A Kafka rule, together with the rule list that contains it.
+/// A network policy rule that allows Kafka requests, together with the list that contains it.
 type Rule<'a> = (&'a RuleList, &'a KafkaRule);
 
 /// The header of a Kafka request.
@@ -58,8 +60,9 @@ pub(super) struct Checked<'a> {
 pub(super) enum Reply {
     /// The proxy forwards the broker's response unchanged.
     Unchanged,
-    /// The broker's response, rewritten by [`Header::correct`]. The fields are the denied topics of
-    /// each topic list, and the time by which to delay the response.
+    /// The proxy forwards the broker's response after [`Header::correct`] has added an error for
+    /// each denied topic. The fields are the denied topics of each topic list in the request, and
+    /// how long to delay the response.
     Corrected(Vec<Vec<Topic>>, Duration),
     /// A response that the proxy generates without asking the broker, and its Kafka error code.
     Own(Bytes, i16),
@@ -103,7 +106,7 @@ pub(super) fn check<'a>(access: &'a Access, message: &Bytes) -> Option<Checked<'
 
     let mut forwarded = reader
         .format
-        .rewrite(message, &fields.lists, is_kept, &[], 0);
+        .rewrite(message, &fields.lists, is_kept, &[], NO_ERROR);
     // Fetch sessions are turned off, because they let later requests omit their topics.
     if let Some(offset) = fields.session {
         end_session(&mut forwarded, offset)?;
@@ -203,8 +206,8 @@ fn check_without_topics<'a>(
         // Refuse a version 0 SASL handshake, after which tokens would be sent without a Kafka
         // header.
         KafkaApi::SASL_HANDSHAKE if version < 1 => (Vec::new(), Reply::Close),
-        // Refuse an unknown version of an API with topics: it could hide topics, or have no
-        // response.
+        // Close the connection if a request may name topics but has an unknown version. The proxy
+        // can neither check its topics nor tell whether the broker will respond.
         _ if Layout::of(api).is_some_and(Layout::has_topics) => (Vec::new(), Reply::Close),
         _ if is_allowed => (whole_request, Reply::Unchanged),
         _ => (
@@ -237,8 +240,8 @@ fn detached(topic: &Topic) -> Topic {
 
 /// Turns off the fetch session (KIP-227), so that the client names all topics in each request.
 ///
-/// A client that already has a session gets `FETCH_SESSION_ID_NOT_FOUND`. The session ID and epoch
-/// are at `offset` in the first piece.
+/// A client that already has a session gets `FETCH_SESSION_ID_NOT_FOUND`. `pieces` are the chunks
+/// of the request, and the session ID and epoch are at `offset` in the first chunk.
 fn end_session(pieces: &mut Vec<Bytes>, offset: usize) -> Option<()> {
     let first = pieces.first()?.clone();
     let epoch = i32::from_be_bytes(first.get(offset + 4..offset + 8)?.try_into().ok()?);
@@ -272,8 +275,8 @@ impl Header {
         rules(access).find(|(_, rule)| rule.allows(self.api, self.version, &self.client_id, topic))
     }
 
-    /// Returns whether a topic is allowed. Only `Metadata` may have unnamed topics, because its
-    /// response contains the names of the topics that exist.
+    /// Returns whether policy allows a request to access `topic`. A topic without a name is allowed
+    /// only in a `Metadata` request, where the name can be checked in the response instead.
     fn is_allowed(&self, access: &Access, topic: &Topic) -> bool {
         let has_rule = |name: &Bytes| self.allowing(access, Some(name)).is_some();
         !access.is_enforced() || topic.name.as_ref().map_or(self.api == METADATA, has_rule)
