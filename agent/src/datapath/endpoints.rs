@@ -109,8 +109,8 @@ impl Endpoints {
         Ok(self.table.forget_cidr()?)
     }
 
-    /// Sets the node's new pod CIDR, and returns whether the value changed. New endpoints are
-    /// refused while the value is `Some`.
+    /// Sets the pod CIDR that the node is about to switch to, or `None` if no switch is pending.
+    /// New endpoints are refused while a switch is pending. Returns whether the value changed.
     pub(crate) fn set_next_cidr(&mut self, cidr: Option<IpPrefix>) -> bool {
         std::mem::replace(&mut self.next_cidr, cidr) != cidr
     }
@@ -134,9 +134,9 @@ impl Endpoints {
         block_in_place(|| self.table.follow_store(mesh));
     }
 
-    /// Returns, by interface index, the epoch that other nodes must confirm before they exchange
-    /// packets with each activated endpoint. An epoch is a counter by which nodes confirm that they
-    /// have seen the withdrawal of old pod IPs.
+    /// Returns, by pod interface index, the version (epoch) of this cluster's state that other
+    /// nodes must confirm before they exchange packets with the pod. This proves that they no
+    /// longer associate its IP with an earlier pod.
     pub(crate) fn required_epochs(&self) -> BTreeMap<u32, u64> {
         let epochs = self.iter().filter_map(|record| {
             let interface = *self.interfaces.get(&record.attachment)?;
@@ -148,8 +148,8 @@ impl Endpoints {
         epochs.collect()
     }
 
-    /// Returns the value that the cluster's epoch counter must reach, so that nodes can confirm the
-    /// withdrawal of all former pod IPs.
+    /// Returns the version that this cluster's state must reach before other nodes can confirm that
+    /// they have forgotten the IPs of all pods that were deleted on this node.
     pub(crate) fn wanted_epoch(&self) -> u64 {
         self.table.history().wanted_epoch()
     }
@@ -536,7 +536,8 @@ impl Endpoints {
         outcome
     }
 
-    /// Deletes an endpoint if the previous agent ended during its ADD. Only older versions save such endpoints.
+    /// Deletes the endpoints whose CNI ADD was still in progress when the previous agent ended.
+    /// Only older agent versions save such endpoints.
     ///
     /// If the CNI plugin is still running, its next request fails with [`EndpointError::Unknown`] and it
     /// cleans up.

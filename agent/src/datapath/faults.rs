@@ -216,7 +216,8 @@ impl Faults {
         present.collect()
     }
 
-    /// Returns the parts of the mesh whose backends an injected fault removes from load balancing.
+    /// Returns the targets of the injected faults that simulate an outage by removing backends from
+    /// load balancing.
     pub(crate) fn withdrawn(&self) -> impl Iterator<Item = &ClusterPart> {
         self.0
             .values()

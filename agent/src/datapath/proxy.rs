@@ -35,11 +35,11 @@ const START_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a proxy with an overdue heartbeat may stay silent before it is killed. The proxy may
 /// only have been short of CPU time.
 const SILENT_PROXY_GRACE: Duration = Duration::from_millis(750);
-/// If heartbeats have resumed, the unresponsive proxy has this long to notice its successor and to
-/// drain its connections.
+/// How long a proxy that missed its heartbeat has to begin draining before it is killed, if a
+/// replacement proxy is already sending heartbeats.
 const REPLACED_PROXY_GRACE: Duration = Duration::from_secs(4);
-/// How long a pod stays in the file of relabelled pods when further pods are relabelled. The proxy
-/// reads the file ten times a second.
+/// The minimum time for which a pod stays in the file that notifies the proxy of changed security
+/// identities. The proxy reads the file ten times a second.
 const RELABELLING_MEMORY: Duration = Duration::from_secs(2);
 
 /// Supervises the node's L7 proxy process, and writes the files from which it reads its
@@ -66,9 +66,11 @@ pub(crate) struct ProxyKeeper {
     routing: Option<Arc<Routing>>,
     /// The proxy processes that this agent has started.
     helper: Helper,
-    /// The PID of the most recently started proxy, until any proxy has sent a heartbeat.
+    /// The PID of the proxy process that is still starting up. It is cleared when a heartbeat
+    /// arrives.
     starting_child: Option<u32>,
-    /// When the active proxy's heartbeat was found overdue. This is cleared after the grace period.
+    /// When the proxy's heartbeat was found overdue, which starts the grace period before a hanging
+    /// proxy is killed. `None` if no grace period is running.
     late_since: Option<Instant>,
     /// When this agent last tried to start a proxy, or `None` before the first attempt.
     last_start: Option<Instant>,
@@ -104,7 +106,11 @@ impl ProxyKeeper {
             .context("bug: the proxy maps were already taken")?;
 
         let running = find_reusable_proxy(&folder, netlink, maps.proxy()?.interface, mtu).await?;
-        let this_version = Sender::this_version(false);
+        let is_supervised = false;
+        let this_version = Sender::this_version(is_supervised);
+
+        // The datapath holds packets such as SYNs until the proxy releases them, which older
+        // proxies never do.
         let is_incompatible = running
             .as_ref()
             .is_some_and(|running| !running.sender.releases_held_packets);
@@ -115,7 +121,8 @@ impl ProxyKeeper {
 
         let is_namespace_new = running.is_none();
         let (namespace, listeners) = if let Some(mut running) = running {
-            // The proxy closes its other sockets once no rule uses their port.
+            // Keep only the listening sockets that every proxy needs. Holding the other sockets
+            // would keep their ports open after the last L7 rule for them is removed.
             running.listeners.retain(is_permanent_socket);
             (running.namespace, running.listeners)
         } else {
@@ -132,6 +139,7 @@ impl ProxyKeeper {
             listeners,
         };
 
+        // New proxy processes fetch the namespace, maps and sockets through this Unix socket.
         let path = folder.agent_socket();
         let listener = landbridge_daemon::take_over_socket(&path)
             .with_context(|| format!("cannot listen at {}", path.display()))?;
@@ -314,7 +322,8 @@ impl ProxyKeeper {
     /// Checks the proxy's heartbeat if a check is due. Starts a new proxy if the running proxy is
     /// outdated or has been silent for a second, at most once per [`START_INTERVAL`].
     ///
-    /// DNS queries wait one more second for the new proxy.
+    /// The datapath treats a silent proxy as alive for one more second, so DNS queries in that time
+    /// wait for the new proxy.
     pub(crate) fn check(&mut self) {
         let now = Instant::now();
         if self.next_check().is_none_or(|next| now < next) {
@@ -324,7 +333,8 @@ impl ProxyKeeper {
         self.next_check = now + CHECK_INTERVAL;
         self.helper.reap();
 
-        // Each heartbeat extends `alive_until`, so a value that is about to expire means silence.
+        // Each heartbeat extends the proxy's liveness deadline in the BPF map. The heartbeat is
+        // overdue if less than a second remains.
         let is_late = self
             .maps
             .proxy()
@@ -399,8 +409,9 @@ impl ProxyKeeper {
         info!(pid, "started the proxy");
         self.starting_child = Some(pid);
 
-        // Mark the first proxy as alive in advance, so that DNS queries wait for it to start. They
-        // should not wait for a proxy that keeps failing.
+        // On the first start, write a heartbeat on the proxy's behalf, so that DNS queries wait
+        // while it starts. Skip this on restarts, so that queries do not wait for a proxy that
+        // keeps failing.
         if self.last_start.is_none() {
             self.maps.keep_alive()?;
         }
@@ -524,7 +535,8 @@ impl HandoverServer {
         loop {
             let (mut stream, _) = self.listener.accept().await?;
             if Request::read(&mut stream).await == Some(Request::Handover) {
-                // If sending fails, the proxy repeats its request.
+                // Ignore a failure to send the namespace and sockets, because the proxy asks for
+                // them again.
                 let _ = self.handover.send(&stream);
             }
         }

@@ -78,13 +78,15 @@ const BATCH_FACTOR: u32 = 9;
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of problems in a node report.
 const MAX_REPORTED: usize = 10;
-/// Maximum number of failovers in a node report, and of services without backends in the metrics.
+/// The maximum number of failed-over services that a node report lists. The same limit applies to
+/// the services without backends in the metrics.
 const MAX_FAILOVERS: usize = 50;
 /// How often interfaces and routes are compared with the desired state.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the reconciler checks whether a background resize of the BPF maps has finished.
 const GROWTH_INTERVAL: Duration = Duration::from_millis(50);
-/// The longest sleep while a traffic shift is scheduled, because the node's clock may be adjusted.
+/// How often the wall clock is checked while waiting for a scheduled change in the distribution of
+/// service traffic. One long sleep would miss adjustments of the clock.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Reconciler {
@@ -100,7 +102,7 @@ pub(crate) struct Reconciler {
     /// The node's L7 proxy, or `None` if it could not be set up.
     proxy: Option<ProxyKeeper>,
     gateway_timers: GatewayTimers,
-    /// Why Gateways have no endpoint on this node.
+    /// The problems that kept this node from creating the network endpoints of Gateways.
     gateway_problems: Vec<Problem>,
     /// The unresolved problems that have already been logged, so that each is logged only once.
     problems: BTreeSet<MeshProblem>,
@@ -122,7 +124,7 @@ pub(crate) struct Reconciler {
     plan: NodePlan,
 }
 
-/// The load balancer addresses of this node.
+/// Which load balancer IPs this node announces, and which it cannot announce because of a conflict.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AddressStatus {
     /// The load balancer IPs that this node announces, or `None` until they are read from the
@@ -347,8 +349,8 @@ impl Reconciler {
 
     fn wake_at(&self) -> Instant {
         let next_pass = self.is_dirty.then_some(self.next_pass);
-        // A traffic shift needs no timer if a reconciliation is already scheduled, which applies
-        // it.
+        // Wake up for the next scheduled change in the distribution of service traffic, unless a
+        // pending reconciliation will apply it anyway.
         let until_shift = if self.is_dirty {
             None
         } else {
@@ -375,8 +377,8 @@ impl Reconciler {
         next.unwrap_or_else(|| Instant::now() + AUDIT_INTERVAL)
     }
 
-    /// Returns the time until the next scheduled traffic shift, by this node's clock. Returns
-    /// `None` if no shift is scheduled, or if the agent is still starting.
+    /// Returns the time until the next scheduled change in the distribution of service traffic, by
+    /// this node's clock. Returns `None` if there is none, or if the agent is still starting.
     fn until_traffic_change(&self) -> Option<Duration> {
         if !self.progress.is_running() {
             return None;
@@ -426,8 +428,8 @@ impl Reconciler {
 
         if self.progress.connected(feed) {
             info!("store connected again");
-            // Reconcile, to acknowledge the pod IP withdrawals that other watches delivered
-            // meanwhile.
+            // The node does not acknowledge removed pod IPs while any store watch is disconnected,
+            // so reconcile now to catch up.
             self.is_dirty = true;
         }
 
@@ -734,7 +736,8 @@ impl Reconciler {
         relabelled_pods
     }
 
-    /// Copies the failovers and the services without backends for the status, if they changed.
+    /// Refreshes the two lists of services in the node's status: the services that have failed
+    /// over, and the services without backends.
     fn update_service_reports(&mut self) {
         let failovers = || self.mesh.failovers().iter().take(MAX_FAILOVERS);
         if failovers().ne(self.failovers.iter()) {
@@ -753,8 +756,8 @@ impl Reconciler {
         }
     }
 
-    /// Writes the files of the proxy and the maps, in the order that the proxy relies on. Returns
-    /// false if a step has to be repeated.
+    /// Writes the BPF maps and the proxy's configuration files, in the order that the proxy relies
+    /// on. Returns false if a step failed and must be retried.
     fn write_proxy_files_and_maps(&mut self, pass: &Pass, relabelled_pods: &[IpAddr]) -> bool {
         // 1. Publish the L7 rules, which the proxy needs before the datapath redirects traffic to
         // it.
@@ -782,11 +785,12 @@ impl Reconciler {
         has_rules && has_maps && has_services && proxy.confirm()
     }
 
-    /// Reports which pod IP withdrawals this node has applied to its BPF maps, as the values of the
-    /// clusters' withdrawal counters (epochs).
+    /// Reports each cluster's epoch, a counter that marks how far this node has applied that
+    /// cluster's changes to its BPF maps. This acknowledges the pod IPs that were removed up to
+    /// that point.
     fn report_epochs(&self) {
-        // Acknowledge pod IP withdrawals only while all store watches are connected. The withdrawal
-        // counter (epoch) arrives on one watch, but covers the records of all watches.
+        // Acknowledge changes only while all store watches are connected. The acknowledged counter
+        // arrives on one watch, but covers the records of all watches.
         if !self.progress.follows_store() {
             return;
         }
@@ -996,7 +1000,8 @@ fn pause_after(pass: Duration, scope: PassScope) -> Duration {
     pass.clamp(batching_pause, MAX_PAUSE)
 }
 
-/// Converts the first [`MAX_REPORTED`] problems, followed by the number of omitted problems.
+/// Returns the first [`MAX_REPORTED`] problems for the node's status report. If there are more, a
+/// final entry says how many were omitted.
 fn report_of(problems: &BTreeSet<MeshProblem>) -> Arc<[Problem]> {
     let mut reported: Vec<Problem> = problems
         .iter()

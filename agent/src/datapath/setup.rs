@@ -46,7 +46,7 @@ pub(crate) struct OpenDatapath {
     pub(crate) new_wireguard: mpsc::Sender<NewWireGuard>,
     pub(crate) address_status: watch::Sender<AddressStatus>,
     pub(crate) service_health: watch::Sender<Arc<ServiceHealth>>,
-    /// Triggers a search for pod sockets that are connected to a stale service backend.
+    /// Triggers a search for pod sockets to close because their service backend is gone or drained.
     pub(crate) socket_checks: watch::Sender<()>,
     netlink: Netlink,
     proxy: Option<ProxyKeeper>,
@@ -224,7 +224,8 @@ async fn report_network(node: &mut NodeContext<'_>, netlink: &Netlink) -> anyhow
     Ok(())
 }
 
-/// Completes `settings` with the values that were detected on the node, and creates the mesh.
+/// Creates the `Mesh`, which computes the contents of the BPF maps. First adds the node's map
+/// limits, link MTU and VPN firewall exemptions to `settings`.
 fn new_mesh(node: &NodeContext<'_>, mut settings: MeshSettings, writer: &DatapathWriter) -> Mesh {
     settings.limits = writer.limits();
     settings.link_mtu = node.network.link_mtu();
@@ -240,7 +241,7 @@ fn new_mesh(node: &NodeContext<'_>, mut settings: MeshSettings, writer: &Datapat
 
 /// Registers the histogram that measures how long each reconciliation takes.
 pub(crate) fn register_pass_duration(registry: &mut Registry) -> Histogram {
-    // The buckets range from 1 ms to 16 s.
+    // The histogram buckets cover reconciliation times from 1 ms to 16 s.
     let duration = Histogram::new(exponential_buckets(0.001, 4.0, 8));
     registry.register_with_unit(
         "landbridge_agent_reconciler_pass_duration",

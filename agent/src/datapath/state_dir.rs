@@ -205,7 +205,8 @@ impl StateDir {
     }
 }
 
-/// Returns the lock file of the agent's socket. It stays when the agent stops, until the node restarts.
+/// Returns the path of the lock file that guards the agent's Unix socket. The file outlives the
+/// agent, and disappears when the node restarts.
 pub(crate) fn socket_lock(socket: &Path) -> PathBuf {
     let mut path = socket.as_os_str().to_owned();
     path.push(".lock");

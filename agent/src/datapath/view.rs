@@ -115,19 +115,20 @@ pub(crate) struct EndpointStatus {
     pub(crate) record: EndpointRecord,
     /// The pod IPs, one for each IP family.
     pub(crate) addresses: Vec<IpAddr>,
-    /// The security identity in the BPF maps, or the published identity until the maps have one.
+    /// The endpoint's security identity in the BPF maps. Until the maps have one, this is the
+    /// identity that was published in the store.
     pub(crate) identity: Option<u32>,
 }
 
-/// A request to resolve addresses and identities to names, and to find the policies that decided
-/// about packets.
+/// A request to resolve IP addresses and security identities to names, and to find the policies
+/// that allowed or denied packets.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NameQuery {
     pub(crate) addresses: BTreeSet<IpAddr>,
     pub(crate) identities: BTreeSet<u32>,
     /// The IP addresses whose security identity should be looked up in the ipcache.
     pub(crate) unidentified: BTreeSet<IpAddr>,
-    /// Port and IP protocol number of calls that may go to a `NodePort`.
+    /// The pairs of port and IP protocol number to resolve to the names of `NodePort` services.
     pub(crate) node_ports: BTreeSet<(u16, u8)>,
     pub(crate) policies: BTreeSet<PolicyLookup>,
 }
@@ -229,7 +230,7 @@ pub(crate) struct NodeState<'a> {
     pub(crate) endpoints: &'a Endpoints,
     pub(crate) datapath: &'a DatapathWriter,
     pub(crate) proxy: Option<&'a ProxyKeeper>,
-    /// Whether the BPF maps are up to date with the mesh.
+    /// Whether the BPF maps reflect all changes that the agent has received.
     pub(crate) is_current: bool,
 }
 
@@ -283,7 +284,7 @@ impl NodeView {
         }
     }
 
-    /// Sends the proxy a request with a body, if a pod needs it.
+    /// Sends a request with a body to the proxy. Does nothing if no pod needs the proxy.
     ///
     /// # Errors
     /// If the proxy does not accept the request within `time_limit`.
@@ -405,7 +406,8 @@ impl NodeView {
         self.send(|reply| Query::MapEntries { query, reply }).await
     }
 
-    /// Returns the connections whose policy verdict would change if `records` were applied.
+    /// Returns the connections whose verdict would change if the proposed policy changes in
+    /// `records` were applied.
     pub(crate) async fn preview(
         &self,
         records: PolicyRecords,

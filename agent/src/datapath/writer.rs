@@ -58,7 +58,7 @@ pub(crate) struct DatapathWriter {
     routes: RouteTable,
     /// The routes whose last update the kernel rejected, so that each failure is logged only once.
     refused_routes: RouteTable,
-    /// When the identity of each recently relabelled address changed.
+    /// The IPs whose security identity has changed recently, each with the time of the change.
     relabelled: BTreeMap<Address, Instant>,
     /// The number of BPF map writes that failed in the last reconciliation.
     failed_writes: usize,
@@ -68,7 +68,8 @@ pub(crate) struct DatapathWriter {
     queues: Queues,
 }
 
-/// Drop counters and map usage.
+/// Statistics about the BPF datapath, such as the number of dropped packets and how full the maps
+/// are.
 #[derive(Clone, Debug)]
 pub(crate) struct DatapathStats {
     /// Dropped packets since the maps were created, by reason and direction.
@@ -133,7 +134,7 @@ impl DatapathWriter {
         self.network
     }
 
-    /// Gives access to the maps that are not part of [`MapContents`].
+    /// Gives direct access to the BPF maps of which the agent keeps no copy in [`MapContents`].
     pub(crate) fn small_maps(&mut self) -> &mut DatapathMaps {
         &mut self.maps.datapath
     }
@@ -202,6 +203,7 @@ impl DatapathWriter {
         self.is_guarded = guarded.is_ok();
         let maps::Outcome { failed, error, .. } = match guarded {
             Ok(()) => block_in_place(|| self.maps.write(writes)),
+            // Count at least one failure, so that even an empty batch is retried.
             Err(error) => maps::Outcome::of_error(writes.len().max(1), &error),
         };
 
@@ -269,7 +271,8 @@ impl DatapathWriter {
         is_ready
     }
 
-    /// Lets the map of connected sockets grow long before it is full.
+    /// Enlarges the BPF map that tracks connected sockets if necessary, well before the map is
+    /// full.
     pub(crate) fn make_room_for_sockets(&mut self) {
         block_in_place(|| self.maps.make_room_for_sockets());
     }
@@ -291,21 +294,21 @@ impl DatapathWriter {
         let written =
             block_in_place(|| faults::write(&mut self.maps.datapath, &mut self.faults, &desired));
 
-        // Stop delaying packets only after the BPF maps are written, so that no packet is
-        // redirected to the deleted TAP interface.
+        // Stop the latency injection task only after the BPF maps are written. Its TAP interface
+        // disappears with it, so no packet may be redirected there any more.
         if !has_delay && let Some(delay) = self.delay.take() {
             delay.stop().await;
         }
-        // Detach the fault injection programs last, because they are needed to release delayed
-        // packets.
+        // Detach the fault injection programs last, because they must still forward the packets
+        // that were held back to simulate latency.
         if desired.targets.is_empty() {
             block_in_place(|| self.maps.datapath.detach_faults())?;
         }
         Ok(written?)
     }
 
-    /// Starts the task that delays packets, unless it is running. Returns the index of its TAP
-    /// interface.
+    /// Starts the task that holds packets back to simulate latency in a failure drill, unless it is
+    /// running. Returns the index of the TAP interface on which the task receives the packets.
     async fn start_delay(&mut self) -> Result<u32, FaultError> {
         if self.delay.as_ref().is_none_or(|delay| !delay.is_running()) {
             // The TAP interface disappears when its task ends, so configure it for every new task.

@@ -26,8 +26,8 @@ const MAX_RELEASES: usize = 1024;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct AddressHistory {
-    /// The epoch (value of the cluster's IP withdrawal counter) required for pod IPs that have no
-    /// history entry. These IPs may have belonged to an earlier node with the same pod CIDR.
+    /// The withdrawal epoch that other nodes must confirm before they may reach a pod IP with no
+    /// history entry. Such an IP may have belonged to an earlier node with the same pod CIDR.
     base_epoch: u64,
     /// Whether the node had pods that are missing from this history. If so, every pod IP has to be
     /// treated as recently released.
@@ -40,10 +40,11 @@ pub(crate) struct AddressHistory {
 #[serde(rename_all = "camelCase")]
 struct Release {
     address: IpAddr,
-    /// The former pod for which the cluster may still publish the address.
+    /// The pod that released this IP, as long as the store may still list that pod as the IP's
+    /// owner.
     published_for: Option<NamespacedName>,
-    /// The epoch (value of the cluster's IP withdrawal counter) at which a node is certain to know
-    /// that all other former pods have given up this IP.
+    /// A node that has confirmed this epoch has seen all completed withdrawals of this IP from the
+    /// store.
     epoch: u64,
 }
 
@@ -69,7 +70,8 @@ impl AddressHistory {
             cidr.is_for_pods(release.address) && !taken.contains(&release.address)
         });
 
-        // A pod with a new sandbox, or a Gateway with a new proxy, takes back the address at which others know it.
+        // If a pod's sandbox or a Gateway's proxy is recreated, reuse the IP that the store still
+        // lists for it.
         if let Some(previous_release) = free_releases
             .clone()
             .find(|release| release.published_for.as_ref() == Some(pod))
@@ -91,8 +93,8 @@ impl AddressHistory {
 
     /// Records that an IP address has been assigned to a pod.
     pub(super) fn allocate(&mut self, address: IpAddr, pod: &NamespacedName) {
-        // Give the IP its own history entry, so that raising `base_epoch` later does not affect
-        // this pod.
+        // Give the IP its own history entry. Otherwise, raising the epoch that nodes must confirm
+        // for untracked IPs would later block this pod's traffic.
         if self.entry(address).is_none() {
             self.releases.push_back(Release {
                 address,
@@ -110,15 +112,16 @@ impl AddressHistory {
 
     /// Notes that a pod no longer has an address.
     pub(super) fn release(&mut self, address: IpAddr, pod: NamespacedName) {
-        // If the address is still published for an earlier pod, this pod must not get it back
-        // without a fence, which blocks traffic with nodes that have not seen the withdrawal.
+        // If the store still lists an earlier pod as the IP's owner, keep that entry. Overwriting
+        // it would let this pod reclaim the IP and talk to nodes that still mistake it for the
+        // earlier pod.
         if self.required_epoch(address) != NOT_WITHDRAWN {
             self.note_published(address, pod);
         }
     }
 
-    /// Records that a free address may still be published for a pod. Returns whether the history
-    /// changed.
+    /// Records that the store may still list `pod` as the owner of a free IP. Returns whether the
+    /// history changed.
     pub(super) fn note_published(&mut self, address: IpAddr, pod: NamespacedName) -> bool {
         let earlier = self.entry(address);
         if earlier.is_some_and(|earlier| earlier.published_for.as_ref() == Some(&pod)) {
@@ -135,9 +138,9 @@ impl AddressHistory {
         true
     }
 
-    /// Adopts the epoch (value of the cluster's IP withdrawal counter) of the latest node removal,
-    /// because a removed node may have had the same pod CIDR. Does nothing once a pod has been
-    /// given an IP. Returns whether the history changed.
+    /// Requires other nodes to have seen the latest node removal before they may reach this node's
+    /// pods, because the removed node may have had the same pod CIDR. Does nothing once a pod has
+    /// been given an IP. Returns whether the history changed.
     pub(super) fn follow_node_removals(&mut self, epoch: Epoch) -> bool {
         let is_new = self.releases.is_empty() && self.base_epoch < epoch.after_node_removal;
         if is_new {
@@ -146,12 +149,12 @@ impl AddressHistory {
         is_new
     }
 
-    /// Treats all pod IPs as just withdrawn if the history was [lost](Self::lost), by assigning
-    /// them the next value of the cluster's withdrawal counter (epoch). Returns whether the history
-    /// changed.
+    /// Recovers from a [lost](Self::lost) history by treating every pod IP as just withdrawn from
+    /// the store, so that other nodes must confirm the next epoch to reach it. Returns whether the
+    /// history changed.
     ///
-    /// This covers the unknown pods that are withdrawn before `epoch` ends. The IPs of pods that
-    /// are still published get their own history entries.
+    /// This covers forgotten pods whose records are deleted during the current `epoch`. IPs that
+    /// the store still lists get their own history entries.
     pub(super) fn close_gap(&mut self, epoch: Epoch) -> bool {
         if !std::mem::take(&mut self.has_gap) {
             return false;
@@ -164,8 +167,8 @@ impl AddressHistory {
         true
     }
 
-    /// Marks the IPs that the cluster no longer publishes for their former pods as withdrawn, at
-    /// the next value of the cluster's withdrawal counter (epoch). Returns whether any IP was
+    /// Marks released IPs as withdrawn once the store no longer lists their former pods as owners.
+    /// Other nodes acknowledge this by confirming the next epoch. Returns whether any IP was
     /// marked.
     pub(super) fn follow_withdrawals(
         &mut self,
@@ -185,7 +188,8 @@ impl AddressHistory {
         has_changed
     }
 
-    /// Limits the size of the history. The addresses that are `taken` keep their entries.
+    /// Drops the oldest withdrawn IPs to limit the size of the history. IPs that are in use
+    /// (`taken`) keep their entries.
     pub(super) fn forget_oldest(&mut self, taken: &BTreeSet<IpAddr>) {
         while self.releases.len() > MAX_RELEASES
             && let Some(index) = self.releases.iter().position(|release| {
@@ -197,8 +201,8 @@ impl AddressHistory {
         }
     }
 
-    /// Returns the epoch (value of the cluster's IP withdrawal counter) that another node must
-    /// confirm before it may exchange packets with the current pod at `address`.
+    /// Returns the epoch that another node must confirm, as proof that it knows the IP's previous
+    /// pods are gone, before it may exchange packets with the pod at `address`.
     pub(super) fn required_epoch(&self, address: IpAddr) -> u64 {
         match self.entry(address) {
             Some(release) if release.published_for.is_some() => NOT_WITHDRAWN,
@@ -207,8 +211,8 @@ impl AddressHistory {
         }
     }
 
-    /// Returns the value that the cluster's IP withdrawal counter (epoch) must reach, so that other
-    /// nodes can confirm all of this node's withdrawals.
+    /// Returns the value that the cluster's epoch counter must reach, so that other nodes can
+    /// confirm that they have seen all withdrawals of this node's pod IPs.
     pub(super) fn wanted_epoch(&self) -> u64 {
         let epochs = self.releases.iter().map(|release| release.epoch);
         epochs.fold(self.base_epoch, u64::max)

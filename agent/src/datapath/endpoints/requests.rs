@@ -103,7 +103,8 @@ impl EndpointClient {
         (Self { requests }, queue)
     }
 
-    /// Allocates an address. Waits until the pod's identity is known: the caller sets the deadline.
+    /// Allocates the IP addresses for a new pod interface. This waits until the pod's security
+    /// identity is known, so the caller must apply a timeout.
     pub(crate) async fn allocate(
         &self,
         endpoint: NewEndpoint,
@@ -112,7 +113,8 @@ impl EndpointClient {
             .await
     }
 
-    /// Activates an interface. Waits until the maps contain the endpoint: the caller sets the deadline.
+    /// Activates a pod's interface. This waits until the BPF maps contain the pod's endpoint, so
+    /// the caller must apply a timeout.
     pub(crate) async fn activate(
         &self,
         attachment: Attachment,

@@ -245,8 +245,9 @@ impl EndpointTable {
         let mut has_changed = self.history.follow_node_removals(mesh.epoch());
         has_changed |= self.history.close_gap(mesh.epoch());
 
-        // Record free IPs that are still published for a pod. The history may lack them if the Pod
-        // object got its IP after the pod ended, or if the node lost its state directory.
+        // Add IPs to the pod IP history if no local endpoint uses them but the store still lists
+        // them for a pod. The history may lack them if the Pod object got its IP after the pod
+        // ended, or if the node lost its state directory.
         let taken: BTreeSet<IpAddr> = self.iter().map(|record| record.address).collect();
         let cidr = self.network.cidr();
         for address in cidr

@@ -26,12 +26,12 @@ pub(super) struct RemoteNodes<'a> {
 /// of remote nodes that are reached through a tunnel. The rest of the local pod CIDR is
 /// unreachable, so that a packet to a deleted pod does not loop back to the network that sent it.
 ///
-/// A load balancer address that this node has is routed to the overlay: the kernel answers ARP requests only for addresses
-/// behind another interface. The datapath handles packets to its services before they are routed, and the overlay drops
-/// others.
+/// The load balancer IPs that this node announces are routed to the overlay interface, because the
+/// kernel answers ARP requests only for addresses behind another interface. The datapath handles
+/// service traffic to these IPs before routing, and the overlay drops any other traffic to them.
 ///
-/// `pods` has the address and the host interface of each pod. `remote_nodes` and `announced` are `None` while they are not
-/// known: their routes then stay as they are in `current`.
+/// `pods` yields the IP and the host interface index of each pod. `remote_nodes` and `announced`
+/// are `None` while they are unknown, in which case their routes are kept from `current`.
 pub(super) fn desired_routes(
     network: NodeNetwork,
     cidr: PodCidr,

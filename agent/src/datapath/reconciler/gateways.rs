@@ -16,7 +16,8 @@ use crate::datapath::proxy::ProxyKeeper;
 /// connections of the Gateway's clients, which would otherwise wait for their own timeouts.
 const RESET_PERIOD: Duration = Duration::from_secs(2);
 
-/// The times until which changes to Gateway endpoints are delayed.
+/// The timers for retrying a failed update of the Gateway endpoints, and for removing the endpoints
+/// of deleted Gateways.
 pub(super) struct GatewayTimers {
     /// The earliest time at which a failed update of the Gateway endpoints is retried.
     retry_at: Instant,

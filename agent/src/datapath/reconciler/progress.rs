@@ -116,8 +116,8 @@ impl StoreProgress {
                 deadline: now + PROBING_TIMEOUT,
             }
         } else {
-            // Do not wait for health probes, which cannot work until the empty BPF maps are
-            // written.
+            // The BPF maps are empty, and health probes cannot succeed until they are filled. So
+            // start reconciling without waiting for probe results.
             Phase::Running
         };
         true

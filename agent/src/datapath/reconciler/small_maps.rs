@@ -30,25 +30,25 @@ impl Reconciler {
         maps.set_fences(fences.pods)?;
 
         maps.set_route_consumers(&self.mesh.route_consumers())?;
-        if let Some(namespaces) = latest(&self.inputs.pod_namespaces) {
+        if let Some(netns_by_interface) = latest(&self.inputs.pod_namespaces) {
             // A pod bypasses socket load balancing if it redirects its own connections, or if its
             // namespace defines routes for another namespace's service (a route consumer). Only
             // packets that still have the service IP are redirected to a proxy.
             let consumers = self.mesh.consumer_pods();
-            let cookies = namespaces
+            let bypass_netns_cookies = netns_by_interface
                 .iter()
-                .filter(|(interface, namespace)| {
-                    namespace.redirects_connections || consumers.contains_key(interface)
+                .filter(|(interface, netns)| {
+                    netns.redirects_connections || consumers.contains_key(interface)
                 })
-                .map(|(_, namespace)| namespace.cookie)
+                .map(|(_, netns)| netns.cookie)
                 .collect();
-            maps.set_socket_bypass(&cookies)?;
+            maps.set_socket_bypass(&bypass_netns_cookies)?;
 
             let cookies_by_pod_ip = self
                 .mesh
                 .pod_interfaces()
                 .filter_map(|(pod_ip, interface)| {
-                    Some((pod_ip.into(), namespaces.get(&interface)?.cookie))
+                    Some((pod_ip.into(), netns_by_interface.get(&interface)?.cookie))
                 })
                 .collect();
             maps.set_pod_namespaces(cookies_by_pod_ip)?;

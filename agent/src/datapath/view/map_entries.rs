@@ -59,7 +59,7 @@ impl AddressFilter {
     }
 }
 
-/// A local pod whose DNS entries may be listed.
+/// A local pod, with the data needed to list the IPs that it has resolved through DNS.
 struct DnsClient {
     address: Address,
     egress_rules: PolicySet,
@@ -151,11 +151,11 @@ impl NodeState<'_> {
         }
 
         // Look up service names by service ID, because a NodePort frontend has no IP to look up.
-        let names = Names::of(self.mesh, known_services.keys().map(|key| key.address));
-        let names = known_services
+        let names_by_ip = Names::of(self.mesh, known_services.keys().map(|key| key.address));
+        let names_by_id: BTreeMap<u32, String> = known_services
             .iter()
-            .filter_map(|(key, spec)| Some((spec.settings.service, names.get(key.address)?)));
-        let names: BTreeMap<u32, String> = names.collect();
+            .filter_map(|(key, spec)| Some((spec.settings.service, names_by_ip.get(key.address)?)))
+            .collect();
 
         let mut services = Vec::new();
         for key in listing.entries {
@@ -163,7 +163,10 @@ impl NodeState<'_> {
             let Some((settings, backends)) = self.datapath.live_maps().find_service(&key)? else {
                 continue;
             };
-            let name = names.get(&settings.service).cloned().unwrap_or_default();
+            let name = names_by_id
+                .get(&settings.service)
+                .cloned()
+                .unwrap_or_default();
             services.push(self.service(&key, name, settings, &backends));
         }
         Ok(ListResponse {
@@ -461,7 +464,8 @@ impl NodeState<'_> {
         limit: usize,
     ) -> ListResponse {
         if !is_of_pod && let Some(ranges) = &mut filter.0 {
-            // Socket load balancing replaces the service IP with a backend IP, so match both.
+            // Socket load balancing replaces a service IP with a backend IP before the connection
+            // is tracked. A filter for a service must therefore also match its backends.
             let backends = self.backend_ips(ranges);
             ranges.extend(backends);
         }

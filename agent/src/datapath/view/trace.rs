@@ -32,9 +32,9 @@ impl NodeState<'_> {
         Ok(departure)
     }
 
-    /// Checks for each inquiry, which names a client and an unresponsive backend, whether a policy
-    /// on this node drops the client's packets. Each inquiry comes with the client's node, if it is
-    /// remote.
+    /// Checks whether backends fail to respond because a policy on this node drops their clients'
+    /// packets. Each inquiry names a client and a backend, and is paired with the client's node if
+    /// the client is remote.
     pub(crate) fn check_inquiries(
         self,
         inquiries: &[(Inquiry, Option<NodeRef>)],

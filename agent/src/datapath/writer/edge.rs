@@ -29,7 +29,8 @@ impl Queues {
 }
 
 impl DatapathWriter {
-    /// Whether the egress of a new pod is paced. Otherwise the CNI plugin limits it.
+    /// Whether the `fq` qdiscs can enforce the egress bandwidth limit of a new pod. Otherwise the
+    /// CNI plugin has to set up the limit.
     pub(crate) fn can_pace(&self) -> bool {
         self.queues.is_enabled
             && self
@@ -50,7 +51,8 @@ impl DatapathWriter {
             return;
         }
 
-        // Before the first check, a previous agent may have left `fq` qdiscs to remove.
+        // Also try the removal on the first run, because a previous agent process may have left
+        // `fq` qdiscs behind.
         let may_be_installed = previous_states.is_none_or(|states| !states.is_empty());
         if may_be_installed && let Err(error) = self.netlink.remove_fair_queues().await {
             warn!(

@@ -20,7 +20,8 @@ pub(super) fn write(
     actual: &mut FaultMaps,
     desired: &FaultMaps,
 ) -> Result<(), DatapathError> {
-    // Targets refer to faults by number, so faults are added before targets and removed after them.
+    // Entries in the map of fault targets refer to entries in the map of faults by number. To avoid
+    // dangling references, add faults first and remove them last.
     for (number, fault) in &desired.faults {
         if actual.faults.get(number) != Some(fault) {
             datapath.faults().upsert(number, fault)?;

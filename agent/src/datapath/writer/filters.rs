@@ -18,7 +18,8 @@ pub(super) struct FilterDamage {
     /// The interfaces from which a tc filter was deleted. The filter may have been Landbridge's.
     suspects: BTreeSet<u32>,
     has_missed_notifications: bool,
-    /// A problem for each interface that the last repair could not restore.
+    /// The problem to report for each interface whose tc filters could not be restored in the last
+    /// attempt.
     problems: BTreeMap<u32, Problem>,
 }
 
@@ -81,7 +82,8 @@ impl DatapathWriter {
         index: u32,
         foreign_qdisc: Option<Qdisc>,
     ) -> anyhow::Result<()> {
-        // The kernel would accept our egress filters in an `ingress` queueing discipline, and run them on received packets.
+        // Remove another program's `ingress` queueing discipline first. Otherwise the kernel would
+        // attach our egress filters to it, and run them on received packets.
         if let Some(qdisc) = foreign_qdisc {
             warn!(
                 interface,

@@ -20,8 +20,8 @@ use landbridge_daemon::chain;
 use landbridge_kvstore_schema::MapUsage;
 use tracing::{info, warn};
 
-/// The socket map is sized to this multiple of the entries in use, because the BPF programs keep
-/// adding entries between two checks.
+/// The ratio of capacity to used entries for the BPF map of load-balanced sockets. The headroom is
+/// needed because the BPF programs keep adding sockets between the agent's size checks.
 const ROOM_FOR_SOCKETS: u32 = 16;
 /// How long to wait before retrying after the BPF maps could not be enlarged, for example for lack
 /// of memory.
@@ -46,8 +46,8 @@ struct Growth {
     start: Instant,
 }
 
-/// Waits for the thread that prepares larger BPF maps, so that the thread cannot race with the next
-/// node setup for the pinned BPF objects.
+/// Waits for the thread that prepares larger BPF maps, so that it cannot change pinned BPF objects
+/// while the datapath is being set up again.
 impl Drop for Maps {
     fn drop(&mut self) {
         if let Some(growth) = self.growth.take() {
@@ -60,8 +60,8 @@ impl Drop for Maps {
 /// The result of executing a list of BPF map writes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Outcome {
-    /// The number of BPF map writes that failed or were skipped. The next reconciliation retries
-    /// them.
+    /// The number of BPF map writes that failed or were not attempted. The next reconciliation
+    /// retries them.
     pub(super) failed: usize,
     /// Describes the first BPF map write that failed, including its error.
     pub(super) error: Option<String>,
@@ -144,7 +144,8 @@ impl Maps {
 
         let outcome = self.write_as_one_change(writes);
         if outcome.is_service_without_room {
-            // The free entries may be fragmented, so the maps must grow even if they are not full.
+            // A service did not fit into the backend or Maglev table array. Grow both even if they
+            // are not full, because their free space may be fragmented.
             let reserved = *self.datapath.reserved();
             self.grow(&MapSizes {
                 backends: reserved.backends.saturating_add(1),
@@ -181,12 +182,12 @@ impl Maps {
     /// Estimates how many entries each BPF map needs after `writes`, and starts to enlarge the maps
     /// that would be more than half full. Returns whether all writes fit into the current maps.
     fn make_room(&mut self, writes: &[MapWrite]) -> bool {
-        // The estimate is an upper bound: every upsert counts as a new entry, and deletions are ignored.
+        // Overestimate the map sizes: count every upsert as a new entry, and ignore deletions.
         let mut ipcache = self.actual.ipcache.len();
         let mut policy = self.actual.policy.len();
         let mut services = self.actual.services.len();
         let mut added_backends = 0;
-        let mut added_tables = 0;
+        let mut added_maglev_tables = 0;
         for write in writes {
             match write {
                 MapWrite::UpsertIpcache(..) => ipcache += 1,
@@ -195,7 +196,7 @@ impl Maps {
                     let room = spec.room();
                     services += 1;
                     added_backends += room.backends;
-                    added_tables += room.tables;
+                    added_maglev_tables += room.tables;
                     self.has_affinity |= spec.settings.affinity_seconds > 0;
                 }
                 _ => {}
@@ -204,7 +205,7 @@ impl Maps {
 
         let used_entries = self.datapath.used_by_services();
         let needed_backends = len(added_backends).saturating_add(used_entries.backends);
-        let needed_tables = len(added_tables).saturating_add(used_entries.tables);
+        let needed_maglev_tables = len(added_maglev_tables).saturating_add(used_entries.tables);
 
         // Reserve twice the needed entries: hash maps are faster while they are half empty, and the
         // array maps have unused gaps between services.
@@ -213,13 +214,15 @@ impl Maps {
             policy: len(policy).saturating_mul(2),
             services: len(services).saturating_mul(2),
             backends: needed_backends.saturating_mul(2),
-            tables: needed_tables.saturating_mul(2),
+            tables: needed_maglev_tables.saturating_mul(2),
+            // The affinity map grows straight to its limit once any service uses it.
             affinity: if self.has_affinity { u32::MAX } else { 0 },
             ..*self.datapath.reserved()
         });
 
         if self.actual.services.is_empty() {
-            // Without services, waiting for the larger maps cannot delay a failover.
+            // Block until the larger maps are ready. There are no services yet, so this cannot
+            // delay a failover.
             self.complete_growth();
         }
 
@@ -228,13 +231,13 @@ impl Maps {
             && len(policy) <= reserved.policy
             && len(services) <= reserved.services
             && needed_backends <= reserved.backends
-            && needed_tables <= reserved.tables
+            && needed_maglev_tables <= reserved.tables
     }
 
     pub(super) fn make_room_for_sockets(&mut self) {
         let reserved = *self.datapath.reserved();
         if reserved.sockets < self.datapath.sizes().sockets {
-            // If the sockets cannot be counted, the map grows to its maximum size.
+            // If the entries of the socket map cannot be counted, grow it to its maximum size.
             let used = self.datapath.used_by_sockets().unwrap_or(u32::MAX);
             self.grow(&MapSizes {
                 sockets: used.saturating_mul(ROOM_FOR_SOCKETS),
@@ -316,8 +319,8 @@ impl Maps {
             datapath, actual, ..
         } = self;
 
-        // Service writes do not affect the flow cache, unless they take a backend away from a UDP
-        // socket, whose packets to that backend are cached.
+        // Avoid invalidating the flow cache if only services change. The exception is a UDP service
+        // that loses a backend, because flows to that backend may still be cached.
         let moves_sockets = |write: &MapWrite| {
             matches!(write, MapWrite::SetService(key, _) | MapWrite::RemoveService(key) if key.protocol == UDP)
                 && actual.can_make_stale(write)

@@ -76,11 +76,12 @@ pub(super) fn labels(mesh: &Mesh, number: u32) -> String {
         .join(",")
 }
 
-/// Describes the peers of a rule. CIDRs with the same rules share one map entry.
+/// Returns readable names for the sources or destinations that a policy map entry matches. There
+/// may be several, because CIDRs with the same rules share one entry.
 pub(super) fn peers(mesh: &Mesh, ranges: &CidrNames, key: &PolicyKey) -> Vec<String> {
     match key.peer {
-        // Omit this policy entry: it only accompanies a rule for the world identity, which is
-        // listed.
+        // Do not list the entry that matches all CIDR identities. It only accompanies a rule for
+        // the `world` identity, which is already listed.
         identity::FIRST_LOCAL => Vec::new(),
         identity::FIRST_BLOCK..identity::FIRST_UNKNOWN_POD => ranges
             .0
