@@ -35,7 +35,8 @@ pub(crate) use resolver::FlowResolver;
 
 use self::socket_owners::SocketOwner;
 
-/// Observation points of arriving packets. They are reported only while `landbridge-agent monitor --arrivals` runs.
+/// The trace points at which a packet enters the datapath. They are reported only while
+/// `landbridge-agent monitor --arrivals` runs.
 pub(crate) const ARRIVALS: [TracePoint; 5] = {
     use TracePoint::{FromEndpoint, FromHost, FromNetwork, FromOverlay, FromStack};
     [FromEndpoint, FromHost, FromNetwork, FromOverlay, FromStack]
@@ -431,7 +432,7 @@ impl Flow {
         )
     }
 
-    /// Whether the flow is the trace of an arriving packet.
+    /// Whether the flow reports a packet at the point where it entered the datapath.
     pub(crate) fn is_arrival(&self) -> bool {
         let FlowDetails::Packet(packet) = &self.details else {
             return false;
@@ -520,7 +521,8 @@ impl Flow {
             point if point == SocketPoint::AfterReverse as u8 => SocketPoint::AfterReverse,
             _ => SocketPoint::BeforeForward,
         };
-        // `BeforeForward` is only reported if the service has no backend.
+        // The datapath emits an event before service translation only if the service has no
+        // backend.
         let has_backend = point != SocketPoint::BeforeForward;
 
         let packet_client = if event.client.is_none() {
@@ -607,7 +609,8 @@ impl FlowEndpoint {
         }
     }
 
-    /// If the endpoint is a `NodePort`, replaces its name with the name of the service.
+    /// If this end of the flow is a `NodePort` on a node, names it after the port's service instead
+    /// of the node.
     fn with_node_port_name(self, protocol: u8, names: &FlowNames) -> Self {
         let is_node = matches!(self.name.as_deref(), Some(AddressName::Node(_)))
             || self.identity == identity::HOST;

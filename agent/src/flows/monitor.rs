@@ -55,7 +55,8 @@ pub(crate) struct Monitor {
     /// The recorder that stores flows and updates the Hubble metrics, or `None` if Hubble is
     /// disabled.
     recorder: Option<FlowRecorder>,
-    /// In audit mode, policy verdicts are counted even without a client.
+    /// Whether policy violations are only reported instead of dropped. If so, policy verdict events
+    /// are read to count the violations, even while nobody is watching flows.
     policy_audit_mode: bool,
     /// The maximum number of events per second that the BPF programs may write on each CPU.
     events_per_second: NonZeroU32,
@@ -71,13 +72,14 @@ pub(crate) struct Monitor {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct EnabledEvents {
     kinds: &'static [EventKind],
-    /// Whether arriving packets are traced, too.
+    /// Whether the BPF programs also report packets at the point where they enter the datapath.
     arrivals: bool,
 }
 
 impl LiveFlows {
     fn new() -> Self {
-        // Each ring buffer has room for all flows of one read interval.
+        // Size each buffer for the largest number of flows that one poll of the BPF events can
+        // yield.
         let ring = || watch::Sender::new(FlowRing::new(MAX_BATCHES * BATCH_LEN * FLOW_BYTES));
         Self {
             without_arrivals: ring(),
@@ -176,7 +178,8 @@ impl Monitor {
     async fn read_events(&mut self) -> Result<(), MapError> {
         self.enable_events()?;
         if self.enabled.is_none() {
-            // Publishing nothing frees the flow buffers of clients that have disconnected.
+            // Publish an empty batch, because publishing also frees the flow buffers of clients
+            // that have disconnected.
             self.live.publish(&[], 0);
             return Ok(());
         }
@@ -290,6 +293,7 @@ impl Monitor {
             Some(_) => {}
         }
 
+        // A lease of zero ends the subscription.
         let lease = if kinds.is_empty() {
             Duration::ZERO
         } else {

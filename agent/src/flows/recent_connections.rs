@@ -12,11 +12,11 @@ use tokio::task::yield_now;
 use super::ring::{CHUNK_LEN, Entry, FlowRing};
 use crate::flows::flow::{Flow, FlowDetails, FlowEndpoint, Verdict};
 
-/// The maximum number of distinct connections in a policy preview. The reconciler checks them all
-/// between two updates of the BPF maps.
+/// The maximum number of distinct connections against which a policy change is previewed. The limit
+/// exists because the BPF maps are not updated while the connections are checked.
 const MAX_CONNECTIONS: usize = 8192;
 
-/// Connections that differ only in the port of the client.
+/// A group of observed connections that differ only in the client's port.
 pub(crate) struct SimilarConnections {
     pub(crate) client: FlowEndpoint,
     pub(crate) server: FlowEndpoint,
@@ -80,7 +80,8 @@ fn client_and_server(flow: &Flow) -> Option<(&FlowEndpoint, &FlowEndpoint)> {
             (EventKind::PolicyVerdict, _) | (EventKind::Trace, Some(false)) => {
                 Some((source, destination))
             }
-            // Replies count too, because only the server's packets are traced if the server sends first.
+            // Also derive connections from reply packets, because only the server's packets are
+            // traced if the server sends first.
             (EventKind::Trace, Some(true)) if packet.icmp_type.is_none() => {
                 Some((destination, source))
             }

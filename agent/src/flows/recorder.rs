@@ -30,7 +30,7 @@ const MAX_PORTS: usize = 1000;
 /// The start of the ephemeral port range of Linux (`ip_local_port_range`).
 const FIRST_CLIENT_PORT: u16 = 32_768;
 
-/// Types of DNS records with a time series of their own.
+/// The DNS record types that appear by name in metric labels. All other types are labelled `other`.
 const DNS_TYPES: [&str; 12] = [
     "A", "AAAA", "ANY", "CNAME", "HTTPS", "MX", "NS", "PTR", "SOA", "SRV", "SVCB", "TXT",
 ];
@@ -99,7 +99,8 @@ impl FlowRecorder {
         self.ring.send_modify(|ring| ring.push_requests(counts));
     }
 
-    /// Records events that the datapath reported faster than the monitor could read them.
+    /// Records that `count` events were lost, because the datapath reported them faster than the
+    /// agent could read them.
     pub(crate) fn record_lost(&self, count: u64) {
         self.counters
             .lost
@@ -235,7 +236,7 @@ impl Counters {
         };
 
         let query_type_label = ("qtypes", record_type_name(question.record_type));
-        let (family, code, addresses) = match answer {
+        let (metric, code, address_count) = match answer {
             Some(answer) => (
                 &self.dns_responses,
                 response_code_name(answer.code),
@@ -246,11 +247,11 @@ impl Counters {
             }
             None => (&self.dns_queries, "", 0),
         };
-        family
+        metric
             .get_or_create(&[
                 ("rcode", code.to_owned()),
                 query_type_label.clone(),
-                ("ips_returned", addresses.to_string()),
+                ("ips_returned", address_count.to_string()),
             ])
             .inc();
 
@@ -326,7 +327,8 @@ fn type_name(flow: &Flow) -> (&'static str, &'static str) {
                 .map_or("", trace_point_name),
         ),
         EventKind::PolicyVerdict => ("PolicyVerdict", ""),
-        // Hubble's metrics have no name for socket events.
+        // Hubble's metrics have no name for socket events, so label them as unknown, with the
+        // number of the event type.
         EventKind::Socket => ("Unknown", "7"),
     }
 }

@@ -20,7 +20,8 @@ use landbridge_proxy_contract::events::{Details, RequestEvent};
 
 use crate::flows::flow::{Flow, FlowDetails, RequestCounts, SocketDetails};
 
-/// The bytes that a flow needs besides [`Flow`]: reference counts, ring entry and allocator header.
+/// The bytes that a buffered flow needs in addition to the [`Flow`] struct: its reference counts,
+/// its entry in the buffer and the allocator's header.
 const OVERHEAD: usize = 40;
 /// The memory that one packet flow uses, in bytes. Pod and service names are shared between flows
 /// and are not included.
@@ -29,7 +30,7 @@ pub(crate) const FLOW_BYTES: usize = size_of::<Flow>() + OVERHEAD;
 const MINUTE: Duration = Duration::from_mins(1);
 /// The number of minutes for which the counts of overwritten flows are kept.
 const MAX_MINUTES: usize = 24 * 60;
-/// How long a namespace is listed after its last flow, as in Hubble.
+/// How long a namespace stays in the list of active namespaces after its last flow, as in Hubble.
 const NAMESPACE_LIFETIME: Duration = Duration::from_hours(1);
 
 /// The maximum number of entries that one read of the flow buffer returns. Reads are kept short,
@@ -169,7 +170,8 @@ impl FlowRing {
         self.first
     }
 
-    /// Returns how many flows after `since` were overwritten, counted in whole minutes.
+    /// Returns how many flows newer than `since` the buffer has already overwritten. The result is
+    /// approximate, because overwritten flows are only counted per minute.
     pub(crate) fn overwritten_since(&self, since: SystemTime) -> u64 {
         if self
             .entries

@@ -82,7 +82,8 @@ struct CurrentInterval {
     /// The end time and traffic statistics of each recent reporting interval. Intervals before the first
     /// flow are omitted.
     past: VecDeque<(SystemTime, Arc<WatchResponse>)>,
-    /// The time since which every flow was counted before it was overwritten.
+    /// The traffic statistics are complete from this time on: no later flow was overwritten in the
+    /// flow buffer before being counted.
     complete_since: SystemTime,
     /// The last time at which any client was subscribed to the traffic statistics.
     used_at: Instant,
@@ -165,8 +166,9 @@ impl TrafficReader {
 
     /// Starts counting traffic, beginning with up to `MAX_HISTORY` of flows that are already buffered.
     async fn start(&mut self, now: SystemTime) {
-        // Flows reach the buffer with a delay, so an interval that has just ended is still incomplete.
-        // Go back by that delay as well, to cover the full history with complete intervals.
+        // Flows reach the buffer with a delay, so the newest reporting interval may be incomplete.
+        // Start counting earlier by that delay, so that complete intervals cover all of
+        // `MAX_HISTORY`.
         let begin = start_of_interval(
             now.checked_sub(MAX_HISTORY + DELAY)
                 .unwrap_or(SystemTime::UNIX_EPOCH),

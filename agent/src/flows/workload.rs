@@ -44,7 +44,8 @@ pub(crate) fn workload(endpoint: &FlowEndpoint, cluster: &ClusterName) -> Worklo
     workload_in(endpoint, cluster.as_str())
 }
 
-/// Returns the workload of an endpoint. `cluster` is only used as the cluster name of services.
+/// Returns the workload at one end of a flow. A service's name does not include a cluster, so
+/// services are attributed to `cluster`.
 pub(crate) fn workload_in(endpoint: &FlowEndpoint, cluster: &str) -> Workload {
     let workload = |cluster: &str, namespace: &str, name: &str, kind: Kind| Workload {
         cluster: cluster.to_owned(),
@@ -53,11 +54,14 @@ pub(crate) fn workload_in(endpoint: &FlowEndpoint, cluster: &str) -> Workload {
         kind: kind.into(),
     };
     let world = |name: &str| workload("", "", name, Kind::World);
-    let is_known = |name: &&AddressName| {
+
+    // An external packet may carry the address of the node that forwarded it. So for an endpoint
+    // outside the mesh, trust only a CIDR or a host name.
+    let is_reliable = |name: &&AddressName| {
         matches!(name, AddressName::Range(_) | AddressName::Host(_)) || !is_outside(endpoint)
     };
 
-    match endpoint.name.as_deref().filter(is_known) {
+    match endpoint.name.as_deref().filter(is_reliable) {
         None => world("world"),
         Some(AddressName::Range(range)) => world(&range.to_string()),
         Some(AddressName::Host(name)) => world(name),
@@ -89,7 +93,8 @@ pub(crate) fn workload_in(endpoint: &FlowEndpoint, cluster: &str) -> Workload {
 }
 
 impl<'a> Owner<'a> {
-    /// Infers the owner by removing generated suffixes from the pod name, or else from its labels.
+    /// Infers the workload that owns a pod by removing generated suffixes from the pod's name, or
+    /// else from the pod's labels.
     pub(crate) fn of(pod: &'a NamespacedName, endpoint: &'a FlowEndpoint) -> Self {
         let name = pod.name.as_str();
         let label = |key: &&str| {

@@ -32,7 +32,7 @@ pub(crate) struct ProxyFlows {
 
 pub(crate) struct FlowResolver {
     view: NodeView,
-    /// Router address of this node.
+    /// The source address of this node's own packets to pods.
     router: IpAddr,
     node_ports: NodePortRange,
     owners: SocketOwners,

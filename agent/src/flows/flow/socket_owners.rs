@@ -13,13 +13,14 @@ use crate::host::network_namespace;
 /// The pod or node that owns a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SocketOwner {
-    /// Address of the pod, or router address of the node.
+    /// The IP of the pod that owns the socket, or the node's router IP if the node owns it.
     pub(super) address: IpAddr,
     /// The security identity of the pod or node that owns the socket.
     pub(super) identity: u32,
 }
 
-/// A cache of network namespace cookies. Entering a namespace to read its cookie needs a thread.
+/// Caches the kernel's IDs (cookies) of the node's and the pods' network namespaces. Reading a
+/// cookie is expensive, because a thread has to enter the namespace.
 #[derive(Debug, Default)]
 pub(super) struct SocketOwners {
     node: Option<u64>,

@@ -85,8 +85,8 @@ impl InvalidFilter {
 }
 
 impl Filters {
-    /// Compiles protobuf-encoded flow filters for `node`. `has_arrivals` says whether the flows include
-    /// traces of arriving packets.
+    /// Compiles protobuf-encoded flow filters for `node`. `has_arrivals` says whether the node
+    /// records trace events for packets that enter the datapath, such as `from-endpoint`.
     ///
     /// # Errors
     /// Fails if a filter is malformed, uses an unknown or unsupported field, or exceeds the limits.
@@ -120,7 +120,8 @@ impl Filters {
                 .push(conditions(filter, node, node_labels)?);
         }
 
-        // Excluding an event type that never occurs is harmless, so these types are not checked.
+        // Unlike the whitelist, the blacklist may name only event types that are never recorded,
+        // because excluding them is harmless.
         for encoded_filter in blacklist {
             let filter = decode(encoded_filter)?;
             filters
@@ -389,7 +390,8 @@ fn matches_glob(pattern: &str, text: &str) -> bool {
         return false;
     };
 
-    // Matching each literal as early as possible leaves the most text for the remaining literals.
+    // Match each part between the `*` wildcards at its first occurrence. This leaves the most text
+    // for the later parts, so no backtracking is needed.
     let (middle, end) = rest.rsplit_once('*').unwrap_or(("", rest));
     let remainder = middle.split('*').try_fold(text, |text, part| {
         text.split_once(part).map(|(_, rest)| rest)

@@ -251,7 +251,8 @@ fn with_socket(mut message: flow::Flow, socket: &SocketDetails) -> flow::Flow {
     message
 }
 
-/// Returns the details of a packet. `None` for other flows.
+/// Returns the packet details of a flow, or `None` if the flow is a socket, DNS or L7 request
+/// event.
 pub(crate) const fn packet(flow: &Flow) -> Option<&PacketDetails> {
     match &flow.details {
         FlowDetails::Packet(packet) => Some(packet),

@@ -202,7 +202,8 @@ fn selection(request: &GetFlowsRequest, filters: Filters) -> Result<Selection, S
         since: time(since)?,
         until: time(until)?,
         amount: match number {
-            // Zero means no limit, except that following without a start time skips all past flows.
+            // A requested flow count of zero means no limit. The exception is a `follow` request
+            // without a start time, which gets only new flows.
             0 if *follow && since.is_none() => Amount::None,
             0 => Amount::All,
             number if *first => Amount::First(*number),
@@ -239,10 +240,12 @@ fn response(
             }
             (flow.time, ResponseTypes::Flow(message.encode_to_vec()))
         }
+        // These events were lost on their way from the kernel to the agent.
         Item::Lost(events) => (
             events.time,
             lost(LostEventSource::PerfEventRingBuffer, events.count),
         ),
+        // These flows left the agent's buffer before this client read them.
         Item::Missed(count) => (
             SystemTime::now(),
             lost(LostEventSource::HubbleRingBuffer, count),

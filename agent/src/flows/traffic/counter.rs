@@ -46,10 +46,11 @@ const MAX_PAIRS: usize = 16_384;
 const MAX_OPENING: usize = 16_384;
 /// How long a new connection is tracked while waiting for the first reply that gives its latency.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum number of service translations that are remembered.
+/// The maximum number of service-to-backend translations that are remembered in order to attribute
+/// later connections to their service.
 const MAX_CALLS: usize = 16_384;
-/// How long after a service translation a TCP connection to the chosen backend is still attributed
-/// to that service.
+/// For how long after the datapath has chosen a service's backend for a client, the client's TCP
+/// connections to that backend are attributed to the service.
 const TCP_CALL_LIFETIME: Duration = Duration::from_secs(10);
 /// The start of the ephemeral port range of Linux.
 const FIRST_CLIENT_PORT: u16 = 32_768;
@@ -89,7 +90,8 @@ struct Pair {
     flow: Arc<Flow>,
     /// Whether the sample flow is a reply, so that its source and destination must be swapped.
     is_backwards: bool,
-    /// The flow that shows which service the client addressed, usually a socket's service translation.
+    /// The flow event that names the service that the client called. It is usually the event in
+    /// which the datapath chose a backend for the client's socket.
     call: Option<Arc<Flow>>,
     connections: u64,
     /// A latency histogram: the number of samples for each [`latency_bound`].
@@ -119,7 +121,8 @@ struct Opening {
     /// The first packet of the current connection attempt.
     flow: Arc<Flow>,
     call: Option<Arc<Flow>>,
-    /// Whether the client's next opening packet is a retry of this connection.
+    /// Whether the datapath has chosen another backend for this connection, so that the client's
+    /// next SYN is a retry and not a new connection.
     is_retried: bool,
 }
 
@@ -218,40 +221,46 @@ impl TrafficCounter {
         // A connection retry is not a new connection. It keeps the original first packet and service,
         // and its count moves from the failed backend to the new backend.
         let client = Client::new(source, flow.protocol);
-        let (first, call, connections) = match self.opening.remove(&client) {
-            Some(opening) if opening.is_retried => {
-                (opening.first, opening.call, self.take_back(opening.key))
-            }
+        let (first_packet, service_flow, added_connections) = match self.opening.remove(&client) {
+            Some(opening) if opening.is_retried => (
+                opening.first,
+                opening.call,
+                self.subtract_connection(opening.key),
+            ),
             _ => (Arc::clone(flow), self.call(flow, source, destination), 1),
         };
 
         let mut key = PairKey::new(source, destination, flow.protocol);
+        // A remote pod's own node counts the connection too, so mark this count as a duplicate.
         key.by_destination = is_from_pod && !is_from_local_pod;
-        key.service = call
+        key.service = service_flow
             .as_deref()
             .and_then(called_service)
             .map(|service| service.address);
-        let pair = self.pair(key, flow, false);
-        pair.connections += connections;
-        pair.call = pair.call.take().or_else(|| call.clone());
+
+        let is_backwards = false;
+        let pair = self.pair(key, flow, is_backwards);
+        pair.connections += added_connections;
+        pair.call = pair.call.take().or_else(|| service_flow.clone());
 
         if self.opening.len() < MAX_OPENING {
             self.opening.insert(
                 client,
                 Opening {
                     key,
-                    first,
+                    first: first_packet,
                     flow: Arc::clone(flow),
-                    call,
+                    call: service_flow,
                     is_retried: false,
                 },
             );
         }
     }
 
-    /// Subtracts a connection from the counters of an address pair. Returns 0 if an earlier
-    /// interval has already reported the connection, and otherwise 1.
-    fn take_back(&mut self, key: PairKey) -> u64 {
+    /// Subtracts a connection from an address pair, so that it can be counted for another pair.
+    /// Returns the number subtracted, which is 0 if an earlier interval has already reported the
+    /// connection.
+    fn subtract_connection(&mut self, key: PairKey) -> u64 {
         let Entry::Occupied(mut pair) = self.pairs.entry(key) else {
             return 0;
         };
@@ -272,8 +281,8 @@ impl TrafficCounter {
     ) -> Option<Arc<Flow>> {
         let call = Call::new(source, destination, flow.protocol);
         let call = self.calls.get(&call)?;
-        // Each TCP connection has its own service translation, whereas all datagrams of a socket
-        // share one translation.
+        // A backend is chosen anew for each TCP connection, so an old choice must belong to another
+        // connection. A UDP socket keeps its backend, so the age does not matter.
         let is_recent = flow.protocol != TCP || age(call, flow.time) < TCP_CALL_LIFETIME;
         is_recent.then(|| Arc::clone(call))
     }
@@ -318,7 +327,7 @@ impl TrafficCounter {
         if let (Some(source), Some(backend)) = (&opening.flow.source, &opening.flow.destination) {
             self.remember_call(Call::new(source, backend, reply.protocol), reply);
         }
-        let moved = self.take_back(opening.key);
+        let moved = self.subtract_connection(opening.key);
         let pair = self.pair(key, &opening.flow, false);
         pair.connections += moved;
         pair.call = Some(Arc::clone(reply));
@@ -425,7 +434,8 @@ impl PairKey {
     fn new(source: &FlowEndpoint, destination: &FlowEndpoint, protocol: u8) -> Self {
         let address = |endpoint: &FlowEndpoint| match endpoint.name.as_deref() {
             Some(AddressName::Range(range)) => range.network(),
-            // Each DNS name gets a synthetic address in the discard prefix 100::/64 (RFC 6666).
+            // Traffic is grouped by address, so hash a DNS name to a synthetic address. The discard
+            // prefix 100::/64 (RFC 6666) avoids collisions with real addresses.
             Some(AddressName::Host(name)) => Ipv6Addr::from_bits(
                 0x100 << 112
                     | u128::from(BuildHasherDefault::<DefaultHasher>::new().hash_one(name)),

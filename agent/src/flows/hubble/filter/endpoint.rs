@@ -214,7 +214,8 @@ fn cluster_name(text: &str) -> Result<String, InvalidFilter> {
     name.ok_or_else(|| InvalidFilter::value("cluster", text, "use the name of a cluster"))
 }
 
-/// A [`NamePrefix`] with an optional leading cluster name, the way `clusterctl observe` prints pods.
+/// A pod filter: a [`NamePrefix`] that may be preceded by a cluster name, so that pod names can be
+/// copied from the output of `clusterctl observe`.
 struct PodPrefix {
     /// The cluster that the pod must belong to. An empty string matches every cluster.
     cluster: String,

@@ -18,7 +18,8 @@ const LAST_FIELD: u32 = 40;
 const EXPERIMENTAL: u32 = 999;
 /// The protobuf field numbers of the filters that take regular expressions: DNS query, HTTP path and URL.
 const REGEXES: [u32; 3] = [18, 22, 31];
-/// The extra weight of a regular expression when a request's filter values are counted against the limit.
+/// A request may contain a limited number of filter values. Each regular expression counts as this
+/// many additional values.
 const VALUES_PER_REGEX: usize = 15;
 
 /// The `FlowFilter` fields that contain nested protobuf messages, as pairs of the field number and the
