@@ -136,8 +136,8 @@ async fn start_parts(
     server::start(node, &config.hubble, tls, &datapath, flows.recent).await?;
     server::start_node_api(node, socket, &datapath, flows.live);
 
-    // The status and the reconciler start last: the status publishes what the other parts have
-    // added, and the reconciler gets the BPF maps that no other part has taken.
+    // Start status reporting and the reconciler last. Status reporting publishes what the other
+    // components have registered, and the reconciler takes ownership of all remaining BPF maps.
     let map_sizes = config.datapath.bpf.map_sizes();
     status::start(node, &config.status, &mut datapath, map_sizes).await?;
     Box::pin(datapath.start_reconciler(node, &config.datapath, state)).await

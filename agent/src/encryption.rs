@@ -57,7 +57,8 @@ const FAST_POLLING_TIME: Duration = Duration::from_secs(4);
 /// The pause after each WireGuard update, as a multiple of the update's duration. This limits CPU
 /// use if many nodes change.
 const PAUSE_FACTOR: u32 = 3;
-/// The maximum number of nodes in [`EncryptionReport::key_waits_for`].
+/// The maximum number of nodes that are reported as holding up a key rotation
+/// ([`EncryptionReport::key_waits_for`]).
 const MAX_REPORTED_NODES: usize = 5;
 
 /// The flags for WireGuard. Whether traffic is encrypted is a setting of the cluster and of its connections.
@@ -141,7 +142,8 @@ pub(crate) struct Encryptor {
     checks: KeyChecks,
     /// The key rotation in progress. It is set while the node's next public key is published.
     rotation: Option<Rotation>,
-    /// The last result of the health probes that this task has seen.
+    /// The reachability of other nodes at the previous check, kept to detect newly unreachable
+    /// nodes.
     reachability: Arc<Reachability>,
     fast_polling_until: Instant,
     /// When the routes into the WireGuard device are next re-read from the kernel.
@@ -215,7 +217,8 @@ impl Encryptor {
                     None => Arc::default(),
                 };
 
-                // Pausing in proportion to the work done limits CPU use while many nodes change.
+                // Pause in proportion to the duration of the WireGuard update, to limit CPU use
+                // while many nodes change.
                 let pause = begin.elapsed().min(FAST_INTERVAL) * PAUSE_FACTOR;
                 self.wait(&plan, Instant::now() + pause).await;
             }
@@ -236,7 +239,7 @@ impl Encryptor {
         };
 
         if let Some(failure) = &self.failure {
-            // The retry delay grows with the duration of the failure.
+            // Back off: the longer WireGuard updates have been failing, the later the next retry.
             due = due.min(now + (now - failure.since).max(FAST_INTERVAL));
         } else {
             if let Some(attempt) = next_attempt {
@@ -283,8 +286,9 @@ impl Encryptor {
                         continue;
                     }
 
-                    // Every update checks the interface and the routing rules, so a changed setting
-                    // is fixed at once. Routes are only re-read by the scheduled repair.
+                    // Update WireGuard at once if an interface or routing rule has changed, since
+                    // every update checks those. Changed routes have to wait for the scheduled
+                    // repair, which re-reads them.
                     let repair_time = self.repairs.request(Instant::now());
                     due = if change == NetworkChange::Setting { now } else { due.min(repair_time) };
                 }
@@ -328,8 +332,8 @@ impl Encryptor {
         }
     }
 
-    /// Returns whether a node has become unreachable since the last call while WireGuard runs in
-    /// user space. The next WireGuard update checks whether the userspace process hangs.
+    /// Returns whether the next update should check for a hung userspace WireGuard process. A hang
+    /// is suspected if a node has become unreachable since the last call.
     fn suspects_hanging_process(&mut self) -> bool {
         let current = Arc::clone(&self.inputs.health.borrow().reachability);
         let previous = std::mem::replace(&mut self.reachability, current);
@@ -422,7 +426,8 @@ impl Encryptor {
             }
         };
 
-        // Unreachable nodes are not waited for, and a forced rotation waits for no node at all.
+        // Only reachable nodes have to confirm the next key before it is used. A forced rotation
+        // needs no confirmations.
         let reachability = Arc::clone(&self.inputs.health.borrow().reachability);
         let is_forced = plan.retired.forced.contains(&current);
         let required_nodes = plan.required().filter(|(name, node)| {
@@ -467,28 +472,32 @@ impl Encryptor {
     /// Creates the device if necessary.
     async fn update_device(&mut self, plan: &EncryptionPlan) -> anyhow::Result<()> {
         self.is_clean = false;
-        let is_audit_due = Instant::now() >= self.next_audit;
+        let is_route_reload_due = Instant::now() >= self.next_audit;
         self.discard_broken_device().await?;
 
         // Re-read the routes periodically, in case another program has changed them.
-        if is_audit_due || self.device.is_none() {
+        if is_route_reload_due || self.device.is_none() {
             let begin = Instant::now();
             self.next_audit = begin + IDLE_INTERVAL * 2;
             self.routes.reload(&self.netlink).await?;
             self.repairs.finished(begin, Instant::now());
+
+            // Save the peers' UDP endpoints, so that a recreated device can reach nodes behind NAT.
             block_in_place(|| self.keys.save_endpoints(self.peers.learned()));
         }
 
-        // An error from the routes that block plaintext is returned only at the end, so that removed
-        // nodes are still deleted from the device.
-        let blocked = self.routes.block_others(&self.netlink, plan).await;
+        // Add the routes that keep packets from bypassing WireGuard. Defer any error to the end, so
+        // that removed nodes are still deleted from the device.
+        let blocking_result = self.routes.block_others(&self.netlink, plan).await;
 
-        // The device handle is only put back on success, so the next update reopens it after an error.
+        // Take the WireGuard device handle and put it back only on success, so that the next update
+        // reopens the device after an error.
         let mut device = match self.device.take() {
             Some(device) => device,
             None => self.open_device().await?,
         };
-        if device.set_key(self.keys.private()).await? {
+        let has_key_changed = device.set_key(self.keys.private()).await?;
+        if has_key_changed {
             self.peers.restart(Instant::now());
         }
 
@@ -502,13 +511,15 @@ impl Encryptor {
         );
         device.change(&peer_changes).await?;
 
-        let index = self.device.insert(device).index();
-        self.routes.lead_into(&self.netlink, plan, index).await?;
+        let interface_index = self.device.insert(device).index();
+        self.routes
+            .lead_into(&self.netlink, plan, interface_index)
+            .await?;
         self.opener.set_kernel_parameters()?;
         self.checks
             .open()
             .context("cannot open the UDP port where agents confirm keys")?;
-        Ok(blocked?)
+        Ok(blocking_result?)
     }
 
     async fn open_device(&mut self) -> anyhow::Result<Device> {

@@ -154,7 +154,8 @@ pub(crate) struct HealthProber {
     sockets: Vec<EchoSocket>,
     cluster: ClusterName,
     prober: Prober,
-    /// Probed nodes by health address and by router address.
+    /// Maps the health probe address and the router address of each probed node to that node, to
+    /// identify the sender of a received packet.
     nodes: BTreeMap<IpAddr, NodeRef>,
     targets: watch::Receiver<Targets>,
     /// The nodes that are currently probed, or `None` until the first list of nodes arrives.
@@ -163,7 +164,8 @@ pub(crate) struct HealthProber {
     inquiries: InquiryChannel,
     /// When round-trip times were last published.
     published_at: Option<Instant>,
-    /// The value of [`Prober::reachability_changes`] when the results were last published.
+    /// The value of the [`Prober::reachability_changes`] counter when probe results were last
+    /// published. A different value means that there is a change to publish.
     published_changes: u64,
 }
 
@@ -228,18 +230,19 @@ impl HealthProber {
     /// If the socket fails.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> io::Result<()> {
         let mut next_tick = Instant::now();
-        // True if an event has arrived since the last tick, so that the next tick has work to do.
+        // True if the loop woke up before `next_tick`, and so had to postpone sending probes and
+        // publishing results until then.
         let mut has_deferred_work = false;
 
         loop {
-            let wake_at = self
+            let probe_deadline = self
                 .prober
                 .next_deadline()
                 .unwrap_or_else(|| Instant::now() + IDLE_INTERVAL);
             let wake_at = if has_deferred_work {
                 next_tick
             } else {
-                wake_at.max(next_tick)
+                probe_deadline.max(next_tick)
             };
 
             tokio::select! {

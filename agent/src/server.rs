@@ -404,8 +404,8 @@ fn server() -> Server {
     Server::builder()
         .http2_keepalive_interval(Some(PING_INTERVAL))
         .http2_keepalive_timeout(Some(PING_TIMEOUT))
-        // Hubble Relay uses one connection for all its clients. Allowing more streams than clients
-        // leaves room for short calls.
+        // Hubble Relay multiplexes all its clients over one connection. Allow more HTTP/2 streams
+        // than clients, so that long-lived flow streams cannot block short RPCs.
         .max_concurrent_streams(u32::try_from(2 * MAX_CLIENTS).ok())
         // All clients of Hubble Relay may reset their streams at once. Raise the limit, because by
         // default the server closes the connection after 20 pending resets.

@@ -91,12 +91,14 @@ fn start_slow_start_file(node: &mut NodeContext<'_>) {
 
     node.tasks.add("slow starts", async move {
         file.run().await?;
-        // The reconciler has ended. Waiting here lets the agent report the reconciler's error.
+        // This point is reached only after the reconciler has stopped. Never return, so that the
+        // agent reports the reconciler's error instead of this task's exit.
         pending().await
     });
 }
 
-/// Closes the sockets of pods whose backend is gone or drained.
+/// Starts the task that closes pod sockets that are connected to a removed or drained service
+/// backend.
 fn start_socket_checks(node: &mut NodeContext<'_>, datapath: &OpenDatapath) {
     let terminator = SocketTerminator::new(
         Arc::clone(&datapath.sockets),

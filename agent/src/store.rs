@@ -83,8 +83,8 @@ fn journal(settings: &NodeSettings) -> Journal {
     Journal::new(&settings.socket.with_file_name(""), &owner)
 }
 
-/// Adds the tasks that publish this node's Gateways and its epochs, which are counters that confirm
-/// that the node has seen the withdrawal of old pod IPs.
+/// Adds the tasks that publish this node's Gateways, and that tell other nodes which pod IP
+/// withdrawals this node has already seen.
 fn start_publishers(node: &mut NodeContext<'_>) {
     let name = &node.settings.local.node;
     let store = &node.store;
@@ -121,7 +121,9 @@ fn start_certificate_renewal(node: &mut NodeContext<'_>, settings: &StoreSetting
             async move { source.run(store).await },
         );
     } else {
-        // Without a service account token, the signing request reaches the apiserver in the node report.
+        // The agent has no service account token with which to request a certificate. Instead, it
+        // adds a certificate signing request to its node's status report, which the apiserver
+        // reads.
         let (renewal, request) = CertificateRenewal::new(store, &node.settings.local.node, files);
         node.report.follow(request, |report, request| {
             report.credentials.certificate_request = request;

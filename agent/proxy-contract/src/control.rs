@@ -42,10 +42,11 @@ pub enum Request {
     /// Asks for the [success and error counts](crate::results::ResultCounts) of the requests that
     /// the proxy has load balanced since it was last asked.
     Results = b'R',
-    /// Sends the proxy all [allowances](crate::results::Allowance), which limit the requests to
-    /// ejected backends. There is no reply.
+    /// Tells the proxy [how many requests](crate::results::Allowance) it may still send to each
+    /// backend that outlier detection has ejected. There is no reply.
     Allowances = b'A',
-    /// Asks for the list of recently [exhausted quotas](crate::quotas::ExhaustedQuota).
+    /// Asks for the [quotas](crate::quotas::ExhaustedQuota) of pods, Gateways and namespaces that
+    /// have recently made the proxy refuse a connection or a request.
     ExhaustedQuotas = b'Q',
 }
 
@@ -55,7 +56,8 @@ pub enum Request {
 pub struct Settings {
     pub rules: Arc<ProxyRules>,
     /// Whether the BPF maps already enforce this version of the policy rules. Only then may the
-    /// proxy rely on the datapath to police a connection whose proxy rules were removed.
+    /// proxy leave enforcement to the datapath for a connection whose L7 or mTLS rules were
+    /// removed.
     pub are_in_maps: bool,
     /// The IPs of all pods on this node, each with the pod's interface index, which distinguishes
     /// it from earlier pods with the same IP. The proxy closes the connections of a pod that leaves
@@ -121,9 +123,9 @@ pub struct Sender {
     pub version: String,
     /// Whether Kubernetes or systemd started the process and is responsible for upgrading it.
     pub is_supervised: bool,
-    /// Whether the process handles the packets, such as SYNs, that the datapath holds until the
-    /// proxy releases them. The agent immediately replaces an older proxy that does not, because
-    /// that proxy would get no connections.
+    /// Whether the process can release the packets, such as SYNs, that the datapath holds back for
+    /// the proxy. An older proxy without this feature would get no connections, so the agent
+    /// replaces it immediately.
     pub releases_held_packets: bool,
 }
 

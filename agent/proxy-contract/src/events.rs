@@ -35,7 +35,8 @@ pub struct RequestEvent {
     pub connection: Intercepted,
     /// The policy verdict on the request. A response event repeats the verdict of its request.
     pub verdict: Verdict,
-    /// The policy that allows the request, or else the policies with rules for the connection.
+    /// The policy that allows the request. If no policy does, this lists the policies whose rules
+    /// apply to the connection.
     pub policies: Vec<NamespacedName>,
     /// The rule that allows the request.
     pub rule: Option<String>,
@@ -145,7 +146,8 @@ impl Outcome {
     /// Whether the server has failed. Errors of the client do not count, as in OpenTelemetry.
     pub const fn is_failure(&self) -> bool {
         match self {
-            // The gRPC codes are `UNKNOWN`, `DEADLINE_EXCEEDED`, and `UNIMPLEMENTED` to `DATA_LOSS`.
+            // The gRPC codes that count as server failures are `UNKNOWN` (2), `DEADLINE_EXCEEDED`
+            // (4), and `UNIMPLEMENTED` (12) to `DATA_LOSS` (15).
             Self::Http {
                 status,
                 grpc_status,

@@ -17,8 +17,8 @@ use nix::sys::socket::sockopt::{
 use nix::{getsockopt_impl, setsockopt_impl, sockopt_impl};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 
-/// The port of [`listen_for_connections`]. A BPF program steers connections to all other ports to
-/// this listener.
+/// The port of the proxy's TCP listener ([`listen_for_connections`]). A BPF program steers
+/// connections to this listener regardless of their destination port.
 pub const LISTENER_PORT: u16 = 1;
 /// Receive buffer size. It holds the datagrams that several pods may send during a proxy restart.
 const QUEUE_BYTES: usize = 8 << 20;
@@ -57,7 +57,7 @@ pub fn listen_for_connections() -> io::Result<OwnedFd> {
         }
     };
 
-    // The IPv4 option applies to both IP families.
+    // `IP_TRANSPARENT` is an IPv4 socket option, but it also takes effect for IPv6.
     socket.set_ip_transparent_v4(true)?;
     tune(&socket)?;
     socket.bind(&SocketAddr::new(wildcard_ip, LISTENER_PORT).into())?;
@@ -124,7 +124,8 @@ pub fn listen_for_held_packets() -> io::Result<OwnedFd> {
     Ok(socket.into())
 }
 
-/// Whether a socket is the result of [`listen_for_held_packets`].
+/// Whether a socket is the packet socket that [`listen_for_held_packets`] opens, rather than a TCP
+/// or UDP listener.
 pub fn is_for_held_packets(socket: &OwnedFd) -> bool {
     SockRef::from(socket)
         .domain()

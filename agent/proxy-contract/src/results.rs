@@ -21,7 +21,7 @@ pub struct ResultCounts {
     pub backend: Option<SocketAddr>,
     #[serde(default)]
     pub is_udp: bool,
-    /// The number of attempts with each outcome.
+    /// The number of attempts to reach the backend, by outcome.
     #[serde(with = "stats_as_array")]
     pub counts: ConnectStats,
     pub server_errors: u64,
@@ -62,7 +62,7 @@ impl ResultCounts {
 }
 
 impl Allowance {
-    /// Creates a limit of `requests` requests for the client, service and ejected backend in `key`.
+    /// Creates a limit on how many requests a client may send to an ejected backend of a service.
     pub fn new(key: &BackendKey, requests: u32) -> Self {
         Self {
             client: key.client.into(),

@@ -93,7 +93,8 @@ async fn pod_cidr(
 
     let keyspace = Keyspace::state(local.cluster.clone());
     let key = keyspace.key(&RecordName::Node(local.node.clone()));
-    // This key exists only if an agent has run under this node name before.
+    // Agents write a `NodeEpochs` record, so its presence shows that an agent has run under this
+    // node name before.
     let epochs_key = NodeEpochs::key(&local.node).to_string();
     let origin = Origin {
         keyspace,

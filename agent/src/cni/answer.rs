@@ -29,7 +29,7 @@ pub(super) enum Code {
     Refused = 101,
     /// The pod interface already exists, or another interface has the same name.
     Exists = 102,
-    /// The interface differs from what ADD created.
+    /// The pod's network interface no longer matches what the CNI ADD command set up.
     Broken = 103,
 }
 
@@ -55,7 +55,7 @@ impl CniError {
         self
     }
 
-    /// Adds an error and its causes as details.
+    /// Puts `error` and its chain of causes into the `details` field of the CNI error.
     #[must_use]
     pub(super) fn with_source(self, error: &dyn Error) -> Self {
         self.with_details(chain(error))

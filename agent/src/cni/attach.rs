@@ -221,7 +221,8 @@ async fn create_veth(
     allocation: &Allocation,
 ) -> Result<Interface, NodeNetworkError> {
     let host_interface = &allocation.host_interface;
-    // Remove any host interface that a killed ADD left behind. Its peer is not in this container.
+    // Remove any veth pair that an interrupted CNI ADD left on the host. It cannot be reused,
+    // because its other end is not in this container.
     netlink.remove_link(host_interface).await?;
     netlink
         .add_veth(

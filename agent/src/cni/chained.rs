@@ -60,7 +60,8 @@ pub(super) async fn add(
         .into_inner()
         .ingress_rate;
 
-    // In chaining mode, the `bandwidth` plugin may enforce the pod's ingress rate limit.
+    // If the pod has an ingress rate limit, its packets must pass through the host interface's
+    // qdisc, where the `bandwidth` CNI plugin may enforce the limit.
     let is_rate_limited = ingress_rate > 0;
     let activation = activate(
         &mut agent,

@@ -66,7 +66,11 @@ pub(super) async fn gc(config: &NetworkConfig) -> Result<Answer, CniError> {
         };
         if !valid.contains(&attachment) {
             let removed = undo(&mut agent, &attachment).await;
-            outcome = outcome.and_then(|answer| removed.map(|()| answer));
+            if outcome.is_ok()
+                && let Err(error) = removed
+            {
+                outcome = Err(error);
+            }
         }
     }
     outcome

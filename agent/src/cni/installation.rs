@@ -43,8 +43,9 @@ const CONFIGURATION: &str = "05-landbridge.conflist";
 const EXTENSIONS: [&str; 3] = ["conf", "conflist", "json"];
 /// How often the agent checks that its CNI files exist. Another installer may have removed them.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The check interval in chaining mode. It is short because pods have no policies if they start
-/// before the agent has seen the configuration of the other CNI.
+/// How often the CNI files are checked when Landbridge is chained to another CNI. The interval is
+/// short because pods have no policies if they start before the agent has seen the other CNI's
+/// configuration.
 const CHAINED_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The directories in which the container runtime looks for CNI plugins and their configuration.
@@ -82,7 +83,7 @@ impl CniDirs {
         // The plugin has to match the agent's version, so an existing plugin is replaced.
         block_in_place(|| self.install_plugin())?;
 
-        let mut reported_file = None;
+        let mut previous_active_file = None;
         loop {
             if !self.plugins.join(PLUGIN).exists() {
                 block_in_place(|| self.install_plugin())?;
@@ -94,23 +95,25 @@ impl CniDirs {
             let takes_pods = view.status().takes_pods;
             if takes_pods == Some(false) {
                 remove(&self.configuration.join(CONFIGURATION))?;
-            } else if takes_pods.is_some()
+            } else if takes_pods == Some(true)
                 && block_in_place(|| self.install_configuration(&agent_socket, is_chained))?
             {
                 info!(directory = %self.configuration.display(), "installed the CNI plugin");
             }
 
+            // Warn if another CNI configuration takes precedence, but do not repeat the warning at
+            // every check.
             let active_file = self.first_configuration()?;
             let is_overridden = active_file
                 .as_deref()
                 .is_some_and(|name| name < CONFIGURATION);
-            if takes_pods == Some(true) && is_overridden && active_file != reported_file {
+            if takes_pods == Some(true) && is_overridden && active_file != previous_active_file {
                 warn!(
                     file = active_file, directory = %self.configuration.display(),
                     "the container runtime uses another CNI configuration, because its name sorts first: remove it"
                 );
             }
-            reported_file = active_file;
+            previous_active_file = active_file;
 
             // Sleep until the next periodic check, or until the node switches to or from
             // Landbridge.
@@ -157,7 +160,7 @@ impl CniDirs {
         install(&self.plugins, PLUGIN, &plugin, 0o755)
     }
 
-    /// Installs a substitute if the node has no loopback plugin.
+    /// Installs a substitute for the `loopback` CNI plugin if the node does not have that plugin.
     fn install_loopback(&self) -> anyhow::Result<()> {
         // Do not follow symlinks: the target may exist on the node, but not in the agent's
         // container.

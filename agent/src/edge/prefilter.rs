@@ -15,7 +15,8 @@ use tracing::{info, warn};
 
 use crate::node::NodeContext;
 
-/// The number of keys written per batch. The task can be cancelled between batches.
+/// The number of CIDRs written to the BPF map per batch. The update can be cancelled between
+/// batches.
 const BATCH_LEN: usize = 16_384;
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of prefilter problems in the node report. All problems are logged.
@@ -24,7 +25,7 @@ const MAX_REPORTED_PROBLEMS: usize = 5;
 /// The prefilter's section of the node report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct PrefilterState {
-    /// The number of CIDRs in the BPF map.
+    /// The number of blocked source CIDRs in the prefilter's BPF map.
     cidrs: u32,
     problems: Vec<String>,
 }

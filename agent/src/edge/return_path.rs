@@ -19,8 +19,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const ATTEMPTS: u16 = 3;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Periodically publishes whether the network forwards packets with a foreign source address. The
-/// result is `None` if there are no probes or if no node replies at all.
+/// Periodically publishes whether the network forwards packets whose source address does not belong
+/// to this node. The result is `None` if there is no node to ping or if no node replies at all.
 pub(crate) async fn run(
     mut probes: watch::Receiver<Vec<ReturnProbe>>,
     result: watch::Sender<Option<bool>>,
@@ -30,8 +30,8 @@ pub(crate) async fn run(
         let current_probes = probes.borrow_and_update().clone();
         let has_return_path = probe_return_path(&current_probes).await;
 
-        // A failure is only published if it occurs twice in a row, because a new node does not know
-        // the local node yet and has no tunnel for its reply.
+        // Publish a failure only if it occurs twice in a row. The pinged node may just have joined
+        // the mesh, and may not have a tunnel back to this node yet.
         let is_confirmed = has_return_path != Some(false) || previous_result == has_return_path;
         previous_result = has_return_path;
         if is_confirmed {
@@ -45,8 +45,9 @@ pub(crate) async fn run(
     }
 }
 
-/// Pings each target from a foreign address and from the node's own address. Returns whether any
-/// ping from a foreign address was answered, or `None` if no target replied to either ping.
+/// Pings each target twice: from an address that does not belong to this node, and from the node's
+/// own address. Returns whether any ping of the first kind was answered, or `None` if no target
+/// replied at all.
 async fn probe_return_path(probes: &[ReturnProbe]) -> Option<bool> {
     let pings = probes.iter().map(|probe| {
         join(

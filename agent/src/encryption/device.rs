@@ -135,8 +135,9 @@ fn send_or_kill(request: &Request, folder: &Path) -> io::Result<Reply> {
     block_in_place(|| {
         let reply = request.send(folder, &[]);
 
-        // Only a read that times out counts as a hang, because a large peer change can be slow. If a
-        // change times out, the next WireGuard update starts with a read and detects the hang.
+        // Treat the process as hung only if reading its state times out, because updating many
+        // peers can be slow. A hang during an update is still detected, because the next update
+        // starts by reading the state.
         if matches!(request, Request::Read) {
             let crash_log = CrashLog::new(folder);
             match &reply {
@@ -299,8 +300,9 @@ impl DeviceOpener {
             Ok(reply) => Ok(Some(reply)
                 .filter(|reply| reply.is_supervised || reply.version == env!("CARGO_PKG_VERSION"))),
             Err(error) if is_timeout(&error) => {
-                // Kill the agent's child processes directly, because the crash log cannot identify a
-                // process that hangs before it receives a device.
+                // Kill all `landbridge-wireguard` processes that this agent has started. A hung
+                // process is normally found through its crash log, but that only works once it has
+                // received its TUN device.
                 self.helper.kill_all()?;
                 Err(error).context(NO_REPLY)
             }

@@ -20,7 +20,8 @@ use tracing::{debug, warn};
 
 const KEYS: &str = "wireguard-keys.json";
 const ENDPOINTS: &str = "wireguard-endpoints.json";
-/// How often the public keys are compared with the store while the node record lacks them.
+/// How often the agent checks that its public keys are in the store, and rewrites them if
+/// necessary, until they appear in the published node record.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -135,8 +136,9 @@ impl KeyFiles {
         &self.endpoints
     }
 
-    /// Saves the UDP endpoints of other nodes. Without saved endpoints, a node behind NAT needs
-    /// 15 s to notice that the local node has a new device.
+    /// Saves the UDP endpoints of other nodes, for use when the local WireGuard device is
+    /// recreated. Without them, a node behind NAT is unreachable for the 15 s that it needs to
+    /// notice the new device.
     pub(super) fn save_endpoints(&mut self, endpoints: &BTreeMap<IpAddr, SocketAddr>) {
         if *endpoints != self.endpoints {
             self.endpoints.clone_from(endpoints);
@@ -147,7 +149,8 @@ impl KeyFiles {
         }
     }
 
-    /// Returns the task that keeps the public keys in the store. It ends when `self` is dropped.
+    /// Returns a task that publishes this node's WireGuard public keys to the store and keeps them
+    /// up to date. The task ends when `self` is dropped.
     pub(super) fn publisher(
         &self,
         store: KvClient,
@@ -163,7 +166,8 @@ impl KeyFiles {
                     .borrow()
                     .as_ref()
                     .is_some_and(|plan| plan.published == Some(keys));
-                // A debug message is enough, because the status lists nodes that lack a needed key.
+                // Log a failure to publish only at debug level, because the status already lists
+                // the nodes whose WireGuard key is missing.
                 if !is_published && let Err(error) = publish(&store, &key, keys).await {
                     debug!(
                         error = chain(&error),

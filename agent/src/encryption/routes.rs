@@ -28,7 +28,8 @@ const UNREACHABLE: Rule = Rule {
     table: 0x4c43,
 };
 
-/// A copy of the kernel's two routing tables for tunnel packets.
+/// The agent's copy of two kernel routing tables. The first sends tunnel packets through WireGuard,
+/// and the second blocks them if the WireGuard interface is missing.
 #[derive(Debug)]
 pub(super) struct TunnelRoutes {
     /// The UDP port of the tunnels.

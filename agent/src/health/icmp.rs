@@ -118,7 +118,8 @@ fn checksum(packet: &[u8]) -> u16 {
 
 /// Sends echo requests to addresses of one IP family, and receives the replies.
 pub(crate) struct EchoSocket {
-    /// A raw socket, which behaves like a UDP socket in tokio.
+    /// The raw ICMP socket. It is wrapped in tokio's UDP socket type, because it sends and receives
+    /// datagrams in the same way.
     socket: UdpSocket,
     echo: Echo,
     is_ipv6: bool,
@@ -187,7 +188,8 @@ impl EchoSocket {
             .map(drop)
     }
 
-    /// Sends an outlier detection question or answer to the router address of another node.
+    /// Sends a query about a backend's health, or the answer to such a query, to the agent on
+    /// another node. `address` is that node's router address.
     pub(crate) fn send_inquiry(&self, address: IpAddr, message: &InquiryMessage) -> io::Result<()> {
         let request = INQUIRY.request(0, &serde_json::to_vec(message)?, self.is_ipv6);
         self.socket
@@ -208,7 +210,8 @@ impl EchoSocket {
             .map(|message| (from.ip(), message)))
     }
 
-    /// Returns whether the socket has a packet, or wakes the task when it has one.
+    /// Polls whether the ICMP socket has a packet to read. If not, the task is woken when a packet
+    /// arrives.
     pub(crate) fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.socket.poll_recv_ready(context)
     }

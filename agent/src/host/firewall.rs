@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The receive buffer size in bytes. It exceeds the largest packet of a netlink dump.
 const BUFFER_LEN: usize = 1 << 16;
 
-/// Lists the tables that `iptables-legacy` has created.
+/// The file in which the kernel lists the tables of `iptables-legacy`.
 const LEGACY_TABLES: &str = "/proc/net/ip_tables_names";
 
 // Requests and attributes of nf_tables (`linux/netfilter/nf_tables.h`).

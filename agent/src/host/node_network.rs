@@ -104,7 +104,8 @@ impl NodeNetwork {
             .min()
             .unwrap_or_default();
 
-        // Without IPv4 on both the pods and an uplink, tunnels use IPv6 with its longer header.
+        // Tunnels run over IPv4 if both the pods and an uplink have IPv4. Otherwise they run over
+        // IPv6, whose longer header adds overhead.
         let has_ipv4_tunnels =
             pods.has_ipv4() && uplinks.iter().any(|uplink| uplink.ipv4.is_some());
         let overhead = if has_ipv4_tunnels {
@@ -114,9 +115,9 @@ impl NodeNetwork {
         };
 
         // The MTU left inside a tunnel must meet the minimum of the IP family that it carries.
-        let tunnels_set_pod_mtu = pods.cidr().is_some() && routing != Routing::Direct;
-        let needs_ipv6 = !has_ipv4_tunnels || (pods.has_ipv6() && tunnels_set_pod_mtu);
-        let min_payload_mtu = if needs_ipv6 {
+        let tunnels_limit_pod_mtu = pods.cidr().is_some() && routing != Routing::Direct;
+        let needs_ipv6_minimum = !has_ipv4_tunnels || (pods.has_ipv6() && tunnels_limit_pod_mtu);
+        let min_payload_mtu = if needs_ipv6_minimum {
             SMALLEST_MTU6
         } else {
             SMALLEST_MTU
@@ -197,8 +198,9 @@ fn set_kernel_parameters(uplinks: &Uplinks, has_ipv6: bool) -> Result<(), Sysctl
         sysctl::allow_forwarding6()?;
     }
 
-    // Per-interface forwarding comes last. Enabling IPv6 forwarding anywhere removes the default
-    // routes of all interfaces that then ignore router advertisements.
+    // Enable forwarding only after the uplinks are set to accept router advertisements. Otherwise,
+    // enabling IPv6 forwarding on any interface would remove the default routes that they have
+    // learned.
     let names = uplinks.iter().map(|uplink| uplink.name.as_str());
     names
         .chain([OVERLAY_INTERFACE])

@@ -16,7 +16,7 @@ use landbridge_kvstore_schema::{IpPrefix, Ipv4Prefix, Ipv6Prefix};
 /// health address and at least one pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PodCidr {
-    /// The IPv4 range, or the IPv6 range of a node without IPv4.
+    /// The node's IPv4 pod CIDR, or its IPv6 pod CIDR if the node has no IPv4.
     first: IpPrefix,
     /// The IPv6 pod CIDR of a dual-stack node. It is at least as large as the IPv4 pod CIDR.
     second: Option<Ipv6Prefix>,
@@ -68,7 +68,7 @@ impl PodCidr {
         Ok(Some(Self { first, second }))
     }
 
-    /// Returns the IPv4 range, or the IPv6 range of a node without IPv4.
+    /// Returns the node's IPv4 pod CIDR, or its IPv6 pod CIDR if the node has no IPv4.
     pub(crate) const fn first(self) -> IpPrefix {
         self.first
     }
@@ -80,8 +80,8 @@ impl PodCidr {
             .flatten()
     }
 
-    /// Returns the first `published` range that replaces a range in use. `published` lists the
-    /// node's current ranges, IPv4 first.
+    /// Detects that the node has been given a different pod CIDR than the one in use, and returns
+    /// the first such CIDR. `published` lists the pod CIDRs now assigned to the node, IPv4 first.
     ///
     /// Adding or removing an IPv6 range is not a replacement, because pods keep their addresses.
     pub(crate) fn replacement(self, published: &[IpPrefix]) -> Option<IpPrefix> {

@@ -57,8 +57,8 @@ struct CheckSchedule {
 }
 
 impl CheckSchedule {
-    /// Creates a schedule in which all pods are due. The `existing_pods` were set up by the
-    /// previous agent, so they do not count as starting.
+    /// Creates a schedule that inspects all pod network namespaces immediately. The `existing_pods`
+    /// predate this agent process, so they do not get the frequent checks of new pods.
     fn new(now: Instant, existing_pods: &NamespacePaths) -> Self {
         Self {
             next_full_check: now,
@@ -147,7 +147,8 @@ fn inspect_all(paths: &NamespacePaths) -> PodNamespaces {
         namespaces
     };
 
-    // Use a separate thread, because the thread does not return to the node's namespace.
+    // Use a temporary thread, because inspecting a pod leaves the calling thread in the pod's
+    // network namespace.
     thread::scope(|scope| scope.spawn(inspect_each).join()).unwrap_or_default()
 }
 
@@ -162,7 +163,8 @@ fn inspect(path: &Path) -> io::Result<PodNamespace> {
     })
 }
 
-/// Whether iptables-legacy has a table that can redirect. The kernel creates a table in a namespace at its first use.
+/// Whether the current network namespace has an iptables-legacy `nat` or `mangle` table, which can
+/// redirect connections. The kernel creates these tables only when they are first used.
 fn has_legacy_table() -> bool {
     ["ip_tables_names", "ip6_tables_names"].iter().any(|file| {
         let tables =

@@ -13,7 +13,8 @@ use super::sysctl;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PodNetwork {
     Cidr(PodCidr),
-    /// Another CNI assigns the pod IPs. The node IPs serve as router and health addresses.
+    /// Another CNI assigns the pod IPs. The node uses its node IPs to send packets to pods and to
+    /// receive health probes.
     Chained {
         first: IpAddr,
         /// The IPv6 address of a dual-stack node.

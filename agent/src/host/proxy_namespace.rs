@@ -28,14 +28,20 @@ const LOCAL_TABLE: u32 = 9;
 const INGRESS_TABLE: u32 = 10;
 /// A Gateway's routing table has this number plus the ID of the Gateway's endpoint.
 const FIRST_GATEWAY_TABLE: u32 = 1_000;
+/// The last byte of the next hop address that resolves to the node's end of a veth pair.
+const HOST_NEXT_HOP: u8 = 1;
+/// The last byte of the next hop address for proxy sockets that have the ingress firewall mark.
+const INGRESS_NEXT_HOP: u8 = 2;
 /// The firewall marks by which routing rules recognize a Gateway's sockets.
 const GATEWAY_MARKS: [MarkMatch; 2] = [
-    // Match sockets whose firewall mark has neither the proxy's egress bit nor its ingress bit.
+    // Match a Gateway's own sockets. Unlike the sockets that the proxy opens for pods, they have
+    // neither the egress bit nor the ingress bit in their firewall mark.
     MarkMatch {
         mark: 0,
         mask: Proxy::EGRESS | Proxy::INGRESS,
     },
-    // Also match accepted connections that inherited a datapath firewall mark from their SYN.
+    // Also match sockets that a Gateway has accepted, if they inherited the firewall mark that the
+    // BPF programs set on the client's SYN.
     MarkMatch {
         mark: 1 << 30,
         mask: 1 << 30,
@@ -50,9 +56,10 @@ pub(crate) struct GatewayInterface<'a> {
     pub(crate) host_mac: Mac,
 }
 
-/// Returns an IPv4 and an IPv6 next hop. These addresses never appear in packets, and only select a
-/// MAC address through their neighbour entries.
-fn gateways(number: u8) -> [IpAddr; 2] {
+/// Returns placeholder IPv4 and IPv6 next hops that end in `number`, for the proxy's default
+/// routes. They never appear in packets, and only select a MAC address through their neighbour
+/// entries.
+fn next_hops(number: u8) -> [IpAddr; 2] {
     [
         Ipv4Addr::new(169, 254, 1, number).into(),
         Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, number.into()).into(),
@@ -175,7 +182,12 @@ impl GatewayInterface<'_> {
         // that arrives there to local sockets.
         let table = self.routing_table();
         for &address in self.addresses {
-            let next_hop = gateways(1)[usize::from(address.is_ipv6())];
+            let [ipv4_hop, ipv6_hop] = next_hops(HOST_NEXT_HOP);
+            let next_hop = if address.is_ipv6() {
+                ipv6_hop
+            } else {
+                ipv4_hop
+            };
             netlink
                 .set_neighbour(veth.index, next_hop, self.host_mac)
                 .await?;
@@ -231,34 +243,35 @@ async fn configure(netlink: &Netlink, has_ipv6: bool) -> anyhow::Result<()> {
         netlink.set_up(interface, None).await?;
     }
 
-    for (gateway, ingress_gateway) in gateways(1)
+    // Set up the routes once for each enabled IP family.
+    for (next_hop, ingress_next_hop) in next_hops(HOST_NEXT_HOP)
         .into_iter()
-        .zip(gateways(2))
-        .filter(|(gateway, _)| gateway.is_ipv4() || has_ipv6)
+        .zip(next_hops(INGRESS_NEXT_HOP))
+        .filter(|(next_hop, _)| next_hop.is_ipv4() || has_ipv6)
     {
         // By default, all packets go to the node's end of the veth pair.
         netlink
-            .set_neighbour(veth, gateway, Proxy::HOST_MAC)
+            .set_neighbour(veth, next_hop, Proxy::HOST_MAC)
             .await?;
         netlink
-            .add_default_route(veth, gateway, RouteHeader::RT_TABLE_MAIN.into())
+            .add_default_route(veth, next_hop, RouteHeader::RT_TABLE_MAIN.into())
             .await?;
 
         // Sockets with the ingress firewall mark use another destination MAC address, so that the
         // datapath can tell their packets apart.
         netlink
-            .set_neighbour(veth, ingress_gateway, Proxy::INGRESS_MAC)
+            .set_neighbour(veth, ingress_next_hop, Proxy::INGRESS_MAC)
             .await?;
         netlink
-            .add_default_route(veth, ingress_gateway, INGRESS_TABLE)
+            .add_default_route(veth, ingress_next_hop, INGRESS_TABLE)
             .await?;
         netlink
-            .add_rule_for_mark(Proxy::INGRESS, gateway.is_ipv4(), INGRESS_TABLE)
+            .add_rule_for_mark(Proxy::INGRESS, next_hop.is_ipv4(), INGRESS_TABLE)
             .await?;
 
         // The proxy is transparent, so it must receive packets for any destination IP.
         netlink
-            .accept_all_addresses(INTERFACE, loopback, gateway.is_ipv4(), LOCAL_TABLE)
+            .accept_all_addresses(INTERFACE, loopback, next_hop.is_ipv4(), LOCAL_TABLE)
             .await?;
     }
     Ok(())

@@ -36,7 +36,8 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// Returns whether the route leads to the pods of another node. Only such routes have a source.
+    /// Returns whether the route leads to the pods of another node. The agent sets a preferred
+    /// source address only on such routes.
     pub(crate) const fn is_to_node(&self) -> bool {
         self.source.is_some()
     }

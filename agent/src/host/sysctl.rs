@@ -147,7 +147,8 @@ pub(crate) fn prepare_for_proxy(first_port: u16, has_ipv6: bool) -> Result<(), S
         write(Path::new("/proc/sys/net/ipv6/fwmark_reflect"), "1")?;
     }
 
-    // Disable `TIME_WAIT`, because a client has only a few thousand source ports per server here.
+    // Disable `TIME_WAIT`, so that closed connections do not tie up source ports. In the proxy's
+    // namespace, each client has only a few thousand source ports per server.
     write(&setting("tcp_max_tw_buckets"), "0")?;
     ["all", landbridge_proxy_contract::control::INTERFACE]
         .into_iter()

@@ -24,7 +24,8 @@ pub(crate) struct NodePlan {
     pub(crate) probe_targets: watch::Sender<Targets>,
     pub(crate) health_checks: watch::Sender<HealthChecks>,
     pub(crate) announced_addresses: watch::Sender<WantedAddresses>,
-    /// The backends in slow start. The initial value is what the previous agent saved.
+    /// The backends that have recently become healthy and still get reduced traffic (slow start).
+    /// The initial value is what the agent saved before it restarted.
     pub(crate) slow_starts: watch::Sender<SlowStarts>,
     pub(crate) encryption: watch::Sender<Option<Arc<EncryptionPlan>>>,
     pub(crate) prefilter: watch::Sender<Option<Prefilter>>,
@@ -39,7 +40,7 @@ pub(crate) struct NodePlan {
 /// The load balancer addresses that this node should announce, or `None` before the store is read.
 pub(crate) type WantedAddresses = Option<BTreeMap<IpAddr, ClaimKind>>;
 
-/// The response of each health check node port.
+/// The response to serve to external load balancers on each service's `healthCheckNodePort`.
 pub(crate) type HealthChecks = BTreeMap<NonZeroU16, HealthCheck>;
 
 /// The remote nodes to which this node sends health probes, with their addresses.
@@ -55,13 +56,13 @@ pub(crate) struct TargetAddresses {
     pub(crate) is_cilium: bool,
 }
 
-/// The epochs that this node has applied or requests. An epoch is a counter that confirms the
-/// withdrawal of old pod IPs. Other nodes need this confirmation to unblock traffic with reused pod
-/// IPs.
+/// The versions (epochs) of each cluster's records that this node has applied or requests. Other
+/// nodes block traffic between this node and a pod with a reused IP until this node reports a
+/// version in which the IP's previous pod is gone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EpochReport {
-    /// The node's confirmations of withdrawn pod IPs, as they are published to the store. Empty
-    /// before the first reconciliation, and if the apiserver is too old to support them.
+    /// The store record that reports how far this node has applied each cluster's changes. It is
+    /// empty before the first reconciliation, and if the apiserver is too old to support it.
     pub(crate) record: NodeEpochs,
     /// The number of nodes in this cluster.
     pub(crate) cluster_size: usize,

@@ -157,8 +157,8 @@ impl PreviewService {
         seen: &[SeenConnection],
         similar: &[SimilarConnections],
     ) -> Vec<Change> {
-        // Only some flows of a connection may have the server's DNS name. If any flow has the name,
-        // the flows without it are ignored.
+        // A connection can appear twice, because only some of its recorded flows may include the
+        // server's DNS name. Find the connections with a name, to skip their duplicates below.
         let named_connections: BTreeSet<_> = seen
             .iter()
             .zip(similar)
@@ -181,8 +181,11 @@ impl PreviewService {
                 request: seen.request.as_ref().map(ToString::to_string),
                 policies: verdict.policies,
             };
-            let connections = connection_ids(seen, similar)
-                .filter(|id| seen.server_name.is_some() || !named_connections.contains(id));
+
+            let has_server_name = seen.server_name.is_some();
+            let is_duplicate =
+                |id: &ConnectionId| !has_server_name && named_connections.contains(id);
+            let connections = connection_ids(seen, similar).filter(|id| !is_duplicate(id));
             rows.entry(key).or_default().extend(connections);
         }
 

@@ -1,4 +1,4 @@
-//! Checks the certificate of Hubble's port.
+//! Checks the DNS names in the TLS certificate with which the agent serves the Hubble API.
 
 use landbridge_agent_mesh::NodeRef;
 use landbridge_api::certificates::hubble_names;

@@ -73,7 +73,7 @@ impl TraceService {
             let address = entry.address.parse().ok()?;
             let name = match &question.destination {
                 Destination::Host(name, _) => entry.names.iter().find(|known| *known == name),
-                // Name an IP only if a DNS policy selects the name.
+                // Attach a DNS name to the traced IP only if a `toFQDNs` selector matches the name.
                 Destination::Address(destination)
                     if *destination == address && !entry.selectors.is_empty() =>
                 {

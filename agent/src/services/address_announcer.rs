@@ -106,8 +106,9 @@ impl AddressAnnouncer {
         }
     }
 
-    /// Takes over the load balancer addresses that already have proxy neighbour entries in the
-    /// kernel, and returns them as soon as there is any address to announce or release.
+    /// Returns the load balancer addresses for which the kernel already answers ARP and NDP
+    /// requests, for example after an agent restart. If there are none, first waits until this node
+    /// has an address to announce.
     async fn adopt_addresses_and_wait(&mut self) -> anyhow::Result<BTreeSet<IpAddr>> {
         let held = self.netlink.proxy_neighbours().await?;
         let held: BTreeSet<IpAddr> = held.into_iter().map(|(_, address)| address).collect();

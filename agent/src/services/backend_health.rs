@@ -141,12 +141,13 @@ impl OutlierDetector {
         let proxy_results = self.take_proxy_results().await;
         let now = Instant::now();
 
+        // Reloading services and counting open connections have their own, slower schedule.
         let is_count_due = self.next_count.is_none_or(|next| next <= now);
         let internal_keys = || results.keys().chain(proxy_results.keys());
         let all_keys = || internal_keys().chain(external_results.keys());
 
-        // Reload services and pods early if a result refers to something unknown. Otherwise a new
-        // pod would be mistaken for an external client.
+        // Reload the services and pods ahead of schedule if the connection results mention any that
+        // are not known yet. Otherwise a new pod would be mistaken for an external client.
         let needs_refresh = all_keys().any(|key| self.outliers.is_unknown(key))
             || !internal_keys().all(|key| self.is_local(key));
         if is_count_due || needs_refresh {
@@ -173,10 +174,13 @@ impl OutlierDetector {
         self.outliers.observe(now, &results);
         self.forget_injected_failures();
 
+        // Connection limits need a fresh count of open connections in every round.
         if is_count_due || self.outliers.has_limits() {
             self.count_open_connections(now, is_count_due);
         }
         self.apply_decisions(now).await?;
+
+        // Send the pending questions about backends to the nodes that host them.
         self.inquirer.ask(&mut self.outliers).await;
         Ok(())
     }

@@ -52,7 +52,7 @@ pub(crate) async fn run(mut checks: watch::Receiver<HealthChecks>) -> ! {
         tokio::select! {
             // If the reconciler has ended, the health check ports stay open until the agent exits.
             Ok(()) = checks.changed() => {}
-            // Reap the task of a closed port.
+            // Remove the finished listener task of a closed health check port from the task set.
             Some(_) = tasks.join_next() => {}
             else => std::future::pending().await,
         }

@@ -106,7 +106,8 @@ impl SocketTerminator {
             return Ok(true);
         };
 
-        // A connection retry may have moved a socket to another backend, which is checked as well.
+        // When the datapath retries a connection, the socket may end up at a different backend than
+        // the recorded one. Check whether those backends are stale too.
         let moves: BTreeSet<_> = redirected
             .iter()
             .map(|([_, original_backend], current_backend)| (*original_backend, *current_backend))
@@ -116,7 +117,8 @@ impl SocketTerminator {
             .flat_map(|&translation| after_retries(translation, &moves));
         translations.append(&mut moved_translations.collect());
 
-        // The BPF maps do not record the protocol, so both TCP and UDP are checked.
+        // The BPF maps do not record a socket's protocol, so check its backend for both TCP and
+        // UDP.
         let with_protocols = |translation| {
             [TCP, UDP].map(|protocol| ServiceConnection {
                 protocol,
@@ -133,7 +135,8 @@ impl SocketTerminator {
         &self,
         connections: Vec<ServiceConnection>,
     ) -> Result<Vec<bool>, QueryError> {
-        // Ejections only close the node's own UDP sockets, so look them up with the node as client.
+        // When outlier detection ejects a backend, only the node's own UDP sockets are closed.
+        // Ejections are recorded per client, so look up those whose client is the node.
         let health = self.view.service_health();
         let is_ejected = |connection: &ServiceConnection| {
             let SocketTranslation {
@@ -168,13 +171,15 @@ impl SocketTerminator {
             return Ok(());
         }
 
+        // List the sockets in the network namespaces of the node and of its pods.
         let endpoints = self.view.endpoints().await?.into_iter();
         let activations = endpoints.filter_map(|endpoint| endpoint.record.activation);
-        let paths: Vec<PathBuf> = activations
+        let namespace_paths: Vec<PathBuf> = activations
             .map(|activation| activation.network_namespace.into())
             .collect();
         let connected = Arc::clone(&self.connected);
-        let Ok(namespaces) = spawn_blocking(move || list(&paths, &connected)).await else {
+        let Ok(namespaces) = spawn_blocking(move || list(&namespace_paths, &connected)).await
+        else {
             return Ok(());
         };
 
@@ -202,8 +207,9 @@ impl SocketTerminator {
 /// A backend's IP, and its port in network byte order.
 type BackendAddress = (Address, [u8; 2]);
 
-/// Returns a copy of `translation` for each backend to which connection retries have moved
-/// connections from its backend. `moves` holds pairs of the original and the current backend.
+/// Returns the other backends at which a socket may have ended up after a connection retry, each as
+/// a copy of `translation` with the backend replaced. `moves` holds the original and the current
+/// backend of all retried connections.
 fn after_retries(
     translation: SocketTranslation,
     moves: &BTreeSet<(BackendAddress, BackendAddress)>,
@@ -335,7 +341,8 @@ fn list(paths: &[PathBuf], connected: &ConnectedSockets) -> Vec<Namespace> {
     namespaces
 }
 
-/// Destroys the sockets that are `stale`, which has one value per socket. Returns how many still existed.
+/// Destroys each socket whose flag in `stale` is set. The flags are in the same order as the
+/// sockets in `namespaces`. Returns the number of sockets destroyed.
 fn terminate(namespaces: &[Namespace], stale: &[bool]) -> usize {
     let sockets = namespaces.iter().flat_map(|namespace| {
         namespace

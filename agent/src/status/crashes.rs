@@ -46,8 +46,8 @@ impl HelperCrashes {
         by_program
     }
 
-    /// Marks the coming end of the helper programs as expected, before the agent exits cleanly. If
-    /// the agent is PID 1 of a container, the kernel kills its child processes, which is no crash.
+    /// Keeps a clean exit of the agent from being counted as a crash of its helper processes. This
+    /// is needed if the agent is PID 1 of a container, because the kernel then kills its children.
     pub(crate) fn prepare_for_exit(&self) {
         if std::process::id() != 1 {
             return;

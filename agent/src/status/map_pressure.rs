@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-/// The shortest pause between two counts of the map entries that the BPF programs write.
+/// The minimum pause between two scans that count the entries in the LRU maps.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 /// The pause between scans of the BPF maps, as a multiple of the last scan's CPU time. This limits
 /// CPU usage when the maps have many entries.
@@ -68,7 +68,8 @@ impl MapPressure {
                     thread_cpu_time().saturating_sub(begin),
                 ))
             };
-            // The scan of the maps is cancelled only at shutdown. Keep the previous usage then.
+            // Joining the map scan fails if shutdown has cancelled it. In that case, report the
+            // usage from the previous scan.
             if let Ok(counted) = spawn_blocking(count).await {
                 let (in_use, unwritten, cpu_time) = counted?;
                 self.set_usage(&in_use, &unwritten);
@@ -119,7 +120,8 @@ impl MapPressure {
                 size,
                 evicts,
             } = map;
-            // A map recovers only well below the "nearly full" threshold, so the log does not flap.
+            // Clear a map's "nearly full" warning only when its usage is well below the warning
+            // threshold, so that the log does not flap.
             let has_room = u64::from(*entries) * 100 < u64::from(*size) * RECOVERY_PERCENT;
             if map.is_nearly_full() && self.nearly_full.insert(name.clone()) {
                 let when_full = if *evicts {

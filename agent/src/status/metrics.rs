@@ -209,8 +209,8 @@ fn encode_ejected_backends(
         .map(|service| (service, BTreeSet::new()))
         .collect();
     for (key, ejection) in &health.ejected {
-        // Skip ejections that are the client's fault. `clusterctl status` hides them, so they must
-        // not trigger alerts either.
+        // Skip a backend that was ejected for failures that the client probably caused itself.
+        // `clusterctl status` hides such ejections, so they must not trigger alerts either.
         if !ejection.is_fault_of_client {
             ejected
                 .entry(&ejection.service)

@@ -42,7 +42,8 @@ async fn exhausted_quotas(proxy: &Folder) -> Vec<ExhaustedQuota> {
         return Vec::new();
     };
 
-    // Keep one quota per namespace. A namespace-wide quota sorts first, so it wins over pod quotas.
+    // Report only one exhausted quota per namespace. The namespace's own quota sorts first, so it
+    // is preferred over the quotas of individual pods.
     quotas.sort();
     quotas.dedup_by(|next, previous| next.namespace == previous.namespace);
     quotas.truncate(MAX_REPORTED_NAMESPACES);

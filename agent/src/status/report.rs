@@ -66,7 +66,8 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    /// Creates a reporter with all sections that the parts of the agent have added so far.
+    /// Creates the publisher of the node report. The report includes only the sections that other
+    /// agent components have registered before this call.
     pub(crate) fn new(
         node: &mut NodeContext<'_>,
         datapath: &OpenDatapath,
@@ -147,7 +148,8 @@ impl Reporter {
             .into_iter()
             .filter_map(|active| Some(active.fault?.id))
             .collect();
-        // Drains are unknown while a reconciliation is pending. Keep the previous ones then.
+        // The reconciler cannot tell which drains are in effect while it has pending changes. In
+        // that case, keep reporting the last known drains.
         if let Some(drains) = drains {
             self.drains = drains;
         }
@@ -163,7 +165,8 @@ impl Reporter {
 
     /// Trims the node report and writes it to the store, unless it is unchanged or rate limited.
     async fn write_if_due(&mut self, mut report: NodeReport) {
-        // The cluster consists of this node and the other nodes that it probes there.
+        // The rate limit depends on the cluster size, so count this node and the nodes of the same
+        // cluster that it probes.
         let cluster_size = 1 + report.paths.get(&self.cluster).map_or(0, BTreeMap::len);
         report.limit_paths();
         report.limit_services();
@@ -331,7 +334,7 @@ fn drop_count(counter: TrafficCounter) -> DropCount {
     }
 }
 
-/// Returns when the lease is lost. Without a lease, it never returns.
+/// Waits until the node report's lease is lost. Waits forever if there is no lease.
 async fn lost(lease: &mut Option<LeaseKeeper>) {
     match lease {
         Some(lease) => lease.lost().await,

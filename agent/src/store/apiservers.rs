@@ -19,8 +19,8 @@ use tracing::warn;
 pub(crate) const STORE_PORT: u16 = 2479;
 /// The port on which apiservers issue client certificates on Kubernetes.
 pub(crate) const CERTIFICATE_PORT: u16 = 2390;
-/// How often the list of store endpoints is refreshed. This is often enough, because Kubernetes
-/// takes longer to replace two apiservers.
+/// How often the list of store endpoints is refreshed. Kubernetes takes longer than this to replace
+/// two apiservers, so the list keeps up with a rolling update.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Reads the whitespace-separated store URLs from the file given by `--apiservers-file`.

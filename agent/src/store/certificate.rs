@@ -57,7 +57,8 @@ pub(crate) struct CertificateSource {
     pub(crate) urls: Vec<String>,
     /// Service account token of this pod. Kubernetes renews the file.
     pub(crate) token: PathBuf,
-    /// The CA certificate to verify the apiserver with, and where key and certificate are written.
+    /// The paths of the CA certificate that verifies the apiserver, and of the agent's private key
+    /// and client certificate.
     pub(crate) files: TlsFiles,
 }
 
@@ -67,8 +68,8 @@ impl CertificateSource {
     /// # Errors
     /// If the node has no certificate after two minutes.
     pub(crate) async fn obtain(&self, store: &KvClient) -> anyhow::Result<()> {
-        // The node cannot fail over until startup completes, so wait only briefly for a new
-        // certificate if the existing certificate is usable.
+        // The agent cannot move traffic away from failed backends until it has started, so wait
+        // only briefly for a new certificate if the existing certificate is usable.
         let is_usable = ClientCertificate::read(&self.files)
             .is_ok_and(|current| !current.is_due(SystemTime::now()));
         if !is_usable {

@@ -91,7 +91,8 @@ struct Updates {
 }
 
 impl DirectPeers {
-    /// Inserts this task in front of the reconciler, by replacing `queue` with the task's own queue.
+    /// Creates the task and routes the local store's events through it. `queue`, which leads to the
+    /// reconciler, is replaced with a sender that leads to this task.
     pub(crate) fn insert(
         queue: &mut mpsc::Sender<StoreEvent>,
         local: LocalNode,
@@ -255,8 +256,8 @@ impl DirectPeers {
     /// current admission rules. The rules restrict which addresses a cluster may publish, so no
     /// watcher runs until the local cluster's own address ranges are known.
     fn update_watchers(&mut self, queue: &mpsc::Sender<(ClusterName, Update)>) {
-        let mut running = std::mem::take(&mut self.watchers);
-        self.node_owners = Arc::new(self.next_owners(&running));
+        let mut old_watchers = std::mem::take(&mut self.watchers);
+        self.node_owners = Arc::new(self.next_owners(&old_watchers));
         self.peer_count.send_replace(self.records.len());
 
         if let Some(local_addresses) = self.own_addresses.clone() {
@@ -264,7 +265,7 @@ impl DirectPeers {
                 .records
                 .iter()
                 .map(|(name, record)| (name.clone(), Addresses::of_peer(&record.peer)));
-            let clusters = Arc::new(
+            let addresses_by_cluster = Arc::new(
                 peers
                     .chain([(self.local.cluster.clone(), local_addresses)])
                     .collect::<BTreeMap<_, _>>()
@@ -276,19 +277,22 @@ impl DirectPeers {
                     name,
                     &record.peer,
                     self.local.id.max_clusters(),
-                    &clusters,
+                    &addresses_by_cluster,
                     &self.node_owners,
                 );
                 let updates = Updates {
                     peer: name.clone(),
                     queue: queue.clone(),
                 };
-                let watcher = running.remove(name);
-                match rules
+
+                let old_watcher = old_watchers.remove(name);
+                let watch_result = rules
                     .map_err(Into::into)
-                    .and_then(|rules| self.watch(watcher, record, rules, updates))
-                {
-                    Ok(watcher) => drop(self.watchers.insert(name.clone(), watcher)),
+                    .and_then(|rules| self.watch(old_watcher, record, rules, updates));
+                match watch_result {
+                    Ok(watcher) => {
+                        self.watchers.insert(name.clone(), watcher);
+                    }
                     Err(error) => {
                         warn!(cluster = %name, error = format!("{error:#}"), "cannot read the store of a peer");
                         // Try to start this cluster's watcher again at the next periodic check.
@@ -300,7 +304,7 @@ impl DirectPeers {
 
         // The remaining watchers are no longer needed. Delete their credentials; dropping the
         // watchers stops their tasks.
-        for name in running.keys() {
+        for name in old_watchers.keys() {
             let _ = fs::remove_dir_all(self.folder.join(name.as_str()));
         }
     }
@@ -410,21 +414,27 @@ impl DirectPeers {
             start: Instant::now(),
             peer_id: record.peer.id,
         };
+
+        // These channels control the task.
         let rules = watch::Sender::new(rules);
         let may_write = watch::Sender::new(false);
+
+        // The task reports its connection state and the node IPs that the cluster claims.
         let (state_sender, state) = watch::channel(PeerState::new());
         let (claimed_sender, claimed_nodes) = watch::channel(None);
-        let (view, shared) = watch::channel(None);
+
+        // Within the task, this channel carries the shared records, which include the drains.
+        let (shared_sender, shared_records) = watch::channel(None);
 
         let shared_watcher = SharedWatcher {
             peer: updates.peer.clone(),
             cluster: self.local.cluster.clone(),
             peer_store: peer_store.clone(),
-            view,
+            view: shared_sender,
             state: state_sender.clone(),
             pace: pace.clone(),
         };
-        let watcher = PeerWatcher {
+        let record_watcher = PeerWatcher {
             name: updates.peer.clone(),
             peer_store,
             destination: updates.clone(),
@@ -437,9 +447,9 @@ impl DirectPeers {
 
         let task = tokio::spawn(async {
             tokio::join!(
-                watcher.run(),
+                record_watcher.run(),
                 shared_watcher.run(),
-                updates.follow_drains(shared)
+                updates.follow_drains(shared_records)
             );
         });
 
@@ -459,7 +469,7 @@ const FOLDER: &str = "peers";
 
 /// Deletes the peer credentials of an earlier agent. Any that are still needed are in the store.
 pub(crate) fn remove_credentials(state_dir: &Path) {
-    // The directory usually does not exist, so errors are ignored.
+    // Ignore errors, because the credentials directory usually does not exist.
     let _ = fs::remove_dir_all(state_dir.join(FOLDER));
 }
 

@@ -48,7 +48,8 @@ pub(crate) enum StoreEvent {
     Direct(Write),
     /// A store record that the previous agent saved, and that is used until the store responds.
     Saved { key: String, value: Vec<u8> },
-    /// All records that the previous agent saved for the key prefix with this index have been sent.
+    /// Marks the end of the records that the previous agent saved for one store key prefix. The
+    /// value is the index in `PREFIXES`.
     Restored(usize),
 }
 

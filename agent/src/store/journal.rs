@@ -39,7 +39,8 @@ pub(crate) struct JournalWriter {
 }
 
 impl JournalWriter {
-    /// Inserts this task in front of the reconciler, by replacing `queue` with the task's own queue.
+    /// Creates the journal writer and routes store events through it. `queue` leads to the
+    /// reconciler before the call, and to the journal writer afterwards.
     pub(crate) fn insert(queue: &mut mpsc::Sender<StoreEvent>, journal: Journal) -> Self {
         let (sender, events) = mpsc::channel(EVENT_QUEUE_LEN);
 

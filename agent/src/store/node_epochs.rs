@@ -1,5 +1,5 @@
-//! Publishes the epochs that this node has applied to the store. An epoch is a counter by which
-//! nodes confirm that they have seen the withdrawal of old pod IPs.
+//! Confirms in the store that this node has seen the withdrawal of old pod IPs. The confirmations
+//! are counters, called epochs.
 
 use std::future::pending;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use crate::node::plan::EpochReport;
 /// IPs, in case the store has lost its data.
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
-/// Keeps the node's epochs up to date in the store, until the future is dropped. Epochs are the
-/// counters by which the node confirms that it has seen the withdrawal of old pod IPs.
+/// Keeps the node's confirmations of withdrawn pod IPs up to date in the store, until the future is
+/// dropped.
 pub(crate) async fn publish(
     store: KvClient,
     node: ObjectName,

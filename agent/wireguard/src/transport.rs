@@ -196,8 +196,11 @@ impl UdpRecv for Udp {
         pool: &mut PacketBufPool,
         packets: &mut Vec<(Packet, SocketAddr)>,
     ) -> io::Result<()> {
-        buffer.resize(1 << 16, 0);
-        let mut control = [0; 64];
+        const DATAGRAM_BUFFER_BYTES: usize = 1 << 16;
+        const CONTROL_BUFFER_BYTES: usize = 64;
+
+        buffer.resize(DATAGRAM_BUFFER_BYTES, 0);
+        let mut control = [0; CONTROL_BUFFER_BYTES];
 
         let receive = || {
             let mut parts = [IoSliceMut::new(buffer)];
@@ -213,11 +216,12 @@ impl UdpRecv for Udp {
                 }
                 _ => None,
             });
-            Ok((
-                message.bytes,
-                segment_size.unwrap_or(message.bytes).max(1),
-                message.address.and_then(address_of),
-            ))
+
+            // Without a segment size, the datagram is a single packet. The size must be at least 1,
+            // because `chunks` panics on 0.
+            let segment_size = segment_size.unwrap_or(message.bytes).max(1);
+            let source = message.address.and_then(address_of);
+            Ok((message.bytes, segment_size, source))
         };
         let (len, segment_size, Some(source)) =
             self.0.async_io(Interest::READABLE, receive).await?

@@ -32,8 +32,9 @@ impl Netlink {
     /// # Errors
     /// [`FairQueueError`]. Unless a netlink request fails, the interface keeps its previous qdiscs.
     pub(crate) async fn set_fair_queue(&self, index: u32) -> Result<(), FairQueueError> {
-        // The default `mq` has no handle that children could name as their parent. The first round
-        // replaces the root, and the second round replaces its children.
+        // A multiqueue interface needs two rounds, because its default root qdisc (`mq`) has no
+        // handle to attach children to. The first round installs a root with a handle, and the
+        // second round replaces the root's children with `fq`.
         for _ in 0..2 {
             let qdiscs: Vec<_> = self
                 .qdiscs()
@@ -115,21 +116,23 @@ fn missing(present: &[Qdisc]) -> Result<Vec<Qdisc>, FairQueueError> {
         return Err(FairQueueError::Taken(foreign.kind.clone()));
     }
 
-    Ok(match root.handle {
-        _ if leaves_without_fq.is_empty() => Vec::new(),
+    if leaves_without_fq.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    match root.handle {
         // Replace a default root first, because child qdiscs need a parent with a handle.
-        TcHandle::UNSPEC => vec![new(
-            TcHandle::ROOT,
-            HANDLE,
-            if is_multiqueue { "mq" } else { "fq" },
-        )],
+        TcHandle::UNSPEC => {
+            let root_kind = if is_multiqueue { "mq" } else { "fq" };
+            Ok(vec![new(TcHandle::ROOT, HANDLE, root_kind)])
+        }
         // The root qdisc is already Landbridge's, so only its children need replacing.
-        HANDLE => leaves_without_fq
+        HANDLE => Ok(leaves_without_fq
             .iter()
             .map(|leaf| new(leaf.parent, TcHandle::UNSPEC, "fq"))
-            .collect(),
-        _ => return Err(FairQueueError::Taken(root.kind.clone())),
-    })
+            .collect()),
+        _ => Err(FairQueueError::Taken(root.kind.clone())),
+    }
 }
 
 #[cfg(test)]

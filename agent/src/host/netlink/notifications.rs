@@ -62,7 +62,8 @@ pub(crate) enum NetworkChange {
     Filter(u32),
     /// An interface, a routing rule or a kernel parameter has changed, or a tc filter was added.
     ///
-    /// Our own new filters count, because they may have landed in the `ingress` queueing discipline of another program.
+    /// This includes filters that the agent itself has added, because they may have been attached
+    /// to another program's `ingress` queueing discipline by mistake.
     Setting,
     /// Notifications were lost, so anything may have changed.
     Unknown,

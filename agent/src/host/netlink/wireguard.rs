@@ -99,7 +99,8 @@ impl Netlink {
                 }));
             self.add_rule_if_missing(rule).await
         } else {
-            // There is a rule for every tunnel port that was ever configured, so match on no port.
+            // Delete the routing rules without naming a port, so that the rules for previously
+            // configured tunnel ports are removed too.
             self.remove_matching_rules(&rule).await
         };
         outcome.map_err(failed(format!(
@@ -290,15 +291,13 @@ fn attributes_of(change: PeerChange) -> Vec<Vec<PeerAttribute>> {
             )]
         }
         // Turning keepalives off and on again makes the kernel send a keepalive immediately.
-        PeerChange::Handshake(key) => [0, KEEPALIVE_SECONDS]
-            .map(|seconds| {
-                peer(
-                    key,
-                    Flags::UpdateOnly,
-                    vec![PeerAttribute::PersistentKeepalive(seconds)],
-                )
-            })
-            .into(),
+        PeerChange::Handshake(key) => {
+            let set_keepalive = |seconds| {
+                let interval = PeerAttribute::PersistentKeepalive(seconds);
+                peer(key, Flags::UpdateOnly, vec![interval])
+            };
+            vec![set_keepalive(0), set_keepalive(KEEPALIVE_SECONDS)]
+        }
         PeerChange::Remove(key) => vec![peer(key, Flags::RemoveMe, Vec::new())],
     }
 }

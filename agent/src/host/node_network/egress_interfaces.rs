@@ -12,7 +12,8 @@ use crate::host::routes::foreign_destination;
 
 /// Returns the destinations that are routed through each interface, without the routes of this agent.
 ///
-/// A bridge without a gateway behind it is left out: it leads to local containers only.
+/// Routes through a bridge are ignored unless they have a gateway, because they only lead to local
+/// containers.
 pub(super) fn egress_interfaces(
     links: &[LinkMessage],
     routes: &[RouteMessage],

@@ -49,11 +49,13 @@ enum Obstacle {
     NotListed,
     /// The interface carries neither Ethernet frames nor raw IP packets.
     LinkType,
-    /// The interface carries raw IP packets, so its MTU is usually small.
+    /// The interface carries raw IP packets, like a VPN device. It is not used automatically,
+    /// because such interfaces usually have a small MTU.
     Vpn,
     /// The interface has no default route, and its kind usually leads to containers, virtual machines or a VPN.
     Virtual,
-    /// The interface would lower the MTU of all pods, and has no default route.
+    /// The interface has no default route, and its MTU is so small that using it as an uplink would
+    /// lower the MTU of all pods.
     SmallerMtu,
     TooMany,
 }
@@ -226,8 +228,8 @@ impl Uplink {
         let has_ipv4_changed = self.ipv4 != old_uplink.ipv4;
         let has_ipv6_changed = has_ipv6 && self.ipv6 != old_uplink.ipv6;
 
-        // Losing an address does not trigger a new setup, because the address may only be missing
-        // briefly while the interface is reconfigured.
+        // Do not set the uplink up again when it loses an IP address, because the address may only
+        // be missing briefly while the interface is reconfigured.
         let has_lost_address =
             (has_ipv4_changed && self.ipv4.is_none()) || (has_ipv6_changed && self.ipv6.is_none());
         let has_changed = self.index != old_uplink.index
@@ -248,7 +250,8 @@ struct ChosenLink<'a> {
 /// The result of resolving the values of `--uplink`.
 struct Selection<'a> {
     chosen: Vec<ChosenLink<'a>>,
-    /// Selected addresses on a loopback or dummy interface, which any uplink may use.
+    /// The addresses in `--uplink` that belong to a loopback or dummy interface. Any uplink may use
+    /// them as its source address.
     node_addresses: Vec<IpAddr>,
 }
 
@@ -462,7 +465,8 @@ fn is_local_pair(link: &LinkMessage) -> bool {
     has_kind(link, InfoKind::Veth) && !link.attributes.iter().any(is_peer_namespace)
 }
 
-/// Whether a bridge leads to more than the containers and virtual machines of this node.
+/// Whether a bridge has a port that leads off this node, rather than to a local container or
+/// virtual machine.
 fn has_external_port(bridge: &LinkMessage, links: &[LinkMessage]) -> bool {
     let membership = LinkAttribute::Controller(bridge.header.index);
     let mut ports = links
@@ -556,7 +560,8 @@ fn find_wanted<'a>(
     Ok((link, entry.copied()))
 }
 
-/// Describes a link as an uplink. `preferred_addresses` take precedence for masquerading.
+/// Builds an `Uplink` from the netlink description of an interface. The source addresses for
+/// masquerading are taken from `preferred_addresses` if possible.
 fn uplink(
     link: &LinkMessage,
     preferred_addresses: &[IpAddr],
@@ -600,8 +605,8 @@ fn masquerade_address(
         candidates.reverse();
     }
 
-    // Avoid virtual IPs, which may move to another node. They are added later, and usually have a
-    // host prefix.
+    // Prefer the oldest primary address that has a subnet. This avoids virtual IPs, which may move
+    // to another node: they are added later, and are usually a /32 or /128.
     let best_entry = candidates.into_iter().min_by_key(|entry| {
         (
             entry.is_secondary,

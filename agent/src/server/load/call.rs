@@ -79,7 +79,8 @@ impl Target {
         }
     }
 
-    /// Waits for the connection and the whole response. Returns the status of the response.
+    /// Waits until the TCP connection is established, sends the HTTP request and reads the whole
+    /// response. Returns the HTTP status code, or 0 if no request is configured.
     async fn exchange(&self, stream: TcpStream) -> Result<u16, AnyError> {
         established(&stream).await?;
         let Some(path) = &self.path else { return Ok(0) };
@@ -150,8 +151,8 @@ impl Target {
         }
     }
 
-    /// Sends requests until the server closes the connection between two requests. Each response
-    /// updates `last_alive`.
+    /// Sends HTTP requests on a long-lived connection until the server closes it gracefully. Stores
+    /// the time of the latest response in `last_alive`.
     async fn keep_requesting(
         &self,
         stream: TcpStream,

@@ -11,7 +11,7 @@ use crate::flows::flow::{SCTP, UDP};
 
 /// The peer of a suggested `NetworkPolicy` rule.
 struct PolicyPeer {
-    /// The peer as an element of the rule's `from` or `to` list.
+    /// The selector or IP block to put in the `from` or `to` list of the `NetworkPolicy` rule.
     selector: Value,
     /// A short description of the peer, for use in the policy name.
     name: String,
@@ -50,8 +50,8 @@ fn policy_peer(rule: &MissingRule) -> PolicyPeer {
     }
 }
 
-/// Returns a `NetworkPolicy` manifest that adds the missing rule. The manifest is meant for the
-/// cluster of the pods that the rule selects.
+/// Returns a `NetworkPolicy` manifest with the rule that would allow a denied connection. The
+/// manifest must be applied in the cluster of the pods that the rule selects.
 pub(super) fn manifest(rule: &MissingRule) -> Value {
     let MissingRule {
         direction,

@@ -19,7 +19,8 @@ const BATCH_LEN: usize = 64;
 /// How many queries about local backends are answered per remote node in one outlier detection
 /// interval. The limit exists because each answer costs the reconciler a policy lookup.
 const MAX_ANSWERS_PER_NODE: usize = 256;
-/// How many queries about local backends are answered in total in one outlier detection interval.
+/// The maximum number of queries about unresponsive local backends that this node answers per
+/// outlier detection interval, across all asking nodes.
 const MAX_ANSWERS: usize = 2048;
 
 pub(super) struct Inquirer {

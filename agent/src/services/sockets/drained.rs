@@ -32,9 +32,10 @@ const PAUSE_RATIO: u32 = 10;
 pub(crate) struct DrainedSockets {
     view: NodeView,
     connections: watch::Sender<Option<DrainedConnections>>,
-    /// The end times of the drains that have finished closing connections. Connections that are
-    /// opened after that are kept, because their clients have no other backends.
-    closed: BTreeSet<i64>,
+    /// The drains that have finished closing connections, identified by their end time in Unix
+    /// milliseconds. Later connections to a drained backend stay open, because their clients have
+    /// no other backend.
+    finished_schedules: BTreeSet<i64>,
 }
 
 impl DrainedSockets {
@@ -44,7 +45,7 @@ impl DrainedSockets {
             Self {
                 view,
                 connections,
-                closed: BTreeSet::new(),
+                finished_schedules: BTreeSet::new(),
             },
             counted,
         )
@@ -79,6 +80,8 @@ impl DrainedSockets {
         let paths = namespace_paths(&self.view.endpoints().await?);
 
         let now = unix_millis(SystemTime::now());
+        // A drain closes connections on a schedule. Schedules that have ended are only recorded as
+        // finished after this scan has closed their last connections.
         let finished_schedules = backends
             .iter()
             .filter_map(|backend| Some(backend.close?.end))
@@ -90,7 +93,7 @@ impl DrainedSockets {
             // Stop closing a backend's connections once its drain schedule has run to the end.
             backend
                 .close
-                .take_if(|ramp| self.closed.contains(&ramp.end));
+                .take_if(|schedule| self.finished_schedules.contains(&schedule.end));
             // Group backends by network namespace. Host-network backends get the key `None`.
             namespaces
                 .entry(paths.get(&backend.address.ip()).cloned())
@@ -98,8 +101,9 @@ impl DrainedSockets {
                 .push(backend);
         }
 
-        // Use a separate thread, because a thread cannot return to the node's network namespace.
-        // The node's namespace has the key `None`, so it is visited first.
+        // Scan on a throwaway thread, because it cannot return to the host's network namespace
+        // after entering a pod's. Host-network backends sort first, so they are scanned before
+        // that.
         let scan_sockets = move || {
             thread::spawn(move || close_and_count(&namespaces, now))
                 .join()
@@ -108,7 +112,7 @@ impl DrainedSockets {
         };
         let by_service = spawn_blocking(scan_sockets).await.ok().flatten();
         if by_service.is_some() {
-            self.closed = finished_schedules;
+            self.finished_schedules = finished_schedules;
         }
         Ok(by_service.map(|by_service| DrainedConnections {
             generation,
@@ -173,7 +177,7 @@ fn close_and_count(
 
             let should_close = backend
                 .close
-                .is_some_and(|ramp| is_due(socket.cookie(), &ramp, now));
+                .is_some_and(|schedule| is_due(socket.cookie(), &schedule, now));
             if should_close && diagnosis.destroy(&socket).is_ok() {
                 closed_count += 1;
             } else {

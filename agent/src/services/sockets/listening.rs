@@ -17,10 +17,10 @@ use crate::host::network_namespace;
 pub(crate) enum Listening {
     Yes,
     OnlyAtLoopback,
-    /// The sidecar of a service mesh accepts the connections to all ports.
+    /// The pod has a service mesh sidecar, which intercepts connections to every port.
     Sidecar,
     No {
-        /// The other ports on which the pod accepts connections from outside the pod.
+        /// The ports on which the pod does accept outside connections, to suggest as alternatives.
         others: BTreeSet<u16>,
     },
 }

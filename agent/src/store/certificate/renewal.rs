@@ -37,8 +37,8 @@ pub(crate) struct CertificateRenewal {
 }
 
 impl CertificateRenewal {
-    /// Creates the task, and a receiver for the certificate signing request in the node report.
-    /// The request is empty while no renewal is due.
+    /// Creates the certificate renewal task, and a channel with the signing request to include in
+    /// the node's status report. The request is empty while no renewal is due.
     pub(crate) fn new(
         client: KvClient,
         node: &ObjectName,
@@ -109,8 +109,9 @@ impl CertificateRenewal {
         let now = unix_seconds(now);
         let candidate = ClientCertificate::parse(renewed, &read(&self.files.ca)?)?;
 
-        // The store may still hold the result of an earlier renewal, so keep waiting unless the
-        // certificate is usable and better than the current certificate.
+        // The store may still hold the result of an earlier renewal. Accept only a valid
+        // certificate for this key from the current CA. It must also expire later than the
+        // installed certificate, unless that certificate is invalid or from an old CA.
         let is_usable = candidate.public_key == current.public_key
             && candidate.validity.contains(now)
             && candidate.used_ca.is_some();

@@ -109,8 +109,8 @@ impl WorkloadCertificateKeeper {
             };
             let wait_time = if is_failing { pause } else { CHECK_INTERVAL };
             if let Ok(Err(_)) = timeout(wait_time, self.wanted.changed()).await {
-                // The reconciler has ended. Wait forever, so that the agent reports the
-                // reconciler's error.
+                // The channel is closed because the datapath reconciler has ended. Do not return,
+                // so that the agent reports the reconciler's error instead of the end of this task.
                 std::future::pending::<()>().await;
             }
         }

@@ -8,12 +8,14 @@
 //! ```
 //!
 //! The apiserver's copy may be older than what the node has read directly. Falling back to the copy
-//! therefore applies only the changes that the node has not seen. Drains from both sources apply
-//! immediately, because the node reports the revision of the local store that it follows.
+//! therefore applies only the changes that the node has not seen. Changes to the drained backends
+//! apply immediately from either source, because the node reports the revision of the local store
+//! that it follows.
 //!
-//! A node must never have a record that was withdrawn before the node's [`Epoch`], because the peer
-//! then reuses the record's address. So the node waits for a copy with an older epoch to catch up,
-//! and takes over a copy with a newer epoch completely.
+//! The [`Epoch`] is a counter that confirms that a node has applied all earlier changes of the
+//! peer. The peer then reuses the addresses of deleted records, so those records must never
+//! reappear. The node therefore waits for a copy with an older epoch to catch up, and takes over a
+//! copy with a newer epoch completely.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,10 +49,11 @@ struct PeerCopy {
     is_direct: bool,
     /// The connected cluster's records as they were last sent to the reconciler, by store key.
     applied: BTreeMap<String, Vec<u8>>,
-    /// The cached records that differ from the applied records. `None` means that the cache lacks
-    /// the record.
+    /// The records for which the apiserver's cache differs from what the reconciler has received.
+    /// `None` means that the cache lacks the record.
     cache_differences: BTreeMap<String, Option<Vec<u8>>>,
-    /// The keys whose latest change came from the cache and has been held back.
+    /// The keys whose latest change came from the apiserver's cache, and has not been sent to the
+    /// reconciler yet.
     held: BTreeSet<String>,
 }
 
@@ -73,6 +76,7 @@ impl Copies {
             return vec![event];
         };
 
+        // A cluster is connected for as long as the local store holds its cluster config.
         if let Ok(cluster) = cluster_of_config_key(key.as_bytes()) {
             if value.is_some() {
                 self.0.entry(cluster).or_default().is_peer = true;
@@ -91,11 +95,14 @@ impl Copies {
         }
 
         let copy = self.0.entry(cluster.clone()).or_default();
-        if !copy.is_direct && copy.cache_differences.is_empty() {
+        let is_in_sync_with_cache = !copy.is_direct && copy.cache_differences.is_empty();
+        if is_in_sync_with_cache {
             copy.set(key, value);
             return vec![event];
         }
 
+        // The node may be ahead of the cache, so hold the change back. If direct reads have ended,
+        // the held changes are released as soon as the cache has caught up.
         copy.hold(key, value);
         let mut events = if copy.is_direct {
             Vec::new()
@@ -108,10 +115,10 @@ impl Copies {
         let progress = |feed, revision| StoreEvent::Feed(feed, FeedEvent::Progress { revision });
         match event {
             StoreEvent::Feed(feed, FeedEvent::Upsert(record)) => {
-                events.push(progress(feed, record.mod_revision))
+                events.push(progress(feed, record.mod_revision));
             }
             StoreEvent::Feed(feed, FeedEvent::Delete { revision, .. }) => {
-                events.push(progress(feed, revision))
+                events.push(progress(feed, revision));
             }
             _ => {}
         }
@@ -194,7 +201,8 @@ impl Copies {
 }
 
 impl PeerCopy {
-    /// Stores a record as applied, or deletes it if `value` is `None`. Returns the previous value.
+    /// Remembers the value of a record that is sent to the reconciler, or forgets the record if
+    /// `value` is `None`. Returns the previous value.
     fn set(&mut self, key: &str, value: Option<&[u8]>) -> Option<Vec<u8>> {
         match value {
             Some(value) => self.applied.insert(key.to_owned(), value.to_vec()),
@@ -214,8 +222,8 @@ impl PeerCopy {
         }
     }
 
-    /// Applies the cached records that may be newer than the applied records. They are applied in
-    /// key order, which puts the epoch last.
+    /// Catches up with the apiserver's cache by applying the records that may be newer there. Key
+    /// order ensures that the epoch record, which confirms all earlier changes, is applied last.
     fn follow_cache(&mut self, peer: &ClusterName) -> Vec<StoreEvent> {
         let keys: Vec<&String> = match self.compare_cached_epoch(peer) {
             Ordering::Less => return Vec::new(),
@@ -242,7 +250,8 @@ impl PeerCopy {
         }
     }
 
-    /// Applies `writes`, and returns an event for each changed record. Ignores the peer's config.
+    /// Applies `writes` to a connected cluster's records, and returns an event for the reconciler
+    /// for each record that changed. Writes to the cluster config are ignored.
     fn apply(&mut self, writes: Vec<Write>) -> Vec<StoreEvent> {
         let mut events = Vec::new();
 

@@ -10,7 +10,7 @@ use landbridge_kvstore_client::FeedEvent;
 
 #[derive(Debug, Default)]
 pub(super) struct FirstList {
-    /// The keys that the store has sent so far.
+    /// The keys that the store has sent so far in its initial listing.
     listed_keys: BTreeSet<String>,
     /// The keys of the records saved by the previous agent that the store has not listed yet.
     unconfirmed_keys: BTreeSet<String>,
@@ -18,7 +18,8 @@ pub(super) struct FirstList {
 
 impl FirstList {
     /// Tracks an event of the store's initial listing. At the end of the listing, returns deletions
-    /// for the saved records that the store no longer has. They must be applied before the event.
+    /// for the records that the previous agent saved and the store no longer has. The caller must
+    /// apply these deletions before `event`.
     pub(super) fn observe(&mut self, event: &FeedEvent) -> Vec<FeedEvent> {
         match event {
             FeedEvent::Upsert(record) => {

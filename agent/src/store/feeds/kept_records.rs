@@ -35,7 +35,8 @@ impl KeptRecords {
             FeedEvent::Delete { key, revision } => {
                 if let Some(cluster) = cluster_of_lost_cache_key(key) {
                     let held_keys = self.0.remove(cluster).into_iter().flatten();
-                    // Delete in reverse key order, so that each IP goes before its security identity.
+                    // Reverse key order deletes each IP record before the identity that it refers
+                    // to.
                     released_deletions.extend(held_keys.rev().map(|key| FeedEvent::Delete {
                         key,
                         revision: *revision,

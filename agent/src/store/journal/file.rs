@@ -120,7 +120,8 @@ impl Journal {
         self.path.with_extension("draft")
     }
 
-    /// Opens the journal for reading. A file with another header counts as not found.
+    /// Opens the journal for reading. Fails with `NotFound` if the header does not match, for
+    /// example because the file is from an earlier boot.
     fn entries(&self) -> io::Result<Entries> {
         let mut file = BufReader::new(File::open(&self.path)?);
 
