@@ -47,6 +47,7 @@ impl Fault {
                 "the fault has no target; name a cluster, or the leader of the store".to_owned(),
             ),
             // A fault that targets the store leader supports only one effect, which is total loss.
+            // Direction 0 is the protobuf value of `BOTH`.
             Some(Target::StoreLeader(_)) => match &self.effect {
                 None
                 | Some(Effect {

@@ -45,7 +45,7 @@ pub mod hubble {
 /// one line: [`login::ACCEPTED`], or the reason for the rejection. The connection then switches to
 /// HTTP/2.
 pub mod login {
-    /// The login port, on which the apiserver listens at 127.0.0.1 in its pod.
+    /// The port on which the apiserver accepts `clusterctl` logins, at 127.0.0.1 in its pod.
     pub const PORT: u16 = 2392;
     /// Users who may create tokens of this service account are administrators of Landbridge.
     pub const ADMIN_ACCOUNT: &str = "landbridge-admin";

@@ -28,8 +28,9 @@ pub fn lacking_fields(our_crd: &Value, installed_crd: &Value) -> Option<String> 
 
     let mut missing_fields = Vec::new();
     compare(our_schema, installed_schema, "", &mut missing_fields);
-    // Do not report the fields under `specs`, which repeat the fields under `spec`. Cilium's CRDs
-    // also omit the fields that a deny rule cannot use.
+    // Do not warn about missing fields under `specs`, which repeat those under `spec`, or in deny
+    // rules, where Cilium's CRDs omit the fields that do not apply. L7 ingress rules are not
+    // reported either.
     missing_fields.retain(|path| {
         !path.starts_with("specs[")
             && !path.contains("Deny[")

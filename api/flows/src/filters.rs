@@ -33,10 +33,11 @@ pub struct Filters {
 #[derive(Clone, Debug, Default)]
 struct Sides {
     primary: FlowFilter,
-    /// A copy of the primary filter in which flags that match either side of a flow, such as
-    /// `--pod`, apply to the destination instead of the source.
+    /// The second `FlowFilter` message, which applies flags such as `--pod` to the destination of a
+    /// flow, while the first message applies them to the source.
     mirrored: Option<FlowFilter>,
-    /// The values of the namespace flags, indexed by [`FlagSide`].
+    /// The namespaces to match at a flow's source, at its destination or at either, indexed by
+    /// [`FlagSide`].
     namespaces: [Namespaces; 3],
 }
 
@@ -160,6 +161,8 @@ impl Sides {
                 source(&mut self.primary, value)?;
                 destination(mirrored, value)
             }
+            // The flag applies to the whole flow or to one fixed side. `set` is the function that
+            // writes its value into a message.
             (
                 Condition::Flow(set) | Condition::Side { source: set, .. },
                 FlagSide::Either | FlagSide::Source,
@@ -213,7 +216,8 @@ impl Args for Filters {
         let not = Arg::new(NOT)
             .long(NOT)
             .help("Hide flows that match the next filter. It needs no value, and can be repeated")
-            // The flag has an implicit value, so that clap records the position of each occurrence.
+            // Give `--not` an implicit value, so that clap records the position of each occurrence.
+            // The position determines which filter is negated.
             .action(ArgAction::Append)
             .num_args(0..=1)
             .require_equals(true)

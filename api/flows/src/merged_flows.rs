@@ -45,8 +45,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How long the merge waits for a server's next flow in follow mode.
 const FOLLOW_PATIENCE: Duration = Duration::from_millis(500);
-/// Minimum wait in follow mode for a server that is still sending flows from before the request.
-/// Flow control may have paused that server.
+/// In follow mode, the minimum time to wait for the next flow of a server that is still replaying
+/// past flows. HTTP/2 flow control may have paused that server.
 const HISTORY_PATIENCE: Duration = Duration::from_millis(50);
 /// How long the merge waits for a server's first response in follow mode.
 const FIRST_PATIENCE: Duration = Duration::from_secs(2);
@@ -263,7 +263,8 @@ impl MergedFlows {
             let patience = match attempt {
                 Attempt::Initial if self.request.follow => FIRST_PATIENCE,
                 Attempt::Initial => PATIENCE,
-                // The server may be down, so the flows of other servers do not wait for it.
+                // This is a retry and the server may still be down, so do not delay the flows of
+                // other servers for it.
                 Attempt::Retry => Duration::ZERO,
             };
             let expected = self.order.expect(name, Instant::now() + patience);
@@ -308,7 +309,8 @@ impl MergedFlows {
 
         let expected = self.order.expect(server, until);
         match stream.message().now_or_never() {
-            // The response was already buffered, so it inherits the previous arrival time.
+            // The server's next response was already waiting in the stream, so treat it as having
+            // arrived together with the previous flow.
             Some(received) => self.handle(Event::Received(expected, stream, received), arrived_at),
             None => self.read(expected, stream),
         }

@@ -36,9 +36,11 @@ const MAX_EDGES: usize = 5000;
 const MAX_PEER_EDGES: usize = MAX_EDGES / 2;
 /// How long a merged traffic response is delayed for servers that have not reported yet.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// How long the first response waits for late servers. It is shorter, because a user is waiting.
+/// How long the first merged response waits for servers that have not reported yet. This is shorter
+/// than for later responses, so that the user sees output quickly.
 const FIRST_PATIENCE: Duration = Duration::from_millis(400);
-/// The wait for a relay is longer by this factor, because a relay first waits for its own servers.
+/// A flow relay gets this many times as long as an agent to report its traffic, because the relay
+/// first waits for its own servers.
 const RELAY_FACTOR: u32 = 2;
 /// The maximum time between two merged responses if no server sends any data.
 const MAX_SILENCE: Duration = Duration::from_secs(3);
@@ -102,7 +104,8 @@ struct ServerState {
     kind: ServerKind,
     /// Whether the server has sent data for the next merged response.
     has_sent: bool,
-    /// For a peer, the number of responses received since the last merged response.
+    /// The number of responses that a connected cluster's relay has sent since the last merged
+    /// response. It is used to limit the relay's rate.
     received: u32,
     /// For a connected cluster, the number of traffic graph edges accepted since the last merged
     /// response.
@@ -242,7 +245,8 @@ impl MergedTraffic {
     /// Refreshes the list of servers, and opens a traffic stream to every server that has none.
     fn open_missing(&mut self) {
         let servers = (self.servers)();
-        // Only the relays of connected clusters have a response check.
+        // Count the relays of connected clusters. They are the only untrusted servers, so only they
+        // have a function that validates their responses.
         self.peers = servers
             .iter()
             .filter(|server| server.check.is_some())
@@ -298,7 +302,8 @@ impl MergedTraffic {
                     .get(&name)
                     .is_some_and(|state| state.kind != ServerKind::Peer);
                 if status.code() == Code::InvalidArgument && is_trusted {
-                    // All servers get the same request, so an invalid request ends the stream.
+                    // All servers get the same request, so if a trusted server rejects it as
+                    // invalid, fail the whole merged stream.
                     return Err(Status::invalid_argument(status.message()));
                 }
                 self.failed(&name);

@@ -24,14 +24,15 @@ pub(super) enum Condition {
         source: fn(&mut FlowFilter, &str) -> Outcome,
         destination: fn(&mut FlowFilter, &str) -> Outcome,
     },
-    /// A namespace, which applies to the pod and service names of all other flags.
+    /// The flag's value is a namespace, which qualifies the pod and service names in other flags.
     Namespace,
 }
 
 type Names = [&'static str; 3];
 
 pub(super) struct Flag {
-    /// The flag names for either side, the source and the destination. Unused names are empty.
+    /// The names of the flag's three variants, such as `pod`, `from-pod` and `to-pod`. The name of
+    /// a variant that does not exist is empty.
     names: Names,
     pub(super) short: Option<char>,
     /// The placeholder for the flag's value in the help text. It is empty if the flag takes no

@@ -20,10 +20,12 @@ pub(super) const PEER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The limits that apply to all connected clusters during one flow request.
 pub(super) struct PeerLimits {
-    /// The time until which peers may send flows from before the request.
+    /// The end of the initial period in which peers send historical flows. Afterwards, a peer's
+    /// flow is sorted as if it were at most `MAX_LAG` old.
     history_until: SystemTime,
     deadline: Option<SystemTime>,
-    /// If the client requests the first N flows, how many more of them may come from peers.
+    /// The remaining quota for flows from peers in a request for the oldest N flows. The quota
+    /// starts at half of N, and is unlimited for other requests.
     first_places: u64,
 }
 
@@ -53,8 +55,10 @@ impl PeerLimits {
         self.deadline.is_some_and(|deadline| now > deadline)
     }
 
-    /// Returns the time by which a flow from a connected cluster is sorted. The timestamp is moved
-    /// forward if the flow lags too far behind, or if peers already fill half of the first N flows.
+    /// Returns the time at which a peer's flow is sorted into the merged stream. This is normally
+    /// the flow's timestamp. To keep peers from crowding out local flows, a later time is used if
+    /// the flow arrives too late, or if peers have used up their half of a request for the oldest N
+    /// flows.
     pub(super) fn place(&mut self, time: SystemTime, now: SystemTime) -> SystemTime {
         if self.first_places == 0 {
             return time.max(now);

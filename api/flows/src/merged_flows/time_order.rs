@@ -19,7 +19,7 @@ pub(super) struct TimeOrder<T> {
     expected: BTreeSet<(Instant, Server)>,
 }
 
-/// A handle that represents a pending wait for the next item from a server.
+/// Identifies a server whose next flow the merge is waiting for, and the deadline of that wait.
 #[derive(Clone, Debug)]
 pub(super) struct Expected {
     pub(super) server: Server,
@@ -28,7 +28,8 @@ pub(super) struct Expected {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next<T> {
-    /// The oldest buffered flow and the server that sent it. That server must be read again now.
+    /// The oldest buffered flow and the server that sent it. The caller must now fetch that
+    /// server's next flow.
     Item(Server, T),
     /// The buffered flows are held back until this deadline, or until all awaited servers have sent
     /// their next flow.

@@ -44,7 +44,8 @@ pub(super) fn restrict(peer: &str, response: &mut WatchResponse, max_edges: usiz
 fn remove_foreign_measurements(peer: &str, edge: &mut Edge) {
     let source = edge.source.as_ref().map_or("", |source| &source.cluster);
     if !edge.counted_by_destination && !source.is_empty() && source != peer {
-        // Only the source cluster measures latencies, so discard the values from this peer.
+        // Only the cluster that opened the connections measures their latency. The reporting peer
+        // is not that cluster, so discard its latencies.
         edge.latencies.clear();
     }
     if source != peer {
