@@ -131,7 +131,8 @@ impl Objects {
         let mut candidates: Vec<_> = in_namespace(&self.service_policies, &service.name.namespace)
             .filter_map(|policy| Some((policy.selects(service)?, &**policy)))
             .collect();
-        // The sort is stable, so equally specific policies stay ordered by name.
+        // Put the policy that selects the service most specifically first. The sort is stable, so
+        // ties are broken by policy name.
         candidates.sort_by_key(|(selected_by, _)| *selected_by);
 
         let (selected_by, applied_policy) = *candidates.first()?;
@@ -199,8 +200,9 @@ pub fn in_namespace<'a, T>(
         .map(|(_, object)| object)
 }
 
-/// How many pods on each side of a new pod, in name order, are searched for values to share. One
-/// neighbor is not enough because the replicas of a workload differ by zone.
+/// To save memory, a new pod shares equal values with the pods next to it in name order. This is
+/// how many pods are searched on each side. One is not enough, because the replicas of a workload
+/// differ by zone.
 const SIMILAR_PODS: usize = 4;
 
 /// The label that Kubernetes adds to each namespace (KEP-2161).

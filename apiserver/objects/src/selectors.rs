@@ -27,12 +27,13 @@ pub fn normalise(policy: &Policy, namespace: Option<&ObjectName>, cluster: &Clus
         .into_iter()
         .chain([label_equals(CLUSTER_LABEL, cluster.as_str())])
     {
-        if subject.on_nodes().is_none() && !subject.expressions.contains(&scope_condition) {
+        let selects_pods = subject.on_nodes().is_none();
+        if selects_pods && !subject.expressions.contains(&scope_condition) {
             subject.expressions.push(scope_condition);
         }
     }
 
-    let rules = |rules: &Option<Vec<PolicyRule>>| {
+    let normalise_rules = |rules: &Option<Vec<PolicyRule>>| {
         let rules = rules.as_ref()?.iter();
         Some(
             rules
@@ -47,8 +48,8 @@ pub fn normalise(policy: &Policy, namespace: Option<&ObjectName>, cluster: &Clus
     } = *policy;
     Policy {
         subject,
-        ingress: rules(&policy.ingress),
-        egress: rules(&policy.egress),
+        ingress: normalise_rules(&policy.ingress),
+        egress: normalise_rules(&policy.egress),
         ingress_default_allow,
         egress_default_allow,
         pod_labels: policy.pod_labels.clone(),
@@ -176,8 +177,8 @@ pub fn labels_besides_identities<'a>(
     )
 }
 
-/// Returns the label keys that identities leave out, from the peer selectors that may match pods
-/// outside of `local_cluster`. The policy must be [normalised](normalise).
+/// Returns the label keys by which a policy may select pods in other clusters, but that are not
+/// part of security identities. The policy must be [normalised](normalise).
 pub fn labels_of_other_clusters<'a>(
     policy: &'a Policy,
     identity_labels: &'a LabelFilter,

@@ -106,11 +106,11 @@ impl Source {
         // Start watching before the first read, so that no change is missed. One queued notification
         // is enough to trigger a scan, so further notifications are dropped.
         let (change, changes) = mpsc::channel(1);
-        let watcher = watch_directory(&dir, change.clone());
+        let file_watcher = watch_directory(&dir, change.clone());
 
         let mut manifests = ManifestDir::default();
-        let first_dir = dir.clone();
-        manifests.update(blocking(move || scan::scan(&first_dir)).await?);
+        let dir_to_scan = dir.clone();
+        manifests.update(blocking(move || scan::scan(&dir_to_scan)).await?);
         let (first_objects, first_problems) = manifests.objects();
         info!(dir = %dir.display(), problems = first_problems.len(), "read manifests");
 
@@ -126,7 +126,7 @@ impl Source {
             prune: prune.subscribe(),
             change,
             changes,
-            watcher,
+            watcher: file_watcher,
         };
         let task = tokio::spawn(watcher.run(stop));
         Ok(Self {
@@ -178,8 +178,9 @@ impl DirectoryWatcher {
                 biased;
                 () = stop.cancelled() => return,
                 Ok(()) = self.prune.changed() => {
-                    // Rescan first, because `clusterctl prune` may confirm the deletion of files
-                    // that no scan has noticed yet.
+                    // `clusterctl prune` has confirmed a mass removal of objects. Rescan the
+                    // directory first, so that the confirmation also covers files deleted since the
+                    // last scan.
                     self.reload().await;
                     self.brake.release();
                 }

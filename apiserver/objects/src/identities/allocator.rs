@@ -197,7 +197,8 @@ impl IdentityAllocator {
         })
     }
 
-    /// Returns the label sets that need an identity and whose namespace has budget left for it.
+    /// Returns the label sets that need an identity and whose namespace is below its identity
+    /// limit.
     pub fn missing(&self) -> impl Iterator<Item = &Labels> {
         self.missing
             .iter()
@@ -234,7 +235,7 @@ impl IdentityAllocator {
             match now.duration_since(*since.get_or_insert(now)) {
                 Ok(unused) if unused >= RELEASE_AFTER => released.push(*number),
                 Ok(_) => {}
-                // The clock was set back, so restart the waiting period.
+                // The system clock was set back, so count the identity as unused from now.
                 Err(_) => *since = Some(now),
             }
         }

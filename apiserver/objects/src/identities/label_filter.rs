@@ -45,7 +45,8 @@ pub struct LabelFilter {
     patterns: Vec<Pattern>,
     /// All label patterns compiled into one set, so that a single search finds every match for a key.
     set: RegexSet,
-    /// Whether labels without a matching pattern are excluded.
+    /// Whether the patterns are an allowlist, so that labels that match no pattern are left out of
+    /// a pod's identity.
     is_inclusive: bool,
 }
 

@@ -25,7 +25,8 @@ pub fn identity_labels(
 ) -> Result<Labels, InvalidLabel> {
     let labels = all_labels(pod, namespace_labels).filter(|(key, _)| filter.is_relevant(key));
 
-    // Policies and peer clusters need the namespace and cluster labels, so they bypass the filter.
+    // The namespace and cluster labels are always part of the identity, because policies and peer
+    // clusters need them.
     let origin = [
         (NAMESPACE_LABEL, pod.name.namespace.as_str()),
         (CLUSTER_LABEL, cluster.as_str()),
@@ -39,7 +40,8 @@ pub fn identity_labels(
         .collect()
 }
 
-/// Returns the labels of `pod` with these keys, whether they define its identity or not.
+/// Returns the labels of `pod` whose key is in `keys`, including labels that are not part of its
+/// security identity.
 pub fn labels_with(
     pod: &Pod,
     namespace_labels: &BTreeMap<String, String>,

@@ -29,7 +29,8 @@ pub enum Resource {
     UdpListeners,
     CertificateBytes,
     RouteBytes,
-    /// A route match takes one routing table entry per host name or port of the route's parents.
+    /// The routing table entries for Gateway API routes. Each match of a route takes one entry per
+    /// host name or port that the route is attached to.
     RouteMatches,
     /// The number of regular expressions in the matches of Gateway API routes.
     RoutePatterns,

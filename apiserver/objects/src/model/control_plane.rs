@@ -66,7 +66,8 @@ pub fn assign_pod_cidrs(
         return (BTreeMap::new(), vec![problem]);
     }
 
-    // One call assigns one family and prefers IPv4, so IPv6 needs a second call with only its ranges.
+    // `pod_cidrs::assign` gives each node a single CIDR and prefers IPv4, so call it a second time
+    // with only the IPv6 ranges.
     let assign = |pods: &[IpPrefix], problems: &mut _| {
         pod_cidrs::assign(&mut objects.clone(), &BTreeMap::new(), pods, problems)
     };

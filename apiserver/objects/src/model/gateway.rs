@@ -42,7 +42,8 @@ pub const GROUP: &str = "gateway.networking.k8s.io";
 pub const CONTROLLER: &str = "landbridge.io/gateway-controller";
 /// The Gateway class that is available without a `GatewayClass` object.
 pub const DEFAULT_CLASS: &str = "landbridge";
-/// The service account in the identity of each Gateway. No real service account can have this name.
+/// The placeholder service account name in the security identity of each Gateway. No real service
+/// account can have this name.
 pub const SERVICE_ACCOUNT: &str = "landbridge_gateway";
 /// The limit on Gateways per cluster. Each Gateway takes an address in every node's pod CIDR.
 const MAX_GATEWAYS: usize = 64;
@@ -170,8 +171,8 @@ impl Plan {
     pub fn is_same_for(previous: &Objects, current: &Objects) -> bool {
         let is_unused =
             |objects: &Objects| objects.gateways.is_empty() && objects.routes().next().is_none();
-        // Exclude namespaces, nodes, pods, services and endpoint slices from the comparison by giving
-        // both snapshots the same maps.
+        // Make the comparison of the two snapshots ignore these five kinds of objects, by copying
+        // them from `previous` into both. Namespaces and services are compared separately below.
         let inputs = |objects: &Objects| Objects {
             namespaces: previous.namespaces.clone(),
             nodes: previous.nodes.clone(),
@@ -265,7 +266,8 @@ fn resolve_gateways<'a>(
     gateways
 }
 
-/// Checks that the cluster can run another Gateway, and charges the Gateway to its namespace.
+/// Checks that the cluster can run another Gateway, and counts the Gateway against the limits of
+/// its namespace.
 fn admit_gateway(
     name: &NamespacedName,
     has_addresses: bool,

@@ -44,7 +44,8 @@ macro_rules! kinds {
                 }
             }
 
-            /// Gives `reader` the function that validates objects of this kind.
+            /// Reads objects of this Kubernetes kind through `reader`, using the kind's validation
+            /// function.
             pub(crate) fn read_with<R: Reader>(self, reader: R) -> R::Output {
                 match self {
                     $($(Self::$kind => reader.$method($read, Object::$variant),)+)+
@@ -78,8 +79,9 @@ macro_rules! kinds {
             /// Whether the service exports of all connected clusters are known. If they are not, the
             /// cluster IPs of a missing `ServiceImport` stay allocated.
             pub has_all_imports: bool,
-            /// Whether a Kubernetes control plane has assigned cluster IPs, node ports, pod CIDRs and endpoint
-            /// slices. Otherwise, [`control_plane`](super::control_plane) does.
+            /// Whether Kubernetes has already assigned cluster IPs, node ports, pod CIDRs and
+            /// endpoint slices. If not, Landbridge assigns them in
+            /// [`control_plane`](super::control_plane).
             pub has_control_plane: bool,
             /// The network policies with an invalid manifest and no earlier valid version. If such a
             /// policy is already in the store, that version stays in force. Otherwise, all pods that
@@ -125,8 +127,8 @@ macro_rules! kinds {
                 }
             }
 
-            /// Whether `self` and `other` are unchanged clones of the same objects. The check is
-            /// cheap because it compares maps by pointer.
+            /// Whether one snapshot is an unmodified clone of the other. The check is cheap because
+            /// it compares maps by pointer.
             pub fn is_same(&self, other: &Self) -> bool {
                 $(self.$map.ptr_eq(&other.$map))&&+
                     && self.unreadable_policies == other.unreadable_policies
@@ -260,7 +262,7 @@ enum Scope {
 
 /// Where the objects of a kind come from: manifest files, the Kubernetes API, or both.
 enum Origin {
-    /// The kind is read from manifests and from every Kubernetes API.
+    /// The kind is read from manifests and from the Kubernetes API, which always serves it.
     Always,
     /// The kind is read from manifests, and from the Kubernetes API if its CRD is installed.
     WithCrd,
@@ -326,7 +328,8 @@ impl Kind {
     }
 }
 
-/// A source of objects. It deserializes each object into the input type of the kind's validator.
+/// Deserializes Kubernetes objects from some source, and passes each to the validation function for
+/// its kind.
 pub(crate) trait Reader {
     type Output;
 
@@ -340,8 +343,8 @@ pub(crate) trait Reader {
     where
         K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static;
 
-    /// Reads a kind without a fixed schema as JSON. `validate` parses each object separately, so a
-    /// malformed object does not affect other objects.
+    /// Reads objects as untyped JSON. `validate` parses each object separately, so a malformed
+    /// object does not affect other objects.
     fn untyped<T: 'static>(
         self,
         validate: fn(&Value, &mut Warnings) -> Result<T, FieldError>,
@@ -353,7 +356,8 @@ pub(crate) trait Reader {
 trait Key: Sized {
     /// Converts an object ID to a map key. Returns `None` if the object's name is invalid.
     fn of(id: &ObjectId) -> Option<Self>;
-    /// Returns the ID of the object. `kind` is used unless the key itself includes the kind.
+    /// Converts this map key to an object ID. `kind` supplies the Kubernetes kind for keys that do
+    /// not include it.
     fn id(&self, kind: Kind) -> ObjectId;
 }
 

@@ -36,7 +36,7 @@ pub struct Pod {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodHostname {
     pub name: String,
-    /// The name of the headless service.
+    /// The name of the headless service under which the pod has its DNS name.
     pub subdomain: String,
 }
 

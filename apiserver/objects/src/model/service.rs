@@ -147,8 +147,8 @@ impl ClusterIps {
 pub enum RequestedAddress<A> {
     /// The service does not use this IP family.
     None,
-    /// The service accepts any cluster IP, and only needs one if the cluster has a service CIDR of
-    /// this family.
+    /// The service accepts any cluster IP of this IP family, and does without one if the cluster
+    /// has no service CIDR for the family.
     AnyIfPossible,
     /// The service needs a cluster IP of this family, and accepts any address.
     Any,

@@ -120,7 +120,8 @@ impl ServiceExport {
             record.properties.ip_families = assigned_families(service, cidrs);
         }
 
-        // Decode the record as a peer would, because all clusters have to merge the same exports.
+        // Encode the export and decode it as a peer would, so that this cluster never uses an
+        // export that its peers reject or read differently.
         let decoded_record =
             ExportedService::decode(keyspace, &self.name, &record.encode(keyspace));
         decoded_record.map_err(|error| InvalidExport::InvalidService(error.rejection.to_string()))

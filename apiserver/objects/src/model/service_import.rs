@@ -28,7 +28,8 @@ pub type Exports = BTreeMap<NamespacedName, BTreeMap<ClusterName, Arc<ExportedSe
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceImport {
-    /// The oldest export, with its ports and IP families merged with all other exports.
+    /// The combined definition of the service. Ports and IP families are merged from all clusters'
+    /// exports, and everything else comes from the oldest export.
     pub merged: ExportedService,
     /// Each cluster's export of the service, oldest first. The list is never empty.
     pub exports: Vec<(ClusterName, Arc<ExportedService>)>,
@@ -40,7 +41,7 @@ pub struct ServiceImport {
 /// A property on which the exports of one service from different clusters disagree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
-    /// The reason for the `Conflict` condition.
+    /// The `reason` field of the `Conflict` status condition that reports the disagreement.
     pub reason: &'static str,
     pub message: String,
 }
@@ -188,8 +189,10 @@ impl ServiceImport {
         // Build a Service manifest, so that the import is validated like any other service.
         let mut annotations = annotations.clone();
         annotations.remove(SYNC_SLICES);
-        annotations.insert(GLOBAL[0].to_owned(), "true".to_owned());
-        annotations.insert(SHARED[0].to_owned(), export.is_some().to_string());
+        let [global_annotation, _] = GLOBAL;
+        let [shared_annotation, _] = SHARED;
+        annotations.insert(global_annotation.to_owned(), "true".to_owned());
+        annotations.insert(shared_annotation.to_owned(), export.is_some().to_string());
         let metadata =
             json!({"name": name.name, "namespace": name.namespace, "annotations": annotations});
         let mut spec = json!(ServiceProperties {
@@ -203,7 +206,8 @@ impl ServiceImport {
             .map_err(|error| warnings.push(error))
             .ok()??;
 
-        // Restore the empty port name that `named_ports` may have replaced for validation.
+        // An unnamed port may have been given a generated name to pass validation. Restore the
+        // original names.
         for (port, merged) in service.ports.iter_mut().zip(&properties.ports) {
             port.name.clone_from(&merged.name);
         }

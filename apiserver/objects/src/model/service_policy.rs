@@ -32,7 +32,8 @@ pub enum SelectedBy {
 }
 
 impl ServicePolicy {
-    /// Returns how the policy selects a service of its namespace; `None` if it does not.
+    /// Returns whether the policy selects a service of its namespace by name or by labels, or
+    /// `None` if it does not select the service.
     pub fn selects(&self, service: &Service) -> Option<SelectedBy> {
         if self.names(&service.name.name)
             || service
@@ -74,7 +75,8 @@ pub struct FailoverSettings {
 }
 
 impl FailoverSettings {
-    /// Overwrites the values in `balance` with the settings that are set here.
+    /// Applies these failover settings to a service's load balancing configuration. Unset fields
+    /// leave the configuration unchanged.
     pub fn apply_to(&self, balance: &mut LoadBalancing) {
         fn set<T: Clone>(value: &mut T, declared: Option<&T>) {
             if let Some(declared) = declared {

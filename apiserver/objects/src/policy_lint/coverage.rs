@@ -251,9 +251,11 @@ impl Candidate {
         ))
     }
 
-    /// Whether this rule matches all traffic of `part`, which is a piece of the rule `other`.
+    /// Whether this rule matches all the traffic that the rule `other` matches for one of its
+    /// peers. `part` is `other` narrowed down to that peer.
     fn covers(&self, part: &PolicyRule, other: &Self) -> bool {
-        // A rule that requires mTLS is not redundant if its traffic would lose mTLS without it.
+        // A rule that requires mTLS can only be made redundant by a deny rule, or by another rule
+        // that requires mTLS.
         let keeps_mtls =
             |rule: &PolicyRule| rule.deny || rule.is_authenticated || !part.is_authenticated;
         let has_part = |rule: &PolicyRule| {

@@ -72,30 +72,30 @@ pub(super) fn loss(policy: &PolicyManifest, gap: &FieldError) -> Option<String> 
         .as_str()
         .unwrap_or("default");
     let namespace = (!policy.id.is_cluster_scoped()).then_some(namespace);
-    let subject = describe_subject(spec, namespace);
+    let selected_workloads = describe_subject(spec, namespace);
 
     // The path of a rule starts with its list and index, such as `ingressDeny` and `0`.
-    let field = path_in_spec.first().copied().unwrap_or_default();
-    let direction = field.trim_end_matches("Deny");
-    let is_allow_rule = field == direction;
+    let rule_list = path_in_spec.first().copied().unwrap_or_default();
+    let direction = rule_list.trim_end_matches("Deny");
+    let is_allow_rule = !rule_list.ends_with("Deny");
     let denies_by_default = spec["enableDefaultDeny"][direction] != false;
 
     match Effect::of(gap)? {
         Effect::PodsAreClosed | Effect::NodesAreClosed | Effect::PolicyAllowsNothing => {
-            Some(format!("{subject} lose all traffic"))
+            Some(format!("{selected_workloads} lose all traffic"))
         }
-        Effect::RuleDeniesAll => Some(format!("{subject} lose all {direction} traffic")),
+        Effect::RuleDeniesAll => Some(format!("{selected_workloads} lose all {direction} traffic")),
         Effect::PartAllowsNothing | Effect::PartMatchesNothing | Effect::RuleAllowsNothing
             if is_allow_rule && denies_by_default =>
         {
-            let rule = &spec[field][path_in_spec.get(1)?.parse::<usize>().ok()?];
+            let rule = &spec[rule_list][path_in_spec.get(1)?.parse::<usize>().ok()?];
             let path_in_rule = &path_in_spec[2..];
             let peers = peers(rule, path_in_rule, namespace);
             let ports = ports(rule, path_in_rule);
             let (clients, servers) = if direction == "ingress" {
-                (peers, subject)
+                (peers, selected_workloads)
             } else {
-                (subject, peers)
+                (selected_workloads, peers)
             };
             Some(format!(
                 "{clients} can no longer reach {servers}{ports}, unless another rule allows it"

@@ -21,7 +21,7 @@ pub struct Workload {
     pub cluster: ClusterName,
     pub labels: Labels,
     pub host_network: bool,
-    /// A service with backends in several clusters that these pods belong to.
+    /// A global service that shares these pods with other clusters as backends, if there is one.
     pub global_service: Option<NamespacedName>,
 }
 
@@ -35,7 +35,8 @@ pub struct Workloads {
 }
 
 impl Workloads {
-    /// Returns a placeholder for linting files without a cluster, where selectors cannot be checked.
+    /// Returns an empty set of workloads that is marked as unknown. It is used to lint policy files
+    /// without a cluster, where there are no pods to check selectors against.
     pub fn unknown() -> Self {
         Self {
             are_unknown: true,
@@ -51,13 +52,15 @@ impl Workloads {
 
         // Policies see a Gateway as a pod on each node. These pods all have the same labels, so one
         // pod on a placeholder node is enough.
-        let plan = Plan::new(objects, true);
+        let has_addresses = true;
+        let is_ready = true;
+        let plan = Plan::new(objects, has_addresses);
         let node = ObjectName::new("any").ok();
-        let gateways = plan
+        let gateway_pods = plan
             .gateways
             .values()
-            .filter_map(|gateway| gateway.pod(node.as_ref()?, &[], true));
-        let gateways: Vec<_> = gateways.collect();
+            .filter_map(|gateway| gateway.pod(node.as_ref()?, &[], is_ready));
+        let gateway_pods: Vec<_> = gateway_pods.collect();
 
         let mut labels_of_namespaces = BTreeMap::new();
         for pod in objects
@@ -65,7 +68,7 @@ impl Workloads {
             .values()
             .map(|pod| &**pod)
             .filter(|pod| !pod.readiness.ended)
-            .chain(&gateways)
+            .chain(&gateway_pods)
         {
             let namespace = &pod.name.namespace;
             let namespace_labels = labels_of_namespaces
@@ -105,7 +108,7 @@ impl Workloads {
         workloads.entry(workload).or_default().extend(other_labels);
     }
 
-    /// Returns the workloads with pods that a selector selects.
+    /// Returns the workloads whose pod labels match `selector`.
     pub(super) fn selected_by<'a>(
         &'a self,
         selector: &Selector,
@@ -229,7 +232,7 @@ fn describe(
     }
 }
 
-/// Returns a service with backends in several clusters that a pod belongs to.
+/// Returns a global service that selects `pod` and shares its backends with other clusters.
 fn global_service(objects: &Objects, pod: &Pod) -> Option<NamespacedName> {
     let selects = |service: &Service| {
         let mut selector = service.selector.iter();

@@ -22,7 +22,7 @@ pub(super) enum Direction {
 /// One policy specification as its author wrote it: the `spec` field, or an element of `specs`.
 #[derive(Debug)]
 pub(super) struct WrittenSpec {
-    /// The field that selects the policy's own pods.
+    /// The manifest path of the selector for the pods that the policy applies to.
     pub(super) subject_path: FieldPath,
     pub(super) subject: Selector,
     pub(super) rules: Vec<WrittenRule>,
@@ -55,8 +55,8 @@ impl WrittenRule {
         self.rules.iter().any(|rule| rule.deny)
     }
 
-    /// Whether an empty list keeps the rule from matching any traffic. A rule without lists has the same effect, but it is the
-    /// usual way to deny everything.
+    /// Whether the rule matches no traffic because its list of peers or ports is empty. A rule that
+    /// omits these lists is not reported, because that is the usual way to deny everything.
     pub(super) fn matches_nothing(&self) -> bool {
         let has_no_peer = |rule: &PolicyRule| {
             rule.own_peers() == Some(&[])

@@ -133,7 +133,8 @@ fn write_annotation(
         // Replace the value of the existing annotation.
         let line = line_of(&metadata.field("annotations").field(annotation))?;
         let key_end = lines.get(line - 1)?.find(annotation)? + annotation.len();
-        // Search for the colon, because a closing quote may follow the annotation key.
+        // The YAML key may be quoted, so the colon before the value need not directly follow the
+        // annotation's name.
         let colon = key_end + lines[line - 1][key_end..].find(':')?;
         lines[line - 1] = format!("{}: {quoted_value}\n", &lines[line - 1][..colon]);
         Some(line)

@@ -39,10 +39,11 @@ impl Removal {
     }
 }
 
-/// Decides whether to delay the removal of objects when many disappear from the source at once.
+/// Decides whether to keep using Kubernetes objects for a while when many of them disappear from
+/// the manifests or the API at once.
 #[derive(Debug, Default)]
 pub struct Brake {
-    /// When the current mass removal was first seen.
+    /// When many objects were first found to be missing. Their removal is delayed from this time.
     since: Option<Instant>,
     /// Whether an administrator has confirmed the mass removal with `clusterctl prune`.
     is_released: bool,

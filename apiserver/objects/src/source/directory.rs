@@ -15,7 +15,7 @@ use crate::model::{Object, ObjectId, Objects, PolicyName};
 const DELETES_NOTHING: &str = "nothing is deleted from the mesh until it is fixed";
 const NOT_USED: &str = "it is not used";
 
-/// The files of a directory at the last scan.
+/// The parsed manifest files of a directory, as of the last scan.
 #[derive(Debug, Default)]
 pub(super) struct ManifestDir {
     files: BTreeMap<PathBuf, File>,
@@ -31,10 +31,11 @@ struct File {
     checksum: Option<[u8; 32]>,
     objects: BTreeMap<ObjectId, Object>,
     problems: Vec<Problem>,
-    /// Whether the file may contain objects that were published earlier, but that this process has
-    /// never read successfully.
+    /// Whether the file may declare objects that were published before a restart, but that this
+    /// process has been unable to parse. Such objects must not be mistaken for deleted ones.
     may_have_unknown_objects: bool,
-    /// Invalid policies without an earlier valid version.
+    /// The network policies in this file that are invalid and have no earlier valid version to fall
+    /// back on.
     unreadable_policies: BTreeSet<PolicyName>,
 }
 
@@ -69,7 +70,8 @@ impl ManifestDir {
         let mut objects = Objects::default();
         let mut problems = Vec::new();
         if self.is_empty_dir {
-            // The directory may not be mounted, so its objects are only known from an earlier scan.
+            // An empty directory may be an unmounted volume, so treat the set of objects as
+            // complete only if an earlier scan found manifests.
             objects.is_complete = self.had_manifests;
             problems.push(self.empty_dir_problem());
         }
@@ -204,8 +206,9 @@ impl File {
             return UNREADABLE_POLICY;
         }
         if previous_file.may_have_unknown_objects && id.is_cluster_scoped() {
-            // An invalid node or namespace suspends all deletions, because many pods depend on it.
-            // Tenants cannot abuse this, because only administrators write such objects.
+            // Many pods depend on a node or namespace, so delete nothing from the store while its
+            // manifest is invalid. Tenants cannot abuse this, because only administrators write
+            // such objects.
             self.may_have_unknown_objects = true;
             return DELETES_NOTHING;
         }

@@ -43,7 +43,8 @@ pub(super) use kinds::list_policy_objects;
 /// The minimum time between two published versions of the objects. An isolated change is published
 /// immediately, while the changes of a rollout are batched.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(5);
-/// How often to expire old watch errors, and objects whose removal has been delayed.
+/// How often to clear watch errors that have not recurred, and to remove deleted objects whose
+/// removal delay is over.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Source {

@@ -20,7 +20,7 @@ pub(super) enum Manifest {
     Valid(ObjectId, Option<Box<Object>>, Vec<ManifestError>),
     /// An object that could be identified by kind and name, but failed validation.
     Invalid(ObjectId, ManifestError),
-    /// The document cannot be parsed, so it may contain any object.
+    /// The YAML document cannot be parsed, so it is unknown which object it declares.
     Unreadable(ManifestError),
     /// An object of an unsupported kind.
     Ignored,

@@ -27,7 +27,8 @@ pub(super) struct DirectoryBrake {
 #[derive(Debug)]
 struct RemovalWindow {
     started_at: Instant,
-    /// The objects that existed before the first removal of the period.
+    /// The objects that existed when the period began. Later scans are compared with them to count
+    /// the removals.
     initial_objects: Arc<Objects>,
 }
 
@@ -43,7 +44,8 @@ impl DirectoryBrake {
         next: &mut Objects,
         now: Instant,
     ) -> Option<usize> {
-        // The window expires after `WINDOW`, unless a removal is currently being delayed.
+        // Restart the count of removed objects after `WINDOW`, unless a mass removal is currently
+        // being delayed.
         let was_holding = self.brake.is_holding();
         let window = self
             .window
@@ -59,8 +61,8 @@ impl DirectoryBrake {
             .brake
             .holds(removals_to_check(&latest_removals, &window_removals), now);
 
-        // Keep the window open while objects are missing. Close it when a delay has just ended, so
-        // that the same removals do not trigger another delay.
+        // Keep adding up removals while objects are missing. Reset the count when a delayed mass
+        // removal has just been let through, so that it does not trigger another delay.
         let has_removals = window_removals.iter().any(|removal| removal.missing > 0);
         if is_holding || (!was_holding && has_removals) {
             self.window = Some(window.unwrap_or_else(|| RemovalWindow {
@@ -88,8 +90,9 @@ fn removals_to_check(latest_removals: &[Removal], window_removals: &[Removal]) -
     let mut removals = latest_removals.to_vec();
     for (total, latest) in window_removals.iter().zip(latest_removals) {
         if latest.missing > 0 {
-            // Do not apply the lower mass-removal threshold for nodes to a total over several scans,
-            // because administrators routinely remove nodes one by one.
+            // Within one scan, missing nodes count as a mass removal sooner than other objects. Use
+            // the normal threshold across scans, because administrators routinely remove nodes one
+            // by one.
             removals.push(Removal {
                 are_nodes: false,
                 ..*total

@@ -42,8 +42,8 @@ pub(super) fn assign<A: Family + Item>(
             // objects or imports could not be read.
             let may_exist = !objects.is_complete
                 || (!objects.has_all_imports && name.exported_name().is_some());
-            requests.get(name).map_or(may_exist, needs_allocation)
-                && cidr.is_some_and(|cidr| cidr.contains(address))
+            let is_still_needed = requests.get(name).map_or(may_exist, needs_allocation);
+            is_still_needed && cidr.is_some_and(|cidr| cidr.contains(address))
         },
     );
 
@@ -69,7 +69,9 @@ pub(super) fn assign<A: Family + Item>(
         let assigned = requested_ips.get(name).or_else(|| allocated_ips.get(name));
         *address = match (*address, assigned) {
             (_, Some(assigned)) => RequestedAddress::Given(*assigned),
+            // The requested IP was refused, so the service still needs an IP.
             (RequestedAddress::Given(_), None) => RequestedAddress::Any,
+            // This IP family is optional for the service, which does without it.
             (RequestedAddress::AnyIfPossible, None) => RequestedAddress::None,
             (request, None) => request,
         };

@@ -158,7 +158,7 @@ fn resolve_ports(service: &Service, pod: &Pod) -> SlicePorts {
 fn endpoint(objects: &Objects, service: &Service, pod: &Pod) -> Endpoint {
     let readiness = pod.readiness;
     let node = pod.node.as_ref().and_then(|node| objects.nodes.get(node));
-    // A pod has a DNS hostname only within the service that its subdomain names.
+    // Publish the pod's hostname only if the pod's `spec.subdomain` equals the service name.
     let hostname = pod
         .hostname
         .as_ref()

@@ -115,7 +115,8 @@ fn reserve_node_ips(
             .iter()
             .filter(|address| pool.contains(address.ip))
         {
-            // Ignore a conflict here, because duplicate node IPs are reported elsewhere.
+            // The reservation fails if two nodes have the same IP. Ignore that error, because
+            // duplicate node IPs are reported elsewhere.
             allocator.reserve(address.ip, &owner).ok();
         }
     }
@@ -161,7 +162,8 @@ fn reserve_foreign_ips(
 ) {
     for (name, service) in &objects.services {
         for address in &service.external.addresses {
-            // Skip the addresses that this pool assigned, which also count as external addresses.
+            // A service's external addresses include the IPs that it got from this pool. Skip
+            // those, because only the IPs of other load balancers are reserved here.
             let is_from_pool = service
                 .load_balancer
                 .as_ref()

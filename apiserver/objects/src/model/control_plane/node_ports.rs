@@ -35,6 +35,7 @@ pub(super) fn assign(
         .flat_map(|service| ports_needing_node_port(service))
         .collect();
 
+    // Keep each earlier node port that is still needed and still within the port range.
     let mut allocator = Allocator::new();
     let mut allocated_ports = allocator.keep(
         earlier,
@@ -56,6 +57,7 @@ pub(super) fn assign(
         reserve_requested(service, range, &mut allocator, problems);
     });
 
+    // Note which earlier node ports were not kept, and hand those out last.
     released.add(earlier.values(), allocated_ports.values());
     let mut pool = released.last_in(ports_in_order(range));
     for key in ports_to_assign {

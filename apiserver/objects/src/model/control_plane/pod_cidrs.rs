@@ -108,15 +108,15 @@ fn filter_family<A>(
 struct PodCidrField<'a, A> {
     get: fn(&Node) -> Option<Prefix<A>>,
     set: fn(&mut Node) -> &mut Option<Prefix<A>>,
-    /// The cluster's pod ranges of this family.
+    /// The cluster-wide pod CIDRs of one IP family, from which nodes get their pod CIDRs.
     pods: &'a [Prefix<A>],
 }
 
 /// Assigns a pod CIDR of one address family, with prefix length `len`, to each node that declares
 /// none. Returns the assigned CIDRs.
 ///
-/// Nodes first keep their `earlier` CIDRs, then declared CIDRs are reserved, and the remaining nodes
-/// get free CIDRs from the cluster's first pod range.
+/// CIDRs assigned in the previous run (`earlier`) take precedence over CIDRs that nodes declare.
+/// The remaining nodes get free CIDRs from the cluster's first pod range.
 fn assign_family<A: Family>(
     objects: &mut Objects,
     field: &PodCidrField<'_, A>,
@@ -136,8 +136,8 @@ fn assign_family<A: Family>(
         earlier,
         |name| name,
         |name, cidr| {
-            // Keep the CIDR of a missing node while some objects are unreadable, because the node may
-            // still exist.
+            // A node that is missing from an incomplete snapshot may still exist, so keep its pod
+            // CIDR reserved.
             let may_keep = objects
                 .nodes
                 .get(name)

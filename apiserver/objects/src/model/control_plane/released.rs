@@ -38,7 +38,8 @@ impl<T> Default for Released<T> {
 }
 
 impl<T: Copy + Ord> Released<T> {
-    /// Marks the addresses or ports that are in `earlier` but not in `kept` as released.
+    /// Records the release of the addresses or ports that were allocated before (`earlier`), except
+    /// for those that are still allocated (`kept`).
     pub(super) fn add<'a>(
         &mut self,
         earlier: impl Iterator<Item = &'a T>,

@@ -70,7 +70,8 @@ impl EndpointSlice {
 
         let endpoints_path = FieldPath::of(&["endpoints"]);
         let mut endpoints = object.endpoints.unwrap_or_default();
-        // Other controllers may name pods that are not in this cluster, so discard their pod references.
+        // Keep pod references only in slices from Kubernetes' built-in controller. Other
+        // controllers may refer to pods outside this cluster.
         if !refers_to_pods {
             for endpoint in &mut endpoints {
                 endpoint.target_ref = None;
@@ -101,8 +102,8 @@ const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
 const LEADER_ANNOTATION: &str = "control-plane.alpha.kubernetes.io/leader";
 
 impl Endpoints {
-    /// Validates an `Endpoints` object. Returns `None` if it opts out of mirroring or is a leader
-    /// election lock.
+    /// Validates an `Endpoints` object. Returns `None` if it opts out of being mirrored to endpoint
+    /// slices, or is a leader election lock.
     ///
     /// # Errors
     /// [`FieldError`] with the first invalid field.

@@ -52,7 +52,8 @@ impl BackendPolicies {
 
         let candidates = candidates_by_precedence(references.objects, service, port_name);
 
-        // Resolve the losing policies too, because each policy needs a status.
+        // Only the TLS policy with the highest precedence takes effect, but resolve all of them,
+        // because each policy needs a status.
         for candidate in &candidates {
             let resolved_policy = self
                 .0

@@ -36,14 +36,14 @@ pub(super) struct ResolvedGateway<'a> {
 
 pub(super) struct ResolvedListenerSet<'a> {
     pub(super) source: &'a ListenerSet,
-    /// The listeners, or `None` if the Gateway does not allow this set to attach.
+    /// The listeners of the `ListenerSet`, or `None` if its Gateway does not allow it to attach.
     pub(super) listeners: Option<Vec<ResolvedListener<'a>>>,
 }
 
 pub(super) struct ResolvedListener<'a> {
     pub(super) source: &'a Listener,
-    /// The listener as agents see it. `None` if its protocol is unsupported or it exceeds the budget
-    /// of its namespace.
+    /// The listener configuration that is published to the agents. `None` if the protocol is
+    /// unsupported or the listener would exceed its namespace's quota.
     pub(super) record: Option<schema::Listener>,
     /// The route kinds that may attach to the listener.
     pub(super) kinds: Vec<Kind>,

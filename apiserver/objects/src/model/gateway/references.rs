@@ -87,7 +87,7 @@ pub(super) struct References<'a> {
     /// The referenced certificates, keyed by `<kind>/<namespace>/<name>`. Only these certificates are
     /// sent to agents.
     pub(super) used: BTreeMap<String, &'a Certificates>,
-    /// The validity of the certificate in each used Secret.
+    /// The validity period of the certificate in each referenced Secret.
     pub(super) validities: BTreeMap<NamespacedName, Validity>,
     pub(super) budgets: Budgets,
 }
@@ -204,7 +204,10 @@ impl<'a> References<'a> {
         self.check_grant(referrer, target_kind, &name)?;
 
         let source = sources.get(&name);
-        let content = source.map_or(Err(&not_found_message), |source| source.content.as_ref());
+        let content = match source {
+            Some(source) => source.content.as_ref(),
+            None => Err(&not_found_message),
+        };
         let content = content.map_err(|defect| {
             Fault::new(purpose.invalid_reason, format!("{kind} {name} {defect}"))
         })?;

@@ -58,7 +58,8 @@ pub(super) fn attach_all(
     let mut route_counts = RouteCounts::new();
     let mut budgets = Budgets::default();
 
-    // Older routes are charged to the namespace budget first.
+    // Process the oldest routes first, so that newer routes are the ones rejected when a namespace
+    // exceeds its limits on routing resources.
     let mut routes: Vec<_> = references.objects.routes().collect();
     routes.sort_by_key(|(_, route)| &route.revision.created);
 
@@ -73,7 +74,8 @@ pub(super) fn attach_all(
 
         let mut translation = Translation::new(kind, route, &parents, &mut policies, references);
         let rules = if attachments.is_empty() {
-            // No parent belongs to Landbridge, so the rules are left to other controllers.
+            // Landbridge manages none of the route's `parentRefs`, so leave its rules to other
+            // Gateway API controllers.
             Ok(Vec::new())
         } else {
             translation.rules()
@@ -104,8 +106,8 @@ pub(super) fn attach_all(
     set_attached_routes(gateways, &route_counts);
 }
 
-/// Builds a route's configuration for the agents. If any parent has accepted the route, it is charged
-/// to the budget of its namespace, and rejected if it does not fit.
+/// Builds a route's configuration for the agents. A route that a Gateway or Service has accepted
+/// counts towards the resource limits of its namespace, and is rejected if it exceeds them.
 fn admit_route(
     route: &Route,
     parents: &[RouteParent],
@@ -168,7 +170,8 @@ fn parent_status(
     })
 }
 
-/// Counts an accepted route for its listeners, and marks the ports of its parent Services as routed.
+/// Increments the `attachedRoutes` count of each listener that has accepted a route, and records in
+/// `plan` which Service ports the route is attached to.
 fn register_with_parents(parents: &[RouteParent], plan: &mut Plan, route_counts: &mut RouteCounts) {
     for parent in parents {
         match parent {
@@ -215,18 +218,20 @@ fn set_attached_routes(gateways: &mut Gateways<'_>, route_counts: &RouteCounts) 
 fn cost_of(route: &schema::Route) -> Cost {
     let mut cost = Cost::of(Resource::RouteBytes, route.encode().len());
 
-    // Count the hostnames and ports of the route's parents, because each has a routing table with
-    // its own copy of every match.
-    let mut copies = 0;
+    // Count how often the route's match conditions are stored: every listener hostname and Service
+    // port that the route is attached to has its own routing table.
+    let mut table_count = 0;
     for parent in &route.parents {
         match parent {
-            RouteParent::Listener { hostnames, .. } => copies += hostnames.len(),
+            RouteParent::Listener { hostnames, .. } => table_count += hostnames.len(),
             RouteParent::Service {
                 service,
                 ports,
                 clients,
             } => {
-                copies += ports.len();
+                table_count += ports.len();
+
+                // A route for a Service in another namespace is also charged for each port.
                 let is_consumer_route = clients.is_some();
                 if is_consumer_route {
                     for port in ports {
@@ -242,12 +247,12 @@ fn cost_of(route: &schema::Route) -> Cost {
         let kinds = values
             .map(|value| value.kind)
             .chain([route_match.path.kind]);
-        let patterns = kinds
+        let regex_count = kinds
             .filter(|kind| *kind == MatchKind::RegularExpression)
             .count();
 
-        cost.add(Resource::RouteMatches, copies);
-        cost.add(Resource::RoutePatterns, copies * patterns);
+        cost.add(Resource::RouteMatches, table_count);
+        cost.add(Resource::RoutePatterns, table_count * regex_count);
     }
     cost
 }
@@ -270,7 +275,8 @@ fn attach(
             let result = attach_to_service(kind, route, parent, name, objects);
             return Some(result.map(|service| vec![service]));
         }
-        // The group defaults to the Gateway API group, so the user has probably forgotten to set it.
+        // The Gateway API group has no Service kind. It is the default group of a parent reference,
+        // so the user has probably forgotten to set `group: ""`.
         (GROUP, "Service") => {
             return Some(Err(Fault::new(
                 "NoMatchingParent",

@@ -46,7 +46,8 @@ pub(super) struct Translation<'a, 'o> {
     references: &'a mut References<'o>,
     /// The error for the first backend reference that could not be resolved.
     pub(super) resolved: Result<(), Fault>,
-    /// The error for the first rule that is dropped or that responds with status 500.
+    /// The error for the route's first invalid rule. Such a rule is either dropped or answers its
+    /// requests with status 500.
     pub(super) invalid: Option<Fault>,
     /// The status warning for the last unsupported rule field that was ignored, such as `retry`.
     pub(super) ignored: Option<Fault>,

@@ -147,7 +147,8 @@ impl PlannedGateway {
 
         Some(Pod {
             name: schema::Gateway::pod(name, node)?,
-            // The fixed UID ensures that a real pod with this name never gets the Gateway's identity.
+            // Give the Gateway's synthetic pod a fixed UID, so that a real pod with the same name
+            // never gets the Gateway's security identity.
             uid: SERVICE_ACCOUNT.into(),
             labels: BTreeMap::from(labels.map(|(key, value)| (key.to_owned(), value))).into(),
             node: Some(node.clone()),

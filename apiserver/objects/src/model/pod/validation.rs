@@ -49,6 +49,7 @@ impl Pod {
             egress: rate_limit(EGRESS_BANDWIDTH, &object.metadata, warnings),
         };
 
+        // `serviceAccount` is a deprecated alias, so `serviceAccountName` takes precedence.
         let account = [&spec.service_account_name, &spec.service_account];
         let account = account.into_iter().flatten().find(|name| !name.is_empty());
         // The container runtime knows a static pod by the UID in this annotation, so prefer that UID.

@@ -542,7 +542,8 @@ impl DirectionRule {
         }
     }
 
-    /// Builds the rules that select the given peers and DNS names, still without ports.
+    /// Builds the policy rules that select the given peers and DNS names. The caller adds the
+    /// ports.
     fn rules_for_peers(
         &self,
         rule_peers: RulePeers,
@@ -697,8 +698,8 @@ impl DirectionRule {
             .iter()
             .any(|port| matches!(port, RulePort::Name(_)));
         if deny && self.direction == Direction::Egress && has_named_ports {
-            // Reject the named port, because the rule would miss new pods and pods in clusters that
-            // publish no port names.
+            // An egress deny rule with a named port would fail open for destinations whose port
+            // names are unknown: new pods, and pods in clusters that publish no port names.
             return Err(
                 ports_path.error("names of ports are not supported in egressDeny, use numbers")
             );

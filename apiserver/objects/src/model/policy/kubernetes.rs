@@ -276,8 +276,7 @@ impl Peer {
                     .unwrap_or_default()
                     .read(&path.field("podSelector"), pod_label)?;
                 let mut expressions = pods.expressions;
-                // Without a namespace selector, the peer is in the policy's namespace, whatever labels the
-                // pod selector has.
+                // Without a namespace selector, match only pods in the policy's own namespace.
                 expressions.extend(match namespaces {
                     Some(namespaces) => {
                         read_namespaces(&path.field("namespaceSelector"), &namespaces)?
@@ -340,7 +339,8 @@ impl Ports {
     }
 }
 
-/// Returns a label key with the source `k8s`, which Kubernetes selectors do not spell out.
+/// Converts a Kubernetes label key such as `app` to Cilium's form `k8s:app`, which names the
+/// label's source.
 fn pod_label(key: &str) -> LabelKey {
     LabelKey {
         source: Some("k8s".to_owned()),

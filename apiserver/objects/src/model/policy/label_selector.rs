@@ -79,7 +79,8 @@ impl LabelSelector {
                 let is_negative = match expression.operator.as_str() {
                     "NotIn" | "DoesNotExist" => true,
                     "In" | "Exists" => false,
-                    // Keep an invalid operator, so that `read` reports it.
+                    // Keep an expression with an unknown operator, so that validation reports it
+                    // later.
                     _ => return true,
                 };
                 can_match &= is_negative;

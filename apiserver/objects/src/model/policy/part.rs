@@ -134,7 +134,8 @@ pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<
     for port in ports {
         match port {
             RulePort::Dns(dns) => {
-                // The DNS ports only count as fully open if queries for all names are allowed.
+                // `ports` allows traffic without checking DNS queries, so list the DNS ports there
+                // only if the rule allows queries for all names.
                 let ports = if dns.names.iter().any(DnsPattern::is_all) {
                     dns.ports.clone()
                 } else {
@@ -229,7 +230,8 @@ impl Effect {
     }
 }
 
-/// Appends a description of `effect` to the error message.
+/// Extends the error for an invalid policy field with a description of how the policy behaves as a
+/// result.
 pub(super) fn with_effect(error: FieldError, effect: Effect) -> FieldError {
     FieldError {
         message: format!("{}; {}", error.message, Effect::TEXTS[effect as usize].1),

@@ -151,8 +151,8 @@ pub(super) fn external_ips(
     let declared_ips = spec.external_ips.iter().flatten();
     let declared_ips =
         declared_ips.filter(|text| !confirmed.iter().any(|(_, confirmed)| confirmed == text));
-    // Parse the addresses exactly as `external` does, because an external address that is missing
-    // from this set is trusted as assigned by a load balancer.
+    // Parse `externalIPs` exactly as the function `external` does. An address that only that
+    // function accepted would be wrongly trusted as assigned by a load balancer.
     declared_ips
         .map(|text| ip(&FieldPath::of(&["spec", "externalIPs"]), text))
         .collect()

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use crate::model::addresses::comma_separated;
 
-/// The load balancer of a service.
+/// The load balancer settings in a Service's spec, and the assigned addresses in its status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LoadBalancer {
     /// Whether the service has the type `LoadBalancer`. If not, it had that type earlier and its
@@ -21,11 +21,13 @@ pub struct LoadBalancer {
     pub assigned: BTreeSet<IpAddr>,
     /// Whether another load balancer implementation has assigned an address to the service.
     pub is_foreign: bool,
-    /// The condition that this cluster has written to the service's status.
+    /// The status condition in which Landbridge has reported whether the service got a load
+    /// balancer IP.
     pub condition: Option<AddressCondition>,
 }
 
-/// The condition of type [`AddressCondition::TYPE`] in the status of a service.
+/// A Service status condition that says whether a load balancer IP was assigned. Its type is
+/// [`AddressCondition::TYPE`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressCondition {
     pub is_assigned: bool,

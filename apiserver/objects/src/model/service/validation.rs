@@ -176,8 +176,8 @@ fn traffic_distribution(spec: &types::ServiceSpec, warnings: &mut Warnings) -> T
     }
 }
 
-/// Returns the properties that an export of the service publishes. `timeout_seconds` is the session
-/// affinity timeout, or 0 without session affinity.
+/// Returns the ports and settings that other clusters see if the service is exported.
+/// `timeout_seconds` is the session affinity timeout, or 0 without session affinity.
 fn properties(
     spec: &types::ServiceSpec,
     ports: &[ServicePort],

@@ -99,7 +99,8 @@ impl ObservedObjects {
                 self.kind(kind).unlisted = known_ids;
             }
             Change::ListEnded => {
-                // Objects that the list did not return are removed, after a delay if there are many.
+                // Remove the known objects that the Kubernetes relist did not return. If many are
+                // missing, their removal is delayed as a precaution.
                 let state = self.kind(kind);
                 state.held = std::mem::take(&mut state.unlisted);
                 state.is_synced = true;
@@ -157,7 +158,8 @@ impl ObservedObjects {
         }
     }
 
-    /// Removes the pods whose removal was being delayed if their IP now belongs to another pod.
+    /// Pods are kept for a while if many disappear from Kubernetes at once. This removes such a pod
+    /// early if its IP is in `used_addresses`, and so belongs to another pod now.
     fn release_addresses(&mut self, used_addresses: &HashSet<IpAddr>) {
         let pods = &self.objects.pods;
         let has_reused_address = |id: &&ObjectId| {

@@ -24,7 +24,7 @@ pub(super) fn read_rule(
 
     let selector = parse(&selector_path, &rule["nodeSelector"])
         .and_then(|selector| read_selector(&selector_path, &selector));
-    // Fail closed: an invalid selector is replaced with the empty selector, which matches all nodes.
+    // Fail closed: if the node selector is invalid, select all nodes and deny their traffic.
     let subject = Selector::of_nodes(selector.clone().unwrap_or_default());
     let mut policy = match selector.and_then(|_| parse::<Rule>(path, rule)) {
         Ok(parsed) => parsed.read(path, subject, warnings),

@@ -182,8 +182,8 @@ fn for_dns(port: &RulePort) -> Option<PolicyPort> {
     (is_single_port && port.protocol != Protocol::Sctp).then_some(*port)
 }
 
-/// Restricts a port to TCP. The other protocols of `ANY` stay closed, because L7 rules cannot be
-/// enforced for them.
+/// Restricts a port with L7 rules to TCP. If the policy gives the protocol `ANY`, UDP and SCTP stay
+/// closed, because the L7 rules cannot be enforced for them.
 fn for_tcp(port: RulePort) -> Option<RulePort> {
     let protocol = Protocol::Tcp;
     match port {
