@@ -191,8 +191,8 @@ impl AdminContext {
             .await?
             .map(|record| Grantee::decode(&record.key, &record.value))
             .transpose()?;
-        // A cluster whose read access is already confirmed is only renewing its certificate, so its
-        // access must not get a new deadline.
+        // New read access expires unless it is confirmed in time. A cluster that is already
+        // confirmed is only renewing its certificate, so its access stays permanent.
         let reader = existing_reader
             .filter(|existing_reader| existing_reader.unconfirmed_until.is_none())
             .unwrap_or_else(|| {
@@ -213,9 +213,10 @@ impl AdminContext {
         Ok(certificate)
     }
 
-    /// Starts reading another cluster: checks that it is compatible, installs the client certificate
-    /// for its store, and writes its peer record. A new peer expires unless it is confirmed in time.
-    /// Adding a confirmed peer again renews the connection. A dry run only performs the checks.
+    /// Adds another cluster as a peer whose store this cluster reads: checks that it is compatible,
+    /// installs the client certificate, and writes the peer record. A new peer expires unless
+    /// `ConfirmPeer` is called in time. Adding a confirmed peer again renews the connection. A dry
+    /// run only performs the checks.
     pub(super) async fn add_peer(
         &self,
         request: AddPeerRequest,
@@ -238,8 +239,8 @@ impl AdminContext {
         self.update_node_addresses(&mut known_peers).await?;
         let mut peer_conflicts = conflicts(&self.local_cluster()?, &known_peers, &peer);
 
-        // If the caller may replace a different cluster of the same name, a dry run reports that a
-        // replacement is needed, instead of failing with that conflict.
+        // A different cluster may already be connected under the new peer's name. If the caller is
+        // willing to replace that cluster, a dry run reports this instead of failing.
         let needs_replacement = request.dry_run
             && request.may_replace
             && peer_conflicts.iter().any(Conflict::is_other_cluster);
@@ -297,7 +298,8 @@ impl AdminContext {
                 .unwrap_or_default(),
         };
 
-        // Both directions are confirmed together, so the peer's read access must not expire first.
+        // Keep the peer's read access to this store until the new peer record expires, because one
+        // `ConfirmPeer` call makes both permanent.
         self.extend_reader(&peer.name, confirm_deadline).await?;
         let revision = self
             .store

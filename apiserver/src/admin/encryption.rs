@@ -56,7 +56,7 @@ impl AdminContext {
                 node.wireguard_keys().map(|keys| keys.current),
             )
         });
-        let mut node_keys: BTreeMap<_, _> = node_keys.collect();
+        let node_keys: BTreeMap<_, _> = node_keys.collect();
 
         if let Some(name) = request
             .nodes
@@ -72,42 +72,45 @@ impl AdminContext {
         }
 
         let keys_in_use: BTreeSet<_> = node_keys.values().flatten().copied().collect();
-        node_keys.retain(|name, _| {
+        let mut keys_to_retire = node_keys;
+        keys_to_retire.retain(|name, _| {
             request.nodes.is_empty() || request.nodes.iter().any(|node| node == name)
         });
 
         let _lock = self.connect_lock.lock().await;
-        let key = RetiredKeys::key().to_string();
-        let stored = self.store.get(&key).await?;
+        let store_key = RetiredKeys::key().to_string();
+        let stored = self.store.get(&store_key).await?;
         let old_record = stored
             .as_ref()
-            .and_then(|stored| RetiredKeys::decode(&key, &stored.value).ok())
+            .and_then(|stored| RetiredKeys::decode(&store_key, &stored.value).ok())
             .unwrap_or_default();
 
-        // Keep a previously retired key only while a node still uses it, so the record stays small.
+        // Keep the WireGuard keys from earlier rotations only while a node still uses them, so that
+        // the list of retired keys stays small.
         let mut retired = RetiredKeys {
             keys: &old_record.keys & &keys_in_use,
             forced: &old_record.forced & &keys_in_use,
         };
-        retired.keys.extend(node_keys.values().flatten());
+        retired.keys.extend(keys_to_retire.values().flatten());
         if request.force {
-            retired.forced.extend(node_keys.values().flatten());
+            // Nodes replace these keys without waiting for other nodes to learn the new key.
+            retired.forced.extend(keys_to_retire.values().flatten());
         }
 
         let expected_revision = stored.map_or(0, |stored| stored.mod_revision);
         let is_written = self
             .store
-            .replace(&key, retired.encode(), expected_revision)
+            .replace(&store_key, retired.encode(), expected_revision)
             .await?;
         if !is_written {
-            return Err(AdminError::Contended { key });
+            return Err(AdminError::Contended { key: store_key });
         }
 
-        let retired = node_keys
+        let retired_by_node = keys_to_retire
             .into_iter()
             .map(|(name, key)| (name.to_owned(), key.map(String::from).unwrap_or_default()));
         Ok(RotateKeysResponse {
-            retired: retired.collect(),
+            retired: retired_by_node.collect(),
         })
     }
 }

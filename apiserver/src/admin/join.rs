@@ -60,7 +60,7 @@ struct Guest {
 /// Whether a `Join` call reserves the invite for the calling cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum InviteUse {
-    /// The call changes nothing, so it does not reserve the invite.
+    /// A read-only `Join` call, after which another cluster can still use the invite.
     ReadOnly,
     /// The call makes a change, after which no other cluster can use the invite.
     Bind,

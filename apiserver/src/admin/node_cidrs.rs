@@ -161,8 +161,8 @@ impl AdminContext {
             .iter()
             .filter(|(_, peer)| peer.node_cidrs.is_none())
         {
-            // Skip a peer whose nodes have not been copied yet, as happens right after a store
-            // rebuild.
+            // Skip a peer whose node records have not been mirrored into the local store yet, as
+            // happens right after the store is rebuilt.
             if !self.copied_nodes(name, peer).await?.is_empty() {
                 self.change_node_cidrs(&ChangeNodeCidrsRequest {
                     peer: name.to_string(),

@@ -93,10 +93,11 @@ pub(super) async fn serve_port(
 
     let login = Login { namespace, routes };
     let (sender, mut connections) = mpsc::channel(1);
+    let is_exempt_from_limit = |_user: &str| false;
     let mut accepting = std::pin::pin!(accept(
         listener,
         files,
-        |_: &str| false,
+        is_exempt_from_limit,
         MAX_CONNECTIONS,
         sender
     ));

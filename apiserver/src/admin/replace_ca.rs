@@ -111,8 +111,8 @@ impl AdminContext {
         waiting_for = self
             .unresponsive_replicas(self.pki.admin_of_ca_in_use(now)?)
             .await;
-        // `force` only skips replicas that were already unresponsive. The other replicas just need a
-        // moment to get their new certificates.
+        // Even with `force`, wait for the replicas that responded before the switch to the new CA.
+        // They just need a moment to get their new certificates.
         waiting_for.retain(|replica| !(request.force && unresponsive_replicas.contains(replica)));
         if waiting_for.is_empty() {
             let stored_ca = receive(&self.pki, &self.store, now).await?;

@@ -204,7 +204,7 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
         let admitted_records = state.counts.admitted.get(&kind);
         count(admitted_records.copied().unwrap_or_default())
     };
-    // A peer that has never responded is reported with the maximum age.
+    // If the peer has never responded, report the largest possible time since its last response.
     let response_age_millis = state.last_response.map_or(u128::MAX, |last_response| {
         now.saturating_duration_since(last_response).as_millis()
     });
@@ -275,28 +275,30 @@ fn service_status(
     name: &NamespacedName,
     service: &LocalService,
 ) -> ServiceStatus {
-    let by_name = |(cluster, count): (ClusterName, u32)| (cluster.to_string(), count);
+    let with_string_key = |(cluster, count): (ClusterName, u32)| (cluster.to_string(), count);
     let traffic = &snapshot.traffic;
-    let now = snapshot.now_seconds * 1000;
+    let now_millis = snapshot.now_seconds * 1000;
 
-    let mut healthy = snapshot.backends.healthy(name);
-    let is_forced = healthy
-        .any(|(cluster, backend)| traffic.removes(name, cluster, backend.node.as_ref(), now));
-    // After a forced drain, backends that are out of service do not count. Agents use the same rule.
+    let mut healthy_backends = snapshot.backends.healthy(name);
+    let has_forced_drain = healthy_backends.any(|(cluster, backend)| {
+        traffic.removes(name, cluster, backend.node.as_ref(), now_millis)
+    });
+    // Once a forced drain has removed any backend, count only the backends that may still get new
+    // connections. Agents use the same rule.
     let is_in_service = |cluster: &ClusterName, backend: &Backend| {
-        !is_forced || traffic.share(name, cluster, backend.node.as_ref(), now) > 0
+        !has_forced_drain || traffic.share(name, cluster, backend.node.as_ref(), now_millis) > 0
     };
     let backends = snapshot
         .backends
         .count(name, is_in_service)
         .into_iter()
-        .map(by_name)
+        .map(with_string_key)
         .collect();
 
-    let drained = snapshot.backends.count(name, |cluster, backend| {
-        !is_forced && is_on_drained_node(snapshot, cluster, backend)
+    let drained_counts = snapshot.backends.count(name, |cluster, backend| {
+        !has_forced_drain && is_on_drained_node(snapshot, cluster, backend)
     });
-    let drained = drained.into_iter().filter(|(_, count)| *count > 0);
+    let drained_counts = drained_counts.into_iter().filter(|(_, count)| *count > 0);
 
     let local_backends = snapshot
         .backends
@@ -330,7 +332,7 @@ fn service_status(
             .iter()
             .map(ToString::to_string)
             .collect(),
-        on_drained_nodes: drained.map(by_name).collect(),
+        on_drained_nodes: drained_counts.map(with_string_key).collect(),
         own_backends: count(count_backends(
             service.all_backends().map(|(address, _)| address),
         )),

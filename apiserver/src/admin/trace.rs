@@ -78,6 +78,7 @@ impl TraceService {
             let node = LocalPod::decode(&record.key, &record.value)?
                 .node
                 .to_string();
+            // Only a Gateway's pod counts as found if it exists in the store alone.
             return Ok(FindResponse {
                 pod: Gateway::is_pod(&name).then(|| Pod {
                     node,

@@ -63,9 +63,9 @@ struct DrainPlan {
 }
 
 impl DrainPlan {
-    /// Shifts the traffic of the drain target `part` over `duration` milliseconds, starting at
-    /// `now`. The drain is marked as forced for `stranded_services`, which lose their last
-    /// backends.
+    /// Plans a gradual traffic shift away from the cluster, node or service `part`, or back to it
+    /// for an undrain. The shift starts at `now` and takes `duration` milliseconds. The drain is
+    /// marked as forced for `stranded_services`, which lose their last backends.
     fn new(
         current_drains: &Drains,
         request: &DrainRequest,
@@ -109,7 +109,8 @@ impl AdminContext {
         let part = self.parse_drain_target(request, peer.as_ref())?;
         let note = note(request, now, duration, peer.is_some())?;
 
-        // Propose the drain first, to learn which services it would leave without backends.
+        // First publish the drain as a proposal, to which each cluster replies with the services
+        // that it would leave without backends.
         let guard = if request.undrain {
             Guard::default()
         } else {
@@ -119,7 +120,8 @@ impl AdminContext {
         let is_refused = !stranded_services.is_empty() && !request.force;
 
         let change = |drains: &mut Drains| {
-            // Withdraw the proposal even if the drain is refused or is a dry run.
+            // The drain proposal was only needed to consult the other clusters, so remove it even
+            // if the drain is refused or is a dry run.
             if !request.undrain {
                 drains.proposals.remove(&part.key());
             }
@@ -136,12 +138,12 @@ impl AdminContext {
         };
         let plan = self.change_drains(&part.cluster, now, change).await?;
 
-        let guard_response = DrainResponse {
+        let safety_check_response = DrainResponse {
             last_backends: stranded_services.iter().map(ToString::to_string).collect(),
             ..guard.into()
         };
         if is_refused {
-            return Ok(guard_response);
+            return Ok(safety_check_response);
         }
         if plan.is_changed && !request.dry_run {
             info!(%part, undrain = request.undrain, duration_ms = duration, "traffic is shifted by an operator");
@@ -157,7 +159,7 @@ impl AdminContext {
             changed: plan.is_changed,
             complete_millis: plan.complete_millis,
             remaining,
-            ..guard_response
+            ..safety_check_response
         })
     }
 
@@ -502,7 +504,7 @@ fn note(
         return Err(AdminError::ClosePeer);
     }
 
-    // The delay before connections are closed counts from the end of the drain.
+    // The grace period for existing connections starts once all traffic has been shifted away.
     let start = request
         .close_after_millis
         .map(self::duration)

@@ -42,12 +42,12 @@ impl AdminContext {
         }
 
         let isolation = self.isolation(now);
-        if let Some(other) = isolation
+        if let Some(other_isolation) = isolation
             .as_ref()
             .filter(|isolation| isolation.fault != fault)
         {
             return Err(AdminError::Isolated {
-                fault: other.fault.clone(),
+                fault: other_isolation.fault.clone(),
             });
         }
 
@@ -68,14 +68,16 @@ impl AdminContext {
             end,
         };
         let store = self.connected_members(&isolation, now)?;
-        // Dropping the lease keeper stops the renewals, so the isolation record expires with its
-        // lease.
-        let keeper = store
+        // Attach the record to a lease that is not renewed after this function returns, so that the
+        // isolation ends automatically.
+        let lease_keeper = store
             .keep_lease(Duration::from_millis(lease_millis.into()))
             .await?;
         let record =
             serde_json::to_vec(&isolation).expect("an isolation has only text and numbers");
-        store.put(ISOLATION, record, Some(keeper.id())).await?;
+        store
+            .put(ISOLATION, record, Some(lease_keeper.id()))
+            .await?;
         Ok(())
     }
 

@@ -142,7 +142,8 @@ fn merged(
 
         total.connections += response.connections;
         total.is_incomplete |= response.is_incomplete;
-        // Keep the shortest observation period, ignoring nodes that have no flows.
+        // Each node reports how far back its recorded flows reach. Keep the shortest of these
+        // periods, ignoring nodes that have no flows.
         total.period_millis = [total.period_millis, response.period_millis]
             .into_iter()
             .filter(|millis| *millis > 0)
@@ -162,7 +163,8 @@ fn merged(
                 policies,
                 connections,
             } = change.clone();
-            // `false` sorts first, so dropped traffic stays in the list if the list is truncated.
+            // Sort the changes that would drop traffic first (`false` before `true`), so that they
+            // are still shown if the list is truncated.
             let is_not_dropped = effect != "dropped";
             let key = (
                 is_not_dropped,

@@ -115,7 +115,8 @@ impl<'a> ClientViews<'a> {
         };
 
         for (node, applied_generation) in &view.behind {
-            // A node without a report has the generation `None`, which is less than any `Some`.
+            // Wait for each node that has applied only an older version of the drain record. This
+            // includes nodes that have not reported, because `None` is less than any `Some`.
             if *applied_generation < Some(complete_in) {
                 let state = if applied_generation.is_none() {
                     " (its agent does not report)"
@@ -276,6 +277,8 @@ pub(super) fn problems(
             client_cluster: user.cluster.clone(),
         }));
 
+        // Versions of the drain record are derived from the Unix time in milliseconds, so
+        // `complete_in` also tells when the drain became complete.
         let deadline_millis = note.complete_in.saturating_add(CONFIRMATION_MILLIS);
         let is_overdue = snapshot.now_seconds * 1000 > deadline_millis;
         if !effect.waiting_for.is_empty() && is_overdue {

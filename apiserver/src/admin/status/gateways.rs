@@ -38,7 +38,8 @@ fn gateway_name(service: &NamespacedName) -> Option<String> {
     Some(format!("{}/{name}", service.namespace))
 }
 
-/// Describes each address of the Service that a standby node has taken over.
+/// Returns a status message for each load balancer IP of the Service that has failed over to a
+/// standby node.
 fn takeovers(snapshot: &StatusSnapshot, service: &LocalService) -> Vec<String> {
     let mut takeovers = Vec::new();
     for (node, report) in &snapshot.reports {
@@ -50,7 +51,8 @@ fn takeovers(snapshot: &StatusSnapshot, service: &LocalService) -> Vec<String> {
     takeovers
 }
 
-/// Returns the first node that has a backend of the Service, and whose agent does not report.
+/// Returns the first node that runs a backend of the Service but has no status report from its
+/// agent.
 fn node_without_agent<'a>(
     snapshot: &StatusSnapshot,
     service: &'a LocalService,

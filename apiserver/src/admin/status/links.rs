@@ -12,7 +12,7 @@ use super::summary::{count, nodes};
 
 /// Bytes that VXLAN over IPv4 adds to a packet.
 const TUNNEL_BYTES: u32 = 50;
-/// Bytes that agents reserve for WireGuard.
+/// The number of bytes of the MTU that agents reserve for WireGuard's overhead.
 const WIREGUARD_BYTES: u32 = 80;
 
 /// The probed network path from a node of this cluster to another node.
@@ -34,10 +34,12 @@ struct FaultyPaths<'a> {
 #[derive(Default)]
 struct Link<'a> {
     paths: Vec<Path<'a>>,
-    /// The number of working node-to-node paths that large node reports count but do not list.
-    replying: u32,
-    /// The number of unreachable node-to-node paths that large node reports count but do not list.
-    unreachable: u32,
+    /// The number of working node-to-node paths whose details were omitted to keep node reports
+    /// small.
+    omitted_working: u32,
+    /// The number of unreachable node-to-node paths whose details were omitted to keep node reports
+    /// small.
+    omitted_unreachable: u32,
 }
 
 impl<'a> Link<'a> {
@@ -62,8 +64,9 @@ impl<'a> Link<'a> {
     }
 }
 
-/// Groups the probed paths of all local nodes by destination cluster, and adds up the paths that
-/// the node reports only count.
+/// Groups the health probe results of all local nodes by destination cluster. A node report lists a
+/// limited number of paths and gives only totals for the rest, so these totals are added up
+/// separately.
 fn by_cluster(reports: &BTreeMap<ObjectName, NodeReport>) -> BTreeMap<&ClusterName, Link<'_>> {
     let mut links: BTreeMap<_, Link<'_>> = BTreeMap::new();
     for (source, report) in reports {
@@ -81,17 +84,17 @@ fn by_cluster(reports: &BTreeMap<ObjectName, NodeReport>) -> BTreeMap<&ClusterNa
                 .get(cluster)
                 .copied()
                 .unwrap_or_default();
-            // A node that does not reply to probes may just be new. Reports list unreachable paths
-            // first, so if every listed path is reachable, count the omitted silent paths as
-            // working.
+            // A path without probe replies may be broken, or may just lead to a new node. Reports
+            // list unreachable paths first, so if every listed path is reachable, no omitted path
+            // is broken.
             let unreachable = if paths.values().all(|path| path.reachable) {
                 0
             } else {
                 omitted.silent
             };
-            link.unreachable = link.unreachable.saturating_add(unreachable);
-            link.replying = link
-                .replying
+            link.omitted_unreachable = link.omitted_unreachable.saturating_add(unreachable);
+            link.omitted_working = link
+                .omitted_working
                 .saturating_add(omitted.replying)
                 .saturating_add(omitted.silent - unreachable);
         }
@@ -117,10 +120,10 @@ pub(super) fn links(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<LinkStatu
             wireguard,
             cluster: cluster.to_string(),
             paths: count(link.paths.len())
-                .saturating_add(link.replying)
-                .saturating_add(link.unreachable),
+                .saturating_add(link.omitted_working)
+                .saturating_add(link.omitted_unreachable),
             unreachable: count(paths().filter(|path| !path.reachable).count())
-                .saturating_add(link.unreachable),
+                .saturating_add(link.omitted_unreachable),
             lossy: count_fault(PathFault::Lossy),
             slow: count_fault(PathFault::Slow),
             unproven: count_fault(PathFault::Unproven),
@@ -165,8 +168,8 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
 
 fn reachability_problem(cluster: &ClusterName, link: &Link<'_>) -> Option<Problem> {
     let FaultyPaths { from, to, .. } = link.faulty_paths(cluster, |path| !path.reachable)?;
-    let more = if link.unreachable > 0 {
-        format!(", and {} more paths to it fail", link.unreachable)
+    let more = if link.omitted_unreachable > 0 {
+        format!(", and {} more paths to it fail", link.omitted_unreachable)
     } else {
         String::new()
     };

@@ -104,7 +104,8 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
     }
 }
 
-/// Says how many connections of a service have failed for their clients.
+/// Describes, for a status message, how many connections to a service have failed or stalled from
+/// the clients' point of view.
 fn describe_effect(report: &ServiceReport) -> String {
     let errors = &report.errors;
     let accepted = report

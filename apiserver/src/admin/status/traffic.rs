@@ -106,6 +106,8 @@ fn parts(
     only_here: bool,
     now: i64,
 ) -> impl Iterator<Item = (DrainedPart, DrainStatus)> {
+    // A ramp gradually changes the fraction of its normal traffic that a target receives. Skip the
+    // targets that receive all of their traffic both now and at the end of the ramp.
     let drained_parts = drains
         .parts()
         .filter(move |(_, ramp)| ramp.at(now) != Ramp::ALL || ramp.to != Ramp::ALL);

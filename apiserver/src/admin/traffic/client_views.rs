@@ -32,8 +32,8 @@ const PAUSE_RATIO: u32 = 4;
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// Maximum number of a peer's proposed drains that are checked for their effect on local clients.
 const MAX_PROPOSALS: usize = 32;
-/// Maximum number of services listed in the answer to a proposed drain. `--force` only applies to
-/// the listed services.
+/// The maximum number of services that a peer is told would lose their last backends in a drain
+/// that it proposes. Draining with `--force` applies only to the listed services.
 const MAX_SERVICES: usize = 1000;
 
 /// Publishes the `ClientView` records, which tell peers how their drains affect local clients,
@@ -82,15 +82,16 @@ impl AdminContext {
             .borrow()
             .clone()
             .ok_or(AdminError::Starting)?;
-        // Unreadable reports are ignored here, because the cluster status lists them.
+        // Read the nodes' reports, which say which drains each node has applied. Malformed reports
+        // are ignored here, because the cluster status lists them.
         let reports = if drains.is_empty() {
             BTreeMap::new()
         } else {
             reports(&self.store, &mut Vec::new()).await?
         };
 
-        // The services and backends are loaded at most once, and only if a proposal needs an
-        // answer.
+        // Load the services and their backends at most once, and only if the effect of a peer's
+        // proposed drain has to be computed.
         let mut state = None;
         for (peer, drains) in &drains {
             let old_view = stored_views.remove(peer);
@@ -102,8 +103,8 @@ impl AdminContext {
                 |applied| applied.generation,
             );
 
-            // Reuse the answers to the peer's proposed drains until the peer changes its drain
-            // record.
+            // List the services that would lose their last backends in the peer's proposed drains.
+            // Reuse the stored list until the peer changes its drain record.
             if let Some(old_view) = old_view
                 .as_ref()
                 .filter(|old_view| old_view.generation == drains.generation)

@@ -52,7 +52,7 @@ impl Guard {
         services.into_iter().cloned().collect()
     }
 
-    /// Records that the clients in `cluster` need the backends to be drained for `services`.
+    /// Records that the drain would leave the clients in `cluster` without backends for `services`.
     fn add_needs(
         &mut self,
         cluster: &ClusterName,
@@ -106,7 +106,8 @@ impl AdminContext {
         let mut guard = Guard::default();
         guard.add_needs(local_cluster, last_backends(&state, part));
 
-        // Draining a peer only affects local clients, so peers are only asked about local drains.
+        // Ask the peers only if the backends to drain are in this cluster. A drain of another
+        // cluster's backends affects only this cluster's clients.
         if part.cluster == *local_cluster {
             self.add_needs_of_peers(part, &state, &mut guard).await?;
         }
@@ -122,7 +123,8 @@ impl AdminContext {
         guard: &mut Guard,
     ) -> Result<(), AdminError> {
         let local_cluster = self.config.cluster();
-        // This version of the drain record contains the proposal, so older answers are ignored.
+        // Note the version of the drain record that contains the proposal, so that peers' answers
+        // to earlier versions can be ignored.
         let generation = state
             .traffic
             .drains

@@ -159,8 +159,8 @@ impl Part {
     }
 }
 
-/// Clears the force flag of drain targets that are in service, so that a later drain must be forced
-/// again.
+/// Withdraws the permission to drain a service's last backends once the cluster, node or service is
+/// no longer drained, so that a later drain must be forced again.
 fn clear_obsolete_force_flags(drains: &mut Drains) {
     let Drains {
         cluster,
@@ -244,8 +244,9 @@ fn holds_last_backends(state: &ServiceState, part: &Part, service: &NamespacedNa
         .into_iter()
         .partition(|(_, backend)| is_failing(backend));
 
-    // A dual-stack backend has one address per IP family, and clients may use only one family. If
-    // failures were seen, only count addresses of the families in which they were seen.
+    // A dual-stack backend has one address per IP family, and clients may use only one family. The
+    // address in the other family then merely looks healthy. So if any of the remaining backends
+    // fail, only addresses in the same family can take over traffic.
     let is_family_in_use = |backend: &Backend| {
         failing_others.is_empty()
             || failing_others
