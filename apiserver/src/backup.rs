@@ -93,7 +93,8 @@ pub struct BackupState {
 /// What a starting replica knows about its store, which decides what [`Backup::restore`] does.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreFacts {
-    /// Whether the cluster has never run, so that there was no data to lose.
+    /// Whether the cluster is starting for the first time, in which case an empty store does not
+    /// indicate data loss.
     pub is_new_cluster: bool,
     /// Whether the store may be older than what agents and peers have already seen, for example
     /// because its disk was restored.
@@ -144,8 +145,8 @@ impl Backup {
             }
         }
 
-        // Agents and peers delete whatever the store lacks, so keep them out until it is up to
-        // date.
+        // Agents and connected clusters treat a missing record as deleted, so admit only
+        // administrators until the store is up to date.
         let is_rebuilt = rebuild::is_incomplete(store).await?;
         let admission = if is_rebuilt || may_be_old {
             Admission::Administrators
@@ -214,7 +215,8 @@ impl Backup {
             } else if *admission.borrow() != Admission::Everyone {
                 writers.catch_up(&store, revision, &admission).await;
             }
-            // The store is open now. Keep the task alive until the apiserver stops.
+            // All clients may now connect to the store. Keep the task alive until the apiserver
+            // stops.
             std::future::pending().await
         });
         state
@@ -326,7 +328,8 @@ impl Copier {
                 }
                 () = sleep_until(next_copy.unwrap_or(next_audit)), if is_complete && next_copy.is_some() => {
                     let written = self.copies.write(&mut documents).await;
-                    // Only a failed backup write schedules another attempt.
+                    // Retry a failed backup write with backoff. After a success, wait for the next
+                    // change or audit.
                     next_copy = backoff.after(written.is_ok()).map(|pause| Instant::now() + pause);
                     self.report(written.err().map(|error| format!("{error:#}")));
                 }
@@ -339,7 +342,8 @@ impl Copier {
     async fn audit(&self, documents: &mut Documents) {
         match self.copies.read().await {
             Ok(copies) => documents.compare(&copies),
-            // The store is the source of truth, so a damaged copy is replaced.
+            // If the backup is unreadable, treat it as empty, so that it is rewritten from the
+            // store.
             Err(error) => {
                 warn!(
                     error = format!("{error:#}"),
@@ -452,8 +456,8 @@ impl Copies {
         }
         documents.retain(|_, records| !records.is_empty());
 
-        // A cluster cannot be restored without its CA. Stop rather than overwrite what may be the last
-        // copies of its records.
+        // A backup without a CA belongs to an earlier cluster and cannot be restored. Fail rather
+        // than overwrite what may be the last copy of that cluster's records.
         ensure!(
             !is_new_cluster || documents.is_empty(),
             "there are copies of an earlier cluster, but not its CA: restore the Secret landbridge-ca, or \
@@ -475,7 +479,7 @@ impl Copies {
         }
     }
 
-    /// Writes every document (a group of store records) whose backup is outdated.
+    /// Backs up every group of store records whose backup is outdated.
     ///
     /// # Errors
     /// Returns the first few errors. A document that cannot be written does not block other documents.

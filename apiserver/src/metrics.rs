@@ -89,7 +89,8 @@ impl MetricSources {
         self.encode_peers(encoder, now)
     }
 
-    /// Encodes the store revision, and whether this replica is the publisher and has synced.
+    /// Encodes the store revision, whether this replica is the one that publishes the cluster's
+    /// records, and whether it has synced them to the store.
     fn encode_publishing_state(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let publisher = self.publisher.borrow().clone();
         for (name, help, value) in [
@@ -197,7 +198,8 @@ impl MetricSources {
         let client_traffic = self.client_traffic.borrow().clone();
         let traffic_records = client_traffic.iter().flat_map(|view| view.records.values());
 
-        // Pair each set of drains with its `peer` label, which is empty for the local cluster.
+        // Collect the traffic drains of all clusters, each with the value for the `peer` metric
+        // label. That value is empty for the local cluster.
         let local_drains = local_drains
             .iter()
             .flat_map(|view| view.records.values())
@@ -213,7 +215,7 @@ impl MetricSources {
     }
 
     /// Encodes how much traffic each drain target still receives, and how long ago its drain began.
-    /// `all_drains` pairs each set of drains with the value of its `peer` label.
+    /// `all_drains` lists the drains by cluster name, which is empty for the local cluster.
     #[expect(
         clippy::cast_precision_loss,
         reason = "a time in milliseconds has fewer than 52 bits"
@@ -387,8 +389,8 @@ fn peer_label(name: &str) -> (&'static str, String) {
     ("peer", name.to_owned())
 }
 
-/// Returns a gauge with the fraction of traffic, from 0 to 1, that a gradual traffic shift has
-/// reached at `now`.
+/// Returns a gauge with the current value of a gradually changing drain or service weight, from 0
+/// for no traffic to 1 for all traffic.
 fn traffic_ratio(ramp: &Ramp, now: i64) -> ConstGauge<f64> {
     ConstGauge::new(f64::from(ramp.at(now)) / f64::from(Ramp::ALL))
 }

@@ -174,8 +174,8 @@ struct PeerWatchers {
     direct: DirectRecords,
     clusters: Arc<AddressesByCluster>,
     node_owners: Arc<NodeOwners>,
-    /// The peers for which the record admission rules and node IP owners were last computed. `None`
-    /// if they have to be computed again.
+    /// The list of peers that the last reconciliation saw, kept to detect changes. `None` forces
+    /// the next reconciliation to treat the list as changed.
     peers: Option<Arc<Records<ClusterName, Peer>>>,
     /// Whether the peer watchers may write the records that they copy to the local store.
     may_write: watch::Sender<bool>,
@@ -375,8 +375,8 @@ impl PeerWatchers {
             }
         }
 
-        // Some node records may not have been copied, so add the node IPs that this replica has
-        // already assigned to each peer.
+        // The local store may lack some of a peer's node records, so also include the node IPs that
+        // this replica already knows the peer to own.
         let mut known_ips = copied_ips.clone();
         for (name, nodes) in &mut known_ips {
             nodes.extend(self.node_owners.of(name));
@@ -411,7 +411,8 @@ impl PeerWatchers {
                 .running
                 .get(name)
                 .and_then(|running| running.claimed_nodes.borrow().clone());
-            // Until a peer's nodes have been listed, the peer keeps its known node IPs.
+            // If a peer's nodes have not been read from its store yet, assume that it still has the
+            // node IPs that were known before.
             let known_ips = || {
                 self.node_owners
                     .of(name)

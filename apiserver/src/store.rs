@@ -124,7 +124,8 @@ impl LocalStore {
     pub async fn start_external(options: StoreOptions, etcd: EtcdOptions) -> anyhow::Result<Self> {
         let (access, rules) = watch::channel(initial_access_rules(&options)?);
 
-        // Treat the records in etcd as possibly outdated, unless another replica is serving them.
+        // The records in etcd may be older than what agents and peers have already seen. Assume
+        // that they are current only if another apiserver replica is serving them.
         let listen = options.listen;
         let may_be_old = match &options.replica {
             Some(replica) => !is_other_replica_serving(&replica.replicas, listen.port()).await,
@@ -229,10 +230,12 @@ impl LocalStore {
         let client = admin_client(address, options.admin_certificate)?;
         let (space_sender, space) = watch::channel(StoreSpace::default());
 
-        // The cluster's heartbeat shows whether the data is an old copy. Catch up with the Raft log
-        // first, so that a new member does not judge by an old heartbeat that it has just received.
+        // An old timestamp in the heartbeat key means that the store may have lost recent writes.
+        // Catch up with the Raft log before reading the key, because a new member sees old
+        // timestamps while it is still receiving the log.
         wait_until_caught_up(server.engine()).await?;
-        let is_old = skip_lost_revisions(server.engine(), SystemTime::now()).await?;
+        let may_have_lost_revisions =
+            skip_lost_revisions(server.engine(), SystemTime::now()).await?;
 
         let mut tasks = Tasks::new();
         if let Some((replicas, current_replicas)) = replicas {
@@ -258,7 +261,7 @@ impl LocalStore {
             access,
             client,
             space,
-            may_be_old: is_alone || is_old,
+            may_be_old: is_alone || may_have_lost_revisions,
             tasks,
         })
     }
@@ -432,7 +435,7 @@ pub struct LocalRecords {
     /// The published nodes of this cluster, by name.
     pub nodes: RecordView<ObjectName, Node>,
     pub revoked: RecordView<ClientKey, ()>,
-    /// The invites for connecting other clusters, by store key. Like drains and client traffic, they
+    /// The invites for connecting other clusters, by store key. Invites, drains and traffic weights
     /// are cached so that expired records can be found without a request to the store.
     pub invites: RecordView<String, Invite>,
     pub drains: RecordView<String, Drains>,
@@ -517,7 +520,8 @@ impl LocalRecords {
         records
     }
 
-    /// Waits until the peers, readers, nodes and revoked keys have been loaded from the store.
+    /// Waits until the peer clusters, the clusters with read access, the nodes and the revoked keys
+    /// have been loaded from the store.
     ///
     /// # Errors
     /// If the store does not respond within a minute.

@@ -101,8 +101,8 @@ impl AuthorityFiles {
             return false;
         };
 
-        // Each step of a CA replacement removes a key or a certificate, so for the same current CA,
-        // the files with fewer PEM blocks are newer.
+        // Once a new CA has been added, each further replacement step removes a key or a
+        // certificate. So if both sets of files have the same current CA, the smaller set is newer.
         let block_count =
             |files: &Self| blocks(&files.certificates).count() + blocks(&files.keys).count();
         if own_ca == other_ca {

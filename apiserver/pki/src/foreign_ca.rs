@@ -47,7 +47,8 @@ impl ForeignKey {
 }
 
 impl PublicKeyData for ForeignKey {
-    /// Returns no bytes: only the authority key identifier needs the public key, and it is omitted.
+    /// Returns an empty public key. The CA's public key is only needed for the authority key
+    /// identifier extension, which the signed certificates omit.
     fn der_bytes(&self) -> &[u8] {
         &[]
     }
@@ -65,8 +66,8 @@ impl SigningKey for ForeignKey {
     }
 }
 
-/// Returns a client certificate of `user` for the key of `request`, with the same validity as a
-/// Landbridge CA. The CA, its key, the request and the result are in PEM format.
+/// Signs a certificate signing request, and returns a client certificate for `user` that is valid
+/// for as long as a Landbridge CA. The CA, its key, the request and the result are in PEM format.
 ///
 /// # Errors
 /// [`RequestError`] if the request, the CA or its key cannot be used.

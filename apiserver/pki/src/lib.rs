@@ -379,7 +379,9 @@ impl Pki {
     fn limit(&self, mut params: CertificateParams, now: SystemTime) -> CertificateParams {
         if let Some(max) = self.max_validity {
             params.not_after = params.not_after.min((now + max).into());
-            // Limit backdating too, or a short-lived certificate would soon be due for renewal.
+            // Backdate `not_before` by at most a tenth of the validity period. Otherwise, a
+            // short-lived certificate would start with much of its lifetime used up, and soon be
+            // due for renewal.
             params.not_before = params.not_before.max((now - max / 10).into());
         }
         params

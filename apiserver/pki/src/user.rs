@@ -6,7 +6,7 @@ use landbridge_kvstore_schema::{ClusterName, ObjectName};
 pub enum User {
     /// The apiserver, and administrators of the cluster.
     Admin,
-    /// Cilium agents of this cluster.
+    /// The user as which the Cilium agents of this cluster access the store.
     Local,
     Agent(ObjectName),
     Remote(ClusterName),

@@ -149,11 +149,11 @@ impl Relay {
             .add_routes(routes)
             .serve_with_incoming_shutdown(connections, stop.clone().cancelled_owned());
         tokio::select! {
-                    served = served => served.context("cannot serve the flow relay"),
-                    never = accepting => never,
-        // Limit the graceful shutdown, which a client that has stopped reading would block.
-                    () = async { stop.cancelled().await; sleep(STOP_TIMEOUT).await } => Ok(()),
-                }
+            served = served => served.context("cannot serve the flow relay"),
+            never = accepting => never,
+            // Limit the graceful shutdown, which a client that has stopped reading would block.
+            () = async { stop.cancelled().await; sleep(STOP_TIMEOUT).await } => Ok(()),
+        }
     }
 
     async fn routes(&self, access: Access, stop: &CancellationToken) -> RoutesBuilder {

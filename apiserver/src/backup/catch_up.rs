@@ -21,7 +21,7 @@ use crate::store::{RecordView, wait_for_records};
 
 /// How long to keep agents out of the store while waiting for the cluster's objects to be
 /// published. After that, stale records are better than none, because an agent may have lost its
-/// state. The timeout allows for the publisher's own delay when many objects are missing.
+/// state. The timeout exceeds the time for which the publisher postpones a mass deletion.
 const PUBLISH_TIMEOUT: Duration = HOLD_TIME.saturating_mul(4);
 /// How long to keep agents out of the store while the records of reachable peers are copied.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,8 +48,9 @@ async fn wait_until_published(store: &KvClient, revision: i64) {
 }
 
 impl Writers {
-    /// Opens the store first to peers and then to all clients, as soon as the records that they
-    /// read are newer than `revision`.
+    /// Admits clients to the store in two stages: peer clusters once this cluster's objects have
+    /// been published after `revision`, and all clients once the peers' records have been copied
+    /// too.
     pub(super) async fn catch_up(
         mut self,
         store: &KvClient,

@@ -14,8 +14,8 @@ pub(super) type Document = BTreeMap<String, String>;
 /// The name of the backup document that holds the connections to other clusters.
 pub(super) const PEERS: &str = "peers";
 
-/// Number of consecutive identities per backup document, chosen so that a new identity rewrites
-/// about 80 KB.
+/// The number of consecutive security identities per backup document. Adding an identity rewrites
+/// its whole document, which this number keeps to about 80 KB.
 const IDENTITIES_PER_DOCUMENT: u32 = 256;
 
 /// The store records to back up, grouped into documents, and the names of the documents whose
@@ -76,16 +76,15 @@ impl Documents {
         }
     }
 
-    /// Compares each document (a group of store records) with its backup in `copies`, and marks it
-    /// as outdated if they differ. This includes backed-up documents that no longer contain any
-    /// record.
+    /// Compares the current store records with the existing backup in `copies`, and marks each
+    /// document that differs as outdated. This includes documents whose records were all deleted.
     pub(super) fn compare(&mut self, copies: &BTreeMap<String, Document>) {
         let names = self.by_name.keys().chain(copies.keys());
         let outdated = names.filter(|name| self.by_name.get(*name) != copies.get(*name));
         self.outdated = outdated.cloned().collect();
     }
 
-    /// Returns the names of the documents (groups of store records) whose backup has to be
+    /// Returns the names of the backup documents that no longer match the store and have to be
     /// rewritten.
     pub(super) const fn outdated(&self) -> &BTreeSet<String> {
         &self.outdated
@@ -129,8 +128,8 @@ impl Documents {
         if key == Drains::key().to_string() || is_local_traffic_key(key) {
             return Some("traffic".to_owned());
         }
-        // The client keys for peers are not backed up here, because each replica keeps them in
-        // files.
+        // Skip the TLS client keys for connecting to peer clusters, because each apiserver replica
+        // already keeps them in files.
         if is_in(peer_keys_prefix()) || is_in(requested_peer_keys_prefix()) {
             return None;
         }

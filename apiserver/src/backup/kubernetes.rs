@@ -31,7 +31,7 @@ use super::documents::{Document, PEERS};
 
 /// The field manager name for server-side apply, with which Kubernetes records who wrote a field.
 const FIELD_MANAGER: &str = "landbridge-apiserver";
-/// Prefix of the names of `ConfigMap`s and Secrets.
+/// The name prefix of the `ConfigMap`s and Secrets that hold the backup.
 const PREFIX: &str = "landbridge-";
 /// The label that marks a `ConfigMap` as part of the backup.
 const LABEL_KEY: &str = "landbridge.io/backup";

@@ -46,8 +46,8 @@ const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
 /// of one kind are present.
 const CANARIES: &str = "cilium/synced/";
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Number of identities to skip after a restore. They may have been allocated after the last
-/// backup, so they must not be reused soon.
+/// How many security identity numbers to skip after a restore. These numbers may have been
+/// allocated after the last backup, so they must not be reused soon.
 const SKIPPED_IDENTITIES: u32 = 256;
 
 /// Returns the key of the rebuild marker, which exists until a rebuilt store is complete.
@@ -60,8 +60,9 @@ fn mark() -> String {
 /// Returns whether the store has to be filled from the backup, because the store was never written
 /// or a restore was interrupted.
 ///
-/// An external etcd also has other writers, so its revision says nothing. For such an etcd,
-/// `external` names this cluster, and a missing cluster config shows that it has never written.
+/// An external etcd also has other writers, so its revision does not show whether Landbridge has
+/// used it. In that case, pass this cluster's name as `external`: a restore is needed if the
+/// cluster's config record is missing.
 pub(super) async fn needs_restore(
     store: &KvClient,
     external: Option<&ClusterName>,
@@ -91,8 +92,8 @@ pub(super) async fn restore(
     // Set the rebuild marker first, so that an interrupted restore is repeated at the next start.
     store.put(&mark(), RESTORING, None).await?;
 
-    // Add a placeholder identity, which keeps recently allocated identity numbers from being
-    // reused.
+    // Add a placeholder security identity with a high number, so that new identities do not reuse
+    // numbers that were allocated after the backup.
     let records = copies.values().flatten();
     let records = records.map(|(key, value)| (key.clone(), value.clone()));
     let records: Vec<_> = records.chain(last_identity(origin, copies)).collect();
@@ -106,6 +107,8 @@ pub(super) async fn restore(
     let mut writes: Vec<_> = records.into_iter().map(put).collect();
     writes.extend(lost_caches(origin, copies));
     store.apply(writes).await?;
+
+    // Record that the restore is done, so that a restart continues with publishing.
     store.put(&mark(), PUBLISHING, None).await?;
 
     if count == 0 {
@@ -293,7 +296,7 @@ impl Gate {
 /// record as complete.
 #[derive(Debug, PartialEq, Eq)]
 enum Missing {
-    /// The records of this cluster are still incomplete.
+    /// This cluster has not yet published all of its own records to the rebuilt store.
     Own,
     /// Only the records of the listed peers are still incomplete.
     Peers(Vec<ClusterName>),

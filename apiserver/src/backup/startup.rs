@@ -18,7 +18,7 @@ use crate::store::users::Admission;
 
 /// How often a replica on Kubernetes checks whether the CA is available.
 const CA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A replica that waits for the CA logs a message once per this many checks.
+/// While a replica waits for the cluster CA to become available, it logs once per this many polls.
 const CA_CHECKS_PER_LOG: u64 = 10;
 
 /// Returns the backup location of the CA, keys, identities and peers.
@@ -111,8 +111,8 @@ pub(crate) async fn restore_records(
     let origin = settings.origin.clone();
     let members = store.members();
 
-    // Only one replica may restore: the leader of the embedded store or, with an external etcd, the
-    // holder of this lock.
+    // Only one replica may restore the backup. With the embedded store, that is the Raft leader.
+    // With an external etcd, the replicas take a lock.
     let lock = if settings.store.etcd.is_some() {
         Some(lock_start(store.client()).await?)
     } else {
@@ -140,8 +140,8 @@ pub(crate) async fn restore_records(
     }
 }
 
-/// Starts backing up the records and admitting users to the store. The `ready` check passes once
-/// the store has all records of this cluster.
+/// Starts the tasks that back up the store's records and manage which users may connect. The
+/// `ready` check passes once the store has all records of this cluster.
 pub(crate) fn start(
     cluster: &ClusterContext<'_>,
     backup: Backup,

@@ -170,10 +170,10 @@ fn renamed(new: &'static str, old: &'static str) -> &'static str {
     }
 }
 
-/// Where the cluster's objects come from.
+/// Where the apiserver reads the cluster's nodes, pods, services and other objects from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ObjectSource {
-    /// A directory of manifests.
+    /// The objects are read from the manifest files in this directory.
     Manifests(PathBuf),
     Kubernetes {
         /// Path of the kubeconfig file, or `None` to use the service account of this pod.
@@ -184,7 +184,8 @@ pub enum ObjectSource {
 }
 
 impl ObjectSource {
-    /// Returns the Kubernetes namespace of Landbridge, or `None` if the objects are manifests.
+    /// Returns the Kubernetes namespace of Landbridge, or `None` if the cluster is defined by
+    /// manifest files instead of Kubernetes.
     pub(crate) fn namespace(&self) -> Option<&str> {
         match self {
             Self::Manifests(_) => None,

@@ -43,7 +43,8 @@ enum Change {
         name: NamespacedName,
         /// The desired manifest of a Gateway's Service, or `None` to delete the Service.
         manifest: Option<Value>,
-        /// The Service as it exists in Kubernetes. If it changes, the write is sent again.
+        /// The Service as it exists in Kubernetes. It is included so that the desired state is
+        /// applied again whenever the Service is modified.
         current: Option<Arc<Service>>,
     },
     Status(Box<Status>),
@@ -196,7 +197,8 @@ fn changes(objects: &GatewayObjects) -> BTreeMap<Target, Change> {
     }
 
     for status in objects.statuses.iter().chain(&objects.plan.statuses) {
-        // This only checks whether the status needs an update, so the transition time can be empty.
+        // Pass an empty `lastTransitionTime`, because the result is only used to check whether the
+        // status needs an update.
         if status.change("").is_some() {
             let target = Target {
                 id: status.id(),

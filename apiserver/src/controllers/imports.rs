@@ -49,10 +49,11 @@ pub struct ImportController {
 }
 
 impl ImportController {
-    /// Reconciles the Kubernetes objects for imported services while this replica is the publisher.
+    /// Reconciles the Kubernetes objects for imported services, but only while this apiserver
+    /// replica is the one that publishes the cluster's records.
     ///
     /// # Errors
-    /// If the publisher has ended.
+    /// If the task that publishes the records has ended.
     pub async fn run(mut self) -> anyhow::Result<Infallible> {
         let mut is_publisher = self.is_publisher.clone();
         loop {
@@ -74,12 +75,12 @@ impl ImportController {
         let mut writer = Writer::new(self.kubernetes.clone(), facts.has_mcs_api);
         // The store watches for backends are opened on demand, because they are large and most
         // clusters do not need them.
-        let mut feeds: Option<EndpointFeeds> = None;
+        let mut backend_watches: Option<EndpointFeeds> = None;
 
         loop {
             let latest = self.objects.borrow_and_update().clone();
             if let Some(objects) = latest.filter(|objects| objects.is_complete) {
-                let began = Instant::now();
+                let started_at = Instant::now();
                 let imports = if facts.has_mcs_api {
                     imports(&objects, keyspace, &facts.cidrs, &peer_exports.exports())
                 } else {
@@ -88,20 +89,26 @@ impl ImportController {
                 let mut desired = desired::of_imports(&objects, facts, &imports);
 
                 // Add endpoint slices for the imports and global services that need them.
-                let users = desired::slice_users(&objects, facts.syncs_slices, &imports);
-                if users.is_empty() {
-                    feeds = None;
-                } else if feeds.is_none() {
-                    feeds = Some(EndpointFeeds::open(&self.store).await);
+                let services_with_slices =
+                    desired::slice_users(&objects, facts.syncs_slices, &imports);
+                if services_with_slices.is_empty() {
+                    backend_watches = None;
+                } else if backend_watches.is_none() {
+                    backend_watches = Some(EndpointFeeds::open(&self.store).await);
                 }
-                if let Some(feeds) = &mut feeds {
-                    let records = feeds.read(&facts.origin, &peer_exports, &users);
-                    desired.extend(records.slices(&keyspace.cluster, &users, SystemTime::now()));
+                if let Some(backend_watches) = &mut backend_watches {
+                    let records =
+                        backend_watches.read(&facts.origin, &peer_exports, &services_with_slices);
+                    desired.extend(records.slices(
+                        &keyspace.cluster,
+                        &services_with_slices,
+                        SystemTime::now(),
+                    ));
                 }
 
                 // Pause in proportion to the computation time, so that a peer cannot keep this task
                 // busy.
-                let pause = (began.elapsed() * PAUSE_RATIO).clamp(MIN_PAUSE, MAX_INTERVAL);
+                let pause = (started_at.elapsed() * PAUSE_RATIO).clamp(MIN_PAUSE, MAX_INTERVAL);
                 let problems = writer.write(desired, peer_exports.is_complete()).await;
                 self.problems.send_if_modified(|known| {
                     std::mem::replace(known, problems.clone()) != problems
@@ -113,7 +120,7 @@ impl ImportController {
                 tokio::select! {
                     Ok(()) = self.objects.changed() => {}
                     () = peer_exports.changed() => {}
-                    Some(()) = OptionFuture::from(feeds.as_mut().map(EndpointFeeds::changed)) => {}
+                    Some(()) = OptionFuture::from(backend_watches.as_mut().map(EndpointFeeds::changed)) => {}
                 }
             };
             let _ = timeout(MAX_INTERVAL, changed).await;

@@ -62,6 +62,8 @@ impl LoadBalancerAssigner {
         let mut assignments = Assignments::default();
         let mut retries_at = None;
         let mut backoff = Backoff::default();
+        // The input of the last reconciliation, or `None` if there has been none since this replica
+        // became the publisher.
         let mut last_objects: Option<Objects> = None;
 
         loop {
@@ -76,13 +78,15 @@ impl LoadBalancerAssigner {
             }
 
             let latest = self.objects.borrow_and_update().clone();
-            let is_due = retries_at.is_some_and(|retry_time| retry_time <= Instant::now());
-            let is_new = |latest: &Objects| {
+            let is_retry_due = retries_at.is_some_and(|retry_time| retry_time <= Instant::now());
+            let has_changed = |latest: &Objects| {
                 last_objects
                     .as_ref()
                     .is_none_or(|last_objects| !is_same(last_objects, latest))
             };
-            if let Some(latest) = latest.filter(|latest| is_due || is_new(latest)) {
+            if let Some(latest) = latest
+                && (is_retry_due || has_changed(&latest))
+            {
                 // After becoming the publisher, load the IPs that the previous publisher has
                 // released.
                 if last_objects.is_none()
@@ -219,8 +223,8 @@ fn is_same(known: &Objects, latest: &Objects) -> bool {
     known.services.ptr_eq(&latest.services) && known.nodes.ptr_eq(&latest.nodes)
 }
 
-/// For each service that `previous_ips` lacks, adds the load balancer IPs from the service's
-/// status.
+/// Adopts the load balancer IPs in each service's status as its previous assignment, unless this
+/// replica already remembers an assignment for the service.
 fn add_known(previous_ips: &mut LoadBalancerIps, objects: &Objects) {
     for (name, service) in &objects.services {
         let assigned = service

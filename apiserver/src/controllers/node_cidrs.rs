@@ -25,7 +25,8 @@ const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How often nodes are checked for a missing pod CIDR.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Assigns pod CIDRs to nodes while this replica is the publisher.
+/// Assigns pod CIDRs to nodes by annotating them. Only the apiserver replica that is elected to
+/// publish the cluster's objects does this.
 ///
 /// A node uses its CIDR only once the annotation has come back from the Kubernetes API, so that all
 /// replicas see the same assignment.

@@ -88,7 +88,8 @@ fn count_users(policy: &ServicePolicy, objects: &Objects) -> usize {
             .service_policy(service)
             .is_some_and(|(used, _)| used.name == policy.name)
     });
-    // Count service imports through the Service that is created for each import with a cluster IP.
+    // Also count the service imports that the policy names. Each import with a cluster IP has a
+    // generated Service, whose label holds the name of the import.
     let imports = in_namespace(&objects.services, &policy.name.namespace)
         .filter_map(|service| service.labels.get(IMPORT_LABEL)?.parse().ok())
         .filter(|import| policy.names(import));

@@ -21,7 +21,8 @@ use crate::publish::PublisherState;
 /// Minimum time between two status updates, each of which lists all `CiliumNetworkPolicy` objects.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Keeps the `Valid` condition of policies up to date while this replica is the publisher.
+/// Keeps the `Valid` status condition of each `CiliumNetworkPolicy` up to date while this replica
+/// is the publisher, which writes the cluster's state to the store.
 ///
 /// # Errors
 /// If the publisher has ended.
@@ -51,8 +52,8 @@ pub async fn report_refused_policies(
                 error = chain(&error),
                 "cannot write the status of refused policies, retrying"
             );
-            // Some policy conditions may have been written, so forget the last report to force a
-            // full update.
+            // The failed update may have changed the status of some policies, so force another
+            // update even if the set of refused policies reverts.
             reported = None;
             sleep(backoff.failed().max(PAUSE)).await;
             continue;

@@ -17,8 +17,8 @@ use crate::store::RecordView;
 use landbridge_kvstore_peers::pace::Pace;
 use landbridge_kvstore_peers::shared_view::{self, SharedView};
 
-/// The known endpoints of a peer's store stay in use as long as the peer still publishes this many
-/// of them.
+/// The saved list of a peer cluster's store URLs is not replaced as long as at least this many of
+/// its URLs are still advertised by the peer.
 const MIN_VALID_ENDPOINTS: usize = 3;
 /// Maximum number of endpoints that are used per peer.
 const MAX_ENDPOINTS: usize = 10;

@@ -28,13 +28,13 @@ const PAUSE_PER_CLUSTER: Duration = Duration::from_millis(100);
 /// How long to wait before checking the sync progress of nodes again, after an error or if no node
 /// reports progress.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How far in the future a node may request an epoch (a sync marker numbered by timestamp): one
-/// century. Nodes may remember epochs from a clock that ran ahead, but an unbounded request would
-/// exhaust the epoch numbers.
+/// How far ahead of the clock an epoch number that a node requests may be: one century. Epoch
+/// numbers are timestamps, and nodes may remember numbers from a clock that ran ahead. Without a
+/// limit, a single request could exhaust the numbers.
 const MAX_CLOCK_ERROR_MILLIS: u64 = 100 * 365 * 86_400_000;
 
-/// Writes epochs (markers in the record stream), and confirmations that local nodes have applied
-/// them, while this replica is the publisher.
+/// While this replica is the publisher, writes epoch markers to the store and reports to each
+/// cluster how far the local nodes have applied its changes.
 ///
 /// # Errors
 /// If the publisher has ended.
@@ -59,7 +59,8 @@ pub async fn run(context: PeersContext) -> anyhow::Result<()> {
     }
 }
 
-/// A node's report of the epochs (markers in the record stream) that it requests and has applied.
+/// A node's report of how far it has applied each cluster's changes, and of the epoch that it asks
+/// this cluster to start.
 #[derive(PartialEq)]
 struct NodeRecord {
     node: ObjectName,
@@ -96,7 +97,8 @@ async fn follow_nodes(context: &PeersContext) -> Result<Infallible, ClientError>
 
         let clusters = u32::try_from(writer.tallies.len()).unwrap_or(u32::MAX);
         sleep(MIN_PAUSE.max(PAUSE_PER_CLUSTER * clusters)).await;
-        // Wake up even if no record changes, because nodes may have stalled or been removed.
+        // Check the nodes' progress periodically even without a new report, because a node may have
+        // stalled or been removed.
         let _ = timeout(CHECK_INTERVAL, feed.changed()).await;
     }
 }
@@ -109,12 +111,15 @@ struct EpochWriter<'a> {
 }
 
 impl EpochWriter<'_> {
-    /// Starts a new epoch (a marker in the record stream) if there is none yet, if a node requests
-    /// one, or if a node was removed.
+    /// Writes a new epoch marker to the store, with which nodes can confirm that they have applied
+    /// all earlier changes. Does so only if there is no epoch yet, a node requests one, or a node
+    /// was removed.
     async fn begin_epoch_if_needed(&mut self, records: &[&NodeRecord]) -> Result<(), ClientError> {
         let Some(nodes) = self.context.records.nodes.borrow().clone() else {
             return Ok(());
         };
+
+        // A node's progress report has no lease, so it remains after the node is removed.
         let removed_nodes: Vec<&ObjectName> = records
             .iter()
             .map(|record| &record.node)
@@ -136,16 +141,18 @@ impl EpochWriter<'_> {
             return Ok(());
         }
 
-        // The marker's number is the current time in milliseconds, but always increases and is
-        // never below a number that a node has requested.
+        // Number the new epoch with the current time in milliseconds. Raise the number if
+        // necessary, so that it exceeds the previous epoch and is at least what any node has
+        // requested.
         self.epoch.number = self
             .epoch
             .number
             .saturating_add(1)
             .max(now)
             .max(requested_epoch);
-        // Treat the first marker like a node removal, because a rebuilt store does not know which
-        // nodes were removed earlier.
+        // Record that a node was removed before this epoch, because a new node may reuse its pod
+        // CIDR. Assume a removal before the first epoch too, since a rebuilt store has no record of
+        // earlier removals.
         if is_first || !removed_nodes.is_empty() {
             self.epoch.after_node_removal = self.epoch.number;
         }
@@ -158,8 +165,8 @@ impl EpochWriter<'_> {
         Ok(())
     }
 
-    /// Tells each cluster which of its epochs (markers in its record stream) the local nodes have
-    /// applied. A confirmation record is only written if it has changed.
+    /// Tells each cluster how far the local nodes have applied its changes, by writing a
+    /// confirmation record for it. Unchanged records are not written again.
     async fn confirm(&mut self, records: &[&NodeRecord]) -> Result<(), ClientError> {
         let Some(peers) = self.context.records.peers.borrow().clone() else {
             return Ok(());
@@ -168,13 +175,16 @@ impl EpochWriter<'_> {
         let mut earlier_tallies = std::mem::take(&mut self.tallies);
 
         for cluster in peers.records.keys().chain([local_cluster]) {
-            // Peers copy their confirmation record from this store. The local cluster needs no such
-            // step, so its confirmation is written directly to the key for copies.
+            // A peer copies the progress report that is meant for it into its own store. The report
+            // for the local cluster is already in the right store, so write it directly where the
+            // copies go.
             let key = if cluster == local_cluster {
                 Confirmations::copy_key(local_cluster).to_string()
             } else {
                 Confirmations::key(cluster).to_string()
             };
+
+            // Continue from the progress known so far, which is read from the store the first time.
             let mut tally = match earlier_tallies.remove(cluster) {
                 Some(tally) => tally,
                 None => Tally::new(read(self.context, &key).await?),

@@ -1,4 +1,5 @@
-//! Remembers in the store when an unreachable peer has last responded, so that a restart does not hide the age of its records.
+//! Saves the time at which an unreachable peer cluster last responded, so that a restarted
+//! apiserver still knows how stale the peer's records are.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -22,7 +23,8 @@ pub(super) fn last_response_key(peer: &ClusterName) -> String {
 pub(super) struct LastResponse {
     pub peer: ClusterName,
     pub local_store: KvClient,
-    /// Whether this replica holds the publisher lock.
+    /// Whether this apiserver replica may write the peer's last response time to the store. Only
+    /// the replica that holds the publisher lock may do so.
     pub may_write: watch::Receiver<bool>,
     pub state: watch::Sender<PeerState>,
 }

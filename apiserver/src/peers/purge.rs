@@ -20,8 +20,8 @@ use tracing::info;
 
 use super::last_response::last_response_key;
 
-/// The segment of the store key that exists while a former peer's records are being deleted. Its
-/// value is historical, and is kept because existing stores use it.
+/// A path segment of the marker key that exists while a former peer's records are being deleted. It
+/// is spelled `draining` for compatibility with existing stores.
 const MARK: &str = "draining";
 
 /// Returns the clusters whose records are copied in the local store, or whose record deletion was

@@ -49,7 +49,8 @@ pub(super) struct Renewal {
     pub may_have_request: bool,
     /// `false` if the local store is known to have no certificate that was signed for the peer.
     pub may_have_answer: bool,
-    /// Whether other replicas may lack a renewed certificate.
+    /// Whether a renewed client certificate may still have to be shared with the other apiserver
+    /// replicas.
     pub may_be_unshared: bool,
     /// Serial number of the peer's CA that this cluster last confirmed using. Initially empty.
     pub confirmed_ca: String,
@@ -75,8 +76,9 @@ impl Renewal {
             let started = Instant::now();
             next_check = started + CHECK_INTERVAL;
 
-            // After a change of publisher, check the store again: another replica may have written
-            // a certificate request or a signed certificate in the meantime.
+            // When this replica gains or loses the publisher lock, forget what it knew about the
+            // store. Another replica may have written a certificate request or a signed
+            // certificate.
             if self.is_publisher.has_changed().unwrap_or(true) {
                 self.may_have_request = true;
                 self.may_have_answer = true;
@@ -98,7 +100,8 @@ impl Renewal {
             }
             is_failing = result.is_err();
 
-            // Check less often in a large mesh, unless a certificate request is pending.
+            // Unless a certificate request is pending, wait longer between renewal checks in a
+            // large mesh.
             if !self.may_have_request {
                 next_check = self.pace.next_check(started);
             }
@@ -114,6 +117,7 @@ impl Renewal {
             return Ok(());
         };
         let request_key = certificate_request_key(&self.peer);
+        // The read is skipped if the store is known to hold no signing request.
         let stored_request = self.read_own(&request_key, self.may_have_request).await?;
         self.share_with_replicas().await?;
 
@@ -127,6 +131,7 @@ impl Renewal {
             return Ok(());
         }
 
+        // Publish a signing request for the peer to read, unless the store already has one.
         self.may_have_request = true;
         let has_request_for_current_key = stored_request
             .is_some_and(|request| current_certificate.answers(&request).unwrap_or(false));
@@ -269,8 +274,8 @@ impl Renewal {
     }
 }
 
-/// Returns the value of a record as text. Invalid UTF-8 yields text that parses as neither a
-/// request nor a certificate.
+/// Converts a stored certificate or signing request to text. Invalid UTF-8 is not an error here,
+/// because parsing the text fails later.
 fn text(value: &[u8]) -> String {
     String::from_utf8_lossy(value).into_owned()
 }

@@ -51,7 +51,8 @@ impl SharedKeys {
     /// [`SharedKeysError`] if a key file or the store cannot be used.
     pub async fn request(&self, peer: &ClusterName) -> Result<String, SharedKeysError> {
         let created = self.files.request(peer)?;
-        // Use a lease, so that the pending key expires if no certificate is ever issued for it.
+        // Store the new private key under a lease, so that it expires if no certificate is ever
+        // issued for it.
         let lease = self.store.keep_lease(REQUEST_TTL).await?;
         self.put(
             &requested_peer_key_key(peer),
@@ -211,7 +212,7 @@ impl SharedKeys {
     }
 }
 
-/// Why the replicas cannot share a key.
+/// An error in sharing the TLS client key for a peer cluster among the apiserver replicas.
 #[derive(Debug, thiserror::Error)]
 pub enum SharedKeysError {
     #[error(transparent)]

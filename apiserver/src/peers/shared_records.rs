@@ -1,5 +1,5 @@
-//! Copies individual records of a peer: its drains, the labels that its policies need, and its mTLS
-//! records.
+//! Validates a peer cluster's cluster-wide records and copies them to the local store: its traffic
+//! drains, the pod labels that its policies need, and its mTLS settings.
 //!
 //! ```text
 //! peer's store: landbridge/shared/drains        ──► admission ──► landbridge/local/peer-drains/<peer>
@@ -63,8 +63,8 @@ impl RecordCopier {
         );
     }
 
-    /// Copies the peer's report on this cluster's traffic drains into the peer's in-memory state.
-    /// An invalid report is treated as missing, so it confirms no drain.
+    /// Keeps an in-memory copy of the report in which the peer confirms that it has applied this
+    /// cluster's traffic drains. An invalid report is treated as missing, so it confirms no drain.
     async fn follow_clients(&self) {
         let mut shared = self.shared.clone();
         let mut last_published = None;
@@ -121,8 +121,8 @@ impl RecordCopier {
             {
                 if let Err(error) = self.copy(kind, published.as_deref()).await {
                     warn!(cluster = %self.peer, record = ?kind, error = chain(&error), "cannot copy a record of a peer");
-                    // Forget the last copied value, because the write may have succeeded despite
-                    // the error.
+                    // The write may have succeeded despite the error, so the content of the local
+                    // copy is now unknown.
                     copied_value = None;
                     sleep(backoff.failed()).await;
                     continue;
@@ -144,6 +144,7 @@ impl RecordCopier {
     /// Validates one of the peer's records and updates its copy in the local store. `published` is
     /// `None` if the peer has no such record, which normally deletes the copy.
     async fn copy(&self, kind: Record, published: Option<&[u8]>) -> Result<(), ClientError> {
+        // `admitted` is the validated value, `Ok(None)` for a missing record, or a validation error.
         let (key, admitted) = match kind {
             Record::Drains => {
                 let admitted = published.map(admit_drains).transpose();
@@ -155,14 +156,15 @@ impl RecordCopier {
                 });
                 (Drains::copy_key(&self.peer), admitted)
             }
-            // A rejected label request is not reported here, because the peer's agents report the
-            // labels that they do not get.
+            // This record lists the pod labels that the peer's policies need. An invalid list is
+            // not reported here, because the peer's agents report the missing labels.
             Record::WantedLabels => (
                 WantedLabels::copy_key(&self.peer),
                 published.map(admit_wanted_labels).transpose(),
             ),
-            // If the peer's record of how far its nodes have synced is missing, keep the local copy.
-            // The peer's store may have been rebuilt, and the last confirmation still applies.
+            // This record says which of this cluster's changes the peer's nodes have applied. Keep
+            // the local copy if the record is missing: the peer's store may have been rebuilt, and
+            // the last confirmation still holds.
             Record::Confirmations if published.is_none() => return Ok(()),
             Record::Confirmations => (
                 Confirmations::copy_key(&self.peer),

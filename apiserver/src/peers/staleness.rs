@@ -9,8 +9,8 @@ use landbridge_kvstore_schema::{ClusterName, StalePeer};
 use tokio::sync::watch;
 use tracing::debug;
 
-/// Time after which an unreadable peer counts as stale. A shorter interruption, such as a leader
-/// election or an apiserver restart, moves no traffic.
+/// How long a peer cluster's store must be unreadable before clients prefer the backends of other
+/// clusters. This is long enough to ride out a leader election or an apiserver restart.
 const STALE_AFTER: Duration = Duration::from_secs(15);
 
 /// Maintains the [`StalePeer`] record, which tells agents that the store of one peer cannot be
@@ -18,7 +18,7 @@ const STALE_AFTER: Duration = Duration::from_secs(15);
 pub(super) struct Staleness {
     pub peer: ClusterName,
     pub local_store: KvClient,
-    /// Whether this replica holds the publisher lock.
+    /// Whether this apiserver replica holds the publisher lock, and so may write to the store.
     pub may_write: watch::Receiver<bool>,
     pub state: watch::Receiver<PeerState>,
 }
@@ -28,23 +28,25 @@ impl Staleness {
     /// and deletes it when the peer is synced again. Runs until the future is dropped.
     pub(super) async fn run(mut self) {
         let key = StalePeer::key(&self.peer).to_string();
-        let mut last_current = Instant::now();
+        let mut last_synced_at = Instant::now();
+        // Whether the store marks the peer as stale, or `None` if this replica does not know.
         let mut stored_staleness = None;
 
         // Each probe of the peer updates its state, so the loop needs no timer.
         while self.state.changed().await.is_ok() {
-            let is_current = self.is_current();
-            if is_current {
-                last_current = Instant::now();
+            let is_synced = self.is_current();
+            if is_synced {
+                last_synced_at = Instant::now();
             }
             if !*self.may_write.borrow() {
                 stored_staleness = None;
                 continue;
             }
 
-            // Keep the previous publisher's record until the peer is known to be current or stale.
-            let is_stale = last_current.elapsed() >= STALE_AFTER;
-            let is_undecided = !is_current && !is_stale;
+            // While the peer is out of sync but not yet stale, leave its record unchanged. The
+            // replica that held the publisher lock before may have seen a longer outage.
+            let is_stale = last_synced_at.elapsed() >= STALE_AFTER;
+            let is_undecided = !is_synced && !is_stale;
             if is_undecided || stored_staleness == Some(is_stale) {
                 continue;
             }

@@ -21,7 +21,8 @@ pub struct PeerArgs {
     pub direct_peers: bool,
 }
 
-/// The client keys and the connection states of all peers.
+/// The client keys with which this apiserver connects to peer clusters, and the state of each
+/// connection.
 pub(crate) struct RunningPeers {
     pub(crate) keys: SharedKeys,
     pub(crate) states: PeerStates,

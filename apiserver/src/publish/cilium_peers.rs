@@ -1,9 +1,9 @@
 //! Adapts the published service records while a connected cluster runs Cilium.
 //!
 //! - Endpoint slices are published too, because Cilium after 1.20 reads them instead of services.
-//! - Cilium does not support drains, so drained backends are withheld from it. Its clients have no
-//!   last-resort backends, so a fully drained service gets its backends back if the Cilium cluster
-//!   has the service without local backends.
+//! - Cilium does not support drains, so drained backends are hidden from it. If that would hide
+//!   all backends of a service for which a Cilium cluster has none of its own, they stay visible,
+//!   because that cluster's clients would have nothing to fall back on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,8 +17,9 @@ use serde::de::IgnoredAny;
 
 use crate::store::{PeerExports, RecordFeed};
 
-/// The timestamp at which drains are evaluated for Cilium peers. With it, a gradual drain keeps its
-/// initial traffic share until the apiserver finalizes the drain.
+/// The time at which drains are evaluated for Cilium peers. It precedes the start of every drain,
+/// so Cilium sees no change during a gradual drain until the apiserver records the drain as
+/// complete.
 const SETTLED: i64 = i64::MIN;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,7 +61,7 @@ impl CiliumPeers {
 pub(super) struct CiliumWatch {
     drains: RecordFeed<Drains>,
     /// The services of peers that have no backends. They are watched only while a drain is active.
-    empty: Option<RecordFeed<(ClusterName, NamespacedName)>>,
+    empty_services: Option<RecordFeed<(ClusterName, NamespacedName)>>,
 }
 
 impl CiliumWatch {
@@ -87,14 +88,14 @@ impl CiliumWatch {
         };
         Self {
             drains: RecordFeed::open(client, &Drains::key(), decode).await,
-            empty: None,
+            empty_services: None,
         }
     }
 
     /// Waits until the local traffic drains, or the peer services without backends, change. This
     /// method is cancel safe.
     pub(super) async fn changed(&mut self) {
-        match &mut self.empty {
+        match &mut self.empty_services {
             Some(empty) => {
                 tokio::select! { () = empty.changed() => {}, () = self.drains.changed() => {} }
             }
@@ -121,9 +122,9 @@ impl CiliumWatch {
                 .cloned()
         };
         if drains.is_none() {
-            self.empty = None;
-        } else if self.empty.is_none() {
-            self.empty = Some(
+            self.empty_services = None;
+        } else if self.empty_services.is_none() {
+            self.empty_services = Some(
                 RecordFeed::open(
                     client,
                     &Layout::Cache.prefix_of(Kind::Services),
@@ -133,7 +134,10 @@ impl CiliumWatch {
             );
         }
 
-        let empty_services = self.empty.iter().flat_map(|feed| feed.records().values());
+        let empty_services = self
+            .empty_services
+            .iter()
+            .flat_map(|feed| feed.records().values());
         CiliumPeers {
             exist: !cilium_clusters.is_empty(),
             drains: drains.unwrap_or_default(),

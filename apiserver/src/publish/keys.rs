@@ -15,17 +15,19 @@ use landbridge_objects::{Objects, PolicyName};
 
 use super::policies::policy_of_record;
 
-/// Records that must not be deleted, although no known object needs them.
+/// The store records that the publisher must not delete, because the objects that they were
+/// computed from may still exist but cannot be read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ProtectedRecords {
     /// Whether all records are protected from deletion.
     pub(super) everything: bool,
-    /// The policies whose records must not be deleted.
+    /// The network policies that cannot be read, and whose existing store records are therefore
+    /// kept.
     policies: BTreeSet<PolicyName>,
 }
 
 impl ProtectedRecords {
-    /// Protects the records of objects that may exist, but are unreadable.
+    /// Determines which store records must be kept because their source objects are unreadable.
     pub(super) fn of(objects: &Objects) -> Self {
         Self {
             everything: !objects.is_complete,

@@ -168,6 +168,7 @@ async fn take(
                     key: PUBLISHER_LOCK.to_owned(),
                     create_revision,
                 };
+                // The fence makes the store refuse the deletion if the key has been recreated.
                 match client
                     .fenced(watch::channel(Some(lock)).1)
                     .delete(PUBLISHER_LOCK)

@@ -59,7 +59,7 @@ const BATCH_RECORDS: usize = 2_000;
 /// the order in which their records are written.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
-    /// Addresses and ports that the cluster has assigned.
+    /// The IPs, node ports and pod CIDRs that the cluster has allocated to its services and nodes.
     Allocations,
     /// The next identity number to try. It is saved when an identity is released, so that the next
     /// publisher does not reuse the released number.
@@ -84,21 +84,23 @@ pub struct Publication {
     allocations: Allocations,
     protected: ProtectedRecords,
     identities: IdentityAllocator,
-    /// The identity allocator's next number to try, as it was when an identity was last released.
+    /// The number at which the next publisher resumes allocating security identities. It is saved
+    /// whenever an identity is released, so that the released number is not reused right away.
     saved_cursor: Option<u64>,
     addresses: AddressOwners,
-    /// The label keys that policies use or have used, but that are not part of security identities.
-    /// While a policy changes, pods need both its old and its new labels.
+    /// The label keys that are published with each pod, because policies select pods by them but
+    /// security identities omit them. Keys that policies used earlier are kept, because pods need
+    /// both the old and the new labels while a policy changes.
     policy_labels: BTreeSet<String>,
-    /// For each local policy, the labels of remote pods that it selects by and that are not part of
-    /// security identities.
+    /// For each local policy, the pod labels to request from other clusters, because the policy
+    /// uses them but security identities omit them.
     wanted_labels: BTreeMap<PolicyName, BTreeSet<String>>,
-    /// The pod labels that the policies of other clusters select by and that are not part of
-    /// security identities.
+    /// The pod labels that other clusters have requested, because their policies use them but
+    /// security identities omit them.
     labels_for_peers: BTreeSet<String>,
     /// The mTLS rules of each local policy that may apply to the pods of other clusters.
     authentication_rules: BTreeMap<PolicyName, Vec<AuthenticationRule>>,
-    /// The public keys that the agent of each node has published.
+    /// The public WireGuard keys that the agent of each node has published.
     node_keys: BTreeMap<ObjectName, NodeKeys>,
     /// An index of the cluster's endpoint slices by service name and slice name.
     slices: BTreeMap<NamespacedName, BTreeMap<ObjectName, Arc<EndpointSlice>>>,
@@ -164,7 +166,7 @@ impl Publication {
         &self.identities
     }
 
-    /// Adds an identity that has a record in the store.
+    /// Tells the identity allocator about a security identity that already exists in the store.
     pub fn insert_identity(&mut self, number: NumericIdentity, labels: Labels) {
         self.identities.insert(number, labels);
         self.pending.affected.insert(Subject::Identity(number));
@@ -256,8 +258,9 @@ impl Publication {
     /// Replaces the cluster's objects, and schedules every record that the change affects for the
     /// next reconciliation. The objects must already have their addresses and ports assigned.
     pub fn set_objects(&mut self, objects: Objects, allocations: Allocations) {
-        // Changes to allocations, deletion protection and service CIDRs are not tracked per object,
-        // so they require comparing all records with the store.
+        // Compare all records with the store after a change that is not tracked per object: to the
+        // allocated IPs and ports, to the set of records that must not be deleted, or to the
+        // service CIDRs.
         let protected = ProtectedRecords::of(&objects);
         if allocations != self.allocations {
             self.pending
@@ -345,8 +348,8 @@ impl Publication {
         }
     }
 
-    /// Finds the labels outside of security identities that changed policies now select by, and
-    /// schedules the pods that have these labels to be published again.
+    /// Schedules pods to be published again if a changed policy starts to select them by a label
+    /// that security identities omit.
     fn add_policy_labels(&mut self, old_objects: &Objects) {
         let changes = old_objects
             .policies
@@ -457,7 +460,8 @@ impl Publication {
             .map_err(|error| error.to_string())
     }
 
-    /// Returns the cluster and keyspace under which the records about a namespace are published.
+    /// Returns where the records of a namespace are published: under the cluster's shared key
+    /// prefix if the namespace is global, and under its private prefix otherwise.
     fn origin(&self, objects: &Objects, namespace: &ObjectName) -> Origin {
         let Origin {
             keyspace,
@@ -474,8 +478,8 @@ impl Publication {
         }
     }
 
-    /// Returns the cluster and keyspace under which an identity record is published. The pods of an
-    /// identity share a namespace, unless the namespace label is not part of identities.
+    /// Returns where the record of a security identity is published: with the records of its
+    /// namespace, or under the shared key prefix if the identity has no namespace label.
     fn origin_of_identity(&self, labels: &Labels) -> Origin {
         let namespace = labels
             .get(NAMESPACE_LABEL)
@@ -493,7 +497,8 @@ impl Publication {
             .key(&RecordName::Identity(number))
     }
 
-    /// Returns the two store keys under which the record of an identity may be published.
+    /// Returns both possible store keys of a security identity: the key that is shared with other
+    /// clusters, and the unshared key for namespaces that are not global.
     fn identity_keys(&self, number: NumericIdentity) -> [String; 2] {
         let keyspace = &self.facts.origin.keyspace;
         let private = Keyspace::private(keyspace.cluster.clone());
@@ -583,7 +588,8 @@ impl Publication {
         }
     }
 
-    /// Returns the records about the cluster as a whole that differ from the store.
+    /// Returns the cluster-wide records that must be written because they are missing or outdated
+    /// in the store.
     fn changed_cluster_records(&mut self, now: SystemTime) -> Vec<(String, Vec<u8>)> {
         let records = cluster_records(&self.facts, &self.objects, self.cilium.exist);
         let mut changed: Vec<_> = records
@@ -600,8 +606,8 @@ impl Publication {
         changed
     }
 
-    /// Returns the keys of records that are no longer needed. Records that are protected from
-    /// deletion stay candidates, because all records are compared when the protection ends.
+    /// Returns the keys of obsolete records to delete. A record whose source object may merely be
+    /// unreadable is kept, and is checked again once the object can be read.
     fn stale_keys(&mut self) -> Vec<String> {
         let mut stale = std::mem::take(&mut self.pending.earlier_keys);
         stale.retain(|key| !self.stored.is_confirmed(key));
@@ -673,8 +679,8 @@ impl Publication {
         if self.stored.contains(&key) {
             return None;
         }
-        // Make the deny-all placeholder a candidate for deletion. It is protected while its policy
-        // is unreadable, and is deleted once the policy is gone.
+        // Queue the deny-all record for deletion right away. The deletion is held back while the
+        // policy is unreadable, and happens once the policy is gone.
         self.pending.earlier_keys.insert(key.clone());
         let value = policy.encode();
         self.stored.insert(&key, &value);
@@ -837,8 +843,8 @@ impl Publication {
         };
 
         let identity = self.identities.number(&labels);
-        // Only report an exceeded namespace budget for the pod. Exhaustion of all identities is
-        // reported once for the whole cluster.
+        // Report a problem for this pod only if its namespace has used up its quota of security
+        // identities. If the whole cluster runs out of identities, that is reported once elsewhere.
         if identity.is_none() && !self.identities.has_budget_for(&labels) {
             let error = OverBudget {
                 namespace: pod.name.namespace.clone(),

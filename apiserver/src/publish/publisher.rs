@@ -22,17 +22,18 @@ use super::state::PublisherState;
 pub struct Timing {
     /// TTL of the lock's lease, in whole seconds.
     pub lock_ttl: Duration,
-    /// How often all records are compared with the store.
+    /// How often all desired records are compared with the store, to repair changes made by others.
     pub resync_interval: Duration,
     /// How often the cluster's heartbeat is written. Readers treat the cluster as lost after 120 s
     /// without a heartbeat.
     pub heartbeat_interval: Duration,
     /// How long to wait before retrying after a store request has failed.
     pub retry_interval: Duration,
-    /// How long to wait for the first objects before competing for the lock. Another replica may
-    /// already have the objects.
+    /// How long a replica waits for the cluster's objects to load before it competes for the
+    /// publisher lock anyway. The wait favours replicas that are ready to publish.
     pub objects_timeout: Duration,
-    /// A publisher whose source of objects does not respond for this time gives the lock to a replica that can read them.
+    /// How long the object source, such as the Kubernetes API, may be unresponsive before the
+    /// publisher hands its lock to a replica that can reach the source.
     pub source_timeout: Duration,
 }
 
@@ -49,7 +50,7 @@ impl Default for Timing {
     }
 }
 
-/// Publishes a cluster while this replica holds the lock.
+/// Writes the cluster's objects to the store while this apiserver replica holds the publisher lock.
 #[derive(Debug)]
 pub struct Publisher {
     client: KvClient,
@@ -106,7 +107,8 @@ impl PublisherHandle {
 
 /// What happens to the publisher lock when this replica stops publishing.
 enum LockOutcome {
-    /// This replica must release the lock, because it is stopping or cannot read the objects.
+    /// This replica must release the publisher lock, because it is stopping or cannot read the
+    /// cluster's objects.
     Release,
     /// The lock's lease has expired, or its key was deleted.
     Lost,
@@ -115,8 +117,8 @@ enum LockOutcome {
 impl Publisher {
     /// Spawns the task that publishes the latest `objects` to the store.
     ///
-    /// The publisher holds back if many previously published objects are missing. Each change of
-    /// `prune` is an operator's request to publish anyway.
+    /// As a safeguard against mass deletion, publishing is held back if many previously published
+    /// objects are missing. Each change of `prune` is an operator's request to publish anyway.
     pub fn spawn(
         client: KvClient,
         objects: LatestObjects,
@@ -154,7 +156,8 @@ impl Publisher {
     async fn run(mut self, stop: CancellationToken) {
         let holder = self.facts.replica.clone();
 
-        // Wait for the cluster's objects first, so that a replica that has them gets the lock.
+        // Load the cluster's objects before competing for the publisher lock, so that the lock goes
+        // to a replica that is ready to publish.
         let has_objects = async { self.objects.wait_for(Option::is_some).await.is_ok() };
         if stop
             .run_until_cancelled(timeout(self.timing.objects_timeout, has_objects))
@@ -169,13 +172,13 @@ impl Publisher {
                 return;
             };
 
-            match self.publish_with_lock(&mut lock, &holder, &stop).await {
+            match Box::pin(self.publish_with_lock(&mut lock, &holder, &stop)).await {
                 LockOutcome::Lost => warn!("lost the publisher lock"),
                 LockOutcome::Release => {
                     release(lock, self.timing.lock_ttl).await;
 
-                    // Wait before competing for the lock again, so that a replica that can read the
-                    // objects gets it first.
+                    // Wait before competing for the publisher lock again, so that it goes to a
+                    // replica that can read the cluster's objects.
                     let source_recovery = async {
                         self.is_source_available
                             .wait_for(|is_available| *is_available)
@@ -196,7 +199,8 @@ impl Publisher {
     async fn acquire_lock(&self, holder: &str, stop: &CancellationToken) -> Option<Lock> {
         loop {
             let state = self.state.clone();
-            // A standby replica would never notice that its old problems are solved, so clear them.
+            // Clear this replica's reported publishing problems while it is on standby. It does not
+            // publish then, so it would never notice that they are solved.
             let forget_problems = move || state.send_modify(|state| state.problems.clear());
             let attempt = Box::pin(Lock::acquire(
                 &self.client,
@@ -286,7 +290,7 @@ impl Publisher {
     }
 }
 
-/// Releases the lock. Gives up after `ttl`, when the lock's lease expires anyway.
+/// Releases the publisher lock. Gives up after `ttl`, when the lock's lease expires anyway.
 async fn release(lock: Lock, ttl: Duration) {
     match timeout(ttl, lock.release()).await {
         Ok(Ok(())) => {}

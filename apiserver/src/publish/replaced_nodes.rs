@@ -32,8 +32,9 @@ pub(super) struct ReplacedNodes {
 struct Replacement {
     successor: ObjectName,
     address: IpAddr,
-    /// Whether the agent of the node that took over the IP was seen to start. An agent report that
-    /// existed all along proves less, because it may be the last report of a dead node.
+    /// Whether the takeover of the IP is confirmed, because the new node's agent began to report
+    /// after the IP conflict appeared. A report that already existed is no proof, because a dead
+    /// node may have left it behind.
     is_takeover: bool,
 }
 
@@ -85,6 +86,8 @@ impl ReplacedNodes {
             .filter(|name| self.seen_without_agent.contains(name) || !with_agent.contains(name))
             .collect();
 
+        // Rank the nodes first by a reporting agent, then by a reachable kubelet, and last by not
+        // having lost their IP in a confirmed takeover.
         let liveness = |name: &ObjectName| Liveness {
             has_agent: with_agent.contains(name),
             has_kubelet: !self.nodes[name].is_lost,
@@ -112,10 +115,13 @@ impl ReplacedNodes {
                     continue;
                 }
 
+                // A newly started agent on the successor confirms the takeover. It then stays
+                // confirmed, so that a restart of that agent does not bring the dead node back.
+                let was_taken_over = !liveness(name).has_kept_address;
                 let replacement = Replacement {
                     successor: successor.clone(),
                     address: *address,
-                    is_takeover: has_new_agent || !liveness(name).has_kept_address,
+                    is_takeover: has_new_agent || was_taken_over,
                 };
                 replaced.entry(name.clone()).or_insert(replacement);
             }

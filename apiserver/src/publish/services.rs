@@ -159,7 +159,7 @@ impl<'a> ServiceBackends<'a> {
             external,
             ..
         } = self.service;
-        let port = |port: &landbridge_objects::ServicePort| LocalPort {
+        let to_local_port = |port: &landbridge_objects::ServicePort| LocalPort {
             name: port.name.clone(),
             protocol: port.protocol,
             port: port.port,
@@ -183,8 +183,8 @@ impl<'a> ServiceBackends<'a> {
             }
         }
 
-        // Drop the `externalIPs` that this cluster refuses. All external addresses that do not come
-        // from `externalIPs` count as assigned.
+        // Record which external addresses a load balancer assigned, as opposed to those that the
+        // user listed in `externalIPs`. Then remove the `externalIPs` that this cluster refuses.
         let mut external = external.clone();
         external.assigned = &external.addresses - &self.declared_addresses().collect();
         for (address, _) in self.refused_external_ips(facts) {
@@ -197,16 +197,16 @@ impl<'a> ServiceBackends<'a> {
             .load_balancer
             .iter()
             .filter(|balancer| pool.serves(balancer));
-        let assigned = load_balancer
+        let assigned_ips = load_balancer
             .flat_map(|balancer| &balancer.assigned)
             .copied();
-        external.announced = assigned
+        external.announced = assigned_ips
             .filter(|address| external.addresses.contains(address) && pool.contains(*address))
             .collect();
 
         LocalService {
             addresses: self.service.cluster_ips.given().collect(),
-            ports: ports.iter().map(port).collect(),
+            ports: ports.iter().map(to_local_port).collect(),
             global: *global,
             shared: *shared,
             affinity: *affinity,
@@ -237,12 +237,14 @@ impl<'a> ServiceBackends<'a> {
 
         let backends = self.exported_backends();
 
-        let nodes = backends
+        // Cilium does not know about drains, so drained backends are withheld from it. Whether a
+        // backend is drained also depends on its node.
+        let backend_nodes = backends
             .keys()
             .map(|address| (*address, self.backends[address][0].local.node.as_ref()));
         Some(ClusterService {
             name: self.service.name.shared_name().into_owned(),
-            withheld: cilium.withheld(&self.service.name, nodes),
+            withheld: cilium.withheld(&self.service.name, backend_nodes),
             frontends: self
                 .service
                 .cluster_ips
@@ -474,23 +476,30 @@ fn exported(
     backends: &[ServiceBackend],
     has_ready_backend: impl Fn(&str) -> bool,
 ) -> Option<Backend> {
-    let mut by_readiness: Vec<_> = backends.iter().collect();
-    by_readiness.sort_by_key(|backend| !backend.local.ready);
+    let mut ready_first: Vec<_> = backends.iter().collect();
+    ready_first.sort_by_key(|backend| !backend.local.ready);
 
     let mut ports = BTreeMap::new();
     let mut first_used_backend = None;
-    for backend in by_readiness {
+    for backend in ready_first {
         let LocalBackend {
             ready,
             serving,
             terminating,
             ..
         } = backend.local;
+        // A ready backend is exported even if it has no ports.
         if ready {
             first_used_backend.get_or_insert(backend);
         }
-        let is_used = |name: &str| ready || (serving && terminating && !has_ready_backend(name));
-        for (name, port) in backend.local.ports.iter().filter(|(name, _)| is_used(name)) {
+        let exports_port =
+            |name: &str| ready || (serving && terminating && !has_ready_backend(name));
+        for (name, port) in backend
+            .local
+            .ports
+            .iter()
+            .filter(|(name, _)| exports_port(name))
+        {
             ports.entry(name.clone()).or_insert(ServicePort {
                 protocol: port.protocol,
                 port: port.port,

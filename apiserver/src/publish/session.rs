@@ -61,17 +61,20 @@ const MAX_SHARED_PROBLEMS: usize = 100;
 
 /// The TTL of the cluster's heartbeat key. Readers wait this long for the next heartbeat.
 const HEARTBEAT_TTL: Duration = Duration::from_mins(2);
-/// How often the publisher checks whether a hold on mass deletions has ended.
+/// How often the publisher checks whether it may continue, while it is paused because it would
+/// delete suspiciously many records.
 const HOLD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two reconciliations that are triggered by the public keys of nodes or by
 /// records of peers.
 const PASS_INTERVAL: Duration = Duration::from_millis(100);
-/// How often the publisher checks which of the nodes with the same address has an agent.
+/// If several nodes have the same IP, how often the publisher checks which of them has a running
+/// agent, in order to stop publishing nodes that were replaced.
 const RIVAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of identities that are created in parallel.
 const MAX_PARALLEL_CREATIONS: usize = 64;
 
-/// Guards against deleting most of what the previous publisher wrote.
+/// Keeps a newly started publisher from deleting most store records at once if many objects are
+/// missing, for example because the manifests are only half copied.
 struct StartupCheck {
     published: PublishedNames,
     brake: Brake,
@@ -100,7 +103,8 @@ impl Throttle {
 
 /// The store watches and timers that wake the publisher between reconciliations.
 struct Triggers {
-    /// A watch of the pod labels that peers request for their policies.
+    /// A watch of the records in which connected clusters ask this cluster to publish the pod
+    /// labels that their policies select.
     label_requests: Feed,
     label_throttle: Throttle,
     /// A watch of the public keys that the agents of local nodes publish.
@@ -109,7 +113,8 @@ struct Triggers {
     node_gateways: RecordFeed<NodeGateways>,
     mesh: PeerExports,
     cilium: CiliumWatch,
-    /// The shared rate limit for changes to Gateway reports, peers, their exports and drains.
+    /// Limits how often changes to Gateway reports, connected clusters, their service exports and
+    /// their drained backends trigger a reconciliation. They all share one limit.
     mesh_throttle: Throttle,
     resyncs: Interval,
     heartbeats: Interval,
@@ -228,7 +233,7 @@ impl<'a> Session<'a> {
             heartbeats: delayed_interval(self.timing.heartbeat_interval),
             duplicate_ip_checks: delayed_interval(RIVAL_CHECK_INTERVAL),
         };
-        let mut is_announced = false;
+        let mut has_written_published_key = false;
         loop {
             self.wait_for_plausible_objects(&mut startup_check, prune, &heartbeat)
                 .await?;
@@ -245,11 +250,11 @@ impl<'a> Session<'a> {
             .await?;
 
             // After the first complete sync, record in the store that all objects are published.
-            if !is_announced && self.state.borrow().synced {
+            if !has_written_published_key && self.state.borrow().synced {
                 self.client
                     .put(&published_key(), rfc3339(SystemTime::now()), None)
                     .await?;
-                is_announced = true;
+                has_written_published_key = true;
             }
             self.share_problems(&mut shared_problems).await?;
             pass_seconds.observe(started.elapsed().as_secs_f64());
@@ -310,8 +315,8 @@ impl<'a> Session<'a> {
                     label_throttle.has_pending_change = false;
                     let requests = self.client.list(WantedLabels::copies().as_str()).await?;
                     if self.set_labels_for_peers(&requests.key_values) {
-                        // A change to the labels that peers request rewrites all pod IP records, so
-                        // allow it only once per resync interval.
+                        // Publishing a different set of pod labels rewrites all pod IP records, so
+                        // let connected clusters cause that only once per resync interval.
                         label_throttle.restart(self.timing.resync_interval);
                         return Ok(());
                     }
@@ -363,8 +368,8 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Updates the pod labels that peers request for their policies. Returns whether they have
-    /// changed.
+    /// Reads from `records` which pod labels this cluster must publish for the policies of
+    /// connected clusters. Returns whether that set has changed.
     fn set_labels_for_peers(&mut self, records: &[KeyValue]) -> bool {
         let prefix = WantedLabels::copies();
         let copies = records
@@ -391,13 +396,15 @@ impl<'a> Session<'a> {
         let mut heartbeats = interval(self.timing.heartbeat_interval);
         heartbeats.reset();
 
-        // Ignore `clusterctl prune` requests that were made before the deletions were put on hold.
+        // `clusterctl prune` approves the pending deletions. Ignore requests from before this wait,
+        // so that an old approval does not apply to new deletions.
         prune.borrow_and_update();
         loop {
             let objects = self.objects.borrow().clone();
             match objects {
                 None => {}
-                // Nothing is deleted while the objects are incomplete, so publishing is safe.
+                // No store records are deleted while a manifest is unreadable, so there is no need
+                // to wait.
                 Some(objects) if !objects.is_complete => return Ok(()),
                 Some(objects) => {
                     let removals =
@@ -522,7 +529,9 @@ impl<'a> Session<'a> {
         Some((number, identity.ok()?.labels().clone()))
     }
 
-    /// Decides which of the nodes with the same address are published. Returns whether that has changed.
+    /// Among nodes that have the same IP, finds the nodes that were replaced and must not be
+    /// published, based on which of them have a running agent. Returns whether the result has
+    /// changed.
     async fn find_replaced_nodes(&mut self) -> Result<bool, ClientError> {
         let mut with_agent = BTreeSet::new();
         for node in self.replaced_nodes.rivals() {
@@ -553,7 +562,8 @@ impl<'a> Session<'a> {
             self.find_replaced_nodes().await?;
         }
 
-        // Add imported and Gateway services, drop dead nodes, and enforce namespace budgets.
+        // Add the services for imports and Gateways, drop nodes that were replaced by a node with
+        // the same IP, and enforce the per-namespace quotas.
         let mut declared = self.imports.add_to(&declared, self.facts, mesh.exports());
         self.replaced_nodes.remove_from(&mut declared);
         compute(|| self.admission.apply_to(&mut declared));

@@ -1,4 +1,5 @@
-//! Starts the publisher, and collects the problems of the cluster's objects.
+//! Starts the publisher, which writes the cluster's Kubernetes objects to the store, and collects
+//! the problems that are found in these objects.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use super::{ClusterFacts, Publisher, PublisherState, Timing};
 use crate::cluster::{ClusterContext, ClusterSettings, PublisherRole};
 use crate::store::prune::follow_prune_requests;
 
-/// How long a replica that cannot read the objects leaves the publisher lock to other replicas.
+/// How long a replica that cannot read the Kubernetes objects refrains from taking the publisher
+/// lock, so that another replica can take it.
 const OBJECTS_TIMEOUT_WITH_REPLICAS: Duration = Duration::from_mins(1);
 
 /// The channels through which other components observe the state of the running publisher.
@@ -24,7 +26,8 @@ pub(crate) struct Publishing {
     pub(crate) controller_problems: ControllerProblems,
 }
 
-/// The channels through which the controllers add to [`Publishing::problems`].
+/// The channels through which the address, import and Gateway controllers report their problems to
+/// [`Publishing::problems`].
 #[derive(Default)]
 pub(crate) struct ControllerProblems {
     pub(crate) addresses: watch::Sender<Vec<String>>,

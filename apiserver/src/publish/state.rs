@@ -12,7 +12,8 @@ use super::GatewayObjects;
 pub struct PublisherState {
     /// Whether this replica holds the publisher lock. If not, the other fields are from the time when it did.
     pub publishing: bool,
-    /// Whether all records were written since this replica got the lock.
+    /// Whether this replica has written all of the cluster's records to the store since it became
+    /// the publisher.
     pub synced: bool,
     /// The store revision as of the publisher's last read or write.
     pub revision: i64,

@@ -13,8 +13,8 @@ use landbridge_kvstore_server::engine::{Command, Engine};
 use landbridge_kvstore_store::{KeyRange, RangeRequest};
 use tracing::info;
 
-/// Longest downtime after which readers may resume their watches without a new list. The publisher
-/// writes a heartbeat every 30 seconds.
+/// The longest store downtime after which clients may resume their watches without listing all keys
+/// again. Downtime is measured from the last heartbeat, which is written every 30 seconds.
 const LONGEST_PAUSE: Duration = Duration::from_mins(1);
 /// An upper bound on the store's write rate.
 const REVISIONS_PER_SECOND: i64 = 100_000;
@@ -55,7 +55,8 @@ pub(super) async fn skip_lost_revisions(engine: &Engine, now: SystemTime) -> any
 /// Returns a revision higher than any that the store can have reached since its last `heartbeat`.
 /// Returns `None` if the heartbeat is so recent that no revisions need to be skipped.
 fn first_unused_revision(revision: i64, heartbeat: Timestamp, now: SystemTime) -> Option<i64> {
-    // Use the absolute difference: the clock may have been wrong at the heartbeat, or be wrong now.
+    // A heartbeat in the future also counts as downtime, because the clock may have been wrong
+    // then, or be wrong now.
     let pause = Timestamp::try_from(now)
         .ok()?
         .duration_since(heartbeat)

@@ -19,15 +19,16 @@ pub(crate) struct Backends(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Backend {
     pub(crate) address: IpAddr,
-    /// The backend's node. For a peer, it is known only if the peer has drained or unreachable nodes.
+    /// The node that runs the backend. For a remote cluster, it is only looked up if that cluster
+    /// has drained or unreachable nodes.
     pub(crate) node: Option<ObjectName>,
     pub(crate) is_reachable: bool,
 }
 
 /// The nodes that more than half of this cluster's nodes cannot reach.
 ///
-/// A node that is missing from a health report counts as reachable, unless that report shows no
-/// reachable node in the same cluster.
+/// A node that a health report does not list counts as reachable, unless the reporting node reaches
+/// no node of the unlisted node's cluster.
 #[derive(Debug, Default)]
 pub(crate) struct UnreachableNodes<'a>(BTreeMap<&'a ClusterName, BTreeSet<Option<&'a ObjectName>>>);
 
@@ -80,6 +81,7 @@ impl Backends {
             );
         }
 
+        // A backend on an unknown node counts as reachable unless its whole cluster is down.
         let is_cluster_down = !nodes.is_empty()
             && nodes
                 .iter()

@@ -1,4 +1,5 @@
-//! Shares the certificates and keys of the CA among the replicas of the apiserver while the CA is replaced.
+//! Distributes the CA's certificates and keys to all apiserver replicas during a CA replacement.
+//! One replica encrypts them into a store record, which the other replicas decrypt.
 //!
 //! ```text
 //! admin/replace_ca.rs ── seals ─► landbridge/config/certificate-authority ── opens ─► pki/ of each replica

@@ -34,13 +34,16 @@ use crate::store::replicas::{Replica, Replicas};
 /// How often a replica that is the only Raft member checks whether the other replicas have formed a
 /// separate Raft cluster.
 const OTHERS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Number of checks (half a minute) after which a replica warns that no other replica has joined.
+/// How many times the only Raft member checks on the other replicas before it warns that they have
+/// not joined. This amounts to half a minute.
 const CHECKS_BEFORE_WARNING: u32 = 15;
 /// How often the Raft leader checks that the replica holding the publisher lock responds.
 const LOCK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Time within which running replicas answer a new leader. It is longer than an election timeout.
+/// How long a new Raft leader waits to hear from the other replicas before it treats any as
+/// unresponsive. This is longer than an election timeout.
 const CONTACT_TIME: Duration = Duration::from_millis(1500);
-/// Time within which running replicas answer a leader that was paused.
+/// How long the Raft leader waits before it checks an unresponsive lock holder again, in case the
+/// leader's own process was paused.
 const RECHECK_DELAY: Duration = Duration::from_millis(300);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the leader looks for members that are no longer in the list of replicas.
@@ -60,7 +63,8 @@ pub struct ReplicaOptions {
     pub certificate: CertificateFiles,
     /// Whether this replica creates the Raft cluster if it has no data.
     pub creates_cluster: bool,
-    /// Whether this replica removes all other replicas from the Raft cluster.
+    /// Whether to force a new Raft cluster at startup by removing all other members, like etcd's
+    /// `--force-new-cluster`.
     pub force_new: bool,
 }
 
@@ -136,8 +140,8 @@ pub struct StoreMembers(pub(super) Members);
 #[derive(Clone)]
 pub(super) enum Members {
     Embedded(Engine),
-    /// With an external etcd, the members are the etcd proxies of the replicas, and there is no
-    /// leader.
+    /// The store is an external etcd. Each apiserver replica runs a proxy to it, and these proxies
+    /// are reported as the members, without a leader.
     External {
         list: ProxyMembers,
         proxy: Arc<Proxy>,
@@ -304,7 +308,8 @@ pub(super) async fn check_for_other_clusters(
     std::future::pending().await
 }
 
-/// Updates this replica's Raft URL if it has changed, for example because the replica ran alone.
+/// Sets this replica's peer URL in the Raft membership to `url`. The recorded URL may be outdated,
+/// for example if it dates from when this was the only replica.
 pub(super) async fn update_own_url(engine: &Engine, url: &str) {
     let local_id = engine.status().member_id;
     loop {

@@ -40,7 +40,8 @@ pub struct DataDir {
     _lock: File,
 }
 
-/// The cluster that a data directory belongs to. Its identities and certificates depend on all three fields.
+/// The cluster that a data directory belongs to. Its name, ID and maximum number of clusters must
+/// not change, because security identities and certificates depend on them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct ClusterIdentity {
@@ -154,7 +155,8 @@ impl DataDir {
         put_aside(&self.path, "store")
     }
 
-    /// Gives this directory's store data a new ID, which makes other data directories outdated.
+    /// Gives this directory's store data a new random ID, so that data directories that still have
+    /// the old ID can be recognized as outdated.
     ///
     /// # Errors
     /// If the directory is not writable.
@@ -186,7 +188,7 @@ pub(crate) fn renew_id(data_dir: &Path) -> anyhow::Result<()> {
     )?)
 }
 
-/// Renames a part of a data directory to `<name>.outdated`.
+/// Moves an entry of a data directory out of the way by renaming it to `<name>.outdated`.
 ///
 /// # Errors
 /// If the directory is not writable.

@@ -33,8 +33,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 const START_LOCK_TTL: Duration = Duration::from_secs(10);
 const START_LOCK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Returns a function that lists the `current` replicas as the members of the etcd proxy. All
-/// replicas are assumed to listen on the same `port`.
+/// Returns a callback that provides the etcd proxy's member list, in which each apiserver replica
+/// appears as an etcd member. All replicas are assumed to listen on the same `port`.
 pub(super) fn members(
     own_name: String,
     advertise: Vec<String>,
@@ -111,11 +111,12 @@ impl Owner {
         const ADVICE: &str = "use another etcd, or delete its keys below cilium/ and landbridge/";
 
         let key = Self::key();
-        let own_value = self.value()?;
+        let local_owner_record = self.value()?;
         let record = match store.get(&key).await? {
             Some(record) => record,
-            // Read the owner record again: an owner writes it before any other record, and may have
-            // done so since the first read.
+            // The etcd has data but no owner record. Check again before attributing the data to
+            // Cilium: another replica may have claimed the etcd and started publishing since the
+            // first read.
             None if !store.list("cilium/").await?.key_values.is_empty() => {
                 let record = store.get(&key).await?;
                 record.with_context(|| {
@@ -123,7 +124,7 @@ impl Owner {
                 })?
             }
             None => match store
-                .create(&key, own_value.clone().into_bytes(), None)
+                .create(&key, local_owner_record.clone().into_bytes(), None)
                 .await
                 .map_err(with_advice)?
             {
@@ -132,11 +133,12 @@ impl Owner {
             },
         };
 
-        // An existing owner record belongs to this installation if they have a CA in common.
+        // The etcd belongs to this installation if its owner record lists a CA that this cluster
+        // trusts.
         let record = String::from_utf8_lossy(&record.value);
-        let (name, cas) = record.split_once('\n').unwrap_or_default();
+        let (name, owner_cas) = record.split_once('\n').unwrap_or_default();
         ensure!(
-            blocks(cas).any(|ca| own_value.contains(ca.trim())),
+            blocks(owner_cas).any(|ca| local_owner_record.contains(ca.trim())),
             "--kvstore-endpoints: this etcd belongs to another installation, of cluster {name:?}; {ADVICE}"
         );
         Ok(())
@@ -158,7 +160,8 @@ impl Owner {
                 written = value;
             }
 
-            // Probe with a lease, which a full etcd refuses. Listing alarms would need the root role.
+            // Test whether etcd is out of space by requesting a lease, which it then refuses.
+            // Listing its alarms would need the root role.
             let lease_probe = async { store.keep_lease(START_LOCK_TTL).await?.revoke().await };
             let is_etcd_full = lease_probe.await.is_err_and(|error| is_full(&error));
             space.send_replace(StoreSpace {

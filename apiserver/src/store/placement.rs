@@ -99,7 +99,8 @@ impl Situation {
             .filter(|(node, member)| member.has_lost_data || is_gone(node));
         let gone: BTreeSet<String> = gone.map(|(node, _)| node.clone()).collect();
 
-        // The member list may be outdated, so another ready pod counts as proof of a quorum.
+        // The member list may be outdated. An apiserver pod is only ready while its store has a
+        // leader, so another ready pod proves that a quorum still exists.
         let has_too_few_members = !gone.is_empty() && gone.len() * 2 >= members.len();
         let is_quorum_lost = has_too_few_members && !self.has_ready_pod_besides(own_node);
         is_quorum_lost.then_some(gone)

@@ -19,8 +19,8 @@ fn prune_key() -> String {
         .to_string()
 }
 
-/// Asks all replicas to delete the records of missing objects now, instead of holding back a mass
-/// deletion.
+/// Asks all replicas to delete the store records of Kubernetes objects that no longer exist. This
+/// overrides the safeguard that postpones the deletion when many objects disappear at once.
 pub(crate) async fn request_prune(store: &KvClient) -> Result<(), ClientError> {
     let lease = store.keep_lease(REQUEST_TTL).await?;
     store

@@ -30,6 +30,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const NEARLY_FULL_PERCENT: u64 = 80;
 /// While the store exceeds this percentage of its size limit, the `NOSPACE` alarm stays raised.
 const KEEP_ALARM_PERCENT: u64 = 90;
+/// A nearly full store is compacted again after it has grown by 1/20 of its size limit.
+const MIN_GROWTH_DIVISOR: u64 = 20;
 
 /// The store's current size, including its revision history, and its size limit, both in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -105,7 +107,7 @@ pub(super) async fn keep_space(engine: Engine, space: watch::Sender<StoreSpace>)
 /// each compaction.
 async fn free_space(engine: &Engine, compacted_size: &mut u64) -> Result<(), ProposeError> {
     let space = StoreSpace::of(engine);
-    // If the store has shrunk since the last compaction, measure growth from the smaller size.
+    // Growth triggers the next compaction, so lower its baseline if the store has shrunk.
     *compacted_size = space.used.min(*compacted_size);
     let alarms: Vec<_> = engine
         .alarms()
@@ -113,9 +115,9 @@ async fn free_space(engine: &Engine, compacted_size: &mut u64) -> Result<(), Pro
         .filter(|alarm| alarm.kind == AlarmKind::NoSpace)
         .collect();
 
-    // While the alarm is raised, the store cannot grow, but deleted keys still become history that
-    // can be freed. So do not wait for growth in that case.
-    let has_grown = space.used > compacted_size.saturating_add(space.limit / 20);
+    // During a `NOSPACE` alarm, compact without waiting for growth: the store cannot grow, but
+    // compaction can still free the space of deleted keys.
+    let has_grown = space.used > compacted_size.saturating_add(space.limit / MIN_GROWTH_DIVISOR);
     let is_compaction_due =
         space.uses_more_than(NEARLY_FULL_PERCENT) && (has_grown || !alarms.is_empty());
 

@@ -27,7 +27,8 @@ const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 /// The channels that connect the store to the replica placement task, which tracks the nodes on
 /// which Kubernetes runs the replicas. The task starts before the store does.
 pub(crate) struct PlacementChannels {
-    /// Passes the store's Raft members to the placement task once the store is running.
+    /// Once the store is running, passes its Raft members to the task that tracks where the
+    /// apiserver replicas run.
     pub(crate) running_store: watch::Sender<Option<StoreMembers>>,
     pub(crate) current_replicas: watch::Receiver<Vec<Replica>>,
 }
@@ -70,7 +71,7 @@ pub(crate) async fn place_replicas(
                 );
             }
         }
-        // The replicas were configured with `--replicas`, so publish that list once.
+        // The list from `--replicas` never changes, so send it to the channel only once.
         (Some(replicas), ..) => drop(replicas_sender.send_replace(replicas.all().to_vec())),
         // A single apiserver has no replica list to publish.
         _ => {}

@@ -36,7 +36,8 @@ pub enum Admission {
     /// Only administrators may connect, because the cluster has not finished publishing its own
     /// state to the store.
     Administrators,
-    /// Connected clusters may connect too, because they read only this cluster's own state.
+    /// Administrators and peer clusters may connect. Peers read only this cluster's own state,
+    /// which is complete at this stage.
     Peers,
     Everyone,
 }
@@ -80,8 +81,8 @@ pub fn access_rules<'a>(
     AccessRules::ByUser(grants)
 }
 
-/// Returns rules that admit only the apiserver itself. No other client can be trusted until the
-/// revoked keys have been read.
+/// Returns the store's access rules for startup, which admit only the apiserver itself. No other
+/// client can be trusted until the list of revoked certificate keys has been read.
 pub fn rules_at_start(cluster: &ClusterName, apiserver_key: &ClientKey) -> AccessRules {
     AccessRules::ByUser(vec![Grant {
         only_key: Some(apiserver_key.fingerprint),

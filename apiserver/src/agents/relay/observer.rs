@@ -101,8 +101,8 @@ impl Observer for RelayService {
         let (client, servers) = self.servers(&request)?;
         let _permits = self.limits.admit_short(&client)?;
 
-        // Only peer relays have a response check. They list their own nodes, while each local agent
-        // is asked for its status.
+        // Ask each local agent for its status, and each peer cluster's relay for its node list.
+        // Relays are recognized by `check`, because only their responses are validated.
         let (peers, agents) = servers()
             .into_iter()
             .partition(|server| server.check.is_some());

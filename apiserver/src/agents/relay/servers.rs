@@ -46,7 +46,8 @@ impl Servers {
         }
     }
 
-    /// Returns the agents of this cluster and the relays of peers.
+    /// Returns all servers to read flows from: this cluster's agents, and the flow relays of
+    /// connected clusters.
     pub(super) fn all(&self) -> Vec<FlowServer> {
         let mut servers = self.agents();
         servers.extend(self.peers.servers());

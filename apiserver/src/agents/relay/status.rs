@@ -26,7 +26,8 @@ pub(super) fn total(
     let mut unavailable = 0;
 
     for (server, response) in responses {
-        // Local agents are trusted. Only peer relays have a response check.
+        // Only the untrusted relays of peer clusters have a function that validates their
+        // responses, so a server without one is a trusted local agent.
         let is_trusted = server.check.is_none();
         let Some(status) = response
             .ok()

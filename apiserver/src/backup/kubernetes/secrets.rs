@@ -245,8 +245,8 @@ fn restore_peer_keys(keys: &Entries, data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Moves the store directory aside if its data is outdated, and the CA if other replicas do not
-/// trust it.
+/// Moves outdated local data out of the way: the store and the peer keys if another data directory
+/// has been used since, and also the CA if the other replicas do not trust it.
 fn put_outdated_aside(
     data_dir: &Path,
     ca: &Entries,

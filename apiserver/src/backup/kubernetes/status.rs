@@ -24,8 +24,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two `MeshPeer` status updates that only change the message or the revision
 /// lag, both of which can change every second.
 const DETAILS_INTERVAL: Duration = Duration::from_mins(1);
-/// How often the `MeshPeer` objects of a small mesh are compared with the last written status,
-/// because an object may be new or have a changed spec.
+/// How often `MeshPeer` objects are listed to find new or edited objects that need a status. Large
+/// meshes use a longer interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const READY: &str = "Ready";
 
@@ -45,8 +45,8 @@ impl WrittenStatus {
 }
 
 impl KubernetesObjects {
-    /// Keeps the status of each `MeshPeer` object in line with the peer's connection state while
-    /// this replica is the publisher. Runs until the future is dropped.
+    /// Keeps the status of each `MeshPeer` object in line with the peer's connection state. Only
+    /// the elected apiserver replica (the publisher) writes. Runs until the future is dropped.
     pub async fn report_peers(self, states: PeerStates, is_publisher: watch::Receiver<bool>) {
         let recorder = Recorder::new(self.client.clone(), Reporter::from(FIELD_MANAGER));
         let mut written_statuses: BTreeMap<ClusterName, WrittenStatus> = BTreeMap::new();

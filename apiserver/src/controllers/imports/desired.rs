@@ -118,7 +118,8 @@ fn add_export_statuses(
         let status = Some(
             json!({"conditions": export_conditions(invalid.as_ref(), imports.get(&export.name))}),
         );
-        // These fields are never written. They make the writer notice a new version of the export.
+        // This value is never sent to Kubernetes. It changes with each new version of the
+        // `ServiceExport`, which makes the controller write the status again.
         let object = json!([export.uid, export.generation, export.has_status]);
         desired.insert(
             (Written::ServiceExport, export.name.clone()),

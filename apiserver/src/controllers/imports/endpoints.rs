@@ -212,7 +212,8 @@ impl EndpointFeeds {
         let reports = self.reports.records().values().cloned().collect();
         let unreachable = UnreachableNodes::new(&reports);
 
-        let peers = mesh.peers().filter_map(|(name, peer)| {
+        // The peers' records are read from their cached copies in the local store.
+        let peer_origins = mesh.peers().filter_map(|(name, peer)| {
             let cluster_id =
                 ClusterId::new(peer.id.into(), local_origin.cluster_id.max_clusters()).ok()?;
             Some(Origin {
@@ -222,15 +223,13 @@ impl EndpointFeeds {
         });
         let shared_names: Vec<_> = users.iter().map(|user| user.name.shared_name()).collect();
 
-        for origin in peers.chain([local_origin.clone()]) {
+        for origin in peer_origins.chain([local_origin.clone()]) {
             let cluster = &origin.keyspace.cluster;
-            let mut addresses = Vec::new();
+            let mut backend_ips_by_service = Vec::new();
             for (user, name) in users.iter().zip(&shared_names) {
                 if let Some(service) = self.service_record(&origin, name) {
-                    addresses.push((
-                        user.name.clone(),
-                        service.backends.keys().copied().collect(),
-                    ));
+                    let backend_ips = service.backends.keys().copied().collect();
+                    backend_ips_by_service.push((user.name.clone(), backend_ips));
                     records
                         .services
                         .entry(user.name.clone())
@@ -252,7 +251,7 @@ impl EndpointFeeds {
             };
             records
                 .backends
-                .add_peer(cluster, addresses, &nodes, &unreachable);
+                .add_peer(cluster, backend_ips_by_service, &nodes, &unreachable);
         }
         records
     }

@@ -195,8 +195,8 @@ impl Writer {
         self.known.insert(key, object);
     }
 
-    /// Returns the requests for objects that have changed or need a retry: first the writes, then
-    /// the deletions in reverse order.
+    /// Returns the Kubernetes API requests for objects that have changed or need a retry. Writes
+    /// come first, in dependency order, followed by deletions in the opposite order.
     fn due_requests(&self, desired: Desired, are_complete: bool) -> Vec<PendingRequest> {
         let stale_keys = self.known.keys().rev().filter(|key| {
             !desired.contains_key(key) && (are_complete || key.0 == Written::EndpointSlice)

@@ -1,8 +1,10 @@
-//! Combines the epochs (markers in a cluster's record stream) that the nodes have applied into one
-//! small record. This module does no I/O.
+//! Summarizes in one small record how far the local nodes have applied a cluster's changes.
+//! Progress is measured in epochs, which are numbered markers between the changes. This module does
+//! no I/O.
 //!
-//! An epoch is not confirmed while a node is only slightly behind. A node that makes no progress is
-//! listed by name instead, so that it cannot block its whole cluster from pods with reused IPs.
+//! A node may reach a pod that reuses an IP only once it is confirmed to know about the reuse. The
+//! cluster-wide confirmation waits for nodes that are slightly behind. A node that makes no
+//! progress is listed as an exception, so that it cannot hold up all other nodes.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,8 +14,7 @@ use landbridge_kvstore_schema::{Confirmations, NodeEpochs, ObjectName};
 /// A lagging node counts as stalled if its next progress report is overdue by this time.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Tracks how far the local nodes have applied the epochs (markers in the record stream) of one
-/// cluster.
+/// Tracks how far the local nodes have applied the changes of one cluster.
 pub(super) struct Tally {
     confirmations: Confirmations,
     /// The nodes that have applied fewer of the cluster's changes than the most advanced node.
@@ -28,7 +29,7 @@ struct Lag {
 }
 
 impl Tally {
-    /// Starts tracking the sync progress of nodes from the confirmation record that is in the store.
+    /// Resumes tracking the nodes' progress from `confirmations`, the last summary in the store.
     pub(super) const fn new(confirmations: Confirmations) -> Self {
         Self {
             confirmations,
@@ -36,11 +37,11 @@ impl Tally {
         }
     }
 
-    /// Recomputes the epoch (a marker in the cluster's record stream) that the local nodes confirm,
-    /// from the latest epoch that each node has `applied`. Returns the record if it has changed.
+    /// Recomputes the summary of how far the local nodes have applied a cluster's changes, and
+    /// returns it if it has changed. `applied` holds each node's position as an epoch number.
     ///
-    /// The confirmed epoch is the oldest epoch among the nodes that are making progress. Nodes
-    /// that are further behind are listed as stalled.
+    /// The summary confirms the oldest epoch among the nodes that are making progress. Nodes that
+    /// are further behind are listed as stalled.
     pub(super) fn update(
         &mut self,
         applied: &BTreeMap<&ObjectName, u64>,
@@ -61,8 +62,9 @@ impl Tally {
             };
             self.lagging.insert(node.clone(), lag);
 
-            // Do not wait for a node that is behind the progress already confirmed. Withdrawing a
-            // confirmation would cut the established connections of other nodes.
+            // Wait for a lagging node only if it is making progress and has reached the point that
+            // the cluster has already confirmed. Moving that point back would cut the established
+            // connections of other nodes.
             let has_confirmed_epoch = epoch >= self.confirmations.epoch;
             let is_making_progress = now < lag.since + patience;
             if has_confirmed_epoch && is_making_progress {

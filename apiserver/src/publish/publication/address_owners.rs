@@ -11,7 +11,8 @@ use landbridge_objects::Pod;
 /// pod is reused.
 #[derive(Default)]
 pub(super) struct AddressOwners {
-    /// One of the pods that claim each IP. Further pods are rare, and are kept in `others`.
+    /// Maps each IP to a pod that claims it. In the rare case that several pods claim the same IP,
+    /// the additional pods are kept in `others`.
     pods: BTreeMap<IpAddr, Arc<Pod>>,
     others: BTreeMap<IpAddr, Vec<Arc<Pod>>>,
 }

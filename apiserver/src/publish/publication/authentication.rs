@@ -10,12 +10,13 @@ use super::{Publication, Subject, affected};
 use crate::publish::policies::published_records;
 use crate::publish::records::{MAX_RECORD_BYTES, Records};
 
-/// Size limit of a single encoded rule, so that all rules fit into one record.
+/// The maximum size of one encoded mTLS rule. All rules that are shared with other clusters must
+/// fit into a single store record.
 const MAX_RULE_BYTES: usize = 16 << 10;
 
 /// An mTLS rule that competes for space in the size-limited record that other clusters read.
 struct CandidateRule<'a> {
-    /// Total size of the rules of the same namespace, up to and including this rule.
+    /// The encoded size in bytes of this mTLS rule and all earlier rules of its namespace.
     namespace_bytes: usize,
     bytes: usize,
     policy: &'a PolicyName,

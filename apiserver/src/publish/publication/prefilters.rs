@@ -10,8 +10,8 @@ use super::{Publication, Subject};
 use crate::publish::records::Records;
 
 impl Publication {
-    /// Sets the connected clusters, whose store IPs a prefilter must not block. Stores that are
-    /// reached by DNS name are not protected.
+    /// Records the store IPs of the connected clusters, so that CIDRs containing them are never
+    /// published as blocked. Stores that are reached by DNS name are not protected.
     pub fn set_peers<'a>(&mut self, peers: impl Iterator<Item = &'a (ClusterName, Peer)>) {
         let address = |url: &String| {
             let (_scheme, authority) = url.split_once("://")?;

@@ -50,7 +50,8 @@ impl StoredRecords {
         (earlier != self.values, unknown)
     }
 
-    /// Marks a record as still needed and notes its value. Returns whether it must be written.
+    /// Marks a store record as still needed, and remembers the hash of its desired value. Returns
+    /// whether the record is new or has changed, and so must be written.
     pub(super) fn update(&mut self, key: &str, value: &[u8]) -> bool {
         let key_hash = self.hashes.hash_one(key);
         let value_hash = self.hashes.hash_one(value);

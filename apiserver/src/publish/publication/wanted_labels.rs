@@ -44,8 +44,9 @@ impl Publication {
             .collect()
     }
 
-    /// Updates which pod labels this cluster requests from its peers, after policies have changed.
-    /// A label must be requested if a policy selects remote pods by it and identities leave it out.
+    /// Updates which pod labels this cluster asks its peers to publish, after policies have
+    /// changed. These are the labels that policies select remote pods by, but that are not part of
+    /// security identities.
     pub(super) fn update_wanted_labels(&mut self, old_objects: &Objects) {
         let filter = &self.facts.identity_labels;
         let cluster = &self.facts.origin.keyspace.cluster;
@@ -89,8 +90,8 @@ impl Publication {
                 .extend(keys);
         }
 
-        // Namespaces take turns adding label keys, so that no namespace can crowd out the keys of
-        // the others.
+        // The number of requested labels is limited. Take every namespace's first label, then every
+        // namespace's second, and so on, so that no namespace can crowd out the others.
         let mut interleaved_keys: Vec<_> = by_namespace
             .into_values()
             .flat_map(|keys| keys.into_iter().enumerate())

@@ -105,8 +105,8 @@ impl Placement {
                 }
             };
 
-            // Track how long the decision has been stable, because a store is only rebuilt after
-            // its members have been gone for `CONFIRMATION_TIME`.
+            // Decide how this replica starts, and track how long that decision has been stable. A
+            // store is only rebuilt after its members have been gone for `CONFIRMATION_TIME`.
             let step = situation.step(&self.own.name, data_generation.as_deref());
             let mut record = situation.record.clone().unwrap_or_default();
             let decision = Some((step.clone(), record.generation.clone()));
@@ -132,6 +132,7 @@ impl Placement {
                         self.others(&situation),
                     ));
                 }
+                // Tell the other replicas that this member has lost its data.
                 Step::ReportLoss => {
                     record
                         .members
@@ -140,10 +141,12 @@ impl Placement {
                         .has_lost_data = true;
                     self.write(&record, version).await;
                 }
-                Step::Found(gone)
-                    if gone.is_empty() || decided_at.elapsed() >= CONFIRMATION_TIME =>
+                // Create a new store: immediately if no members were lost, and otherwise only
+                // once the lost members have had time to return.
+                Step::Found(lost_members)
+                    if lost_members.is_empty() || decided_at.elapsed() >= CONFIRMATION_TIME =>
                 {
-                    if self.create_store(&gone, version).await? {
+                    if self.create_store(&lost_members, version).await? {
                         return Ok(Replicas::after_others(self.own.clone(), Vec::new()));
                     }
                 }
@@ -361,8 +364,8 @@ impl Placement {
         others.filter_map(replica).collect()
     }
 
-    /// Returns the ID of the store rebuild that this node's data belongs to, or `None` if the node
-    /// has no store data.
+    /// Returns the generation ID of this node's store data, or `None` if there is no data. The ID
+    /// changes whenever the store is rebuilt, so it reveals obsolete data.
     fn data_generation(&self) -> anyhow::Result<Option<String>> {
         if self.data_dir.join("store").exists() {
             self.generation().map(Some)
@@ -381,8 +384,8 @@ impl Placement {
 
     fn start_without_data(&self, generation: &str) -> anyhow::Result<()> {
         create_private_dir(&self.data_dir)?;
-        // Set the client keys for peers aside along with the store, because they may be outdated
-        // too. They are restored from their Secret.
+        // Move the old store data out of the way, along with the TLS client keys for connected
+        // clusters, which may be outdated too. The keys are restored from their Secret.
         ["store", "peers"]
             .into_iter()
             .try_for_each(|part| put_aside(&self.data_dir, part))?;
@@ -532,7 +535,8 @@ impl Placement {
     }
 }
 
-/// Returns the voting members. A member's data loss stays recorded until the member responds.
+/// Returns the `ConfigMap` entries for the store's voting members. A member that was marked as
+/// having lost its data keeps that mark until it responds again.
 fn voters(engine: &Engine, previous_record: Option<&Members>) -> BTreeMap<String, Member> {
     let voters = engine
         .members()
