@@ -126,8 +126,8 @@ impl Services for Maps {
     }
 }
 
-/// Ranks 64 consecutive backends for rendezvous hashing, starting at position `first`. Returns the
-/// lowest of their ranks and `best`. See [`Services::rank_row`].
+/// Ranks 64 consecutive backends for rendezvous hashing, starting at position `first`. Takes the
+/// lowest rank so far as `best`, and returns the new lowest rank. See [`Services::rank_row`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn rank_row_global(
@@ -143,8 +143,8 @@ pub extern "C" fn rank_row_global(
     rank_row(&Maps, service, connection, first, best)
 }
 
-/// Ranks one backend for rendezvous hashing, and returns the lower of its rank and `best`. See
-/// [`Services::rank_backend`].
+/// Ranks one backend for rendezvous hashing. Takes the lowest rank so far as `best`, and returns
+/// the new lowest rank. See [`Services::rank_backend`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn rank_backend_global(
@@ -278,8 +278,9 @@ pub extern "C" fn resolve_node_port(key: *mut ServiceKey) -> u64 {
     // SAFETY: the kernel keeps the entry while the program runs.
     let is_for_this_node = |entry: *const ServiceEntry| unsafe { (*entry).is_for_this_node != 0 };
 
-    // Internal clients may use the IP of any node in this cluster, each of which has a marker entry
-    // in the service map. With `externalTrafficPolicy: Local`, only this node qualifies.
+    // Clients inside the cluster may reach a `NodePort` at the IP of any of its nodes, which the
+    // service map lists for this purpose. With `externalTrafficPolicy: Local`, only this node's IPs
+    // match.
     let is_eligible_node = || {
         let node_entry = SERVICES.get_ptr(node);
         node_entry

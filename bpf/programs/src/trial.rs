@@ -38,7 +38,8 @@ pub fn read_tunnel_key(ctx: &TcContext) -> Option<(u32, Address)> {
     Some((identity & (u32::MAX >> 1), Address(bytes)))
 }
 
-/// Returns the service as it was at its first lookup.
+/// Simulates a stale service map for tests, by always returning the service entry as it was at its
+/// first lookup.
 #[inline(always)]
 pub fn stale(key: &ServiceKey, service: *mut ServiceEntry) -> Option<*mut ServiceEntry> {
     // SAFETY: the kernel keeps the entry while the program runs. An existing entry is not replaced.

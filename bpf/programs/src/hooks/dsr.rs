@@ -47,7 +47,8 @@ pub fn dsr_arrival(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Sends the packet of a client with the identity `peer` to the node of its backend.
+/// Tunnels an external client's packet to its backend's node for direct server return. `peer` is
+/// the client's security identity.
 #[inline(always)]
 pub fn forward(ctx: &TcContext, flow: &mut Flow, backend: &ServiceFlow, peer: u32) -> Outcome {
     to_result(forward_dsr_global(ctx.skb.skb, flow, backend, peer)).or_drop(OUT)?;
@@ -155,8 +156,8 @@ fn arrive(ctx: &TcContext) -> Outcome {
         ..TriedBackend::default()
     };
 
-    // The backend must be a local pod, and the sender must not mistake it for a deleted pod with
-    // the same IP.
+    // The backend must be a local pod. Also drop the packet if the forwarding node may have meant a
+    // deleted pod that had the same IP.
     let Some(pod) = endpoint(&backend.address) else {
         return dropped(Reason::UNKNOWN_TARGET);
     };
@@ -200,7 +201,11 @@ pub extern "C" fn is_fenced_from_sender(skb: *mut __sk_buff, interface: u32) -> 
 #[inline(never)]
 pub extern "C" fn clamp_segment_size(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     /// The extra overhead of an IPv6 tunnel compared with an IPv4 tunnel, in bytes.
-    const LONGER_HEADER: u32 = 20;
+    const IPV6_EXTRA_OVERHEAD: u32 = 20;
+    /// The length of a TCP header without options, in 32-bit words.
+    const MIN_HEADER_WORDS: u8 = 5;
+    /// The length of the TCP MSS option in bytes.
+    const MSS_OPTION_LEN: u64 = 4;
     // Byte offsets in the TCP header.
     const DATA_OFFSET: usize = 12;
     const CHECKSUM_OFFSET: usize = 16;
@@ -211,8 +216,8 @@ pub extern "C" fn clamp_segment_size(skb: *mut __sk_buff, flow: *const Flow) -> 
         return 0;
     };
 
-    // A connection that another node forwards has a NAT entry marked `REDIRECTED`. Leave all other
-    // connections unchanged.
+    // Lower the MSS only if the client's packets arrive through another node. The NAT entry of such
+    // a connection is marked `REDIRECTED`.
     let request = ServiceFlowKey {
         direction: ServiceFlowKey::TO_SERVICE,
         ..reply_key(flow, flow.destination, 0)
@@ -227,21 +232,22 @@ pub extern "C" fn clamp_segment_size(skb: *mut __sk_buff, flow: *const Flow) -> 
     // Only the first TCP option is examined, because Linux and gVisor put the MSS option first.
     let ctx = TcContext::new(skb);
     let header = usize::from(flow.transport);
-    let Ok([offset, _, old_option]) = ctx.load::<[u32; 3]>(header + DATA_OFFSET) else {
+    let Ok([data_offset_word, _, old_option]) = ctx.load::<[u32; 3]>(header + DATA_OFFSET) else {
         return 0;
     };
 
-    let mtu = overlay_mtu().saturating_sub(LONGER_HEADER);
+    let mtu = overlay_mtu().saturating_sub(IPV6_EXTRA_OVERHEAD);
 
-    // Rewrite the MSS only if the TCP header has options, which makes it longer than five words.
-    if offset.to_ne_bytes()[0] >> 4 > 5
+    // Rewrite the MSS only if the TCP header has options. The header length is in the upper four
+    // bits of the data offset byte.
+    if (data_offset_word.to_ne_bytes()[0] >> 4) > MIN_HEADER_WORDS
         && let Some(new_option) = dsr::clamp_segment_size(old_option, mtu, flow.version)
         && ctx
             .l4_csum_replace(
                 header + CHECKSUM_OFFSET,
                 old_option.into(),
                 new_option.into(),
-                4,
+                MSS_OPTION_LEN,
             )
             .is_ok()
     {

@@ -58,8 +58,9 @@ pub fn require_decrypted(ctx: TcContext) -> i32 {
 
     let mut tunnel = TunnelKey::default();
 
-    // Copies of IP fragments pass this program again with another of the datapath's packet marks.
-    // All these marks share their upper 16 bits, and such packets are not checked twice.
+    // Accept any of the datapath's packet marks, which share their upper 16 bits, as proof of
+    // decryption. Copies of IP fragments that were already checked pass this program again with a
+    // different mark.
     let is_plain = mark(&ctx) >> 16 != DECRYPTED >> 16
         && read_tunnel_key(&ctx, &mut tunnel).is_ok()
         && encrypted(&tunnel.source).is_some();
@@ -112,8 +113,8 @@ pub fn require_tunnel(ctx: TcContext) -> i32 {
     }
 }
 
-/// Stops routing loops for packets that enter the tunnel or WireGuard. WireGuard lets a node roam
-/// to any address and port, even to an endpoint that routes packets back.
+/// Drops WireGuard's own encrypted packets if they are routed back into the tunnel or into
+/// WireGuard. Such a loop is possible because a WireGuard peer can roam to any address and port.
 #[classifier]
 pub fn stop_loop(ctx: TcContext) -> i32 {
     if mark(&ctx) != WIREGUARD_MARK {

@@ -117,8 +117,8 @@ fn identity_of_client(source: &Address) -> Result<u32, Reason> {
     }
 
     match sender.identity {
-        // The source is an address that another node uses only inside tunnels. The sender cannot be
-        // verified, so it is treated as an external client.
+        // The packet arrived outside a tunnel, but its source is an address that another node uses
+        // only inside tunnels. The sender cannot be verified, so treat it as an external client.
         identity::REMOTE_NODE => Ok(identity::WORLD),
         _ => Err(Reason::INVALID_SOURCE),
     }
@@ -153,21 +153,22 @@ fn dnat(ctx: &TcContext) -> Outcome {
         );
     }
 
-    // A packet that can be forwarded returns from within this match. The other arms yield the drop
-    // reason and the MTU (0 if irrelevant) for an ICMP error.
+    // The lookup returns whether the packet is for a service, and if so fills in `backend`. Arms
+    // that do not return yield the drop reason and the MTU (0 if irrelevant) for an ICMP error.
     let mut backend = ServiceFlow::default();
     let (reason, mtu) = match find_external_backend(ctx, &mut flow, &mut backend) {
         // Send no ICMP error if other nodes have backends, because a load balancer may send the
         // client's next attempt there. kube-proxy also drops such packets silently.
         Err(reason)
             if reason == Reason::CONNECTION_LIMIT
-                || reason == Reason::NO_SERVICE_BACKEND && !has_backends_elsewhere(&flow) =>
+                || (reason == Reason::NO_SERVICE_BACKEND && !has_backends_elsewhere(&flow)) =>
         {
             (reason, 0)
         }
         Err(reason) => return Err(reason).or_drop(IN),
-        // The packet is for this node and not for a service. The arguments are read again because
-        // the BPF stack has no room to keep `is_tunnelled`.
+        // No service matches, so deliver the packet to the node itself. Whether it came from a
+        // tunnel is read again from the tail call arguments, because the BPF stack has no room to
+        // keep that flag.
         Ok(false) if TailCallArgs::read(ctx).peer == identity::UNKNOWN => return Ok(PASS),
         Ok(false) => return pass_to_node(ctx, &flow, peer),
         Ok(true) if is_ttl_expired(&flow) => (Reason::TTL_EXCEEDED, 0),
@@ -239,11 +240,12 @@ fn drop_with_error(ctx: &TcContext) -> Outcome {
     send_towards(ctx, client.node, identity::REMOTE_NODE, || interface(ctx))
 }
 
-/// Returns the ipcache entry that routes a reply to a client. `called` is the source address of the reply.
+/// Returns the ipcache entry that decides whether a reply to `client` is tunnelled, and to which
+/// node. `called` is the service address that the client connected to.
 ///
-/// Another node accepts only this node's own addresses from the tunnel. A request to any other
-/// address, such as a load balancer IP, came through the underlay, so the reply takes the underlay
-/// too.
+/// Other nodes accept a tunnelled reply only if its source address belongs to this node. A request
+/// to any other address, such as a load balancer IP, came through the underlay, so the reply takes
+/// the underlay too.
 #[inline(always)]
 fn entry_for_reply(client: &Address, called: &Address) -> IpcacheEntry {
     let entry = ipcache_entry(client);
@@ -299,6 +301,8 @@ pub fn decrement_ttl(ctx: &TcContext, flow: &Flow) -> Result<(), Dropped> {
 /// is enforced here only if the backend is a local pod.
 #[inline(always)]
 fn check_policy(ctx: &TcContext) -> Outcome {
+    const WITHOUT_DSR: bool = false;
+
     let TailCallArgs { peer, .. } = TailCallArgs::read(ctx);
     let mut flow = Flow::default();
     if read_packet(ctx, &mut flow).or_drop(IN)? == Scope::Link {
@@ -315,8 +319,8 @@ fn check_policy(ctx: &TcContext) -> Outcome {
 
     // Track the connection, and record its progress for outlier detection.
     Maps.fill_in_ports(&mut flow).or_drop(IN)?;
-    let status = track_request(&flow, backend_identity, false).or_drop(IN)?;
-    observe_external(ctx, &flow, status, false);
+    let status = track_request(&flow, backend_identity, WITHOUT_DSR).or_drop(IN)?;
+    observe_external(ctx, &flow, status, WITHOUT_DSR);
     Maps.remember_ports(&flow);
 
     let Some(receiver) = receiver else {
@@ -455,7 +459,8 @@ fn reply(ctx: &TcContext) -> Outcome {
         return dropped(Reason::SERVICE_FLOW_EXPIRED);
     };
     if is_direct() {
-        // With direct server return, the client's segments must fit into a tunnel.
+        // Even with direct routing, direct server return tunnels the client's packets to the
+        // backend. Lower the MSS in the SYN-ACK of such a connection, so that those packets fit.
         dsr::clamp_segment_size(ctx.skb.skb, &flow);
     }
 

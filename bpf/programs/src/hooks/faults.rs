@@ -41,8 +41,8 @@ use crate::state::tables::{Maps, endpoint, ipcache_entry};
 
 const IN: Direction = Direction::Ingress;
 const OUT: Direction = Direction::Egress;
-/// The packet mark for packets that reach an egress hook for the second time, so that they are not
-/// delayed or checked again.
+/// The packet mark for packets that the agent returns after an injected delay. It keeps the egress
+/// hook from delaying or checking them a second time.
 pub const RELEASED: u32 = 0x4c42_0003;
 
 #[btf_map]
@@ -66,7 +66,8 @@ impl Faults for KernelFaults {
 
     #[inline(always)]
     fn fault(&self, number: u32) -> Option<Fault> {
-        // SAFETY: entries are replaced as a whole.
+        // SAFETY: map entries are replaced as a whole, never changed in place, and the value is
+        // copied immediately.
         unsafe { FAULTS.get(&number) }.copied()
     }
 }
@@ -175,8 +176,9 @@ fn send(ctx: &TcContext) -> Outcome {
         }
         ctx.set_mark(0);
 
-        // Skip the remaining programs, because `to_uplink` can no longer tell that the delayed
-        // packet came from its pod's interface.
+        // Transmit the packet without running the remaining programs. After the detour through the
+        // agent for the injected delay, `to_uplink` could not tell that the packet came from a
+        // pod's interface.
         return Ok(TC_ACT_OK as i32);
     }
 
@@ -196,11 +198,15 @@ fn send(ctx: &TcContext) -> Outcome {
     }
 }
 
-/// Answers the sender as if its packet had reached a port without a listener.
+/// Simulates a closed port for a failure drill, by answering the packet with an ICMP "port
+/// unreachable" error.
 ///
-/// Pods whose packets are translated (`--host-sockets-only`) ignore the answer, because it has the address of the backend.
+/// With `--host-sockets-only`, a pod's socket is connected to the service IP. It ignores the error,
+/// which names the backend's address.
 #[inline(always)]
 fn refuse(ctx: &TcContext, flow: &Flow) -> Outcome {
+    const ZERO_MAC_ADDRESSES: [u32; 3] = [0; 3];
+
     // If the connection can be retried on another backend, drop the SYN silently so that the client
     // retransmits it.
     if is_tried_again(ctx, flow) {
@@ -227,7 +233,7 @@ fn refuse(ctx: &TcContext, flow: &Flow) -> Outcome {
         count_refusal(ctx.skb.skb, flow);
         // The sender is the node itself. The loopback interface accepts frames with all-zero MAC
         // addresses.
-        ctx.store(0, &[0u32; 3], 0)
+        ctx.store(0, &ZERO_MAC_ADDRESSES, 0)
             .map_err(|_| Reason::WRITE_FAILED)
             .or_drop(IN)?;
         // SAFETY: the helper takes only integer arguments.
@@ -255,7 +261,8 @@ fn hold(ctx: &TcContext, flow: &Flow, millis: u32, delay_interface: u32) -> Outc
         }
         HeldPacket::new(identity::UNKNOWN, interface(ctx), millis)
     } else {
-        // Determine the identity here, because `to_overlay` has not seen the packet yet.
+        // Save the sender's security identity for the tunnel header. It has to be determined here,
+        // because the packet is diverted to the agent before `to_overlay` runs.
         let identity = if mark(ctx) == TUNNEL_KEY_SET {
             tunnel_identity(ctx).or_drop(OUT)?
         } else if arrival_interface(ctx) != 0 {
@@ -274,8 +281,8 @@ fn hold(ctx: &TcContext, flow: &Flow, millis: u32, delay_interface: u32) -> Outc
     Ok(unsafe { bpf_redirect(delay_interface, 0) as i32 })
 }
 
-/// Sends a delayed packet on to the uplink or tunnel that [`hold`] recorded at the start of its
-/// frame.
+/// Forwards a packet whose injected delay is over. [`hold`] has recorded the uplink or tunnel to
+/// use at the start of the packet's frame.
 #[inline(always)]
 fn release(ctx: &TcContext) -> Outcome {
     let Ok(held) = ctx.load::<HeldPacket>(0) else {

@@ -102,20 +102,20 @@ fn check(ctx: &TcContext, host: &Endpoint, direction: Direction) -> Result<(), R
         Err(reason) => return Err(reason),
     }
 
-    // Look up the peer's identity. The result is 0 if the host firewall does not apply, and may
-    // carry the `UNRESTRICTED` flag above the identity.
-    let peer = if direction == IN {
+    // Look up the peer's identity. The result is 0 if the host firewall does not apply, and
+    // otherwise holds the identity in its low 32 bits, possibly with the `UNRESTRICTED` flag.
+    let identity_and_flag = if direction == IN {
         sender_global(ctx.skb.skb, &flow)
     } else {
         receiver_global(ctx.skb.skb, &flow)
     };
-    if peer == 0 {
+    if identity_and_flag == 0 {
         return Ok(());
     }
 
     Maps.fill_in_ports(&mut flow)?;
-    let has_no_rules = peer & UNRESTRICTED != 0;
-    let peer = peer as u32;
+    let has_no_rules = (identity_and_flag & UNRESTRICTED) != 0;
+    let peer = identity_and_flag as u32;
     let is_ingress = u32::from(direction == IN);
     let exemption = exemption_global(&flow, is_ingress, peer);
 
@@ -126,8 +126,9 @@ fn check(ctx: &TcContext, host: &Endpoint, direction: Direction) -> Result<(), R
     }
 
     if has_no_rules || exemption == EXEMPT {
-        // Track the connection without enforcing rules. If the table is full, replies are treated
-        // as belonging to a connection that predates the policy.
+        // Track the connection without enforcing rules. A full connection table is not an error:
+        // the untracked replies are then handled like those of a connection that was opened before
+        // the host policy existed.
         let unrestricted_host = black_box(Endpoint {
             interface: Endpoint::HOST_INTERFACE,
             ..Endpoint::default()
@@ -139,7 +140,8 @@ fn check(ctx: &TcContext, host: &Endpoint, direction: Direction) -> Result<(), R
     check_host(ctx, host, direction, &mut flow, peer)
 }
 
-/// Whether the network stack treats a packet as IP. A VLAN packet belongs to another interface.
+/// Whether the network stack will process a packet as IP on this interface. This is false for a
+/// packet of a VLAN, which belongs to the VLAN's own interface.
 #[inline(always)]
 fn is_ip(ctx: &TcContext) -> bool {
     const IPV4: u16 = 0x0800;
@@ -150,8 +152,9 @@ fn is_ip(ctx: &TcContext) -> bool {
     // SAFETY: the kernel passes a valid context.
     let ether_type = unsafe { (*ctx.skb.skb).protocol };
 
-    // Count packets with a further VLAN tag as IP, so that the parser rejects them. The network
-    // stack would strip a tag that names no VLAN and accept the packet.
+    // Treat a packet with a nested VLAN tag as IP, so that the IP parser rejects it. It could
+    // otherwise bypass the firewall, because the network stack strips a tag that names no VLAN and
+    // accepts the packet.
     !belongs_to_vlan(ctx)
         && matches!(
             u16::from_be(ether_type as u16),
@@ -164,6 +167,8 @@ fn is_ip(ctx: &TcContext) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    const FIRST_MULTICAST_OCTET: u8 = 224;
+
     let ctx = &TcContext::new(skb);
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
@@ -174,12 +179,12 @@ pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     // addresses that it accepts, such as broadcast and link-local addresses. Skip the lookup for
     // 0.0.0.0/8, multicast and higher addresses: it would find the default route although such
     // packets are not forwarded.
-    let is_valid_on_every_network = flow
+    let is_never_forwarded = flow
         .destination
         .ipv4()
-        .is_some_and(|[first, ..]| first == 0 || first >= 224);
+        .is_some_and(|[first, ..]| first == 0 || first >= FIRST_MULTICAST_OCTET);
     let receiver = identity_of(&black_box(flow.destination));
-    if receiver != identity::HOST && !is_valid_on_every_network && is_forwarded(ctx, flow) {
+    if receiver != identity::HOST && !is_never_forwarded && is_forwarded(ctx, flow) {
         return 0;
     }
 
@@ -189,7 +194,8 @@ pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
         tunnel_identity(ctx).unwrap_or(identity::WORLD)
     } else {
         match sender_entry(&flow.source) {
-            // An incoming packet is not trusted for having one of this node's own addresses.
+            // An incoming packet whose source is one of this node's own addresses may be spoofed,
+            // so treat it as external traffic.
             IpcacheEntry {
                 identity: identity::HOST,
                 ..
@@ -208,8 +214,9 @@ pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
 /// Flag of [`receiver_global`]: the connection is tracked, but egress rules do not apply.
 const UNRESTRICTED: u64 = 1 << 32;
 
-/// Returns the security identity of an outgoing packet's receiver, possibly with the
-/// [`UNRESTRICTED`] flag. Returns 0 for a forwarded packet whose replies will not be for the node.
+/// Returns the security identity of an outgoing packet's receiver, with the [`UNRESTRICTED`] flag
+/// if egress rules do not apply. Returns 0 if the node only forwards the packet and will not be the
+/// destination of its replies.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn receiver_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
@@ -294,15 +301,15 @@ pub extern "C" fn is_tracked_global(flow: *const Flow, is_ingress: u32) -> u64 {
     )
 }
 
-/// Whether the node has a TCP socket for a packet. `mask` is applied to the peer's port, so a mask
-/// of 0 matches only listening sockets.
+/// Returns 1 if the node has a TCP socket for a packet, and 0 otherwise. A `peer_port_mask` of 0
+/// clears the peer's port in the lookup, so that only listening sockets match.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn has_socket_global(
     skb: *mut __sk_buff,
     flow: *const Flow,
     is_ingress: u32,
-    mask: u32,
+    peer_port_mask: u32,
 ) -> u64 {
     const CURRENT_NAMESPACE: u64 = u64::MAX;
 
@@ -319,7 +326,7 @@ pub extern "C" fn has_socket_global(
     } else {
         (destination, source)
     };
-    let peer_port = u16::from_ne_bytes(peer_port) & mask as u16;
+    let peer_port = u16::from_ne_bytes(peer_port) & (peer_port_mask as u16);
     let port = u16::from_ne_bytes(port);
 
     // SAFETY: the lookup tuple contains only integers, and is large enough for IPv4 and IPv6. The
@@ -376,12 +383,13 @@ pub extern "C" fn protected_node_global(
 
     let encrypted = encrypted(&flow.destination);
     if ConntrackStatus(status as u8).contains(ConntrackStatus::REPLY) {
-        // A reply is not masqueraded, so a host policy can identify the pod without the tunnel.
-        // Only encryption requires the tunnel here.
+        // Tunnel a pod's reply only if it must be encrypted. Replies keep the pod's source address,
+        // so the destination node's firewall can identify the pod without a tunnel header.
         return encrypted.unwrap_or_default().0.into();
     }
 
-    // An encrypted node is treated like a node with a host policy.
+    // If traffic to the destination node must be encrypted, pretend that the node has a host
+    // policy, because both need the tunnel for the same packets.
     let node = match encrypted {
         Some(node) => Some(NodeAddress {
             node,

@@ -67,13 +67,15 @@ fn ingress(ctx: &TcContext) -> Outcome {
         })
     };
 
-    // A marked copy of a first IP fragment only serves to release fragments that arrived early.
+    // IP fragments that arrive before the first fragment are buffered. This packet is an internal
+    // copy of the first fragment, whose only purpose is to release them.
     if is_copy(ctx, Hook::FromOverlay) {
         return tail_call(ctx, Step::HeldFragment, IN);
     }
 
     let mut tunnel = TunnelKey::default();
     read_arrival_key(ctx, &mut tunnel).or_drop(IN)?;
+    // A reserved identity marks service traffic that was forwarded for direct server return.
     if tunnel.identity == identity::DSR {
         return tail_call(ctx, Step::DsrArrival, IN);
     }
@@ -90,8 +92,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
     // flow cache entry.
     let generation = generation();
 
-    // Verify the identity in the tunnel header. Cilium's reserved identities name no cluster, so
-    // they are replaced with the identity of the source address.
+    // Verify the security identity in the tunnel header. Cilium's reserved identities contain no
+    // cluster ID, so use the identity of the source address in their place.
     let claimed_identity = if is_reserved_by_cilium(tunnel.identity) {
         ipcache_entry(&flow.source).identity
     } else {
@@ -104,7 +106,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
         return dropped(Reason::UNKNOWN_SENDER);
     }
 
-    // A fragment that overtook the first fragment is stored, and processed later.
+    // Buffer an IP fragment that arrives before the first fragment of its packet, and process it
+    // later.
     if is_held(ctx, &flow, Hook::FromOverlay, Some(&tunnel)) {
         return Ok(DROP);
     }
@@ -112,8 +115,9 @@ fn ingress(ctx: &TcContext) -> Outcome {
     // The destination is a local pod: enforce its ingress policy and deliver the packet.
     if let Some(receiver) = endpoint(&flow.destination) {
         if !is_masquerading() && ipcache_entry(&flow.source).node == NodeNumber::NONE {
-            // The packet comes from a node IP. The network stack forwards the opposite direction
-            // and must see both, so pass the packet to the stack. See `routing`.
+            // The packet comes from a node IP, and the pod's packets to node IPs go through the
+            // kernel's network stack. The stack must see both directions, so pass this packet to it
+            // too. See `routing`.
             set_host_packet(ctx).or_drop(IN)?;
             return Ok(PASS);
         }
@@ -149,6 +153,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
             return tail_call(ctx, Step::PodReply, IN);
         }
 
+        // Deliver the packet, and cache the flow so that its next packets take the fast path.
         let action = deliver(ctx, &flow, receiver).or_drop(IN)?;
         count(Reason::FORWARDED, IN, len);
         cache_flow(
@@ -203,6 +208,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
         return send_back(ctx, tunnel_source);
     }
 
+    // Record UDP replies to the node for outlier detection.
     datagrams::observe_reply(ctx, &flow, Client::Node, ConntrackStatus::default());
 
     // Continue with service NAT if the packet may belong to an external client, or is sent to a
@@ -227,7 +233,8 @@ fn send_back(ctx: &TcContext, tunnel_source: &Address) -> Outcome {
     Ok(unsafe { bpf_redirect(overlay_interface(), 0) } as i32)
 }
 
-/// Passes a packet from a tunnel to this node, for its own address and not for a service.
+/// Passes a packet from the tunnel to the node's network stack. The packet must be addressed to the
+/// node itself, not to a service.
 #[inline(always)]
 pub fn pass_to_node(ctx: &TcContext, flow: &Flow, peer: u32) -> Outcome {
     forget_external_flow(flow);
@@ -268,8 +275,8 @@ fn egress(ctx: &TcContext) -> Outcome {
 
     // Determine the sender's identity for the tunnel header, and reject spoofed sources.
     let sender = if let Some(sender) = endpoint(&flow.source) {
-        // This pod packet went through the network stack because its destination was unknown at the
-        // time. If it did not arrive on the pod's interface, its source is spoofed.
+        // A pod's packet gets here through the network stack if the datapath did not know its
+        // destination yet. Drop the packet as spoofed unless it arrived on that pod's interface.
         if sender.interface != arrival_interface(ctx) {
             return dropped(Reason::INVALID_SOURCE);
         }
@@ -277,15 +284,16 @@ fn egress(ctx: &TcContext) -> Outcome {
     } else if let Some(identity) =
         unmanaged_pod(&flow.source).filter(|_| !is_uplink(arrival_interface(ctx)))
     {
-        // The sender is a local pod of another CNI.
+        // The sender is a pod on this node that another CNI plugin manages.
         identity
     } else if !is_of_this_node(&flow.source)
         && ipcache_entry(&flow.source).identity != identity::HOST
     {
+        // The source address belongs to neither a local pod nor this node.
         return dropped(Reason::INVALID_SOURCE);
     } else if arrival_interface(ctx) != 0 {
-        // The packet comes from an external client. Its source was either masqueraded by the
-        // network stack or spoofed.
+        // The packet has this node's source address but was forwarded, so its source was either
+        // masqueraded by the network stack or spoofed. Treat it as external traffic.
         identity::WORLD
     } else {
         // The packet comes from the node itself, which may be replying as a service backend to a

@@ -19,8 +19,8 @@ use crate::state::tables::{endpoint, ipcache_entry};
 /// Marks a packet timestamp as a departure time on the monotonic clock (`BPF_SKB_CLOCK_MONOTONIC`).
 /// The kernel keeps only such timestamps when it forwards a packet.
 const MONOTONIC: u8 = 1;
-/// How often the program tries to update a pod's next departure time. An attempt fails if another
-/// CPU sends a packet of the same pod at the same time.
+/// The maximum number of attempts to update the time at which a rate-limited pod may send next. An
+/// attempt fails if another CPU sends a packet of the same pod at the same time.
 const ATTEMPTS: u32 = 8;
 
 #[btf_map]
@@ -46,7 +46,7 @@ pub fn pace(ctx: TcContext) -> i32 {
 
     // SAFETY: the kernel passes a valid context, and keeps the entry while the program runs.
     unsafe {
-        // The sending socket may already have set a departure time.
+        // A socket that paces its own packets has already set the earliest time to send this one.
         let requested_departure = if (*skb).tstamp_type == MONOTONIC {
             (*skb).tstamp
         } else {

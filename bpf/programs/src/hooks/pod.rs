@@ -99,8 +99,9 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         Translated::NOT
     };
 
-    // A translated flow must not enter the flow cache, because its next packet arrives with the
-    // service address again. Making the map change counter (the generation) odd prevents caching.
+    // A flow that went through DNAT must not be cached, because its next packet arrives with the
+    // service address again. The flow cache ignores flows whose map change counter (`generation`)
+    // is odd, so set the lowest bit.
     let generation = generation() | u32::from(is_translated);
 
     // Step 1: validate the source. Only the proxy may send from an address that is not its own.
@@ -122,8 +123,9 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         return Ok(DROP);
     }
 
-    // Step 2: look up the destination. A local pod has the node number 0, which is hidden from the
-    // verifier so that it checks the following code only once.
+    // Step 2: look up the destination's identity and node. A local pod has the node number 0. If
+    // the verifier could see that constant, it would check the following code separately for local
+    // pods.
     let receiver = endpoint(&flow.destination);
     let destination = match receiver {
         Some(receiver) => IpcacheEntry {
@@ -136,13 +138,15 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     // Step 3: divert service traffic to the proxy for L7 load balancing, or to DNAT. Pod IPs are
     // never service addresses, so they skip the service lookup.
     let is_pod = receiver.is_some() || is_allocated(destination.identity);
-    // An unknown identity means that the address is in a service CIDR, though it may be unused.
+    // The ipcache returns `UNKNOWN` for addresses in a service CIDR. Treat them as service traffic
+    // even if no service has the address.
     let may_be_service = !is_translated && !is_pod;
     if may_be_service
         && (destination.identity == identity::UNKNOWN
             || is_for_service(&mut flow, Client::pod(sender)))
     {
         if is_for_balancer(ctx.skb.skb, &raw mut flow, sender.tag().into()) != 0 {
+            // `ToProxy` takes a firewall mark, rather than an identity, in its `peer` argument.
             let mark = Proxy::EGRESS | Proxy::BALANCED | u32::from(sender.tag());
             TailCallArgs {
                 peer: mark,
@@ -154,9 +158,9 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         return tail_call(ctx, Step::PodDnat, OUT);
     }
 
-    // The sending socket has selected a backend that the packet must no longer use, so DNAT
-    // replaces the backend. Such a connection never uses L7 load balancing, even if its first
-    // attempt went to the proxy.
+    // Socket load balancing has already chosen a backend. Use DNAT to override that choice if a UDP
+    // backend was removed or ejected, or if a TCP connection was retried on another backend. Such a
+    // connection never uses L7 load balancing, even if its first attempt went to the proxy.
     if !is_translated && has_lost_backend(ctx, &mut flow, sender) {
         return tail_call(ctx, Step::PodDnat, OUT);
     }
@@ -166,10 +170,12 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         trace_arrival(ctx, &flow, TracePoint::FromEndpoint, OUT, identities);
     }
 
-    // Step 4: enforce the egress policy. A DNS policy may substitute its own peer identity.
+    // Step 4: enforce the egress policy. If only a `toFQDNs` rule allows the destination, check the
+    // packet against the pseudo-identity of that rule's selector.
     let peer = named_peer(sender, &raw mut flow, destination.identity) as u32;
     let status = match check_endpoint(ctx, sender, OUT, &mut flow, peer) {
-        // The connection collides with a translated connection, and needs a source port alias.
+        // A connection through a service already uses the same addresses and ports, so let the DNAT
+        // program give this connection a different source port.
         Err(Reason::CONNECTION_CONFLICT) if !is_translated => {
             return tail_call(ctx, Step::PodDnat, OUT);
         }
@@ -177,7 +183,8 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     };
 
     // Step 5: decide whether the packet goes to the proxy, and sample UDP traffic for outlier
-    // detection. The lowest byte of the flags is the updated connection status.
+    // detection. `route_from_pod` returns the updated conntrack status in the lowest byte, and its
+    // decision in the `NEEDS_PROXY` bit.
     let routing_flags = route_from_pod(ctx.skb.skb, sender, &raw const flow, peer, status.0.into());
     observe_from_pod(ctx.skb.skb, &raw const flow, peer, routing_flags as u32);
     let status = ConntrackStatus(routing_flags as u8);
@@ -226,10 +233,10 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
             ));
         }
 
-        // Service replies, proxied connections and packets from a pod to itself need a further
-        // program before delivery.
-        let is_service_reply = ingress_status.needs_reply_step();
-        if is_service_reply || flow.is_hairpin() {
+        // Hand the packet to another program if it needs reverse service NAT or proxy handling, or
+        // if the pod has sent it to itself.
+        let needs_reply_step = ingress_status.needs_reply_step();
+        if needs_reply_step || flow.is_hairpin() {
             TailCallArgs {
                 peer: sender.identity,
                 status: ingress_status,
@@ -237,7 +244,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
             .write(ctx);
             return tail_call(
                 ctx,
-                if is_service_reply {
+                if needs_reply_step {
                     Step::PodReply
                 } else {
                     Step::PodHairpin
@@ -285,14 +292,15 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     };
     let is_outside = node == NodeNumber::NONE;
 
-    // `target` is the sender's identity for the tunnel, the interface index for an uplink, or 0 for
-    // the network stack.
+    // The route's parameters. Only the tunnel uses the remote node's underlay address and the MTU.
+    // `target` holds the sender's identity for the tunnel, the interface index for an uplink, and 0
+    // for the network stack.
     let mut underlay = Address::default();
     let mut target = sender.identity;
     let mut mtu = 0;
 
-    // All routes share the code after this choice, because the verifier follows each branch to the
-    // end of the program.
+    // Only choose the route here, and send the packet in shared code below. That saves work for the
+    // verifier, which follows each branch to the end of the program.
     let (forward_to, trace_point) = if has_tunnel(node) {
         underlay = node_underlay(node).or_drop(OUT)?;
         mtu = tunnel_mtu(node, &flow);
@@ -426,10 +434,11 @@ fn ingress(ctx: &TcContext) -> Outcome {
         let source = sender_entry(&flow.source);
         let is_from_node = arrival_interface(ctx) == 0;
 
-        // Senders that are reached through a tunnel never arrive through the network stack, so drop
-        // such packets as spoofed. The exception is chaining behind another CNI.
+        // Packets from remote pods, and ICMP errors about tunnelled traffic, arrive through the
+        // tunnel. If they come from the network stack instead, drop them as spoofed, unless
+        // Landbridge is chained behind another CNI.
         if !is_chained()
-            && (source.node != NodeNumber::NONE || !is_from_node && is_error_of_tunnelled(&flow))
+            && (source.node != NodeNumber::NONE || (!is_from_node && is_error_of_tunnelled(&flow)))
         {
             return dropped(Reason::INVALID_SOURCE);
         }

@@ -28,6 +28,9 @@ use crate::state::tables::{Maps, endpoint, has_tunnel, ipcache_entry, is_unused}
 const OUT: Direction = Direction::Egress;
 const IN: Direction = Direction::Ingress;
 
+/// The MTU argument for ICMP errors other than "packet too big".
+const NO_MTU: u16 = 0;
+
 /// Selects the backend for a packet of a pod, and sets it as the destination.
 #[classifier]
 pub fn pod_dnat(ctx: TcContext) -> i32 {
@@ -49,7 +52,8 @@ pub fn pod_reply(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Delivers a packet to the pod that sent it, with the hairpin address as the source.
+/// Delivers a service packet whose selected backend is the sending pod itself. The source is
+/// rewritten to the hairpin address, so that the reply leaves the pod and can be translated back.
 #[classifier]
 pub fn pod_hairpin(ctx: TcContext) -> i32 {
     let outcome = deliver_changed(&ctx, |ctx, flow, _| nat::hairpin_snat(ctx, flow));
@@ -82,28 +86,28 @@ fn dnat(ctx: &TcContext) -> Outcome {
     // Check the TTL before the translation, because an ICMP error must quote the packet as the pod
     // sent it.
     if is_ttl_expired(&flow) {
-        return refuse(ctx, Reason::TTL_EXCEEDED, 0);
+        return refuse(ctx, Reason::TTL_EXCEEDED, NO_MTU);
     }
 
-    // Find the backend. The errors that this match yields are reported to the pod with ICMP; all
-    // other errors drop the packet silently.
+    // Select the backend. If no backend is available, tell the pod with an ICMP error. Any other
+    // failure drops the packet silently.
     let mut receiver = ServiceFlow::default();
-    let has_receiver = match find_backend(ctx, &mut flow, sender, &mut receiver) {
+    let backend_lookup = match find_backend(ctx, &mut flow, sender, &mut receiver) {
         Err(reason @ (Reason::NO_SERVICE_BACKEND | Reason::CONNECTION_LIMIT)) => Err(reason),
-        // The destination is in a service CIDR, but no service uses this address and port. Replies
-        // are still forwarded, because a host may use such an address.
+        // Refuse a packet to an address in a service CIDR that matches no service. Replies are
+        // exempt, because a real host with such an address may have connected to the pod.
         Ok(false) if is_unused(&flow.destination) && !is_reply(&flow, sender) => {
             Err(Reason::NO_SERVICE_BACKEND)
         }
         lookup_result => Ok(lookup_result.or_drop(OUT)?),
     };
-    let has_receiver = match has_receiver {
-        Ok(has_receiver) => has_receiver,
-        Err(reason) => return refuse(ctx, reason, 0),
+    let needs_translation = match backend_lookup {
+        Ok(needs_translation) => needs_translation,
+        Err(reason) => return refuse(ctx, reason, NO_MTU),
     };
 
-    // Translate the packet, unless it is too big for the tunnel to the backend's node.
-    if has_receiver {
+    // Rewrite the packet's destination, unless it is too big for the tunnel to the backend's node.
+    if needs_translation {
         let node = ipcache_entry(&receiver.address).node;
         if has_tunnel(node)
             && let Some(IcmpError::PacketTooBig(mtu)) =

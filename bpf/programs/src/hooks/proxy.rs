@@ -69,15 +69,20 @@ const IN: Direction = Direction::Ingress;
 const FROM_PROXY: u32 = 0x4c42_0005;
 /// A flag in the result of [`route_from_pod`]: the packet must be redirected to the proxy.
 pub const NEEDS_PROXY: u64 = 1 << 8;
-/// Result code for a SYN that was sent towards the proxy only because an earlier proxied connection
-/// had the same ports.
+/// Result code for a SYN that needs ordinary service translation instead of L7 load balancing. It
+/// was sent towards the proxy only because an earlier proxied connection had the same ports.
 const NOT_BALANCED: u64 = 1 << 8;
 /// Result code for a packet that the proxy must inspect on its packet socket before its TCP socket
 /// may receive the packet.
 const HELD: u64 = 1 << 9;
-/// A flag that is combined with the packet direction. It means that the proxy has sent back a
-/// packet that it was holding.
+/// A flag in the direction argument of `enter_global`. It means that the proxy has already
+/// inspected the packet, which may now go to the proxy's TCP socket.
 const RELEASED: u32 = 1 << 8;
+/// Result code for a packet that may go straight to the proxy's socket, without inspection.
+const NOT_HELD: u64 = 0;
+/// The index of the last byte of a MAC address. For the destination MAC address, this is also the
+/// byte's offset in the frame.
+const LAST_MAC_BYTE: usize = 5;
 
 /// The socket that accepts all TCP connections of the proxy. It is not pinned: each program has its own map.
 #[btf_map]
@@ -92,8 +97,9 @@ pub fn to_listener(ctx: SkLookupContext) -> u32 {
     SK_PASS
 }
 
-/// Hands a packet to the proxy. If the status in [`TailCallArgs`] has `PROXIED`, the arguments
-/// describe a packet to a pod. Otherwise [`TailCallArgs::peer`] holds the packet mark.
+/// Redirects a packet to the proxy, with a packet mark that is taken from [`TailCallArgs`]. If the
+/// status has `PROXIED`, the packet is addressed to a pod, and the mark is built from the sender's
+/// identity. Otherwise a pod has sent the packet, and [`TailCallArgs::peer`] is the finished mark.
 #[classifier]
 pub fn to_proxy(ctx: TcContext) -> i32 {
     let TailCallArgs { peer, status } = TailCallArgs::read(&ctx);
@@ -105,19 +111,22 @@ pub fn to_proxy(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Handles unmarked packets from the proxy, and marked packets that `to_pod` has redirected towards
-/// the proxy.
+/// Handles packets at the proxy's interface. A packet without a packet mark was sent by the proxy.
+/// A marked packet was redirected here by `to_pod`, and is on its way into the proxy.
 #[classifier]
 pub fn from_proxy(ctx: TcContext) -> i32 {
     let outcome = match mark(&ctx) {
-        0 if ctx.load::<u8>(5) == Ok(Proxy::RELEASE_MAC[5]) => release(&ctx),
+        0 if ctx.load::<u8>(LAST_MAC_BYTE) == Ok(Proxy::RELEASE_MAC[LAST_MAC_BYTE]) => {
+            release(&ctx)
+        }
         0 => leave(&ctx),
         mark => enter(&ctx, mark, IN),
     };
     finish(&ctx, outcome)
 }
 
-/// Returns the mark for a packet that is addressed to a pod but redirected to the proxy.
+/// Returns the packet mark for a packet that is redirected to the proxy on its way to a pod. The
+/// mark tells the proxy either that this is a reply to the pod, or which identity the client has.
 #[inline(always)]
 pub fn mark_towards_pod(peer: u32, status: ConntrackStatus) -> u32 {
     if status.contains(ConntrackStatus::REPLY) {
@@ -164,7 +173,8 @@ pub extern "C" fn route_from_pod(
         status &= !PROXIED;
     }
 
-    // Check the pod's L7 rules. The function takes and returns the status in the second byte.
+    // Check whether the pod's L7 rules require the proxy. The shifts are needed because
+    // `apply_proxy_rules` takes and returns the connection status in bits 8 to 15.
     let status = apply_proxy_rules(sender, flow, peer, OUT as u32, status << 8) >> 8;
     // The multiplication copies the `PROXIED` bit to the `NEEDS_PROXY` bit without a branch.
     status | (status & PROXIED) * (NEEDS_PROXY / PROXIED)
@@ -258,7 +268,7 @@ fn enter(ctx: &TcContext, mark: u32, direction: Direction) -> Outcome {
     )
 }
 
-/// Delivers a packet that the proxy has inspected and sent back to the proxy's TCP socket. The
+/// Delivers a packet to the proxy's TCP socket after the proxy has inspected and returned it. The
 /// original packet mark is restored from the source MAC address.
 #[inline(always)]
 fn release(ctx: &TcContext) -> Outcome {
@@ -279,7 +289,7 @@ fn release(ctx: &TcContext) -> Outcome {
 #[inline(always)]
 fn forward(ctx: &TcContext, prepared: u64, direction: Direction) -> Outcome {
     match prepared {
-        0 => Ok(redirect_to_pod(proxy_interface())),
+        NOT_HELD => Ok(redirect_to_pod(proxy_interface())),
         // Send the packet through the veth pair instead of straight to its other end, because only
         // then does the kernel read the rewritten EtherType.
         // SAFETY: the helper takes only integer arguments.
@@ -346,9 +356,9 @@ pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -
     }
 
     match must_hold_global(&raw const flow, mark, direction & RELEASED) {
-        0 => {
+        NOT_HELD => {
             ctx.set_mark(mark);
-            0
+            NOT_HELD
         }
         HELD => hold(&ctx, mark).map_or_else(|reason| reason.0.into(), |()| HELD),
         reason => reason,
@@ -370,8 +380,8 @@ pub extern "C" fn must_hold_global(flow: *const Flow, mark: u32, is_released: u3
         return 0;
     };
 
-    // Never hold replies, whose packet mark carries no identity, or later IP fragments, which are
-    // useless without the first fragment.
+    // Skip the proxy's inspection for replies, whose packet mark carries no identity, and for later
+    // IP fragments, which are useless without the first fragment.
     let is_from_client = peer != identity::UNKNOWN && !flow.is_error();
     if flow.protocol != protocol::TCP || !is_from_client || flow.fragment == Fragment::LATER {
         return 0;
@@ -406,8 +416,8 @@ pub extern "C" fn must_hold_global(flow: *const Flow, mark: u32, is_released: u3
     // rate-limited. Over the limit, a pod's packets are dropped. External SYNs go straight to the
     // proxy's socket, where the kernel answers with SYN cookies if necessary.
     let is_external = direction == IN && !is_allocated(peer);
-    let (budget, over_budget) = if is_external {
-        (ProxyBudget::EXTERNAL_CLIENTS, 0)
+    let (budget, result_over_limit) = if is_external {
+        (ProxyBudget::EXTERNAL_CLIENTS, NOT_HELD)
     } else {
         (
             ProxyBudget::index_of_pod(flow.source),
@@ -418,7 +428,7 @@ pub extern "C" fn must_hold_global(flow: *const Flow, mark: u32, is_released: u3
     if take_from_held_budget(budget, flow) {
         HELD
     } else {
-        over_budget
+        result_over_limit
     }
 }
 
@@ -445,17 +455,17 @@ fn leave(ctx: &TcContext) -> Outcome {
         return Ok(DROP);
     }
 
-    // Missing ports are not an error here. Fragment ports are known only for replies at this point,
-    // because a later fragment of a request overtakes the first fragment.
+    // Later IP fragments take their ports from the first fragment. Tolerate missing ports, because
+    // the later fragments of a request overtake its first fragment.
     let has_ports = Maps.fill_in_ports(&mut flow).is_ok();
     let sender = endpoint(&flow.source);
     let receiver = endpoint(&flow.destination);
 
     // The last byte of the destination MAC address tells whether the proxy acts for a server
     // (ingress) or for a client (egress).
-    if ctx.load::<u8>(5) == Ok(Proxy::INGRESS_MAC[5]) {
-        // On the ingress side, anything but a reply in the server's name is a request to the
-        // server.
+    if ctx.load::<u8>(LAST_MAC_BYTE) == Ok(Proxy::INGRESS_MAC[LAST_MAC_BYTE]) {
+        // The proxy acts for a local server. Unless it is replying to a client from the server's
+        // address, the packet is a request and goes to the server.
         if !sender.is_some_and(|server| {
             is_reply_at(&raw const flow, server.tag().into(), OUT as u32) != 0
         }) {
@@ -465,7 +475,7 @@ fn leave(ctx: &TcContext) -> Outcome {
         && has_ports
         && is_reply_at(&raw const flow, client.tag().into(), IN as u32) != 0
     {
-        // On the egress side, a reply goes to the local client, after reverse NAT if needed.
+        // The proxy is replying to a local client. Deliver the reply, after reverse NAT if needed.
         let peer = identity_of(&flow.source);
         let status = check_endpoint(ctx, client, IN, &mut flow, peer).or_drop(IN)?;
         if status.contains(ConntrackStatus::TRANSLATED) {
@@ -515,6 +525,8 @@ pub extern "C" fn is_reply_at(flow: *const Flow, tag: u32, direction: u32) -> u6
 /// the client's packets.
 #[inline(always)]
 fn to_server(ctx: &TcContext, flow: &mut Flow, server: Option<&Endpoint>) -> Outcome {
+    const IS_INGRESS: u32 = 1;
+
     let Some(server) = server.filter(|_| flow.protocol == protocol::TCP) else {
         return Err(Dropped {
             reason: Reason::UNKNOWN_TARGET,
@@ -524,9 +536,10 @@ fn to_server(ctx: &TcContext, flow: &mut Flow, server: Option<&Endpoint>) -> Out
 
     let client = identity_of(&flow.source);
 
-    // The client identity that policy allowed was only in the tunnel header, so the check cannot
-    // always be repeated. Use the node's identity, which is always allowed, unless another client
-    // opens a connection to a pod without L7 rules.
+    // The client's policy check cannot always be repeated, because its identity was only in the
+    // tunnel header. So check the packet as coming from the node, which is always allowed. The
+    // exception is a SYN to a pod without L7 rules: unless the pod is calling itself, its policy
+    // must allow the source address.
     let is_hairpin = flow.source == hairpin_address(&flow.source);
     let peer = if has_proxy_rules(server, IN as u32) || !is_syn(flow) || is_hairpin {
         identity::HOST
@@ -534,9 +547,8 @@ fn to_server(ctx: &TcContext, flow: &mut Flow, server: Option<&Endpoint>) -> Out
         client
     };
 
-    // Track the connection as ingress (1), and flag it so that the server's replies go to the
-    // proxy.
-    let status = to_status(check_endpoint_global(server, 1, flow, peer)).or_drop(IN)?;
+    // Track the connection at the server, and flag it so that the server's replies go to the proxy.
+    let status = to_status(check_endpoint_global(server, IS_INGRESS, flow, peer)).or_drop(IN)?;
     if !status.contains(ConntrackStatus::PROXIED) {
         set_proxied(flow, server.tag().into(), IN as u32);
     }

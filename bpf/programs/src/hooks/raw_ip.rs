@@ -31,8 +31,8 @@ pub fn raw_ip_in(ctx: TcContext) -> i32 {
     finish(&ctx, add_header(&ctx).or_drop(Direction::Ingress))
 }
 
-/// Adds an Ethernet header to packets to the uplink. Runs before all other egress programs, and
-/// skips them when the packet returns from [`raw_ip_send`].
+/// Adds a temporary Ethernet header to outgoing packets, before all other egress programs run. A
+/// packet that [`raw_ip_send`] has redirected back to this hook goes straight to the driver.
 #[classifier]
 pub fn raw_ip_out(ctx: TcContext) -> i32 {
     if mark(&ctx) == RELEASED {
@@ -43,8 +43,8 @@ pub fn raw_ip_out(ctx: TcContext) -> i32 {
     finish(&ctx, add_header(&ctx).or_drop(Direction::Egress))
 }
 
-/// Removes the added Ethernet header by redirecting the packet to the same uplink. Runs after all
-/// other egress programs.
+/// Strips the temporary Ethernet header after all other egress programs have run. The packet is
+/// redirected to the same uplink, which makes the kernel remove the header.
 #[classifier]
 pub fn raw_ip_send(ctx: TcContext) -> i32 {
     // This program is attached earlier than `raw_ip_out`, so it may briefly see packets without an

@@ -42,6 +42,8 @@ const SOCK_DGRAM: u32 = 2;
 pub const PROCEED: i32 = 1;
 /// The return value with which a socket program makes the system call fail.
 pub const REFUSE: i32 = 0;
+/// The session number which means that a socket's backend is not remembered for its next message.
+const NO_SESSION: u16 = 0;
 /// A hash multiplier that spreads consecutive socket cookies over all 64-bit numbers (the golden
 /// ratio as a fraction of 2^64).
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -122,12 +124,12 @@ pub fn sock_release(ctx: SockContext) -> i32 {
 /// `connects` is true for `connect`, and false for `sendmsg`.
 #[inline(always)]
 fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
-    let called = SocketAddress::read(ctx.sock_addr, family);
+    let destination = SocketAddress::read(ctx.sock_addr, family);
     // SAFETY: the kernel passes a valid context.
     let protocol = unsafe { (*ctx.sock_addr).protocol } as u8;
     let mut key = ServiceKey {
-        address: called.address,
-        port: called.port,
+        address: destination.address,
+        port: destination.port,
         protocol,
         scope: ServiceKey::INTERNAL,
     };
@@ -144,13 +146,13 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     let service_entry =
         service_entry.filter(|service| is_left_to_packets(ctx.sock_addr, *service) == 0);
     let Some(service) = service_entry else {
-        forget_old_service(ctx, &called, protocol, connects);
+        forget_old_service(ctx, &destination, protocol, connects);
         return PROCEED;
     };
 
     // Do not translate a pod's call to a loopback address. A host port on that address is for the
     // node itself, and pods have their own loopback interface.
-    if called.is_loopback() && is_pod_socket() {
+    if destination.is_loopback() && is_pod_socket() {
         return PROCEED;
     }
 
@@ -169,24 +171,25 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     };
 
     // Step 2: for an unconnected UDP socket, look up the backend that it last used for this
-    // service. `session` numbers that record, and is 0 if no record can be kept.
+    // service. The socket has one numbered record, called a session, for each service.
     let mut translation = SocketTranslation {
-        service: called.address,
-        service_port: called.port,
+        service: destination.address,
+        service_port: destination.port,
         ..SocketTranslation::default()
     };
-    let is_message = !connects && protocol == protocol::UDP;
-    let session = if is_message {
+    let is_unconnected_udp = !connects && protocol == protocol::UDP;
+    let session = if is_unconnected_udp {
         find_session(cookie, &mut translation) as u16
     } else {
-        0
+        NO_SESSION
     };
 
     // Keep the socket's previous backend while it belongs to the service and is not ejected. With
     // session affinity, every message goes through backend selection to renew the affinity.
     // SAFETY: the kernel keeps the service's entry while the program runs.
-    let may_keep_backend =
-        is_message && unsafe { (*service).affinity_seconds } == 0 && !translation.backend.is_none();
+    let may_keep_backend = is_unconnected_udp
+        && unsafe { (*service).affinity_seconds } == 0
+        && !translation.backend.is_none();
     let keeps_backend = may_keep_backend
         && has_backend_of(service, &translation) != 0
         && (is_pod_socket() || is_ejected_for_node(service, &translation) == 0);
@@ -201,9 +204,9 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
         let mut backend =
             select_backend(&key, service, affinity_namespace, selection_seed, !connects);
 
-        // Replace an ejected backend only for the node's own sockets. Pods avoid ejected backends
-        // at the packet level; see `tries` and `ejections`.
-        if (connects || is_message) && !is_pod_socket() {
+        // For the node's own sockets, replace a backend that outlier detection has ejected. For
+        // pods, the packet programs do that later; see the `tries` and `ejections` modules.
+        if (connects || is_unconnected_udp) && !is_pod_socket() {
             let search = Search::for_node(selection_seed, protocol == protocol::UDP);
             backend = backend.and_then(|first| for_node(service, first, search));
         }
@@ -213,8 +216,8 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
             backend.filter(|backend| family == Family::V6 || backend.address.ipv4().is_some())
         else {
             if connects && protocol == protocol::UDP && is_pod_socket() {
-                // A UDP sender connects only once, so the call succeeds. The socket's packets are
-                // refused until the service has a backend.
+                // Let a UDP `connect` succeed even without a backend, because applications do not
+                // retry it. The socket's packets are refused until the service has a backend.
                 forget_connect(cookie);
                 return PROCEED;
             }
@@ -225,8 +228,9 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
 
         translation.backend = backend.address;
         translation.backend_port = backend.port;
-        // Packets from a pod to itself pass no BPF program that could move them to another backend
-        // later, so the socket keeps the service address.
+        // If the backend may be the calling pod itself, leave the UDP socket connected to the
+        // service address. Its packets would otherwise stay inside the pod, where no BPF program
+        // could move them to another backend later.
         if connects
             && protocol == protocol::UDP
             && may_be_own(ctx.sock_addr, &translation)
@@ -247,10 +251,10 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     let mut is_changed = true;
     if connects {
         store_connect(cookie, &translation);
-    } else if is_message {
+    } else if is_unconnected_udp {
         let key = UdpPeerKey::backend(cookie, translation.backend, translation.backend_port);
         is_changed = store_udp_peer(&key, &translation);
-        if session != 0 {
+        if session != NO_SESSION {
             store_udp_peer(&UdpPeerKey::session(cookie, session), &translation);
         }
     }
@@ -273,7 +277,8 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     PROCEED
 }
 
-/// Returns 1 if a socket keeps the address of a service, so that its packets are translated instead.
+/// Returns 1 if the service address must be translated to a backend in each packet instead of in
+/// the socket call, and 0 otherwise.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_left_to_packets(
@@ -290,8 +295,9 @@ pub extern "C" fn is_left_to_packets(
         return 0;
     }
 
-    // The socket has no source address yet, so source ranges are checked on the pod's packets. The
-    // redirect to the proxy for L7 load balancing also works on packets.
+    // Two kinds of services must be translated per packet: those that restrict client IPs, because
+    // the socket has no source address yet, and those with L7 load balancing, because only packets
+    // can be redirected to the proxy.
     let needs_packets = service.is_restricted | service.is_per_request != 0;
     u64::from(needs_packets || SOCKET_BYPASS.get_ptr(cookie).is_some())
 }
@@ -352,8 +358,8 @@ fn reverse_translate(ctx: &SockAddrContext, family: Family, is_message: bool) ->
     PROCEED
 }
 
-/// Shows the service address to the application. Received messages are frequent, so they produce
-/// events only if the event listener has asked for all packets.
+/// Returns the service address to the application in place of the backend address. `recvmsg` calls
+/// are frequent, so they emit trace events only if a listener has asked for all packets.
 #[inline(always)]
 fn show_service(
     ctx: &SockAddrContext,

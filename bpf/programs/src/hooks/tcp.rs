@@ -84,8 +84,8 @@ impl Ends {
 #[sock_ops]
 pub fn tcp_events(ctx: SockOpsContext) -> u32 {
     match ctx.op() {
-        // The kernel also requests the initial timeout on behalf of listening sockets. Only a full
-        // socket is a client that connects.
+        // The kernel asks for the initial retransmission timeout of both outgoing and incoming
+        // connections. Handle only outgoing connections, for which `is_fullsock` is set.
         BPF_SOCK_OPS_TIMEOUT_INIT if field!(ctx.ops, is_fullsock) != 0 => on_connect(&ctx),
         BPF_SOCK_OPS_STATE_CB => on_state(&ctx),
         _ => {}
@@ -93,12 +93,13 @@ pub fn tcp_events(ctx: SockOpsContext) -> u32 {
     PROCEED as u32
 }
 
-/// Returns a socket's cookie and its entry in `CALLS`. Sockets can share an entry, so the entry may
-/// describe another socket.
+/// Returns a socket's cookie, and the entry of the `CALLS` array that records which service the
+/// socket connects to. Several cookies map to the same entry, so it may describe another socket.
 #[inline(always)]
 fn cookie_and_call(ctx: &SockOpsContext) -> Option<(u64, &'static mut Call)> {
     // SAFETY: the kernel passes a valid context, which is the helper's only argument. If two
-    // sockets share an entry at once, one of them is not counted.
+    // sockets use the same `CALLS` entry at once, one of them is missing from the connection
+    // statistics.
     unsafe {
         let cookie = bpf_get_socket_cookie(ctx.ops.cast());
         Some((
@@ -125,6 +126,9 @@ fn on_connect(ctx: &SockOpsContext) {
     // Detect a socket that connects again after a failure, so that its SYN retransmission limit is
     // not raised twice.
     let is_reconnect = call.socket_cookie == cookie;
+
+    // Track only connections to services with connection statistics, which `tries == 0` disables.
+    // Otherwise, forget any earlier connection of this socket.
     let Some(service) = called(ctx, cookie).filter(|service| service.tries > 0) else {
         if is_reconnect {
             call.socket_cookie = 0;
@@ -137,16 +141,18 @@ fn on_connect(ctx: &SockOpsContext) {
         service: service.service,
         started_at: now(),
     };
-    // If the state callback cannot be enabled, the end of the connection is not counted.
+    // Ask the kernel to report the socket's TCP state changes to `on_state`. An error is ignored,
+    // because it only leaves a gap in the connection statistics.
     let _ = ctx.set_cb_flags((ctx.cb_flags() | BPF_SOCK_OPS_STATE_CB_FLAG) as i32);
 
-    // Halve the initial timeout of one second `shift` times. Extra retransmissions keep the client
-    // from giving up sooner.
+    // Shorten the one-second SYN timeout, so that the next backend is tried sooner. Each halving of
+    // the timeout needs one extra retransmission, or `connect` would also give up sooner.
     let shift = service
         .timeout_shift
         .min(ServiceSettings::MAX_TIMEOUT_SHIFT);
     let can_retry = service.tries > 1 && service.all_backends() > 1 && is_of_pod(ctx);
     if can_retry && shift > 0 && (is_reconnect || add_retransmissions(ctx, shift)) {
+        // The kernel reads the new timeout, in ticks, from the `reply` field.
         // SAFETY: the kernel passes a valid context.
         unsafe { (*ctx.ops).__bindgen_anon_1.reply = ticks_per_second() >> shift };
     }
@@ -176,8 +182,9 @@ fn called(ctx: &SockOpsContext, cookie: u64) -> Option<&'static ServiceEntry> {
     find_service(&mut key).map(|service| unsafe { &*service })
 }
 
-/// Allows a socket `more` additional SYN retransmissions. Each retransmission doubles the timeout,
-/// and so compensates for one halving of the initial timeout.
+/// Raises a socket's SYN retransmission limit by `more`, and returns whether that succeeded. The
+/// timeout doubles with each retransmission, so one extra retransmission makes up for halving the
+/// initial SYN timeout.
 #[inline(always)]
 fn add_retransmissions(ctx: &SockOpsContext, more: u8) -> bool {
     let mut count = 0i32;
@@ -230,7 +237,8 @@ fn on_state(ctx: &SockOpsContext) {
         return;
     }
 
-    // A silent backend is blamed only if the client waited long enough before giving up.
+    // A missing response counts against the backend only if the client waited for at least
+    // `MIN_PATIENCE` before it closed the socket.
     let has_waited = now().wrapping_sub(call.started_at) >= MIN_PATIENCE;
     let client = if is_of_pod {
         ends.local
@@ -246,6 +254,7 @@ fn on_state(ctx: &SockOpsContext) {
         if has_waited {
             count_result(&key, ConnectResult::Unanswered);
         } else if connect_translation(cookie).is_some() {
+            // The application still has the socket open, so the backend ended the handshake.
             count_result(&key, ConnectResult::Refused);
         } else {
             // The application closed the socket early, which says nothing about the backend, so
@@ -254,21 +263,23 @@ fn on_state(ctx: &SockOpsContext) {
         }
         count_result(&key, ConnectResult::Failed);
     } else if field!(ctx.ops, data_segs_in) > 0 {
+        // An established connection closed after the backend had sent data.
         follow_translation(&ends, &mut key);
         count_result(&key, ConnectResult::Responded);
     } else if has_waited
         && field!(ctx.ops, data_segs_out) > 0
         && field!(ctx.ops, bytes_received) <= FIN_LEN
     {
-        // The client sent data and waited, but received at most a FIN.
+        // Count the connection as stalled: the client sent data and waited, but the backend sent no
+        // data back.
         follow_translation(&ends, &mut key);
         count_result(&key, ConnectResult::Stalled);
     }
 }
 
-/// Counts a failed connection when an injected fault refuses the SYN of one of the node's own
-/// sockets. The ICMP error arrives while `connect` is still running, and so does not end the
-/// connection attempt.
+/// Counts a refused connection when fault injection rejects the SYN of a host-network socket. The
+/// TCP state callback cannot count it, because the injected ICMP error arrives while `connect` is
+/// still running, and so does not close the socket.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn count_refusal(skb: *mut __sk_buff, flow: *const Flow) -> u64 {

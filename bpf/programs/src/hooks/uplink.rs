@@ -93,8 +93,8 @@ fn cache_node_flow(ctx: &TcContext, flow: &Flow, generation: u32, hook: Hook) {
     );
 }
 
-/// Whether the sender of a packet is reached through a tunnel, so that it may not use the underlay. `node` is
-/// the node of the packet's source.
+/// Whether the sender's traffic must arrive through a tunnel, in which case an unencapsulated
+/// packet from it is spoofed. `node` is the node that hosts the packet's source address.
 #[inline(always)]
 fn is_behind_tunnel(flow: &Flow, node: NodeNumber) -> bool {
     has_tunnel(node) || flow.is_error() && has_tunnel(ipcache_entry(&flow.origin).node)
@@ -111,7 +111,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
         })
     };
 
-    // A marked copy of a first IP fragment only serves to release fragments that arrived early.
+    // When the first fragment of an IP packet arrives late, copies of it are injected here. Each
+    // copy is overwritten with a stored fragment that arrived too early.
     if is_copy(ctx, Hook::FromUplink) {
         return tail_call(ctx, Step::HeldFragment, IN);
     }
@@ -134,6 +135,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
         return Ok(PASS);
     };
 
+    // Read the map change counter before the lookups, so that a concurrent map update invalidates
+    // the flow cache entry that is created below.
     let generation = generation();
     if endpoint(&flow.source).is_some() {
         // Drop the packet as spoofed: traffic from the underlay cannot come from a pod on this
@@ -169,6 +172,7 @@ fn ingress(ctx: &TcContext) -> Outcome {
         IN,
         (sender.identity, receiver.identity),
     );
+    // Track the connection and enforce the pod's ingress policy.
     let status = check_endpoint(ctx, receiver, IN, &mut flow, sender.identity).or_drop(IN)?;
 
     if is_ttl_expired(&flow) {
@@ -202,8 +206,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
     count(Reason::FORWARDED, IN, len);
 
     // Do not cache replies to masqueraded connections: they arrive addressed to the node, so the
-    // next packet would not match the translated addresses. Making the map change counter (the
-    // generation) odd prevents caching.
+    // next packet would not match the translated addresses. The flow cache rejects an entry whose
+    // map change counter is odd, so set the counter's lowest bit.
     let generation = generation | u32::from(is_masquerading() && !is_allocated(sender.identity));
     cache_flow(
         ctx,
@@ -223,7 +227,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
     Ok(action)
 }
 
-/// Turns a packet to an unused port of a service's address into an ICMP error. Returns false if none may be sent.
+/// Rewrites a packet for an unused port of a service IP into an ICMP "port unreachable" reply.
+/// Returns false if no ICMP error may be sent.
 #[inline(always)]
 fn refuse(ctx: &TcContext, flow: &Flow, direction: Direction) -> bool {
     let error = IcmpError::PortUnreachable;
@@ -231,9 +236,10 @@ fn refuse(ctx: &TcContext, flow: &Flow, direction: Direction) -> bool {
     reply_with_error_from(ctx, flow, ErrorSource::Called, error, reason, direction)
 }
 
-/// Whether the network stack would return a packet for a load balancer address to the network, which routes it to this node.
+/// Whether passing a packet for a load balancer IP to the network stack would cause a routing loop:
+/// the stack would send it out of an uplink, and the network would route it back to this node.
 ///
-/// The node may also have such an address itself, and kube-proxy may serve it.
+/// There is no loop if the IP is assigned to the node itself, or if kube-proxy may serve it.
 #[inline(always)]
 fn would_loop(ctx: &TcContext, flow: &Flow) -> bool {
     !is_beside_kube_proxy()
@@ -264,22 +270,27 @@ fn to_node(ctx: &TcContext) -> Outcome {
     }
 
     // With direct routing, the health probes of other nodes arrive here and are answered directly.
-    let is_tunnelled = has_tunnel(sender.node);
-    if is_direct() && !is_tunnelled && sender.identity == identity::REMOTE_NODE && is_probe(&flow) {
+    let sender_uses_tunnel = has_tunnel(sender.node);
+    if is_direct()
+        && !sender_uses_tunnel
+        && sender.identity == identity::REMOTE_NODE
+        && is_probe(&flow)
+    {
         reply_to_probe(ctx, &flow).or_drop(IN)?;
         return Ok(to_underlay(interface(ctx)));
     }
 
     // A fragment that overtook the first fragment is stored, and processed later.
-    if !is_tunnelled && is_held(ctx, &flow, Hook::FromUplink, None) {
+    if !sender_uses_tunnel && is_held(ctx, &flow, Hook::FromUplink, None) {
         return Ok(DROP);
     }
 
     if let Translation::To(client) = reverse_masquerade(&mut flow) {
-        // A masqueraded client that is not a local pod is an external client of a service.
+        // The packet is a reply to a masqueraded connection. If no local pod opened that
+        // connection, an external client opened it through a service.
         if client.endpoint_tag == 0 && endpoint(&client.address).is_none() {
-            // A backend that is reached through a tunnel must also reply through the tunnel, as it
-            // must for pod clients.
+            // A backend that is reached through a tunnel also replies through the tunnel, so an
+            // unencapsulated reply from its address is spoofed.
             if is_behind_tunnel(&flow, sender.node) {
                 return spoofed;
             }
@@ -311,6 +322,7 @@ fn to_node(ctx: &TcContext) -> Outcome {
         return tail_call(ctx, Step::UplinkInSlow, IN);
     }
 
+    // An external client is calling a service, so continue with load balancing.
     if is_for_service(&mut flow, Client::EXTERNAL) {
         TailCallArgs {
             peer: identity::UNKNOWN,
@@ -330,8 +342,8 @@ fn to_node(ctx: &TcContext) -> Outcome {
         });
     }
 
-    // The packet is for the node itself. Remove any stale service translation, so that the node's
-    // replies keep their source.
+    // The client addresses the node directly. Remove any NAT entry from an earlier connection
+    // through a service, which would rewrite the source of the node's replies.
     forget_external_flow(&flow);
     datagrams::observe_reply(
         ctx,
@@ -340,7 +352,8 @@ fn to_node(ctx: &TcContext) -> Outcome {
         ConntrackStatus::default(),
     );
 
-    // Do not cache a port in the masquerading range, which may be assigned to a pod at any time.
+    // Do not cache a flow to a port in the masquerading range, because the port may be assigned to
+    // a pod's connection at any time.
     if !may_be_masquerade_reply(&flow) {
         cache_node_flow(ctx, &flow, generation, Hook::FromUplink);
     }

@@ -138,7 +138,8 @@ pub extern "C" fn is_for_xdp(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
         return 0;
     };
 
-    // tc also takes over while a monitor traces all arriving packets.
+    // Leave the packet to tc if it comes from inside the mesh, if it may be a reply to a
+    // masqueraded connection, or if a monitor is tracing all arriving packets.
     let client = sender_entry(&flow.source);
     if !is_outsider(client) || may_be_masquerade_reply(flow) || wants_arrivals() {
         return 0;
@@ -176,23 +177,23 @@ pub extern "C" fn find_way(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
     };
 
     set_backend(flow, backend);
-    let receiver = ipcache_entry(&backend.address);
-    identities[1] = receiver.identity;
-    *node = receiver.node;
+    let backend_entry = ipcache_entry(&backend.address);
+    identities[1] = backend_entry.identity;
+    *node = backend_entry.node;
     tunnel.destination = Address::default();
 
-    let mut len = u32::from(tunnel.inner_len);
+    let mut packet_len = u32::from(tunnel.inner_len);
     let mut route_destination = backend.address;
-    if receiver.node != NodeNumber::NONE
-        && (!is_direct() || backend.has_dsr() || has_tunnel(receiver.node))
+    if backend_entry.node != NodeNumber::NONE
+        && (!is_direct() || backend.has_dsr() || has_tunnel(backend_entry.node))
     {
         // The backend is reached through a tunnel, so the packet must fit the tunnel MTU and is
         // routed to the backend's node.
-        let Ok(underlay) = node_underlay(receiver.node) else {
+        let Ok(underlay) = node_underlay(backend_entry.node) else {
             return 0;
         };
         let Some(source) =
-            tunnel_source(&underlay).filter(|_| len <= tunnel_mtu(receiver.node, flow))
+            tunnel_source(&underlay).filter(|_| packet_len <= tunnel_mtu(backend_entry.node, flow))
         else {
             return 0;
         };
@@ -200,23 +201,24 @@ pub extern "C" fn find_way(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
         tunnel.source = source;
         tunnel.destination = underlay;
         route_destination = underlay;
-        len += tunnel.overhead() as u32;
+        packet_len += tunnel.overhead() as u32;
     } else if backend.has_dsr()
-        || receiver.node == NodeNumber::NONE && receiver.identity != identity::REMOTE_NODE
+        || (backend_entry.node == NodeNumber::NONE
+            && backend_entry.identity != identity::REMOTE_NODE)
     {
-        // Leave backends on this node or outside the mesh to tc. XDP would let the kernel's
-        // neighbour entry for an external server expire.
+        // Leave backends on this node or outside the mesh to tc. Packets sent by XDP do not refresh
+        // the kernel's neighbour table, so an external server's entry would expire.
         return 0;
     } else {
         // No tunnel is needed. The route lookup uses the source address that SNAT will assign.
-        tunnel.source = masquerade_client(ctx, receiver.node).address(flow.version);
+        tunnel.source = masquerade_client(ctx, backend_entry.node).address(flow.version);
     }
 
     // XDP cannot encrypt, and can send only through the interface on which the packet arrived.
     if encrypted(&route_destination).is_some() {
         0
     } else {
-        route_back(ctx, &tunnel.source, &route_destination, len, macs)
+        route_back(ctx, &tunnel.source, &route_destination, packet_len, macs)
     }
 }
 
@@ -229,7 +231,8 @@ fn masquerade_client(ctx: *mut xdp_md, node_of_backend: NodeNumber) -> Masquerad
     }
 }
 
-/// Tracks the connection of a packet that is left to tc, so that the backend selection stays valid.
+/// Creates the connection tracking entry for a packet that XDP passes on to tc, so that tc uses the
+/// backend that XDP has already selected.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn leave_to_tc(passage: *const Passage) -> u64 {
@@ -250,7 +253,8 @@ pub extern "C" fn leave_to_tc(passage: *const Passage) -> u64 {
             to_nanoseconds(flow.time),
         )
     {
-        // An error can be ignored here, because the tc program runs into the same error.
+        // Ignore a connection tracking error, because tc handles the packet next and runs into the
+        // same error.
         let _ = track_request(flow, identities[1], backend.has_dsr());
     }
     0
@@ -271,8 +275,8 @@ pub extern "C" fn forward(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
         return XDP_PASS.into();
     };
 
-    // Report only packets that update the connection entry to outlier detection. Taking further UDP
-    // samples would cost XDP a lookup for each datagram.
+    // Outlier detection sees only the packets that update the connection tracking entry. Sampling
+    // more UDP datagrams would cost XDP a map lookup for each datagram.
     if status.contains(ConntrackStatus::UPDATED) {
         let has_dsr = passage.backend.has_dsr();
         observe_external(&XdpContext::new(ctx), &passage.flow, status, has_dsr);

@@ -1,5 +1,6 @@
-//! Applies the replies of backends to [handshakes](landbridge_bpf_verdict::handshake) and to
-//! connection limits.
+//! Tracks how backends answer TCP [handshakes](landbridge_bpf_verdict::handshake), so that a failed
+//! connection can be retried on another backend. Also stops counting closed connections against
+//! their backend's connection limit.
 
 use aya_ebpf::{
     bindings::{__sk_buff, xdp_md},
@@ -44,7 +45,7 @@ pub extern "C" fn syn_sequence_global(skb: *mut __sk_buff, flow: *const Flow) ->
 pub struct Syn(pub u64);
 
 impl Syn {
-    /// The value for a packet that is not a SYN.
+    /// A sentinel that takes the place of the sequence number if the packet is not a SYN.
     const NONE: Self = Self(u64::MAX);
 
     #[inline(always)]
@@ -138,9 +139,9 @@ pub extern "C" fn xdp_syn_global(ctx: *mut xdp_md, flow: *const Flow) -> u64 {
     Syn::read(&XdpFrame(&XdpContext::new(ctx)), flow).0
 }
 
-/// Updates handshakes and connection limits after the policy check at an endpoint. `checked` is the
-/// result of the check: a drop reason, or a [`ConntrackStatus`] in the second byte. Returns
-/// `checked`, or a drop reason if the client must not get a backend's reply.
+/// Updates the connection retry state and the backend's connection limit after a pod's policy
+/// check. `checked` is the result of the check: a drop reason, or a [`ConntrackStatus`] in the
+/// second byte. Returns `checked`, or a drop reason if the client must not get a backend's reply.
 #[inline(always)]
 pub fn after_check(ctx: &TcContext, flow: &Flow, tag: u16, is_ingress: bool, checked: u64) -> u64 {
     if is_control_packet(flow) {
@@ -196,7 +197,8 @@ pub extern "C" fn after_check_global(
     let reason = Reason(checked as u8);
     let status = ConntrackStatus((checked >> 8) as u8);
     if reason != Reason::FORWARDED {
-        // The packet is dropped. If policy has denied a SYN, record that in its handshake.
+        // The packet is dropped. If it is a SYN that a policy denies, record the denial in the
+        // connection's retry state.
         let is_denied = matches!(
             reason,
             Reason::POLICY_DENIED | Reason::POLICY_DENIED_BY_DENYLIST
@@ -213,8 +215,8 @@ pub extern "C" fn after_check_global(
         return checked;
     }
 
-    // A closed connection is credited back to the backend's connection limit. The client's FIN does
-    // not count as closing, because the backend may still send.
+    // A closed connection no longer counts against the backend's connection limit. The client's FIN
+    // does not close the connection, because the backend may still send.
     let closing_flags = if ingress != 0 {
         tcp::FIN | tcp::RST
     } else {
@@ -252,8 +254,8 @@ fn handshake_of_syn(skb: *mut __sk_buff, flow: &Flow) -> Option<&'static mut Han
     }
 }
 
-/// Records that a SYN was refused before it left the node. Returns whether the connection has an
-/// attempt left.
+/// Records that a SYN was refused before it left the node. Returns whether the connection can still
+/// be retried on another backend.
 #[inline(always)]
 pub fn is_tried_again(ctx: &TcContext, flow: &Flow) -> bool {
     handshake_of_syn(ctx.skb.skb, flow).is_some_and(|handshake| {
@@ -262,8 +264,8 @@ pub fn is_tried_again(ctx: &TcContext, flow: &Flow) -> bool {
     })
 }
 
-/// Applies a backend's reply to the matching handshake, if any. Returns true if the reply must be
-/// withheld from the client.
+/// Records a backend's SYN-ACK or refusal in the connection's retry state, if there is any. Returns
+/// true if the reply must be hidden from the client because another backend takes the connection.
 #[inline(always)]
 fn is_withheld(skb: *mut __sk_buff, flow: &Flow, tag: u32, status: ConntrackStatus) -> bool {
     let Some(sequence) = sequence(skb, flow) else {
@@ -287,8 +289,8 @@ fn is_withheld(skb: *mut __sk_buff, flow: &Flow, tag: u32, status: ConntrackStat
     let previous_state = state_of(handshake);
     let state = apply(handshake, answer);
 
-    // If the backend of an earlier attempt has won, send the client's packets to that backend
-    // again.
+    // If a backend that was tried earlier is the first to accept the connection, send the client's
+    // packets to that backend again.
     if state.present() < previous_state.present() {
         return_to_backend_global(
             handshake,
@@ -298,15 +300,17 @@ fn is_withheld(skb: *mut __sk_buff, flow: &Flow, tag: u32, status: ConntrackStat
         );
     }
 
-    let passes = state.passes(answer);
-    // Keep the handshake after several attempts, because other backends may still answer.
-    if passes && !state.is_redirected() {
+    let reaches_client = state.passes(answer);
+    // Delete the retry state once the client gets its reply. Keep it if the connection has switched
+    // backends, because the other backends may still answer.
+    if reaches_client && !state.is_redirected() {
         remove_handshake(&flow.destination, sequence);
     }
-    !passes
+    !reaches_client
 }
 
-/// Returns the number of the attempt that a reply belongs to, or [`MAX_TRIES`] if none matches.
+/// Returns the index of the connection attempt that went to the backend that sent this reply, or
+/// [`MAX_TRIES`] if there is no such attempt.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn try_of_global(handshake: *mut Handshake, flow: *const Flow) -> u64 {
@@ -357,7 +361,7 @@ pub extern "C" fn return_to_backend_global(
         return 0;
     }
 
-    // Keep the replacement source port (the alias) if the attempt used one.
+    // If NAT changed the client's source port for this backend, keep using the changed port.
     let has_alias = answer.destination_port != handshake.client_port;
     let client_port = if has_alias {
         answer.destination_port
@@ -379,7 +383,7 @@ pub extern "C" fn return_to_backend_global(
     .into()
 }
 
-/// Credits a closed connection back to the connection limit of its backend.
+/// Stops counting a closed connection against the connection limit of its backend.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn give_back_global(flow: *const Flow, is_reply: u32) -> u64 {

@@ -50,10 +50,11 @@ pub fn observe_reply(ctx: &TcContext, flow: &Flow, client: Client, status: Connt
     }
 }
 
-/// Lets the next datagram of a translated flow select another backend, if the present backend is ejected. `flow` has the backend as
-/// its destination, and `tag` is the pod's tag, or 0 for an external client.
+/// Lets the next datagram of a UDP service flow select another backend, if outlier detection has
+/// ejected the current backend. The destination of `flow` is the backend. `tag` identifies the
+/// client pod, or is 0 for an external client.
 ///
-/// The check runs only when the connection's entry is refreshed, which is once a second.
+/// The check runs only when the connection tracking entry is refreshed, which is once a second.
 #[inline(always)]
 pub fn leave_if_ejected(flow: &Flow, tag: u32, status: ConntrackStatus) {
     if status.contains(ConntrackStatus::UPDATED) && has_ejected_backend_global(flow, tag) != 0 {
@@ -87,8 +88,8 @@ fn take_sample(sampled_at: &mut u32, flow: &Flow, status: u32) -> bool {
     true
 }
 
-/// Returns the result counters for the client and backend in `key`, whose service ID must be set.
-/// Each external client is counted under its own address.
+/// Returns the outlier detection counters for the client and backend in `key`, whose service ID
+/// must be set. Each external client is counted under its own address.
 #[inline(always)]
 fn counts_of(key: &mut BackendKey, kind: u32, client: &Address) -> Option<Counts> {
     let is_external = kind == Client::External as u32;
@@ -162,8 +163,8 @@ pub extern "C" fn observe_to_pod(
     0
 }
 
-/// Counts a sampled datagram to a monitored UDP backend as unanswered. Replies are counted
-/// separately. `kind` is a [`Client`] value.
+/// Records for outlier detection that a sampled datagram was sent to a UDP backend and has no reply
+/// yet. Replies are counted separately. `kind` is a [`Client`] value.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn observe_request_global(flow: *const Flow, kind: u32, status: u32) -> u64 {

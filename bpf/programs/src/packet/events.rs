@@ -36,11 +36,12 @@ static EVENT_BUDGET: PerCpuArray<EventBudget, 1> = PerCpuArray::new();
 
 /// Size of a record in the ring buffer, with the kernel's header.
 const RECORD: u64 = 8 + size_of::<Event>() as u64;
-/// The number of events that wake up the monitor once the ring buffer is a quarter full. Other
-/// events do not, because a wakeup takes ten times as long as writing an event.
+/// When the ring buffer becomes a quarter full, this many consecutive events each wake up the
+/// monitor. Other events do not, because a wakeup takes ten times as long as writing an event.
 const WAKEUPS: u64 = 8;
 
-/// Packs the description of an event into one number, because global functions have five arguments at most.
+/// Packs an event's kind, subtype, direction and flags into one integer, because a BPF function can
+/// take at most five arguments.
 #[inline(always)]
 fn describe(kind: EventKind, sub_type: u8, direction: Direction, flags: u8) -> u64 {
     u64::from(u32::from_le_bytes([
@@ -107,7 +108,8 @@ fn reserve<T>(kind: u8, time: u64) -> Option<RingBufEntry<T>> {
     record
 }
 
-/// Submits a record, and wakes up the listener when the ring buffer is a quarter full.
+/// Submits an event to the ring buffer, and wakes up the monitor if the buffer has just become a
+/// quarter full.
 #[inline(always)]
 fn submit<T>(record: RingBufEntry<T>) {
     let wakeup_threshold = EVENTS.query(BPF_RB_RING_SIZE as u64) / 4;
@@ -447,7 +449,7 @@ pub fn policy_verdict(
     );
 }
 
-/// Dropped packets are parsed again into this map, because the stack has no room.
+/// Scratch space for the parsed headers of a dropped packet, which do not fit on the BPF stack.
 #[btf_map]
 static DROPPED: PerCpuArray<Flow, 1> = PerCpuArray::new();
 

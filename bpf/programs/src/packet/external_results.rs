@@ -1,7 +1,8 @@
 //! Infers the health of a backend from the packets of its external clients, for outlier detection.
 //! See [`progress`] for TCP, and [`datagrams`](crate::packet::datagrams) for UDP.
 //!
-//! Without direct server return, the [handshake](crate::packet::answers) counts whether a connection is accepted.
+//! Without direct server return, the backend's SYN-ACK passes this node, so accepted connections
+//! are counted by [handshake tracking](crate::packet::answers) instead.
 
 use landbridge_bpf_maps::{BackendKey, ConnectResult};
 use landbridge_bpf_verdict::{
@@ -20,7 +21,8 @@ use crate::state::handshakes::{handshake, now};
 /// Updates a backend's outlier detection counters from a tracked packet of an external client. The
 /// destination of `flow` must be the backend.
 ///
-/// Most TCP segments cost nothing here: only those that change or refresh the connection's entry are read.
+/// To keep the cost low, a TCP segment is inspected only if it has updated the connection's
+/// conntrack entry.
 #[inline(always)]
 pub fn observe_external(ctx: &impl ReadSyn, flow: &Flow, status: ConntrackStatus, has_dsr: bool) {
     if flow.policy_protocol == protocol::UDP {
@@ -71,16 +73,19 @@ pub extern "C" fn observe_segment_global(
 
     match progress::advance(state, flow.tcp_flags, numbers, now()) {
         Finding::Nothing => 0,
-        // Without direct server return, the backend's SYN-ACK has already been counted.
+        // Without direct server return, the connection was already counted as accepted when the
+        // backend's SYN-ACK passed this node.
         Finding::Answered if has_dsr == 0 => 0,
         finding => count_finding_global(flow, service, finding as u32),
     }
 }
 
-/// A value outside the range of [`Finding`] that represents a SYN sent with direct server return.
+/// Passed in place of a [`Finding`] to count a SYN that was forwarded to a backend with direct
+/// server return. No finding has this value.
 const SENT_SYN: u32 = u32::MAX;
 
-/// Returns the ID of the service that a SYN has called, or 0 if this node has not selected its backend.
+/// Returns the ID of the service that a SYN was addressed to, or 0 if this node did not select the
+/// backend for the SYN.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn service_of_syn_global(flow: *const Flow, sequence: u32, has_dsr: u32) -> u64 {
@@ -125,12 +130,13 @@ pub extern "C" fn count_finding_global(flow: *const Flow, service: u32, finding:
     };
 
     if finding == SENT_SYN {
-        // With direct server return, this node sees neither a SYN-ACK nor a RST, so the connection
-        // counts as failed until the client continues.
+        // With direct server return, this node sees neither the backend's SYN-ACK nor its RST. So
+        // count the connection as failed until the client's packets show that it was accepted.
         counts.add(Unanswered, 1);
         counts.add(Failed, 1);
     } else if finding == Finding::Answered as u32 {
-        // The client has received a SYN-ACK, so take back the failure that its SYN counted.
+        // The backend has accepted the connection, which was provisionally counted as unanswered
+        // and failed. Count a late reply, and undo the failure.
         counts.add(Late, 1);
         counts.add(Failed, -1);
         counts.add(Accepted, 1);

@@ -165,8 +165,9 @@ fn exceeds_mtu(ctx: &TcContext, cached: &CachedFlow, headers: &Headers) -> bool 
 #[inline(always)]
 fn forward(ctx: &TcContext, hook: Hook, cached: &CachedFlow, headers: &Headers) -> Outcome {
     let len = ctx.len();
-    // Packets at the uplink's egress hook always pass. The check is on the hook and not only on the entry, so
-    // that this program contains no write to a packet: the kernel would copy each shared packet for it.
+    // Packets at the uplink's egress hook always pass. Testing the hook lets the compiler remove
+    // the packet writes below from that program. If they remained, the kernel would copy each
+    // cloned packet before running it.
     if cached.forward_to == PASS_THROUGH || hook as u8 == Hook::ToUplink as u8 {
         return Ok(PASS);
     }
@@ -210,6 +211,12 @@ const TUNNEL: u16 = ForwardTo::Tunnel as u16;
 const UPLINK: u16 = ForwardTo::Uplink as u16;
 const PASS_THROUGH: u16 = ForwardTo::PassThrough as u16;
 
+// The bit offsets of the values that are packed into one argument of `cache_flow_global`.
+const ACTION_SHIFT: u32 = 32;
+const HOOK_SHIFT: u32 = 36;
+const STATUS_SHIFT: u32 = 40;
+const MTU_SHIFT: u32 = 48;
+
 /// Caches how a packet was forwarded, unless the next packets of its flow need the slow path.
 ///
 /// `generation` is the map change counter, read before the forwarding decision. `pod` is the local
@@ -229,7 +236,7 @@ pub fn cache_flow(
         u32,
     ),
 ) {
-    // A non-TCP packet that has updated its connection entry is not cached. Checking that here
+    // Do not cache a non-TCP flow if this packet changed its conntrack entry. Checking that early
     // saves a function call for the first packet of most flows, which is the slowest to process.
     if status.contains(ConntrackStatus::UPDATED) && flow.policy_protocol != protocol::TCP {
         return;
@@ -238,10 +245,10 @@ pub fn cache_flow(
     // Pack the values, because a BPF function takes at most five arguments.
     let interface = u64::from(arrival_of(ctx, hook));
     let packed = interface
-        | (action as u64) << 32
-        | (hook as u64) << 36
-        | u64::from(status.0) << 40
-        | tunnel.map_or(0, |(_, mtu)| u64::from(mtu)) << 48;
+        | (action as u64) << ACTION_SHIFT
+        | (hook as u64) << HOOK_SHIFT
+        | u64::from(status.0) << STATUS_SHIFT
+        | tunnel.map_or(0, |(_, mtu)| u64::from(mtu)) << MTU_SHIFT;
     let pod = pod.map_or(core::ptr::null(), core::ptr::from_ref);
     let tunnel = tunnel.map_or(core::ptr::null(), |(end, _)| core::ptr::from_ref(end));
     cache_flow_global(
@@ -274,12 +281,16 @@ pub extern "C" fn cache_flow_global(
     };
 
     let generation = generation_and_target as u32;
-    if !is_cacheable(flow, ConntrackStatus((packed >> 40) as u8), generation) {
+    if !is_cacheable(
+        flow,
+        ConntrackStatus((packed >> STATUS_SHIFT) as u8),
+        generation,
+    ) {
         return 0;
     }
 
-    let hook = (packed >> 36) as u8 & 0xf;
-    let action = (packed >> 32) as u16 & 0xf;
+    let hook = (packed >> HOOK_SHIFT) as u8 & 0xf;
+    let action = (packed >> ACTION_SHIFT) as u16 & 0xf;
     let mut key = flow_key(flow, packed as u32, hook);
 
     // Do not cache pod traffic that happens to use the tunnel port, because it would share a cache
@@ -302,10 +313,10 @@ pub extern "C" fn cache_flow_global(
     // SAFETY: the helper only reads the clock.
     cached.expires_at = unsafe { bpf_jiffies64() } + LIFETIME;
     cached.forward_to = action;
-    cached.mtu = (packed >> 48) as u16;
+    cached.mtu = (packed >> MTU_SHIFT) as u16;
 
-    // The target is either an identity or an interface index. The fast path reads only the field
-    // that applies.
+    // One argument carries the sender identity for a tunneled flow, or else the uplink's interface
+    // index. Store it as both, because the fast path reads only the field that applies.
     let target = (generation_and_target >> 32) as u32;
     cached.identity = target;
     cached.interface = target;
@@ -313,10 +324,11 @@ pub extern "C" fn cache_flow_global(
     if let Some(pod) = pod {
         cached.interface = pod.interface;
         cached.mac_addresses = *mac_addresses_of(pod);
-        // The fast path bypasses queueing disciplines, so a rate-limited pod must not use it.
-        // Subtracting the flag bit makes the generation odd, and thus invalid, without a branch.
+        // The fast path bypasses queueing disciplines, so a rate-limited pod must not use it. Cache
+        // entries with an odd change counter are invalid, so subtract 1 for such a pod, without a
+        // branch.
         const _: () = assert!(Endpoint::RATE_LIMITED == 2);
-        cached.generation = generation.wrapping_sub(pod.flags >> 1 & 1);
+        cached.generation = generation.wrapping_sub((pod.flags >> 1) & 1);
     }
     if let Some(tunnel) = tunnel {
         cached.tunnel_remote = *tunnel;

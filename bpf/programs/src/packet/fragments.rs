@@ -39,8 +39,8 @@ static HELD_SLOTS: Array<HeldSlots, { HOLDING_HOOKS as usize }> = Array::new();
 #[btf_map]
 static HELD_FRAGMENTS: Array<HeldFragment, { (HOLDING_HOOKS * SLOTS) as usize }> = Array::new();
 
-/// The packet mark for a copy of a first IP fragment. The number of the [`Hook`] is added to this
-/// value.
+/// The packet mark that identifies a copy of a first IP fragment, made to be overwritten with a
+/// fragment that arrived early. The number of the [`Hook`] is added to this value.
 const COPY: u32 = 0x4c42_0010;
 /// The packet mark for a stored fragment that is reinjected with its tunnel key in the packet's
 /// control block (`skb->cb`).
@@ -87,8 +87,8 @@ pub fn read_arrival_key(ctx: &TcContext, tunnel: &mut TunnelKey) -> Result<(), R
     Ok(())
 }
 
-/// Overwrites the copy of a first fragment with a held fragment, or drops the copy if no fragment
-/// is waiting.
+/// Releases an IP fragment that arrived before the first fragment, by writing it over a copy of the
+/// first fragment. Drops the copy if no fragment is waiting.
 #[classifier]
 pub fn held_fragment(ctx: TcContext) -> i32 {
     let outcome = release(&ctx);
@@ -110,7 +110,7 @@ pub extern "C" fn is_held_global(
 ) -> u64 {
     let ctx = TcContext::new(skb);
 
-    // Hook numbers start at 1.
+    // Convert the hook number, which starts at 1, to the index of the hook's ring of buffers.
     let queue = hook.wrapping_sub(1);
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow), Some(slots)) = (unsafe { flow.as_ref() }, HELD_SLOTS.get_ptr_mut(queue))
@@ -118,8 +118,9 @@ pub extern "C" fn is_held_global(
         return 0;
     };
 
-    // The ports are known, so the fragment can proceed. A first fragment also sends a copy of
-    // itself to release any recently stored fragments.
+    // Once the first fragment has supplied the datagram's ports, no fragment has to wait. If
+    // fragments were stored recently, the first fragment also sends a copy of itself to trigger
+    // their release.
     if !must_wait(&Maps, flow) {
         // SAFETY: `slots` points to a map value, and the timestamp is a single word.
         if flow.fragment == Fragment::FIRST && is_recent(unsafe { (*slots).last_time }, flow.time) {
@@ -184,8 +185,8 @@ fn frame_len(len: u32) -> Option<u32> {
     (last < MAX_HELD_LEN as u64).then(|| (last + 1) as u32)
 }
 
-/// Sends a marked copy of the packet to the same hook, where the copy is processed after the
-/// original.
+/// Triggers the release of a stored fragment by sending a marked copy of the packet to the same
+/// hook. The copy is processed after the original.
 #[inline(always)]
 fn send_copy(ctx: &TcContext, hook: u32) {
     let original_mark = mark(ctx);
@@ -227,7 +228,8 @@ fn release(ctx: &TcContext) -> Outcome {
     const FROM_POD: u32 = Hook::FromPod as u32;
     const FROM_OVERLAY: u32 = Hook::FromOverlay as u32;
 
-    // Replace the copy's packet mark, so that the slow path treats the fragment as a new arrival.
+    // The packet now holds the stored fragment. Remove the mark that identifies it as a copy, so
+    // that the slow path treats it as a new arrival.
     ctx.set_mark(if hook == FROM_OVERLAY {
         HAS_TUNNEL_KEY
     } else {
@@ -250,6 +252,10 @@ pub extern "C" fn take_global(
     slot: u32,
     datagram_state: u64,
 ) -> u64 {
+    /// A stored tunnel key has four address words and one identity word.
+    const TUNNEL_KEY_WORDS: usize = 5;
+
+    // Hook numbers start at 1, and each hook has a ring of `SLOTS` buffers.
     let queue = hook.wrapping_sub(1);
     let slot = slot % SLOTS;
     let (Some(slots), Some(held)) = (
@@ -277,8 +283,9 @@ pub extern "C" fn take_global(
         let store = |len| bpf_skb_store_bytes(skb, 0, frame, len, BPF_F_RECOMPUTE_CSUM.into()) == 0;
         let is_taken = is_resized && frame_len((*held).len).is_some_and(store);
 
-        // Pass the tunnel key (four address words and the identity) in the control block.
-        for index in 0..5 {
+        // The released fragment has no tunnel metadata, so pass the tunnel's source address and the
+        // sender's identity to the slow path in `skb->cb`.
+        for index in 0..TUNNEL_KEY_WORDS {
             (&raw mut (*skb).cb[index]).write_volatile((*held).tunnel[index]);
         }
 

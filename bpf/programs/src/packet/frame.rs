@@ -36,7 +36,7 @@ pub const PASS: i32 = TC_ACT_UNSPEC;
 /// The tc action that drops a packet. Returning it directly bypasses the drop metrics.
 pub const DROP: i32 = TC_ACT_SHOT as i32;
 
-/// The reason for a drop, and the direction that it is counted for.
+/// Why a packet is dropped, and whether the metrics count the drop as ingress or egress.
 pub struct Dropped {
     pub reason: Reason,
     pub direction: Direction,
@@ -124,7 +124,8 @@ impl Linear {
     /// Changes a 32-bit word of the packet. Returns false if the word lies beyond the linear part
     /// of the packet buffer.
     ///
-    /// A program with such a write gets a private copy of each shared packet.
+    /// If a program contains such a direct write, the kernel copies every cloned packet buffer
+    /// before it runs the program.
     #[inline(always)]
     pub fn replace(&self, offset: usize, change: impl Fn(u32) -> u32) -> bool {
         let word_ptr = self.begin + offset;
@@ -182,7 +183,7 @@ impl PacketMut for Linear {
     }
 }
 
-/// Reads an XDP frame at offsets that are not compile-time constants.
+/// Reads an XDP frame through `bpf_xdp_load_bytes`, which accepts offsets computed at run time.
 pub struct XdpFrame<'a>(pub &'a XdpContext);
 
 impl Packet for XdpFrame<'_> {
@@ -254,8 +255,8 @@ fn read_frame(frame: &impl Packet, flow: *mut Flow) -> u64 {
     let Some(flow) = (unsafe { flow.as_mut() }) else {
         return u64::from(Reason::INVALID_PACKET.0);
     };
-    // The coarse clock lags by a few milliseconds, but is cheap. It is read once here for the
-    // checks at both endpoints.
+    // Timestamp the packet once, for use at both the sending and the receiving pod. The coarse
+    // clock lags by a few milliseconds, but is cheap to read.
     //
     // SAFETY: the helper only reads a clock.
     flow.time = coarse_time(unsafe { bpf_ktime_get_coarse_ns() });
@@ -484,7 +485,7 @@ pub fn belongs_to_vlan(ctx: &TcContext) -> bool {
     // SAFETY: the kernel passes a valid context.
     let tag_count = unsafe { (*ctx.skb.skb).vlan_present };
 
-    // The number of VLAN tags is 0 or 1. Testing the product takes only one branch, so the verifier
-    // does not check the rest of the program twice.
+    // This means `vlan_id != 0 && tag_count != 0`, as the tag count is 0 or 1. Multiplying saves a
+    // branch, which would make the verifier check the rest of the program twice.
     vlan_id.wrapping_mul(tag_count) != 0
 }

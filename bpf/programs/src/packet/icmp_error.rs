@@ -156,8 +156,9 @@ pub extern "C" fn write_error_global(
 ) -> u64 {
     const FAILED: u64 = 1;
 
-    // The `source` mask selects the gateway or the packet's destination without a branch.
-    let choose = |gateway: u32, called: u32| gateway & !source | called & source;
+    // Picks the source address of the ICMP error without a branch: a mask of zeros selects the
+    // pods' gateway, and a mask of ones selects the dropped packet's destination.
+    let choose = |gateway: u32, destination: u32| (gateway & !source) | (destination & source);
     let ctx = TcContext::new(skb);
     let header = IcmpHeader {
         kind: kind_and_code as u8,
@@ -196,9 +197,14 @@ pub extern "C" fn write_error_global(
         };
 
         // Words 6 to 9 of the IPv6 header are the destination address.
-        let [_, _, _, _, _, _, a, b, c, d, ..] = quoted;
-        let [e, f, g, h] = router6().words();
-        let source = Address::from_words([choose(e, a), choose(f, b), choose(g, c), choose(h, d)]);
+        let [_, _, _, _, _, _, dst0, dst1, dst2, dst3, ..] = quoted;
+        let [router0, router1, router2, router3] = router6().words();
+        let source = Address::from_words([
+            choose(router0, dst0),
+            choose(router1, dst1),
+            choose(router2, dst2),
+            choose(router3, dst3),
+        ]);
         replace_packet::<ERROR6>(&ctx, &error6(&source, header, &quoted))
     };
 

@@ -24,7 +24,8 @@ pub fn handle_ndp(ctx: &TcContext) -> Outcome {
     }
 }
 
-/// Result codes for neighbour discovery that are outside the range of drop reasons.
+/// The results of handling a neighbour discovery packet. They start at 256, because the same return
+/// value can also hold a one-byte drop reason.
 const PASSED: u64 = 256;
 const ANSWERED: u64 = 257;
 const IGNORED: u64 = 258;
@@ -34,6 +35,9 @@ const IGNORED: u64 = 258;
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn handle_ndp_global(skb: *mut __sk_buff) -> u64 {
+    const DESTINATION_MAC_OFFSET: usize = 0;
+    const SOURCE_MAC_OFFSET: usize = 6;
+
     let ctx = TcContext::new(skb);
     let pod_interface = interface(&ctx);
     let gateway = router6();
@@ -47,13 +51,13 @@ pub extern "C" fn handle_ndp_global(skb: *mut __sk_buff) -> u64 {
         Err(reason) => return u64::from(reason.0),
     };
 
-    let Ok(destination_mac) = ctx.load::<[u8; 6]>(0) else {
+    let Ok(destination_mac) = ctx.load::<[u8; 6]>(DESTINATION_MAC_OFFSET) else {
         return u64::from(Reason::INVALID_PACKET.0);
     };
 
-    // Find the MAC address to advertise. A multicast solicitation comes from the pod's IP, which
-    // leads to its endpoint. A pod that only confirms a known gateway may use a link-local source,
-    // but sends unicast, so the frame's destination is the answer.
+    // Find the gateway's MAC address by looking up the pod's endpoint by source IP. The lookup
+    // fails for a link-local source, which a pod may use to confirm a known gateway. Such a
+    // solicitation is unicast, so its destination MAC address is the gateway's.
     let is_multicast = destination_mac[0] & 1 != 0;
     let gateway_mac = match endpoint(&solicitor) {
         Some(endpoint) => endpoint.host_mac,
@@ -70,7 +74,7 @@ pub extern "C" fn handle_ndp_global(skb: *mut __sk_buff) -> u64 {
 
     // Set the source MAC address of the advertisement.
     let [a, b, c, d, e, f] = gateway_mac;
-    match ctx.store(6, &[a, b, c, d, e, f], BPF_F_RECOMPUTE_CSUM) {
+    match ctx.store(SOURCE_MAC_OFFSET, &[a, b, c, d, e, f], BPF_F_RECOMPUTE_CSUM) {
         Ok(()) => ANSWERED,
         Err(_) => u64::from(Reason::WRITE_FAILED.0),
     }

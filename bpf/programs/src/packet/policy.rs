@@ -16,8 +16,9 @@ use crate::state::fences::is_fenced;
 use crate::state::proxy::apply_proxy_rules;
 use crate::state::tables::{Maps, to_result};
 
-/// Checks whether an endpoint may send or receive a packet, and fills in the ports of a later fragment.
-/// `peer` is the identity of the other side. See [`admit`].
+/// Checks whether an endpoint may send or receive a packet. For an IP fragment without a transport
+/// header, also fills in the ports in `flow`. `peer` is the identity of the other side. See
+/// [`admit`].
 ///
 /// # Errors
 /// The drop reason.
@@ -125,8 +126,8 @@ pub extern "C" fn check_endpoint_global(
         return 0;
     }
 
-    // A pod with a reused IP must not exchange packets with nodes that may mistake it for the
-    // previous pod.
+    // If a pod has reused the IP of a deleted pod, drop its traffic with nodes that may still
+    // attribute the IP to the deleted pod.
     if is_fenced(endpoint.interface, ingress, flow, peer) != 0 {
         return u64::from(Reason::REUSED_ADDRESS.0);
     }

@@ -6,8 +6,8 @@ use landbridge_bpf_verdict::{Flow, packet::ETHERNET_LEN};
 
 use crate::config::is_health_address;
 
-/// The source MAC address of replies to health probes. A probe carries only the MAC address of the
-/// VXLAN interface, which would drop a frame from its own address as a loop.
+/// A made-up source MAC address for replies to health probes. The VXLAN interface's own address,
+/// which is the only one in a probe, cannot be used: the interface would drop the reply as a loop.
 const REPLY_SOURCE: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
 /// Whether a packet from another node is a health probe for this node.

@@ -167,8 +167,8 @@ impl Rewriting {
     ) -> Written {
         let transport = usize::from(flow.transport);
 
-        // In a router's ICMP error, the source to replace (`origin`) appears only in the quoted
-        // packet.
+        // If a router sent this packet as an ICMP error, the outer source is the router's own
+        // address. The address to replace, `flow.origin`, then appears only in the quoted packet.
         let (old_address, old_port, is_in_outer_header) = if is_source {
             (flow.origin, flow.source_port, flow.origin == flow.source)
         } else {
@@ -345,9 +345,10 @@ impl Rewriting {
             self.ctx
                 .store(header + if is_source { 12 } else { 16 }, &last_word, 0)
         } else {
-            // Update the kernel's checksum of the whole packet only for an outer address. A change
-            // to a quoted address is cancelled out by the ICMP checksum, but IPv6 has no header
-            // checksum, and later fragments have no transport checksum.
+            // Changing an outer IPv6 address must update `skb->csum`, because there may be no other
+            // change that offsets it: IPv6 has no header checksum, and later fragments have no
+            // transport checksum. For an address quoted in an ICMP error, the new ICMP checksum
+            // offsets the change.
             let flags = if header == ETHERNET_LEN {
                 BPF_F_RECOMPUTE_CSUM
             } else {
@@ -359,7 +360,7 @@ impl Rewriting {
     }
 }
 
-/// The last word of an address: the whole address for IPv4.
+/// Returns the last 32 bits of an address, which is where an IPv4 address is stored.
 #[inline(always)]
 fn last_word(address: &Address) -> u64 {
     let [.., last_word] = address.words();

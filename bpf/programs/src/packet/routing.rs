@@ -24,8 +24,8 @@ const BPF_FIB_LKUP_RET_NO_NEIGH: i64 = 7;
 /// The FIB lookup found a route whose MTU is too small for the packet.
 const BPF_FIB_LKUP_RET_FRAG_NEEDED: i64 = 8;
 
-/// Returns the uplink through which a packet of a pod leaves the node, and is masqueraded there. 0 if the packet is
-/// left to the network stack.
+/// Returns the interface index of the uplink that masquerades and sends a pod's packet to an
+/// external address. Returns 0 if the network stack must forward the packet instead.
 #[inline(always)]
 pub fn uplink_to_outside(ctx: &TcContext, flow: &Flow) -> u32 {
     if is_left_to_stack(&flow.destination) {

@@ -29,7 +29,8 @@ pub fn tail_call(ctx: &TcContext, step: Step, direction: Direction) -> Outcome {
 #[derive(Clone, Copy)]
 pub struct TailCallArgs {
     pub peer: u32,
-    /// Result of the conntrack and policy check.
+    /// The flags that connection tracking and the policy check have set for the packet, such as
+    /// whether it is a reply.
     pub status: ConntrackStatus,
 }
 

@@ -14,8 +14,9 @@ use landbridge_bpf_verdict::{Flow, Ipcache, icmp_error, xdp::TUNNEL_TTL};
 use crate::config::overlay_mtu;
 use crate::state::tables::Maps;
 
-/// Mark of packets that [`from_pod`](crate::hooks::pod::from_pod) has already given a tunnel key. Other processes of
-/// the node may set it as well; their packets have no tunnel key, and the interface drops them.
+/// The packet mark which says that [`from_pod`](crate::hooks::pod::from_pod) has already set the
+/// tunnel key. If another process on the node uses this mark, its packets get no tunnel key, and
+/// the tunnel interface drops them.
 pub const TUNNEL_KEY_SET: u32 = 0x4c42_0001;
 
 /// The helper flag for a tunnel key with IPv6 addresses.
@@ -42,7 +43,7 @@ pub fn node_underlay(node: NodeNumber) -> Result<Address, Reason> {
     }
 }
 
-/// Returns the largest packet of a flow that fits into the tunnel to a node, or 0 for no limit.
+/// Returns the MTU of the tunnel to a node for the IP version of `flow`, or 0 for no limit.
 #[inline(always)]
 pub fn tunnel_mtu(node: NodeNumber, flow: &Flow) -> u32 {
     tunnel_mtu_global(node.0, flow.version.into()) as u32

@@ -76,7 +76,8 @@ pub extern "C" fn admit_node_global(
     is_admitted.into()
 }
 
-/// Whether the backend of an unconnected UDP socket is ejected for the node.
+/// Returns 1 if outlier detection has ejected the backend that one of the node's own unconnected
+/// UDP sockets sends to.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn is_ejected_for_node(
@@ -96,9 +97,9 @@ pub extern "C" fn is_ejected_for_node(
     is_ejected(&key.with_udp(true)).into()
 }
 
-/// Returns 1 if a pod's datagram must be moved away from the backend that its socket has selected,
-/// because of outlier detection. Otherwise starts sampling that backend's traffic. `tag` identifies
-/// the pod.
+/// Returns 1 if outlier detection requires a pod's datagram to go to a different backend than its
+/// socket has selected. Otherwise starts monitoring whether the selected backend replies. `tag`
+/// identifies the pod.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn must_leave_backend(
@@ -111,7 +112,7 @@ pub extern "C" fn must_leave_backend(
         return 0;
     };
 
-    // Zero attempts means that the service has no outlier detection.
+    // An attempt limit of 0 disables outlier detection for the service.
     if service.tries == 0 {
         return 0;
     }
@@ -124,10 +125,10 @@ pub extern "C" fn must_leave_backend(
     )
     .with_udp(true);
 
-    // An ejected backend loses all its flows. A backend on trial keeps existing flows, but accepts
-    // only a limited number of new flows.
+    // An ejected backend loses all its flows. A backend that is being tested for recovery keeps its
+    // existing flows, but accepts only a limited number of new flows.
     if has_allowance(&key)
-        && (is_ejected(&key) || is_new_flow_global(flow, tag) != 0 && !allowance(&key, -1))
+        && (is_ejected(&key) || (is_new_flow_global(flow, tag) != 0 && !allowance(&key, -1)))
     {
         return 1;
     }
@@ -159,9 +160,9 @@ pub extern "C" fn remember_frontend(frontend: *const ServiceKey) -> u64 {
     0
 }
 
-/// Replaces the backend in `receiver` if that backend is ejected. `outcome` is the result of the
-/// backend selection: [`NEW`], 0 or a drop reason. Returns the updated outcome. `tag` is the pod's
-/// tag, or 0 for an external client.
+/// Replaces the backend that was selected for a new flow, `receiver`, if outlier detection has
+/// ejected it. `outcome` is the result of the backend selection: [`NEW`], 0 or a drop reason.
+/// Returns the updated outcome. `tag` identifies the client pod, and is 0 for an external client.
 ///
 /// The search for a substitute backend reads the client from a [`Handshake`], so a temporary
 /// handshake is filled in but never stored.
@@ -182,7 +183,7 @@ pub extern "C" fn avoid_ejected(
     // Only new UDP flows and SYNs with direct server return are handled here. Other TCP connections
     // avoid ejected backends through connection retries.
     let is_udp = flow.policy_protocol == protocol::UDP;
-    if outcome != NEW || !(is_udp || receiver.has_dsr() && is_whole_syn(flow)) {
+    if outcome != NEW || !(is_udp || (receiver.has_dsr() && is_whole_syn(flow))) {
         return outcome;
     }
 
@@ -194,7 +195,8 @@ pub extern "C" fn avoid_ejected(
         return NEW;
     }
 
-    // The connection to the substitute backend may need a different source port (a port alias).
+    // Redirect the flow to the substitute backend, which may require translating the client's
+    // source port too.
     match redirect_global(flow, tag, &raw const scratch.tried[0], receiver) {
         NEW | EXISTING => {
             receiver.position = position as u32;
@@ -226,13 +228,14 @@ pub extern "C" fn replace_backend_global(flow: *const Flow, first: *const Servic
         return KEEP;
     };
 
-    // Zero attempts means that the service has no outlier detection.
+    // An attempt limit of 0 disables outlier detection for the service.
     if service.tries == 0 {
         return KEEP;
     }
 
-    // Describe the flow as a handshake that has skipped its first backend, which is the input that
-    // the search expects.
+    // The search for a substitute backend is shared with TCP connection retries. Present the flow
+    // to it as a TCP handshake with a single attempt, whose initially selected backend must be
+    // avoided.
     scratch.client = flow.origin;
     scratch.service = service.service;
     scratch.state = State::new(1).after(Event::Skipped).0;
@@ -251,15 +254,15 @@ pub extern "C" fn replace_backend_global(flow: *const Flow, first: *const Servic
     scratch.tried[0].address = substitute.address;
     scratch.tried[0].port = substitute.port;
 
-    // Count the flow against the substitute. The result is ignored, because the search found no
-    // better backend.
+    // Count the flow against the substitute backend's limit on new flows. Use that backend even if
+    // the limit is reached, because the search found no better backend.
     admit_global(scratch);
     entry_of(service, index, substitute).position.into()
 }
 
-/// Counts a new flow against the number of flows that outlier detection still allows to a
-/// handshake's first backend, and starts sampling that backend's traffic. Returns 0 if no more
-/// flows are allowed.
+/// Counts a new flow against the limit that outlier detection has set for the backend in
+/// `handshake.tried[0]`, and starts monitoring whether that backend replies. Returns 0 if the
+/// backend may get no more flows.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn admit_global(handshake: *const Handshake) -> u64 {

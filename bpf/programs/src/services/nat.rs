@@ -77,8 +77,8 @@ impl Client {
     }
 }
 
-/// Whether a packet is for a service, or for the hairpin address of its sender. Fills in the ports of a
-/// fragment.
+/// Whether a packet is addressed to a service, or is the reply of a pod that has reached itself
+/// through a service. For a later IP fragment, also fills in the ports from the first fragment.
 #[inline(always)]
 pub fn is_for_service(flow: &mut Flow, client: Client) -> bool {
     is_for_service_global(flow, client.0) != 0
@@ -148,8 +148,8 @@ pub fn find_external_backend(
     find_receiver(ctx, flow, Client::EXTERNAL, receiver, (existing, assign))
 }
 
-/// Finds the receiver of a packet, and stores the NAT entries of a new connection. `existing` looks
-/// up a known connection, and `assign` selects the backend of a new connection.
+/// Finds the translated destination of a packet, and stores the NAT entries of a new connection.
+/// `existing` looks up a known connection, and `assign` selects the backend of a new connection.
 #[inline(always)]
 fn find_receiver(
     ctx: &impl ReadSyn,
@@ -253,7 +253,8 @@ pub fn track_request(flow: &Flow, backend: u32, has_dsr: bool) -> Result<Conntra
     Ok(status)
 }
 
-/// Whether the service that an external client calls has backends for clients in the mesh.
+/// Whether the service that an external packet is addressed to has any backends, including those on
+/// other nodes that only clients in the mesh may use.
 #[inline(always)]
 pub fn has_backends_elsewhere(flow: &Flow) -> bool {
     has_backends_elsewhere_global(flow) != 0
@@ -447,7 +448,8 @@ pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, 
         return 0;
     };
     let Some(service) = find_service(&mut called_service(socket, protocol::UDP)) else {
-        // The service is deleted. Only connected sockets are refused, because any other socket has addressed the backend directly.
+        // The service has been deleted. Refuse the datagram only if its socket was connected
+        // through that service, because any other socket has addressed the backend directly.
         return translation_of_sender(skb, reloaded(flow)).is_some().into();
     };
 
@@ -478,15 +480,16 @@ fn find_called_service(
     })
 }
 
-/// Whether a packet is a datagram of a pod's socket that has called a service. If so, `key` becomes the key of that service.
+/// Whether a packet is a UDP datagram that socket-level load balancing has already directed to a
+/// backend. If so, writes the key of the original service to `key`.
 #[inline(always)]
 fn find_key_of_socket(skb: Option<*mut __sk_buff>, flow: &Flow, key: &mut ServiceKey) -> bool {
     flow.policy_protocol == protocol::UDP
         && skb.is_some_and(|skb| key_of_socket_global(skb, flow, key) != 0)
 }
 
-/// Writes the key of the service that a datagram's socket has called to `key`. Returns 0 if the
-/// socket has called no service.
+/// Finds the service that a datagram was addressed to before socket-level load balancing, and
+/// writes its map key to `key`. Returns 0 if the socket did not address a service.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn key_of_socket_global(
@@ -561,7 +564,8 @@ fn find_existing(
         return EXISTING;
     }
 
-    // `reloaded` keeps the compiler from copying the key's fields onto the stack a second time.
+    // Pass the key through an optimization barrier to save BPF stack space. Otherwise the compiler
+    // would copy the key's fields onto the stack a second time.
     let flow_key = request_key(flow, client.tag());
     let flow_key = reloaded(&flow_key);
     let mut key = client.service_key(flow_key);
@@ -654,8 +658,8 @@ fn assign(
     };
 
     // Translate an external ICMP error about an unknown connection only if the service uses
-    // consistent hashing. Routers may send the error to any node, and only consistent hashing lets
-    // that node select the same backend as the connection's node.
+    // hashing, as all algorithms from `Maglev` upwards do. Routers may send the error to any node,
+    // and only hashing lets that node select the same backend as the connection's node.
     // SAFETY: the kernel keeps the entry while the program runs.
     if !client.is_pod()
         && flow.is_error()
@@ -673,12 +677,14 @@ fn assign(
     };
     match service_nat::assign_backend(&Maps, &backends, flow_key, now, receiver) {
         Ok(is_new) => {
+            // A backend that comes from session affinity does not advance the round robin counter.
             // SAFETY: the kernel keeps the entry while the program runs.
             if is_new && unsafe { (*service).algorithm } == Algorithm::RoundRobin as u8 {
                 advance_turn(service);
             }
 
-            // Save the service key for the ejection check that follows.
+            // Save the service key for the next step, which checks whether outlier detection has
+            // ejected the selected backend.
             remember_frontend(&raw const key);
             NEW
         }
@@ -811,9 +817,10 @@ impl Candidates for ServiceBackends<'_> {
     }
 }
 
-/// The result of a selection that found no backend.
+/// The sentinel value that backend selection returns instead of an index if it finds no backend.
 const NONE: u64 = u64::MAX;
-/// A flag above the backend index, set if the backend was newly selected.
+/// A flag that is combined with a 32-bit backend index if the load balancing algorithm chose the
+/// backend, rather than session affinity.
 const NEWLY_SELECTED: u64 = 1 << 32;
 
 /// Returns the position in the service's backend list that consistent hashing selects for a
@@ -837,7 +844,7 @@ pub extern "C" fn consistent_position_global(
 }
 
 /// Selects a candidate backend for a connection with the service's load balancing algorithm.
-/// `position` is the choice of consistent hashing, or [`NONE`].
+/// `position` is the index within the service that hashing has already selected, or [`NONE`].
 ///
 /// Returns the index in `BACKENDS`, possibly with the [`NEWLY_SELECTED`] flag, or [`NONE`].
 #[unsafe(no_mangle)]
@@ -914,8 +921,8 @@ pub extern "C" fn own_service_flow_global(
         return 1;
     }
 
-    // Take over a reservation that is no longer in use, and delete its previous owner's NAT
-    // entries.
+    // Make room in the NAT map by deleting the entries of a connection that no longer uses them,
+    // and reserve that room for the new connection.
     let Some(slot) = Slot::find(LruMap::ServiceFlows, flow.time) else {
         return 0;
     };

@@ -81,8 +81,8 @@ pub fn forget_connect(socket: u64) {
         return;
     };
     // SAFETY: `slot` points to a map value, which the kernel keeps while the program runs. If two
-    // CPUs change the counter at once, an entry may stay in the hash map until it is evicted; its
-    // cookie is never used again.
+    // CPUs race on the `overflow` count, a socket's entry may stay in `SOCKET_SERVICE` until it is
+    // evicted. That is harmless, because socket cookies are never reused.
     unsafe {
         let cookie_ptr = &raw mut (*slot).socket_cookie;
         if cookie_ptr.read_volatile() == socket {
@@ -99,7 +99,8 @@ pub fn forget_connect(socket: u64) {
 pub fn connect_translation(socket: u64) -> Option<SocketTranslation> {
     match CONNECTED.get(ConnectedSocket::index(socket)) {
         Some(slot) if slot.socket_cookie == socket => Some(slot.translation),
-        // SAFETY: entries are replaced as a whole, and copied at once.
+        // SAFETY: hash map values are only replaced as a whole, and this value is copied
+        // immediately after the lookup.
         _ => unsafe { SOCKET_SERVICE.get(socket) }.copied(),
     }
 }
@@ -146,7 +147,8 @@ pub fn translation_of_datagram(
     })
 }
 
-/// Whether the backend may be the calling pod itself: it is on this node, and the caller has a UDP socket at its port.
+/// Whether the selected backend may be the calling pod itself. This is the case if the backend is
+/// on this node, and the calling pod has a UDP socket on the backend's port.
 #[inline(always)]
 pub fn may_be_own(caller: *mut bpf_sock_addr, translation: &SocketTranslation) -> bool {
     const CURRENT_NAMESPACE: u64 = u64::MAX;
@@ -183,7 +185,7 @@ pub fn may_be_own(caller: *mut bpf_sock_addr, translation: &SocketTranslation) -
     true
 }
 
-/// The key of the service that a socket has called.
+/// Returns the key with which to look up the service that a socket originally addressed.
 #[inline(always)]
 pub const fn called_service(translation: &SocketTranslation, protocol: u8) -> ServiceKey {
     let SocketTranslation {
@@ -209,8 +211,8 @@ pub fn udp_peer(key: &UdpPeerKey) -> Option<&'static SocketTranslation> {
 /// is full, the application sees replies from the backend address.
 #[inline(always)]
 pub fn store_udp_peer(key: &UdpPeerKey, translation: &SocketTranslation) -> bool {
-    // Most messages would store an identical entry, so look it up first. Unlike an update, a lookup
-    // takes no lock.
+    // For most datagrams, the map already holds the same service and backend. Check for that first,
+    // because a lookup takes no lock, unlike an update.
     let is_new = udp_peer(key).is_none_or(|known| known != reloaded(translation));
     if is_new {
         is_written(LruMap::UdpPeers, UDP_PEERS.insert(key, translation, 0));
@@ -228,7 +230,8 @@ pub fn forget_udp_peer(key: &UdpPeerKey) {
 }
 
 /// Looks up the backend that an unconnected UDP socket last used for the service in `translation`,
-/// and writes the backend there. Each such record of a socket is a numbered session.
+/// and stores that backend in `translation`. The socket has one record, called a session, for each
+/// service that it uses. Its sessions are numbered from 1.
 ///
 /// Returns the session number, the next free number if there is no such session, or 0 if the socket
 /// has too many sessions.

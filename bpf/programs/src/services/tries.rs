@@ -34,6 +34,11 @@ pub const EXISTING: u64 = 256;
 /// Result code for a new connection, whose NAT entries are not stored yet.
 pub const NEW: u64 = 257;
 
+/// Checks a backend's connection quota without using any of it.
+const CHECK_ONLY: i64 = 0;
+/// Takes one connection out of a backend's connection quota.
+const TAKE_ONE: i64 = -1;
+
 /// Whether a pod's TCP packet must go to a backend other than the backend that its socket is
 /// connected to. For a first SYN, this also starts tracking the handshake.
 #[inline(always)]
@@ -46,8 +51,8 @@ pub fn has_other_backend(ctx: &TcContext, flow: &Flow, sender: &Endpoint) -> boo
     } else if let Some(state) = repeated(ctx, flow) {
         state.wants_other_backend() || state.is_redirected()
     } else {
-        // This is a first SYN, so delete any redirection left by an earlier connection with the
-        // same ports.
+        // This SYN opens a new connection. Delete the NAT entry that may still redirect an earlier
+        // connection with the same ports to another backend.
         is_redirected_global(flow, tag, 1);
         prepare_for_socket_global(skb, flow) != 0 && begin_global(ctx.syn(flow).0, flow) != 0
     }
@@ -71,7 +76,8 @@ pub fn begin(ctx: &impl ReadSyn, flow: &Flow, scope: u8, backend: &ServiceFlow) 
         && begin_global(ctx.syn(flow).0, flow) != 0
 }
 
-/// Writes the backend of a SYN that [`is_redirected`] to `receiver`. Returns [`EXISTING`], [`NEW`] or a drop reason.
+/// Stores in `receiver` the backend for a SYN that must not go to its original backend (see
+/// [`is_redirected`]). Returns [`EXISTING`], [`NEW`] or a drop reason.
 #[inline(always)]
 pub fn redirect(ctx: &impl ReadSyn, flow: &Flow, tag: u16, receiver: &mut ServiceFlow) -> u64 {
     let Some(handshake) = ctx.syn(flow).handshake(flow) else {
@@ -164,8 +170,8 @@ pub extern "C" fn is_redirected_global(flow: *const Flow, tag: u32, forget: u32)
     is_redirected.into()
 }
 
-/// Fills in the frontend, the client and the first backend of the new handshake. Returns 0 if the socket of the packet has called
-/// no service.
+/// Prepares to track a TCP handshake by recording its service, its client and the backend that its
+/// socket is connected to. Returns 0 if the socket did not connect to a service.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn prepare_for_socket_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
@@ -187,8 +193,8 @@ pub extern "C" fn prepare_for_socket_global(skb: *mut __sk_buff, flow: *const Fl
     1
 }
 
-/// Fills in the frontend, the client and the first backend of the new handshake, for a packet that
-/// is addressed to a service. Returns 1 on success.
+/// Prepares to track the TCP handshake of a packet that is addressed to a service, by recording the
+/// service, the client and the selected backend. Returns 1 on success.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn prepare_for_packet_global(
@@ -230,7 +236,8 @@ pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
         return 0;
     };
 
-    // Zero attempts means that the service has neither retries nor outlier detection.
+    // A service with neither retries nor outlier detection has an attempt limit of 0, and its
+    // handshakes need no tracking.
     if service.tries == 0 {
         return 0;
     }
@@ -243,6 +250,8 @@ pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
     if Syn(syn).has_data() {
         handshake.state = State::new(1).0;
     }
+
+    // Skip the first backend if it is ejected or at its connection limit.
     if take_allowance_global(
         &raw const *handshake,
         service,
@@ -252,7 +261,7 @@ pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
         handshake.state = State(handshake.state).after(Event::Skipped).0;
     }
 
-    // Overwrite the remaining fields, which still hold the values of the previous handshake.
+    // The scratch memory is reused for every handshake, so overwrite all remaining fields.
     handshake.called = flow.destination;
     handshake.called_port = flow.destination_port;
     handshake.client_port = flow.source_port;
@@ -301,7 +310,7 @@ pub extern "C" fn take_allowance_global(
         backend.address,
         backend.port,
     );
-    if !client_allowance(&mut key, is_of_external_client(handshake), -1) {
+    if !client_allowance(&mut key, is_of_external_client(handshake), TAKE_ONE) {
         return 0;
     }
 
@@ -309,7 +318,7 @@ pub extern "C" fn take_allowance_global(
     // neither.
     key.client = BackendKey::OUTSIDE;
     key.service = BackendKey::UNKNOWN_SERVICE;
-    u64::from(service.has_limit == 0 || allowance(&key, -1))
+    u64::from(service.has_limit == 0 || allowance(&key, TAKE_ONE))
 }
 
 /// Moves a connection attempt to the best substitute backend, if there is one. Returns 0 if the
@@ -333,8 +342,8 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
     let service = service(&frontend).unwrap_or(core::ptr::null_mut());
     let substitute_index = find_substitute(service, handshake, Search::RANDOM);
     let Some(backend) = substitute_index.and_then(|index| ServiceMaps.backend(index)) else {
-        // There is no substitute. Keep trying the current backend, unless it was skipped without
-        // ever being sent a SYN.
+        // No other backend is usable, so keep trying the current backend. If that backend was
+        // skipped as ejected or at its connection limit, refuse the connection instead.
         if state.is_skipped() {
             count_failure(service);
             return 0;
@@ -343,7 +352,8 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
         return 1;
     };
 
-    // A skipped backend has not used up an attempt, so the substitute takes its place.
+    // Record the new backend as the next connection attempt. If the current backend was never sent
+    // a SYN, the new backend takes over the current attempt instead.
     let handshake_ptr = &raw const *handshake;
     let Some(next_backend) = tried(handshake, state.present() + u32::from(!state.is_skipped()))
     else {
@@ -351,6 +361,7 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
     };
     next_backend.address = backend.address;
     next_backend.port = backend.port;
+    // Count the connection against the new backend's quotas.
     take_allowance_global(handshake_ptr, service, next_backend);
     handshake.sent_at = now();
     apply(handshake, Event::Moved);
@@ -365,8 +376,9 @@ fn locate(backend: &mut TriedBackend) {
     backend.node = entry.node.0;
 }
 
-/// The seed and protocol of a search for a substitute backend, packed into one integer so that
-/// global BPF functions can take them as one argument.
+/// The parameters of a search for a backend to replace a failed or ejected backend. The lower 32
+/// bits hold the random seed, and bit 32 is set for UDP, so that global BPF functions can take both
+/// as one argument.
 #[derive(Clone, Copy)]
 pub struct Search(u64);
 
@@ -393,8 +405,8 @@ impl Search {
     }
 }
 
-/// Returns the index of the best substitute backend for a handshake. If `handshake` is null, the
-/// search is for a socket of the node.
+/// Returns the index of the best backend to try instead of a connection's current backend.
+/// `handshake` is null for the node's own sockets.
 #[inline(always)]
 pub fn find_substitute(
     service: *const ServiceEntry,
@@ -450,11 +462,11 @@ pub extern "C" fn seed_global(
     };
 
     // Keep the protocol in the upper half, and replace the seed in the lower half.
-    search.0 >> 32 << 32 | u64::from(seed)
+    ((search.0 >> 32) << 32) | u64::from(seed)
 }
 
-/// Runs one step of [`find_substitute_global`]. Returns the packed rank and index of the step's
-/// candidate if the candidate outranks `best`, and `best` otherwise.
+/// Compares one more candidate with the `best` backend that [`find_substitute_global`] has found so
+/// far. Returns the rank and index of the better backend, packed into one integer.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn better_global(
@@ -505,26 +517,28 @@ pub extern "C" fn rank_global(
     let mut key = BackendKey::limit(backend.address, backend.port);
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(handshake) = (unsafe { handshake.as_mut() }) else {
-        // The node's sockets have no earlier attempts. Only ejection and standby status (weight 0)
-        // lower the rank.
+        // The node's own sockets have no failed attempts to consider. A backend ranks lower only if
+        // it is ejected or is a standby backend, which has weight 0.
         key.client = BackendKey::NODE;
         key.service = service.service;
         key.is_udp = Search(search).is_udp().into();
-        return Rank::new(!allowance(&key, 0), backend.weight == 0, false)
+        return Rank::new(!allowance(&key, CHECK_ONLY), backend.weight == 0, false)
             .0
             .into();
     };
 
-    // A backend at its connection limit is unusable. A change of 0 only reads the remaining quota.
+    // A backend at its connection limit is unusable. The key selects which quota is checked: here
+    // the connection limit, and below, with a client and a service, the outlier detection quota.
     key.is_udp = (handshake.frontend.protocol == protocol::UDP).into();
-    if service.has_limit != 0 && !allowance(&key, 0) {
+    if service.has_limit != 0 && !allowance(&key, CHECK_ONLY) {
         return 0;
     }
 
-    // Ejected backends rank lower, and so do standby backends except for the last attempt.
+    // Prefer backends that outlier detection has not ejected. Also prefer active backends to
+    // standby backends, except in the connection's last attempt.
     key.client = handshake.client;
     key.service = service.service;
-    let is_ejected = !client_allowance(&mut key, is_of_external_client(handshake), 0);
+    let is_ejected = !client_allowance(&mut key, is_of_external_client(handshake), CHECK_ONLY);
     let state = state_of(handshake);
     let rank = Rank::new(
         is_ejected,
@@ -532,15 +546,16 @@ pub extern "C" fn rank_global(
         !state.is_skipped() && state.is_before_last(),
     );
 
-    // If the first backend was skipped, there is no failed attempt to take into account.
+    // If the first backend was never sent a SYN, no attempt has failed, so the rank is final.
     if state.is_skipped() {
         return rank.0.into();
     }
 
     let lowered_rank = after_tries_global(handshake, backend, rank.0);
 
-    // With session affinity, failed attempts only exclude backends and do not lower ranks, so that
-    // a client gets the same substitute before and after its own backend is ejected.
+    // With session affinity, exclude the backends that have failed, but do not penalize others on
+    // the same node or cluster. A client then gets the same substitute before and after its own
+    // backend is ejected.
     if service.affinity_seconds > 0 && lowered_rank != 0 {
         rank.0.into()
     } else {
@@ -563,7 +578,8 @@ pub extern "C" fn after_tries_global(
         return 0;
     };
 
-    // With three attempts, at most two can have failed, so no loop is needed.
+    // A connection tries at most three backends, so check the two that may have failed without a
+    // loop.
     const _: () = assert!(MAX_TRIES == 3);
     let mut candidate = TriedBackend {
         address: backend.address,
@@ -583,8 +599,9 @@ pub extern "C" fn after_tries_global(
     .into()
 }
 
-/// Writes the NAT entry that sends a connection to `backend` to `receiver`. Returns [`EXISTING`] if
-/// the entry is already stored, [`NEW`] if the caller must store it, or a drop reason.
+/// Fills in `receiver` with the NAT entry that redirects a connection to `backend`. Returns
+/// [`EXISTING`] if the entry is already stored, [`NEW`] if the caller must store it, or a drop
+/// reason.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn redirect_global(

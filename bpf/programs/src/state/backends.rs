@@ -45,28 +45,28 @@ unsafe fn add(word: *mut i64, amount: i64) {
     }
 }
 
-/// The counters of connection results for one client and one backend.
+/// Counts one client's connection attempts to one backend by their result, for outlier detection.
 #[derive(Clone, Copy)]
 pub struct Counts(*mut ConnectStats);
 
 impl Counts {
-    /// Returns the connection result counters for a client that is a pod or the node, or `None` if
-    /// the map has no room for a new entry. The agent empties the map twice a second.
+    /// Returns the counters for the connection attempts of a pod or the node to a backend, or
+    /// `None` if the map has no room for a new entry. The agent empties the map twice a second.
     #[inline(always)]
     pub fn of(key: &BackendKey) -> Option<Self> {
         Self::find_or_insert(&CONNECT_STATS, key)
     }
 
-    /// Returns the connection result counters for an external client. If there are too many
-    /// external clients, `key` is changed to the shared client [`BackendKey::OUTSIDE`], so that a
-    /// flood cannot hide successes and refusals.
+    /// Returns the counters for an external client's connection attempts to a backend. If the
+    /// per-client map is full, the client in `key` is changed to [`BackendKey::OUTSIDE`], whose
+    /// counters are shared. Successes and refusals are thus still counted during a flood.
     #[inline(always)]
     pub fn of_external(key: &mut BackendKey) -> Option<Self> {
         Self::of_client(key, true)
     }
 
-    /// Returns the counters of connection results for a client, which may be a pod, the node or an
-    /// external client.
+    /// Returns the counters for a client's connection attempts to a backend. The client may be a
+    /// pod, the node or an external host.
     #[inline(always)]
     pub fn of_client(key: &mut BackendKey, is_external: bool) -> Option<Self> {
         if is_external {
@@ -116,8 +116,8 @@ pub fn observed(key: &BackendKey) -> Option<&'static mut ObservedBackend> {
         .map(|entry| unsafe { &mut *entry })
 }
 
-/// Starts sampling the traffic between the client and the backend in `key`, and attributes it to
-/// the service in `key`. The service ID in `key` is cleared as a side effect.
+/// Starts sampling the requests and replies between a client and a service backend, for outlier
+/// detection. As a side effect, clears the service ID in `key`.
 #[inline(always)]
 pub fn observe(key: &mut BackendKey) {
     /// The initial value of an `OBSERVED` entry. It is a static because the stack has no room for
@@ -147,7 +147,8 @@ pub fn has_allowance(key: &BackendKey) -> bool {
     ALLOWANCES.get_ptr(key).is_some()
 }
 
-/// Whether a UDP backend is ejected, so that its flows have to move. See [`Allowance::EJECTED`].
+/// Whether outlier detection has ejected a UDP backend, so that its flows must move to another
+/// backend. See [`Allowance::EJECTED`].
 #[inline(always)]
 pub fn is_ejected(key: &BackendKey) -> bool {
     // SAFETY: the kernel keeps the entry while the program runs. The helper only reads a clock.
@@ -157,9 +158,9 @@ pub fn is_ejected(key: &BackendKey) -> bool {
     })
 }
 
-/// Returns whether a client may open a connection to a backend, and adds `change` to the client's
-/// remaining quota. An external client must also pass the quota that all external clients share,
-/// for which `key` is changed to [`BackendKey::OUTSIDE`].
+/// Returns whether a client's connection quota allows a new connection to a backend, and adds
+/// `change` to the quota. An external client is also subject to the quota that all external clients
+/// share. Checking that quota overwrites the client in `key` with [`BackendKey::OUTSIDE`].
 #[inline(always)]
 pub fn client_allowance(key: &mut BackendKey, is_external: bool, change: i64) -> bool {
     if !allowance(key, change) {
@@ -172,8 +173,8 @@ pub fn client_allowance(key: &mut BackendKey, is_external: bool, change: i64) ->
     allowance(key, change)
 }
 
-/// Returns whether a backend may get a new connection, and adds `change` to the number of
-/// connections that it may still get. A change of -1 applies only if the connection is allowed.
+/// Returns whether a backend's connection quota allows a new connection, and adds `change` to the
+/// quota. Pass -1 to consume one connection if it is allowed, or 0 to only check.
 ///
 /// If two CPUs consume the last connection at once, both succeed.
 #[inline(always)]

@@ -63,7 +63,8 @@ impl Slots {
         unsafe { self.states.add(slot) }
     }
 
-    /// Returns the `PROXIED` bit of [`Connection::flags`] for one connection of this hash bucket.
+    /// Returns the `PROXIED` bit of [`Connection::flags`], which is set if the connection in `slot`
+    /// goes through the proxy.
     #[inline(always)]
     fn flags(&self, slot: usize) -> u32 {
         CONNECTIONS
@@ -118,8 +119,8 @@ impl Found {
     fn of(number: u64) -> Option<Self> {
         let slot = (number >> 28) as usize % (2 * CONNECTIONS_PER_GROUP);
 
-        // Mask the index even if no entry was found, so that a verifier that merges both branches
-        // does not see an unbounded value.
+        // Mask the slot index even if the lookup found no connection. The verifier may merge the
+        // found and not-found branches, and would then consider the index unbounded.
         let bounded = bounded_slot(slot);
         let location = Self {
             group: (number >> 34) as u32,
@@ -169,9 +170,11 @@ pub extern "C" fn hash_side(address: *const Address, port: u32) -> u64 {
     side_hash(address, port, |word| unsafe { *secret.add(word) })
 }
 
-/// Returns where a connection is, or would be stored, as a [`Found::number`].
+/// Looks up where a connection is, or would be stored, in the connection table. The location is
+/// packed into an integer by [`Found::number`].
 ///
-/// The functions that need the result get it from their caller, so that their stack frames do not add up.
+/// Other global functions take the location as an argument instead of calling this function,
+/// because nested stack frames count towards the BPF stack limit.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn locate_connection(key: *const ConnectionKey) -> u64 {
@@ -401,7 +404,8 @@ impl Fragments for Maps {
 
     #[inline(always)]
     fn insert_fragment_ports(&self, key: &FragmentKey, ports: &FragmentPorts) {
-        // If the ports cannot be stored, later fragments of the datagram are dropped and counted.
+        // A failed insert is only counted. The datagram's later fragments are then dropped, because
+        // their ports are unknown.
         is_written(LruMap::Fragments, FRAGMENTS.insert(key, ports, 0));
     }
 
@@ -557,8 +561,8 @@ pub extern "C" fn update_connection_global(
     }
 }
 
-/// Tracks an external client's packet to a backend with the identity `backend`. Returns a drop
-/// reason, or the [`ConntrackStatus`] in the second byte.
+/// Updates connection tracking for an external client's packet to a backend with the security
+/// identity `backend`. Returns a drop reason, or the [`ConntrackStatus`] shifted left by 8 bits.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn track_request_global(flow: *const Flow, backend: u32, has_dsr: u32) -> u64 {
@@ -648,21 +652,22 @@ pub fn progress_at(index: u32) -> Option<&'static mut Progress> {
         .map(|connection| unsafe { &mut (*connection).progress })
 }
 
-/// Sets [`ConnectionEntry::PROXIED`] for the connection that a packet has opened at an endpoint.
+/// Marks the packet's connection as going through the proxy ([`ConnectionEntry::PROXIED`]).
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn set_proxied(flow: *const Flow, tag: u32, direction: u32) -> u64 {
     set_flags(flow, tag, direction, ConnectionEntry::PROXIED)
 }
 
-/// Clears the flag that [`set_proxied`] sets, for a connection that a pod has opened.
+/// Marks a pod's outgoing connection as no longer going through the proxy, undoing [`set_proxied`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn clear_proxied(flow: *const Flow, tag: u32) -> u64 {
     set_flags(flow, tag, Direction::Egress as u32, 0)
 }
 
-/// Stores the identity of the peer that the proxy has confirmed for a connection.
+/// Marks a pod's connection as proxied, and stores `peer` as the security identity that the proxy
+/// has confirmed for the other end.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn set_confirmed_peer(
@@ -675,8 +680,8 @@ pub extern "C" fn set_confirmed_peer(
     set_flags(flow, tag, direction, flags)
 }
 
-/// Returns the peer identity that the proxy has confirmed for a connection, or 0 if it has
-/// confirmed none.
+/// Returns the security identity that the proxy has confirmed for the other end of a pod's
+/// connection, or 0 if it has confirmed none.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn confirmed_peer(flow: *const Flow, tag: u32, direction: u32) -> u64 {

@@ -45,13 +45,14 @@ pub extern "C" fn is_prefiltered(flow: *const Flow) -> u64 {
         .into()
 }
 
-/// Whether the node at this underlay address may forward clients for direct server return.
+/// Whether the node at this underlay address may forward external clients' packets to this node for
+/// direct server return.
 #[inline(always)]
 pub fn is_dsr_sender(node: &Address) -> bool {
     DSR_SENDERS.get_ptr(node).is_some()
 }
 
-/// Returns the address of this node for a tunnel to `destination`.
+/// Returns this node's source address for tunnel packets in the IP family of `destination`.
 #[inline(always)]
 pub fn tunnel_source(destination: &Address) -> Option<Address> {
     TUNNEL_SOURCES

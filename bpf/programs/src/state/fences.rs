@@ -37,8 +37,8 @@ pub extern "C" fn is_fenced(interface: u32, is_ingress: u32, flow: *const Flow, 
         return 0;
     };
     if minimum_epoch == NOT_WITHDRAWN {
-        // The IP is still published for the previous pod. Allow only the local node, so that
-        // kubelet probes pass.
+        // The store still lists the previous pod as the owner of this IP. Allow only traffic with
+        // the local node, so that kubelet probes pass.
         return u64::from(peer != identity::HOST);
     }
 
@@ -58,16 +58,17 @@ pub extern "C" fn is_fenced(interface: u32, is_ingress: u32, flow: *const Flow, 
     u64::from(confirmed_epoch(&address) < minimum_epoch)
 }
 
-/// Returns the epoch (a counter of address withdrawals) that other nodes must have confirmed to
-/// reach the pod at `interface`, or `None` if all nodes may reach the pod.
+/// Returns the epoch that other nodes must have confirmed to reach the pod at `interface`, or
+/// `None` if all nodes may reach it. By confirming an epoch, a node states that it has seen all
+/// earlier withdrawals of pod IPs.
 #[inline(always)]
 pub fn required_epoch(interface: u32) -> Option<u64> {
     // SAFETY: the map value is a single integer, which is copied immediately.
     unsafe { FENCES.get(interface) }.copied()
 }
 
-/// Returns the latest epoch (a counter of address withdrawals) that the node with this IP has
-/// confirmed, or `u64::MAX` if the node is up to date.
+/// Returns the epoch up to which a node has seen the withdrawals of pod IPs, or `u64::MAX` if the
+/// node is up to date.
 #[inline(always)]
 pub fn confirmed_epoch(node: &Address) -> u64 {
     // SAFETY: the map value is a single integer, which is copied immediately.

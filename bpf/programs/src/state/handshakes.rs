@@ -32,8 +32,9 @@ pub fn now() -> u32 {
 
 #[inline(always)]
 pub fn handshake(client: &Address, sequence: u32) -> Option<&'static mut Handshake> {
-    // SAFETY: the kernel keeps the entry while the program runs. Other CPUs change only the state,
-    // atomically, and an attempt that the state does not include yet.
+    // SAFETY: the kernel keeps the map entry while the program runs. Other CPUs write only to the
+    // `state` field, atomically, and to the backend of a new connection attempt before `state`
+    // makes that attempt visible.
     HANDSHAKES
         .get_ptr_mut(HandshakeKey {
             client: *client,
@@ -171,8 +172,8 @@ pub extern "C" fn count_changes_global(
         counts.add(result, change(result));
     }
 
-    // An attempt that is no longer unanswered counts as late, instead of lowering the unanswered
-    // counter.
+    // If a backend replies after its attempt was counted as unanswered, increment the `Late`
+    // counter. The agent subtracts it from the `Unanswered` count.
     match change(Unanswered) {
         -1 => counts.add(Late, 1),
         change => counts.add(Unanswered, change),

@@ -38,7 +38,8 @@ impl MasqueradeMappings for Maps {
     #[inline(always)]
     fn claim_mapping(&self, key: &MasqueradeKey, entry: &MasqueradeEntry) -> bool {
         match MASQUERADE.insert(key, entry, BPF_NOEXIST) {
-            // Another CPU claimed the port first, which does not count as a failed map write.
+            // Another CPU claimed the port first. This race is expected, so it is left out of the
+            // count of failed map writes.
             Err(EEXIST) => false,
             outcome => is_written(LruMap::Masquerade, outcome),
         }
@@ -145,8 +146,9 @@ fn is_masquerade_address(flow: &Flow) -> bool {
         || config::is_masquerade_address(&flow.destination, flow.version)
 }
 
-/// Whether a packet from a tunnel to this node may belong to an external client: a reply, or a call of a
-/// `NodePort`. Other packets to the node skip the further checks.
+/// Whether a tunneled packet for this node may be a reply to a masqueraded external client, or a
+/// request to a `NodePort`. This cheap test lets all other packets skip the handling of external
+/// traffic.
 #[inline(always)]
 pub fn may_be_external(flow: &Flow) -> bool {
     flow.fragment == Fragment::LATER
@@ -180,8 +182,9 @@ pub fn reverse_masquerade(flow: &mut Flow) -> Translation {
 
 // The verifier checks each of the following global functions separately; see `state::tables`.
 
-/// Looks up the mapping of a connection for [`masquerade_source`]. Returns [`TRANSLATED`], [`NEW`],
-/// 0 if the packet keeps its source, or a drop reason.
+/// Looks up the masqueraded source address and port of a connection for [`masquerade_source`].
+/// Returns [`TRANSLATED`] if they were written to `result`, [`NEW`] if a port still has to be
+/// allocated, 0 if the packet keeps its source, or a drop reason.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn find_mapping_global(
@@ -215,8 +218,8 @@ pub extern "C" fn find_mapping_global(
     }
 }
 
-/// Reserves room in the masquerading map for a new connection, and deletes the entries of the
-/// connection that held the reservation before. Returns 0, or a drop reason.
+/// Reserves room in the masquerading map for a new connection. If an older connection used that
+/// room, its map entries are deleted. Returns 0, or a drop reason.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn own_mapping_global(flow: *const Flow, client: u32) -> u64 {
@@ -339,8 +342,8 @@ pub extern "C" fn reverse_masquerade_global(flow: *mut Flow, result: *mut Masque
         return 0;
     };
 
-    // Remember the ports before the translation, because later fragments arrive with the
-    // untranslated addresses.
+    // If this is the first fragment of a datagram, store its ports for the later fragments. Do so
+    // before the NAT rewrite, because they will look up the ports by the untranslated addresses.
     Maps.remember_ports(flow);
     *result = owner;
     TRANSLATED

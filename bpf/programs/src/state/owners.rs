@@ -94,7 +94,8 @@ pub extern "C" fn owner_slot_global(map: u32, time: u32) -> u64 {
     owners::slot_to_reuse(slots, turn, random, remaining).map_or(NONE, u64::from)
 }
 
-/// Atomically increments the translation counter, and returns its previous value.
+/// Atomically increments the count of NAT translations created so far, and returns the previous
+/// count.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn next_turn_global(map: u32, slots: u32) -> u64 {

@@ -63,8 +63,8 @@ pub fn take_from_budget(sender: &Endpoint, flow: &Flow) -> bool {
     take(budget, ProxyBudget::DATAGRAMS, flow)
 }
 
-/// Counts a packet that the proxy is about to buffer against the rate limit of its client. `index`
-/// selects the client's counter. Returns false if the client exceeds the limit.
+/// Applies the per-client rate limit on packets that the proxy buffers. Counts one packet in the
+/// client's counter at `index`, and returns false if the client exceeds the limit.
 #[inline(always)]
 pub fn take_from_held_budget(index: u32, flow: &Flow) -> bool {
     take(
@@ -236,9 +236,12 @@ pub extern "C" fn apply_proxy_rules(
     direction: u32,
     check_result: u64,
 ) -> u64 {
-    /// The result bits which show that a packet is dropped, is a reply, or is already proxied.
-    const DECIDED: u64 =
-        0xff | (ConntrackStatus::REPLY.union(ConntrackStatus::PROXIED).0 as u64) << 8;
+    const DROP_REASON_MASK: u64 = 0xff;
+    const STATUS_SHIFT: u32 = 8;
+    /// The bits of a policy check's result that make the proxy rules irrelevant: the packet is
+    /// dropped, is a reply, or is already proxied.
+    const DECIDED: u64 = DROP_REASON_MASK
+        | ((ConntrackStatus::REPLY.union(ConntrackStatus::PROXIED).0 as u64) << STATUS_SHIFT);
 
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(pod), Some(flow)) = (unsafe { (pod.as_ref(), flow.as_ref()) }) else {
@@ -259,8 +262,8 @@ pub extern "C" fn apply_proxy_rules(
     }
 
     let mut verdicts = verdicts_of(pod, flow, peer, direction) as u8;
-    // A packet that cannot use the required mTLS gets this far only in audit mode, so ignore the
-    // mTLS requirement.
+    // If the policy requires mTLS but the connection cannot use it, the packet has already been
+    // dropped, except in audit mode. In audit mode, ignore the mTLS requirement.
     if lacks_authentication(
         verdicts,
         flow,
@@ -289,5 +292,5 @@ pub extern "C" fn apply_proxy_rules(
     if is_tcp {
         set_proxied(flow, pod.tag().into(), direction);
     }
-    check_result | u64::from(ConntrackStatus::PROXIED.0) << 8
+    check_result | (u64::from(ConntrackStatus::PROXIED.0) << STATUS_SHIFT)
 }

@@ -61,8 +61,8 @@ impl ServiceFlows for Maps {
 
 // The verifier checks each of the following global functions separately; see `state::tables`.
 
-/// Returns 1 if a pod's direct connection to a server has a NAT entry, otherwise 0. See
-/// [`ServiceFlows::has_alias`].
+/// Returns 1 if a connection that a pod opened directly to a server has a NAT entry, for example
+/// because its source port was replaced, otherwise 0. See [`ServiceFlows::has_alias`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn has_alias_global(connection: *const ConnectionKey) -> u64 {
@@ -118,8 +118,8 @@ pub extern "C" fn is_backend_free_global(
     u64::from(service_nat::is_backend_free(&Maps, flow_key, entry, now))
 }
 
-/// Returns 1 if a backend's replies are still translated for this connection, otherwise 0. See
-/// [`ServiceFlows::has_reply_entry`].
+/// Returns 1 if a service connection still has the NAT entry that translates its backend's replies,
+/// otherwise 0. See [`ServiceFlows::has_reply_entry`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn has_reply_entry_global(

@@ -195,7 +195,8 @@ pub extern "C" fn verdicts_global(query: *const PolicyQuery) -> u64 {
     unsafe { query.as_ref() }.map_or(0, |query| u64::from(verdicts(&Maps, query)))
 }
 
-/// Returns the verdict bits of the matching port range rules for one kind of peer selector.
+/// Returns the combined verdict bits of the policy rules whose port range matches a packet. Only
+/// rules that select the peer in the way given by `kind` are checked.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn range_verdicts_global(query: *const PolicyQuery, kind: u32) -> u64 {
@@ -286,8 +287,8 @@ pub fn unmanaged_pod(address: &Address) -> Option<u32> {
     (node == NodeNumber::NONE && identity <= identity::MAX && is_of_cluster).then_some(identity)
 }
 
-/// Whether a packet is an ICMP error about a packet to a pod or node behind a tunnel. Only that node may send
-/// such errors, and only through the tunnel.
+/// Whether a packet is an ICMP error about traffic that is tunnelled to another node. Such an error
+/// is legitimate only if that node sends it through the tunnel.
 #[inline(always)]
 pub fn is_error_of_tunnelled(flow: &Flow) -> bool {
     flow.is_error() && ipcache_entry(&flow.origin).node != NodeNumber::NONE
