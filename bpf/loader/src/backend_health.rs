@@ -35,7 +35,8 @@ pub struct BackendHealth {
 
 impl BackendHealth {
     /// Opens the backend health maps. This must run before [`DatapathMaps`](crate::DatapathMaps)
-    /// takes its maps out of the object.
+    /// removes its maps from the loaded BPF object, because the connection table is needed here
+    /// too.
     pub(crate) fn take(object: &mut Ebpf, sizes: &MapSizes) -> Result<Self, DatapathError> {
         Ok(Self {
             stats: HashMap::try_from(take(object, CONNECT_STATS)?)

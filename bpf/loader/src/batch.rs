@@ -12,7 +12,7 @@ const BPF_MAP_LOOKUP_AND_DELETE_BATCH: libc::c_long = 25;
 const BPF_MAP_UPDATE_BATCH: libc::c_long = 26;
 const BPF_MAP_DELETE_BATCH: libc::c_long = 27;
 
-// Word indexes of the batch commands' fields in `union bpf_attr`.
+// The offsets, in 64-bit words, of the fields of `union bpf_attr` that the batch commands use.
 const IN_BATCH: usize = 0;
 const OUT_BATCH: usize = 1;
 const KEYS: usize = 2;

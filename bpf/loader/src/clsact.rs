@@ -99,8 +99,8 @@ pub(crate) fn attach(
     Ok(is_new)
 }
 
-/// Deletes the tc filters that a newer Landbridge version left on the interface of a link
-/// directory. These filters are recognized by priorities that this version does not use.
+/// Deletes the tc filters that a newer Landbridge version left on the interface whose pins are in
+/// `directory`. These filters are recognized by priorities that this version does not use.
 pub(crate) fn detach_unknown(directory: &Path) {
     let Some(interface) = existing_interface(directory) else {
         return;
@@ -116,7 +116,8 @@ pub(crate) fn detach_unknown(directory: &Path) {
                 HANDLE,
                 None,
             );
-            // Errors are expected, because most priorities have no filter.
+            // Ignore a failed deletion, because most of the tc priorities tried here have no
+            // filter.
             drop(filter.map(SchedClassifierLink::detach));
         }
     }

@@ -65,8 +65,7 @@ impl Connections {
         })
     }
 
-    /// Returns the bucket (group) of the connection table that `key` hashes to, and the fingerprint
-    /// of the key.
+    /// Returns the bucket of the connection table that `key` hashes to, and the key's fingerprint.
     fn place(&self, key: &ConnectionKey) -> (Slots<'_>, u32) {
         let secret = self.secret();
         let Location { group, fingerprint } =
@@ -131,7 +130,7 @@ impl Entries<ConnectionKey, ConnectionEntry> for Connections {
     }
 }
 
-/// One hash bucket (group) of the connection table. Each of its slots can hold one connection.
+/// One hash bucket of the connection table. Each of its slots can hold one connection.
 struct Slots<'a> {
     table: &'a Connections,
     group: u32,

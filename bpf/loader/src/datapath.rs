@@ -200,7 +200,8 @@ impl PlannedGrowth {
     }
 }
 
-/// Larger maps that have been filled, but whose programs may not all be attached yet.
+/// An unfinished resize of BPF maps. The entries have been copied to the larger maps, but some
+/// attached programs may still use the old maps.
 struct Growth {
     names: Vec<&'static str>,
     socket_map: Option<SocketMap>,
@@ -258,7 +259,7 @@ impl Datapath {
         let config = node_config(options, &kernel)?;
 
         let pins = upgrade::directory(&options.pins);
-        let older = adopt_pins(&options.pins, &reserved)?;
+        let previous_versions = adopt_pins(&options.pins, &reserved)?;
 
         let mut object = load_pinned(build, &pins.join(MAPS), config, &reserved)?;
         hooks::load_programs(&mut object, &config)?;
@@ -301,7 +302,7 @@ impl Datapath {
             kernel,
             attachment,
             options,
-            older,
+            older: previous_versions,
             rejected_faults,
             build,
             config,
@@ -317,8 +318,9 @@ impl Datapath {
         if datapath.older.is_empty() {
             datapath.attach()?;
         } else {
-            // The previous version's programs stay attached for now. Attach only the raw IP programs,
-            // because the encryption checks and the host firewall need them and may be enabled early.
+            // The previous version's programs stay attached for now. Attach only the programs that
+            // add an Ethernet header on raw IP uplinks, because the encryption checks and the host
+            // firewall need that header and may be enabled before the upgrade completes.
             datapath.attach_raw_ip()?;
         }
         Ok(datapath)
@@ -370,7 +372,8 @@ impl Datapath {
 
         let mut sizes = growth::next_sizes(self.reserved, *needed, self.options.sizes);
         if self.is_preparing() {
-            // Keep the socket map's size, because the previous version's programs still write to it.
+            // Do not resize the socket map during an upgrade, because the previous version's
+            // programs still write to it.
             sizes.sockets = self.reserved.sockets;
         }
 
@@ -468,8 +471,8 @@ impl Datapath {
     }
 
     fn attach(&mut self) -> Result<(), DatapathError> {
-        // Remove any fault injection programs that an earlier agent process left attached. A drill
-        // that was in progress has to be started again.
+        // Remove any fault injection programs that an earlier agent process left attached. The user
+        // has to restart any failure drill that was in progress.
         self.detach_faults()?;
         self.replace_programs()?;
         upgrade::detach_unknown(&self.pins, |name| self.object.program(name).is_some())
@@ -477,8 +480,8 @@ impl Datapath {
 
     /// Attaches the loaded programs to all hooks, replacing any programs that are attached there.
     fn replace_programs(&mut self) -> Result<(), DatapathError> {
-        // The other programs depend on the tail call targets and on the raw IP programs, so install
-        // those first.
+        // First install what the other programs depend on: the tail call targets, and the programs
+        // that add an Ethernet header on raw IP uplinks.
         tail_calls::set_all(&mut self.object)?;
         let raw_ip_uplinks = self.attach_raw_ip()?;
         let options = self.options.clone();
@@ -509,7 +512,8 @@ impl Datapath {
         let has_host_policy = self.maps.find_endpoint(&Endpoint::HOST_KEY)?.is_some();
         self.set_host_programs(has_host_policy)?;
 
-        // Detach the raw IP programs from former uplinks only after their other programs are gone.
+        // On interfaces that are no longer uplinks, detach the programs that add an Ethernet header
+        // last, because the other programs expect that header.
         hooks::remove_others(&self.pins.join(RAW_IP), &raw_ip_uplinks, &RAW_IP_PROGRAMS)?;
         hooks::attach_cgroup(&mut self.object, &self.pins.join("cgroup"), &options.cgroup)?;
         self.attach_xdp()
@@ -665,7 +669,7 @@ impl Datapath {
                     &HOST_PROGRAMS,
                     self.attachment,
                 ) {
-                    // Skip the interface of a pod that was deleted after the listing.
+                    // Skip the interface of a pod that has been deleted in the meantime.
                     Err(DatapathError::NoInterface { .. }) => {}
                     attached => directories.push(attached?),
                 }
@@ -932,8 +936,8 @@ impl Datapath {
         self.attachment
     }
 
-    /// Takes the reader of connected sockets, so that another task can own it. Returns `None` after
-    /// the first call.
+    /// Takes the handle that looks up the service and backend of a connected socket, so that
+    /// another task can own it. Returns `None` after the first call.
     pub fn take_sockets(&mut self) -> Option<ConnectedSockets> {
         self.unclaimed.sockets.take()
     }

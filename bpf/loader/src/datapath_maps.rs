@@ -173,12 +173,13 @@ impl DatapathMaps {
         self.cidrs.borrow(&mut self.generation)
     }
 
-    /// Maps each router address to the node IP that CIDR policy rules match in its place.
+    /// Returns the map from each node's router IP, which its pods use as their gateway, to its node
+    /// IP. CIDR policy rules treat a router IP as if it were the node IP.
     pub fn routers(&mut self) -> TypedMap<'_, Address, Address> {
         self.routers.borrow(&mut self.generation)
     }
 
-    /// Returns the map of the CIDRs that each set of policy rules refers to.
+    /// Returns the map of the CIDRs that network policy rules match on, keyed by rule set and CIDR.
     pub fn ip_blocks(&mut self) -> TypedMap<'_, BlockKey, BlockEntry> {
         self.ip_blocks.borrow(&mut self.generation)
     }
@@ -218,13 +219,14 @@ impl DatapathMaps {
         self.connections.borrow(&mut self.generation)
     }
 
-    /// The ports of fragmented datagrams. The BPF programs write to this map concurrently.
+    /// Returns the map that remembers the L4 ports of fragmented datagrams, which only the first
+    /// fragment carries. The BPF programs write to it concurrently.
     pub fn fragments(&mut self) -> TypedMap<'_, FragmentKey, FragmentPorts> {
         self.fragments.borrow(&mut self.generation)
     }
 
-    /// The service connections that no socket program translated. The BPF programs write to this
-    /// map concurrently.
+    /// Returns the map with the backend of each service connection that is translated per packet
+    /// instead of at its socket. The BPF programs write to it concurrently.
     pub fn service_flows(&mut self) -> TypedMap<'_, ServiceFlowKey, ServiceFlow> {
         self.service_flows.borrow(&mut self.generation)
     }
@@ -239,7 +241,8 @@ impl DatapathMaps {
         self.faults.borrow(&mut self.generation)
     }
 
-    /// Maps each fault injection target to a bit set of the fault numbers that apply to it.
+    /// Returns the map that selects the traffic that failure drills disturb. Each value has one bit
+    /// for each entry of the `FAULTS` map that applies to the traffic.
     pub fn fault_targets(&mut self) -> TypedMap<'_, FaultTarget, u32> {
         self.fault_targets.borrow(&mut self.generation)
     }
@@ -277,9 +280,9 @@ impl DatapathMaps {
             .replace_keys(keys, &mut self.generation)
     }
 
-    /// Sets the fences, which protect pods that reuse an IP address. Each value is the version
-    /// (epoch) of this cluster's records that another node must confirm before it exchanges packets
-    /// with the pod. See [`FENCES_LEN`].
+    /// Sets the pods that reuse the IP of an earlier pod, keyed by interface index. Each value is
+    /// the version (epoch) of this cluster's records that another node must have applied before it
+    /// may exchange packets with the pod. See [`FENCES_LEN`].
     ///
     /// # Errors
     /// [`MapError`] if the map is full or the kernel refuses a write. The next call repairs the map.
@@ -287,8 +290,9 @@ impl DatapathMaps {
         self.fences.replace(entries, &mut self.generation)
     }
 
-    /// Sets the nodes that may not know yet that a pod IP was reused. Each value is the last version
-    /// (epoch) of this cluster's state that the node has confirmed. See [`STALE_NODES_LEN`].
+    /// Sets the nodes that may not know yet that a pod IP was reused. Each value is the last
+    /// version of this cluster's records that the node is known to have applied. See
+    /// [`STALE_NODES_LEN`].
     ///
     /// # Errors
     /// [`MapError`] if the map is full or the kernel refuses a write. The next call repairs the map.

@@ -29,7 +29,8 @@ pub struct Events {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subscription<'a> {
     pub kinds: &'a [EventKind],
-    /// Whether to also report arriving packets and socket messages. See [`EventControl::ARRIVALS`].
+    /// Whether to also report packets as they enter the datapath, and the messages that sockets
+    /// receive. See [`EventControl::ARRIVALS`].
     pub arrivals: bool,
     /// The maximum number of events per second on each CPU. This is also the burst size after a
     /// second without events.

@@ -28,7 +28,8 @@ impl Generation {
             depth: 0,
         };
 
-        // An odd counter marks a change in progress, and the next even value ends the change.
+        // Invalidate the flow cache as a map update would: make the counter odd to begin the
+        // update, and even to end it.
         generation.set(number | 1)?;
         generation.set((number | 1) + 1)?;
         Ok(generation)

@@ -36,7 +36,7 @@ const FACTOR: u32 = 8;
 /// A map that starts small and can grow.
 struct GrowingMap<'a> {
     name: &'static str,
-    /// The map's field in a [`MapSizes`].
+    /// The capacity of the BPF map in entries, borrowed from a [`MapSizes`].
     size: &'a mut u32,
     initial_size: u32,
 }
@@ -64,8 +64,8 @@ fn growing(sizes: &mut MapSizes) -> [GrowingMap<'_>; 7] {
     ]
 }
 
-/// Returns the map sizes with which a process starts. Pinned maps keep their size if it is within
-/// `limits`.
+/// Returns the BPF map capacities to use at startup. A map that an earlier process has pinned keeps
+/// its capacity if that is within `limits`.
 pub(crate) fn first_sizes(pins: &Path, limits: &MapSizes) -> Result<MapSizes, DatapathError> {
     let current_directory = upgrade::directory(pins);
     let older_versions = upgrade::older(pins)?;
@@ -118,7 +118,8 @@ pub(crate) fn changed(old_sizes: &MapSizes, new_sizes: &MapSizes) -> Vec<&'stati
         .map(|((name, _), _)| name)
         .collect();
 
-    // Resizing moves entries between the two ipcache maps, so both are replaced together.
+    // The ipcache is split over two maps. Resizing moves entries between them, so both are replaced
+    // together.
     if names.contains(&IPCACHE) || names.contains(&IPCACHE_REST) {
         names.retain(|name| ![IPCACHE, IPCACHE_REST].contains(name));
         names.extend([IPCACHE, IPCACHE_REST]);
@@ -151,7 +152,8 @@ pub(crate) fn fill(maps: &Path, name: &'static str) -> Result<(), MapError> {
         MAGLEV => copy::<u32, SlotGroup>,
         SOCKET_SERVICE => copy::<u64, SocketTranslation>,
         AFFINITY => copy::<AffinityKey, AffinityEntry>,
-        // `IPCACHE_REST` is filled together with `IPCACHE`.
+        // The ipcache's second map, `IPCACHE_REST`, needs no copy of its own: copying `IPCACHE`
+        // fills both.
         _ => return Ok(()),
     };
     copy(name, &open(&old_pin)?, &open(&new_pin)?)
@@ -175,12 +177,11 @@ pub(crate) fn copy<K: Pod + Default, V: Pod + Default>(
     .map_err(|source| MapError::reading(name)(source.into()))
 }
 
-/// Renames the pins of the filled larger maps, so that they replace the old maps. The call can be
-/// repeated.
+/// Replaces the pinned maps with their larger copies by renaming the pins. The call is idempotent.
 ///
-/// A crash between the two ipcache maps leaves a pair whose sizes do not match. The next process
-/// detects that in [`upgrade::set_aside_resized`] and fills new maps, while the attached programs
-/// keep using the old pair.
+/// The ipcache consists of two maps, and a crash between their renames leaves mismatched sizes. The
+/// next process detects that in [`upgrade::set_aside_resized`] and fills new maps, while the
+/// attached programs keep using the old maps.
 pub(crate) fn replace_pins(maps: &Path, names: &[&str]) -> Result<(), DatapathError> {
     names
         .iter()

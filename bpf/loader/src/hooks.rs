@@ -151,7 +151,7 @@ pub(crate) fn load_programs(object: &mut Ebpf, config: &NodeConfig) -> Result<()
         ENDPOINT_PROGRAMS,
         HOST_PROGRAMS,
     ];
-    // Add only the first WireGuard program, because the second is also in `GUARD_PROGRAMS`.
+    // Avoid loading a program twice: the second WireGuard program is also in `GUARD_PROGRAMS`.
     let encryption_programs = GUARD_PROGRAMS.into_iter().chain([WIREGUARD_PROGRAMS[0]]);
     let interface_programs = interface_programs
         .into_iter()
@@ -285,7 +285,8 @@ fn create_cgroup_link(
     // allows other programs on the same cgroup.
     let mode = CgroupAttachMode::Single;
 
-    // The steps are the same for every program type, but aya has no common trait for them.
+    // The match arms are identical, because aya has no common trait for attaching these program
+    // types.
     match program {
         Program::CgroupSockAddr(program) => {
             let link_id = program.attach(cgroup, mode).map_err(&attach_failure)?;
@@ -361,8 +362,8 @@ pub(crate) fn attach_interface(
     Ok(directory)
 }
 
-/// Replaces `programs` on every interface that has a link directory below `links`. Deletes the
-/// directories of interfaces that no longer exist.
+/// Upgrades `programs` to the newly loaded version on every interface that has a directory of
+/// pinned links below `links`. Deletes the directories of interfaces that no longer exist.
 pub(crate) fn refresh(
     object: &mut Ebpf,
     links: &Path,
@@ -407,7 +408,8 @@ pub(crate) fn refresh_classifier(
         return Ok(false);
     }
 
-    // Replacing a filter, or switching between links and filters, requires the interface name.
+    // Look up the interface name, which is needed to replace a clsact filter, or to switch between
+    // clsact filters and tcx links.
     let Some(interface) = existing_interface(directory) else {
         return Ok(false);
     };
@@ -532,9 +534,9 @@ fn relative_places(
     Ok(places)
 }
 
-/// The range of the numbers that order the programs at a tc hook (see [`position`]). A new program
-/// must use a number outside of the current range, because after a rollback the older version
-/// deletes only the clsact filters whose numbers it does not know.
+/// The range of the numbers that order the programs at a tc hook (see [`position`]). When adding a
+/// program, extend the range instead of reusing a number. After a rollback, the older agent can
+/// then recognize the program's clsact filter as unknown and delete it.
 pub(crate) const POSITIONS: std::ops::RangeInclusive<i16> = -5..=2;
 
 /// Returns the position of a program at its hook. Programs with lower positions run first.
@@ -599,7 +601,8 @@ pub(crate) fn index_of(interface: &str) -> Result<u32, DatapathError> {
     })
 }
 
-/// Runs an ioctl about an interface. Such a call needs a socket, which only selects the network namespace.
+/// Queries a network interface with an ioctl. The temporary socket that is passed to `query` only
+/// determines the network namespace.
 fn query_interface<T>(
     interface: &str,
     query: impl FnOnce(OwnedFd) -> rustix::io::Result<T>,

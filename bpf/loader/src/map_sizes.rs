@@ -25,12 +25,13 @@ pub struct MapSizes {
     pub endpoints: u32,
     /// The maximum number of policy rules.
     pub policy: u32,
-    /// The number of nodes in the mesh, plus one. Each entry takes 24 bytes.
+    /// The maximum number of nodes in the mesh, plus one because index 0 means "no node". Each
+    /// entry takes 24 bytes.
     pub nodes: u32,
     /// The maximum number of service ports.
     pub services: u32,
-    /// The maximum number of backends of all services, including the free entries between them.
-    /// Each entry takes 24 bytes.
+    /// The length of the array that holds the backends of all services. Unused gaps between the
+    /// backend lists count towards this length. Each entry takes 24 bytes.
     pub backends: u32,
     /// The capacity for Maglev lookup tables, in 64-byte chunks of 32 table entries each.
     ///
@@ -57,9 +58,9 @@ pub struct MapSizes {
     /// An eighth of the map stays free. Closed connections are evicted for new connections, but
     /// established connections never are.
     pub masquerade: u32,
-    /// The maximum number of entries for service connections that no socket program translated,
-    /// including connections from external clients. Entry size and eviction are the same as for
-    /// `masquerade`.
+    /// The maximum number of NAT entries for service connections that are translated per packet
+    /// rather than at the socket, such as connections from external clients. Entry size and
+    /// eviction are the same as for `masquerade`.
     pub service_flows: u32,
     /// The maximum number of connected sockets that overflow the `CONNECTED` array because another
     /// socket uses their index. Each entry takes about 110 bytes.
@@ -128,7 +129,8 @@ pub struct MapMemory {
 }
 
 impl MapSizes {
-    /// Names and values of the configurable sizes. `nodes` is fixed, because it is part of the map layout.
+    /// Returns the name of each configurable map size, with a mutable reference to its value.
+    /// `nodes` is not configurable, because it is part of the map layout.
     pub fn fields(&mut self) -> [(&'static str, &mut u32); 16] {
         [
             ("ipcache", &mut self.ipcache),

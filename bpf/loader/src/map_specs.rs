@@ -395,7 +395,8 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 60] {
 /// Each name is paired with the map layout version ([`SCHEMA`](landbridge_bpf_maps::SCHEMA)) in
 /// which the meaning of the map's entries last changed.
 pub(crate) const KEPT_ON_UPGRADE: [(&str, u32); 14] = [
-    // The agent does refill the prefilter, but the map is kept because that takes seconds.
+    // The map of blocked source CIDRs is an exception. The agent writes it, but refilling it would
+    // leave those sources unblocked for seconds.
     (PREFILTER, 15),
     (PROXY, 13),
     (NAMED_ADDRESSES, 13),

@@ -110,8 +110,9 @@ impl MapUsage {
             }
         });
 
-        // An external client whose backend is a local pod is not masqueraded. Only the connection's
-        // additional ingress entry reveals that case, so subtract those entries.
+        // Connections from external clients to local pods were counted as masqueraded, but are not.
+        // Each has an additional ingress entry in the connection table, so subtract the number of
+        // those entries.
         counts.masqueraded = counts.masqueraded.saturating_sub(local_backend_connections);
         counts
     }

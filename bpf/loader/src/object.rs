@@ -33,7 +33,8 @@ pub enum Build {
 }
 
 impl Build {
-    /// Returns the bytes of the object file, and sets the constants that only this build has.
+    /// Returns the bytes of the BPF object file. For the test build, also tells `loader` which bug
+    /// to inject.
     #[cfg_attr(
         not(feature = "trial"),
         expect(

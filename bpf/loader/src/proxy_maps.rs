@@ -52,12 +52,13 @@ impl ProxyMaps {
         Self::new(Map::Array(proxy), Map::HashMap(addresses))
     }
 
-    /// Returns the file descriptor of the `PROXY` map.
+    /// Returns the file descriptor of the `PROXY` map, which records whether the proxy is alive.
     pub fn proxy_fd(&self) -> BorrowedFd<'_> {
         self.proxy.map().fd().as_fd()
     }
 
-    /// Returns the file descriptor of the `NAMED_ADDRESSES` map.
+    /// Returns the file descriptor of the `NAMED_ADDRESSES` map, which holds the IPs that DNS
+    /// policies allow.
     pub fn addresses_fd(&self) -> BorrowedFd<'_> {
         self.addresses.map().fd().as_fd()
     }
@@ -99,20 +100,22 @@ impl ProxyMaps {
             .map_err(|source| MapError::writing(PROXY, 1, source))
     }
 
-    /// Returns an entry of `NAMED_ADDRESSES`, or `None` if it is missing or cannot be read.
+    /// Looks up an IP that a DNS policy allows. Returns `None` if its entry is missing or cannot be
+    /// read.
     #[must_use]
     pub fn address(&self, key: &NameKey) -> Option<NameEntry> {
         self.addresses.get(key, 0).ok()
     }
 
-    /// Writes an entry of `NAMED_ADDRESSES`. Fails with [`MapError::Full`] if the map is full.
+    /// Adds or updates an IP that a DNS policy allows. Fails with [`MapError::Full`] if the map is
+    /// full.
     pub fn set_address(&mut self, key: &NameKey, entry: &NameEntry) -> Result<(), MapError> {
         self.addresses
             .insert(key, entry, 0)
             .map_err(|source| MapError::writing(NAMED_ADDRESSES, NAMED_ADDRESSES_LEN, source))
     }
 
-    /// Removes an entry of `NAMED_ADDRESSES`, and returns whether the entry existed.
+    /// Removes an IP that a DNS policy allowed, and returns whether its entry existed.
     pub fn remove_address(&mut self, key: &NameKey) -> bool {
         self.addresses.remove(key).is_ok()
     }

@@ -180,8 +180,9 @@ impl ServiceMaps {
         Ok(())
     }
 
-    /// Returns the backends of a service in array order, including unused entries. The list is
-    /// empty if the service does not exist.
+    /// Returns a service's non-standby entries of the `BACKENDS` array. Unused entries are
+    /// included, so that each backend keeps its index. The list is empty if the service does not
+    /// exist.
     fn positions(&self, key: &ServiceKey) -> Result<Vec<Backend>, MapError> {
         let entry = self.services.get(key)?.unwrap_or_default();
         Ok(self

@@ -14,10 +14,11 @@ use crate::object::RELEASED;
 const BUDGET_BYTES: u32 = 448;
 /// The maximum call depth that the verifier allows (`MAX_CALL_FRAMES`).
 const MAX_FRAMES: usize = 8;
-/// Linux 6.1 rounds each frame up to this size, also an empty one. Newer kernels round to 16.
+/// Linux 6.1 rounds each BPF stack frame, even an empty one, up to a multiple of this many bytes.
+/// Newer kernels round to 16.
 const FRAME_ALIGNMENT: u32 = 32;
 
-// The encoding of instructions: RFC 9669.
+// The following constants describe the BPF instruction encoding (RFC 9669).
 const INSTRUCTION_BYTES: usize = 8;
 const CLASS: u8 = 0x07;
 const LOAD: u8 = 0x01;
@@ -26,7 +27,8 @@ const STORE: u8 = 0x03;
 const ADD_CONSTANT: u8 = 0x07;
 const MOVE: u8 = 0xbf;
 const CALL: u8 = 0x85;
-/// The source register of a call of a BPF function. Calls of helpers have 0.
+/// The value of a call instruction's source register field if it calls a BPF function. The field is
+/// 0 for calls to kernel helpers.
 const PSEUDO_CALL: u8 = 1;
 const FRAME_POINTER: u8 = 10;
 
@@ -39,7 +41,8 @@ struct Instruction {
     constant: i32,
 }
 
-/// The section of a function, and the number of its first instruction.
+/// The location of a BPF function: the index of its ELF section, and the index of its first
+/// instruction in that section.
 type Place = (usize, i64);
 
 struct Function {
@@ -90,17 +93,19 @@ fn frame_bytes(code: &[Instruction]) -> u32 {
     lowest.unsigned_abs()
 }
 
+/// Reads all functions from a BPF object file, with their stack frame sizes and callees.
 fn functions(object: &[u8]) -> BTreeMap<Place, Function> {
     let file = object::File::parse(object).unwrap();
-    let place = |symbol: &object::Symbol<'_, '_>| {
+    // ELF addresses are in bytes, while calls count in instructions of 8 bytes.
+    let place_of = |symbol: &object::Symbol<'_, '_>| {
         (
             symbol.section_index().unwrap().0,
             symbol.address().cast_signed() / 8,
         )
     };
-    let read = |symbol: object::Symbol<'_, '_>| {
-        let (index, first) = place(&symbol);
-        let section = file.section_by_index(SectionIndex(index)).unwrap();
+    let read_function = |symbol: object::Symbol<'_, '_>| {
+        let (section_index, first_instruction) = place_of(&symbol);
+        let section = file.section_by_index(SectionIndex(section_index)).unwrap();
         let relocations: BTreeMap<u64, _> = section.relocations().collect();
         let bytes = section
             .data_range(symbol.address(), symbol.size())
@@ -113,26 +118,26 @@ fn functions(object: &[u8]) -> BTreeMap<Place, Function> {
             .copied()
             .map(Instruction::decode)
             .collect();
-        let calls = (first..)
+        let calls = (first_instruction..)
             .zip(&code)
             .filter(|(_, call)| call.opcode == CALL && call.source == PSEUDO_CALL);
         // The offset of a call is relative to its relocation symbol, or to the call instruction if
         // it has no symbol.
-        let target = |(number, call): (i64, &Instruction)| {
-            let (index, base) = match relocations
-                .get(&(number * 8).cast_unsigned())
+        let target = |(call_index, call): (i64, &Instruction)| {
+            let (section_index, base) = match relocations
+                .get(&(call_index * 8).cast_unsigned())
                 .map(object::Relocation::target)
             {
                 Some(RelocationTarget::Symbol(symbol)) => {
-                    place(&file.symbol_by_index(symbol).unwrap())
+                    place_of(&file.symbol_by_index(symbol).unwrap())
                 }
-                _ => (index, number),
+                _ => (section_index, call_index),
             };
-            (index, base + i64::from(call.constant) + 1)
+            (section_index, base + i64::from(call.constant) + 1)
         };
         let name = symbol.name().unwrap().to_owned();
         (
-            (index, first),
+            (section_index, first_instruction),
             Function {
                 name,
                 frame_bytes: frame_bytes(&code),
@@ -142,11 +147,11 @@ fn functions(object: &[u8]) -> BTreeMap<Place, Function> {
     };
     file.symbols()
         .filter(|symbol| symbol.kind() == SymbolKind::Text && symbol.size() > 0)
-        .map(read)
+        .map(read_function)
         .collect()
 }
 
-/// Returns all call chains that begin with `first`.
+/// Returns every sequence of nested calls that starts at the BPF function `first`.
 fn chains<'a>(
     functions: &'a BTreeMap<Place, Function>,
     first: &'a Function,
@@ -207,7 +212,8 @@ fn every_call_chain_fits_into_the_stack() {
         too_large.join("\n")
     );
 
-    // The analysis follows calls from a program to a function, and between functions.
+    // Check the stack analysis itself: it must find a known chain of nested calls, with a plausible
+    // frame size.
     let known = ["pod_slow", "check_endpoint_global", "matching_global"];
     let known = chains
         .iter()

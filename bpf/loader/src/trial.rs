@@ -48,7 +48,8 @@ pub struct TrialPacket<'a> {
     pub arrival_interface: u32,
     /// The packet's firewall mark (`skb->mark`).
     pub mark: u32,
-    /// Identity and remote address from the tunnel header. Only [`Build::Trial`] reads it.
+    /// The security identity and remote address of a simulated tunnel header. Only the programs of
+    /// [`Build::Trial`] read them.
     pub tunnel: Option<(u32, Address)>,
 }
 
@@ -112,7 +113,8 @@ mod field {
     pub(super) const MARK: usize = 2;
     pub(super) const ARRIVAL_INTERFACE: usize = 9;
     pub(super) const INTERFACE: usize = 10;
-    /// The first of the five words of `skb->cb`, where the test build expects the tunnel header.
+    /// The index of the first of the five words of `skb->cb`. Tests pass a simulated tunnel header
+    /// to the programs in these words.
     pub(super) const TUNNEL_IDENTITY: usize = 12;
     /// The number of 32-bit words in `struct __sk_buff` up to the end of `cb`.
     pub(super) const COUNT: usize = 17;
@@ -129,7 +131,8 @@ const BENCHMARKS: [&str; 5] = [
 const CONTEXT_LEN: usize = 512;
 /// Maximum number of bytes that a program may add to a frame.
 const MAX_GROWTH: usize = 256;
-/// The bit of the tunnel identity word that marks a simulated tunnel header as present.
+/// A flag in `skb->cb[0]`, next to the security identity, which tells the programs that the test
+/// packet has a simulated tunnel header.
 const HAS_TUNNEL_HEADER: u32 = 1 << 31;
 
 impl Trial {
@@ -148,7 +151,8 @@ impl Trial {
         sizes: &MapSizes,
     ) -> Result<Self, DatapathError> {
         hooks::load_programs(&mut object, config)?;
-        // The other programs work without fault injection, so a rejection is not fatal.
+        // Ignore a failure to load the fault injection programs, because the other programs work
+        // without them.
         let _ = hooks::load_faults(&mut object);
         tail_calls::set_all(&mut object)?;
 
@@ -255,7 +259,7 @@ impl Trial {
         tail_calls::clear(&mut self.object, step)
     }
 
-    /// Runs an interface program on a frame.
+    /// Runs the named BPF program once on a test packet.
     ///
     /// # Errors
     /// [`DatapathError::Missing`] for an unknown program, [`DatapathError::Load`] if the kernel rejects the

@@ -23,8 +23,8 @@ const STATISTICS: [&str; 4] = [
     "subprog ",
 ];
 
-/// The error that the kernel's verifier rejected a BPF program. The first line of the error message
-/// is a complete summary.
+/// The error returned when the kernel's verifier rejects a BPF program. The first line of its
+/// message is a complete summary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejection {
     pub program: &'static str,

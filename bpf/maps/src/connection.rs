@@ -6,7 +6,8 @@
 
 use crate::Address;
 
-/// Identifies a connection of one endpoint, seen from the side that opened it.
+/// The key of a connection in the connection tracking table. Each endpoint has its own entries, and
+/// the source is always the side that opened the connection.
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionKey {
@@ -117,8 +118,8 @@ pub struct Connection {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// The ID of the service that the client connected to. It is 0 if the connection is not being
-    /// monitored, or if its outcome has already been counted.
+    /// The ID of the service that the client connected to. It is 0 if the connection is not used to
+    /// judge the backend's health, or if its success or failure has already been counted.
     pub service: u32,
     /// When the client acknowledged the SYN-ACK, in units of 2^20 ns; 0 before that.
     pub established_at: u32,
@@ -129,7 +130,8 @@ pub struct Progress {
 }
 
 impl Connection {
-    /// The bit offset in [`Connection::flags`] at which the peer identity known to the proxy starts.
+    /// The left shift with which [`Connection::flags`] stores the security identity that the proxy
+    /// knows for the connection's peer.
     pub const CONFIRMED_PEER_SHIFT: u32 = 7;
 
     /// Returns the bytes of this value as 64-bit words.

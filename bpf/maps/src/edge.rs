@@ -36,7 +36,7 @@ pub struct PrefilterKey {
 }
 
 impl PrefilterKey {
-    /// The number of key bits that the IP version occupies in front of the address.
+    /// The width in bits of the IP version field, which precedes the address in the trie key.
     pub const VERSION_BITS: u32 = 32;
 
     #[must_use]

@@ -41,8 +41,8 @@ impl Endpoint {
     /// The key under which the node itself is stored in `ENDPOINTS` while a host policy selects it.
     /// The key is `::1`, which never appears in a valid packet on the network.
     pub const HOST_KEY: Address = Address::from_words([0, 0, 0, 1u32.to_be()]);
-    /// The interface index of the host endpoint. It is the loopback interface, so that no pod has
-    /// the same [tag](Self::tag).
+    /// The interface index of the endpoint that represents the node itself. It is the loopback
+    /// interface's index, so the [tag](Self::tag) derived from it differs from every pod's.
     pub const HOST_INTERFACE: u32 = 1;
 
     /// Audit mode: reports traffic that policies would deny, but lets it through.

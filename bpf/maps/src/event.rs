@@ -40,7 +40,7 @@ pub struct Event {
 impl Event {
     /// The packet opens a connection.
     pub const OPENS: u8 = 1;
-    /// The packet goes to the side that opened the connection.
+    /// The packet is a reply: it travels towards the side that opened the connection.
     pub const REPLY: u8 = 2;
     /// The packet closes the connection or one direction of it.
     pub const CLOSES: u8 = 4;
@@ -167,8 +167,8 @@ pub enum SocketPoint {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EventControl {
-    /// The programs stop reporting at this time unless the reader extends it, in nanoseconds of the monotonic
-    /// clock.
+    /// The time at which the BPF programs stop reporting events, in nanoseconds of the monotonic
+    /// clock. The reader of the events must keep extending it.
     pub expires_at: u64,
     /// A bit set of the events to report: the [`EventKind::bit`] of each kind, and optionally
     /// [`EventControl::ARRIVALS`].
@@ -178,8 +178,8 @@ pub struct EventControl {
 }
 
 impl EventControl {
-    /// Makes the BPF programs also report every arriving packet that misses the flow cache, and
-    /// every message that a socket receives.
+    /// A flag that requests more verbose events: one for every arriving packet that takes the slow
+    /// path, and one for every message that a socket receives.
     pub const ARRIVALS: u32 = 1 << 31;
 }
 
@@ -188,7 +188,8 @@ impl EventControl {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EventBudget {
-    /// When tokens were added last, in nanoseconds of the monotonic clock.
+    /// When the event rate limiter's bucket was last refilled, in nanoseconds of the monotonic
+    /// clock.
     pub refilled_at: u64,
     /// Number of tokens left at the last refill. The bucket gains one token per nanosecond.
     pub tokens: u64,

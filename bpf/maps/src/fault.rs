@@ -23,7 +23,8 @@ pub struct Fault {
     /// The delay in milliseconds for each direction that the fault affects. The node applies the
     /// sum of both directions to its outgoing packets.
     pub delay_millis: u32,
-    /// The index of the interface through which packets go to the agent in order to be delayed.
+    /// The index of the interface that passes packets to the agent, which holds them to inject the
+    /// delay.
     pub hold_interface: u32,
 }
 
@@ -38,7 +39,8 @@ impl Fault {
     /// The value of [`Fault::loss`] for 100% packet loss.
     pub const ALL: u32 = 1000;
 
-    /// Whether the fault acts on packets in this direction, as the node sees it.
+    /// Whether the injected fault affects the packets that this node sends (egress) or receives
+    /// (ingress), as selected by `direction`.
     #[must_use]
     pub const fn acts_on(&self, direction: Direction) -> bool {
         let flag = match direction {
@@ -56,18 +58,19 @@ impl Fault {
 pub struct HeldPacket {
     /// The sender's security identity in the low 24 bits, and a fixed marker byte in the high 8 bits.
     marked_identity: u32,
-    /// Where to send the packet after the delay: the destination's node number for a tunnel, or the
-    /// uplink's index with direct routing.
+    /// Where to forward the packet after the injected delay: the destination's node number for a
+    /// tunnel, or the uplink's interface index with direct routing.
     pub way: u32,
     pub millis: u32,
 }
 
 impl HeldPacket {
-    /// Marks a frame whose MAC addresses have been replaced with the metadata of a delayed packet.
+    /// Marks a frame that a drill is delaying, whose MAC addresses hold forwarding metadata
+    /// instead.
     const MARK: u32 = 0x4c << 24;
 
-    /// Creates the metadata of a delayed packet. Only the low 24 bits of `identity` are kept, as in
-    /// a tunnel header.
+    /// Creates the forwarding metadata for a packet that a drill delays. Only the low 24 bits of
+    /// `identity` are kept, as in a tunnel header.
     #[must_use]
     pub const fn new(identity: u32, way: u32, millis: u32) -> Self {
         Self {
@@ -87,8 +90,8 @@ impl HeldPacket {
         self.marked_identity & 0xff_ffff
     }
 
-    /// Parses the metadata at the start of a delayed frame. Returns `None` if the BPF programs did
-    /// not write any there.
+    /// Parses the forwarding metadata that the BPF programs write at the start of a frame when they
+    /// pass it to the agent for an injected delay. Returns `None` if the frame has none.
     #[must_use]
     pub fn of(frame: &[u8]) -> Option<Self> {
         let (words, _) = frame

@@ -43,8 +43,8 @@ pub struct TriedBackend {
     pub address: Address,
     /// The backend port, in network byte order.
     pub port: [u8; 2],
-    /// The cluster ID from the backend's security identity. Like `node`, this field is only filled
-    /// in when the connection is retried on another backend.
+    /// The ID of the backend's cluster. The cluster and node of a backend are only filled in when
+    /// the connection is retried on another backend.
     pub cluster: u16,
     /// The [number](crate::NodeNumber) of the node on which the backend runs.
     pub node: u32,
@@ -153,9 +153,11 @@ pub enum ConnectResult {
     /// The client retransmitted its SYN because the backend did not reply. With direct server return,
     /// every SYN counts as unanswered until the client's next packet shows that a reply arrived.
     Unanswered = 2,
-    /// The client has sent data, has waited for half a second, and has closed without any response.
+    /// The backend did not respond: the client sent data, waited at least half a second, and closed
+    /// the connection.
     Stalled = 3,
-    /// The client has received data. It is counted once for a connection, at the latest when the connection ends.
+    /// The backend has sent data to the client. This is counted once per connection, at the latest
+    /// when the connection ends.
     Responded = 4,
     /// The connection used up all its attempts, or the service had no backend. A late reply from a
     /// backend decrements this count.
@@ -204,7 +206,7 @@ impl core::ops::AddAssign for ConnectStats {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Allowance {
-    /// The number of connections still allowed, which the BPF programs decrement.
+    /// The number of new connections that the backend may still get. The BPF programs decrement it.
     pub connections: i64,
     /// When the connection limit expires, in nanoseconds of the monotonic clock. The expiry lifts
     /// the limit soon after the agent stops.
@@ -227,9 +229,11 @@ impl Allowance {
 pub struct ObservedBackend {
     /// The ID of the service through which the client last reached the backend.
     pub service: u32,
-    /// When a datagram to the backend was last counted, in the unit of [`ConnectionEntry::expires_at`](crate::ConnectionEntry).
+    /// When a datagram to the backend was last sampled for the statistics, in eighths of a second
+    /// like [`ConnectionEntry::expires_at`](crate::ConnectionEntry).
     pub request_at: u32,
-    /// When a reply from the backend was last counted, in eighths of a second of the monotonic clock.
+    /// When a reply from the backend was last sampled for the statistics, in eighths of a second of
+    /// the monotonic clock.
     pub reply_at: u32,
 }
 

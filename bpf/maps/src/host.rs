@@ -18,8 +18,8 @@ pub struct Exemption {
     pub address: Address,
     /// The port that is exempt from the host firewall, in network byte order.
     pub port: [u8; 2],
-    /// 1 if the exemption covers connections between nodes, in both directions. Such an exemption
-    /// has no address.
+    /// 1 if the host firewall allows this port between nodes, in both directions. The address field
+    /// is then unused.
     pub between_nodes: u16,
 }
 

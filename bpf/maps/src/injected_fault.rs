@@ -5,17 +5,20 @@
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum InjectedFault {
-    /// Every TCP packet with an ACK flag passes, even if it belongs to no connection.
+    /// Simulates a bug that lets every TCP packet with the ACK flag bypass network policy, even if
+    /// the packet belongs to no connection.
     PolicySkippedForReplies = 1,
-    /// The IP header checksum of packets to a pod is wrong by one.
+    /// Simulates a bug that makes the IP header checksum of packets to a pod wrong by one.
     ChecksumOffByOne = 2,
-    /// Replies and `getpeername` show a wrong port of the service.
+    /// Simulates a bug in reverse NAT, so that replies and `getpeername` show the wrong service
+    /// port.
     WrongReverseEntry = 3,
-    /// A service keeps the backends that it had at its first use.
+    /// Simulates a bug that makes a service ignore all backend updates after its first use.
     StaleBackend = 4,
-    /// A program writes to a part of the packet that the kernel protects.
+    /// Makes a packet write fail by using an offset that the kernel rejects, to test error
+    /// handling.
     RefusedWrite = 5,
-    /// Cached flows stay valid after the maps have changed.
+    /// Simulates a bug in which the flow cache is not invalidated when the BPF maps change.
     StaleFlowCache = 6,
 }
 

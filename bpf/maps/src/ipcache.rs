@@ -9,8 +9,8 @@ use crate::Address;
 /// cluster's apiserver allocates. If the lower bits are 0, the address is in one of the cluster's
 /// pod CIDRs, but this node has not learned the pod's identity yet.
 pub mod identity {
-    /// In the ipcache, this identity marks the addresses of a service CIDR. Only the services in
-    /// `SERVICES` use such addresses.
+    /// The identity that the ipcache reports for addresses in a service CIDR. Such an address is
+    /// only reachable if the `SERVICES` map has a service for it.
     pub const UNKNOWN: u32 = 0;
     /// The security identity of the local node.
     pub const HOST: u32 = 1;
@@ -20,8 +20,9 @@ pub mod identity {
     pub const HEALTH: u32 = 4;
     /// The security identity of every other node, in any cluster.
     pub const REMOTE_NODE: u32 = 6;
-    /// The VNI of packets that are forwarded for direct server return, rather than a real identity.
-    /// These packets carry the client and service addresses.
+    /// Marks tunnel packets that are forwarded for direct server return. This value takes the place
+    /// of the sender's identity in the VXLAN VNI. The packets carry the client and service
+    /// addresses.
     pub const DSR: u32 = 255;
     /// The first identity that an apiserver may allocate.
     pub const FIRST_ALLOCATED: u32 = 256;
@@ -83,7 +84,7 @@ pub struct IpcacheLine(pub [IpcacheSlot; 4]);
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IpcacheSlot {
-    /// The last four bytes of the address.
+    /// The whole IPv4 address, or the last four bytes of an IPv6 address.
     pub address_suffix: [u8; 4],
     /// A counter that is incremented whenever an address is stored in or removed from this part of
     /// the ipcache bucket. An even value means that no address is stored.

@@ -81,7 +81,8 @@ pub struct NodeConfig {
     /// The first and last port of the `NodePort` range. Zeros select the Kubernetes default range.
     pub node_ports: [u16; 2],
     pub reserved: u32,
-    /// The kernel's `HZ`. If it is 0, the programs do not shorten the SYN retransmission timeout.
+    /// The kernel's timer frequency (`HZ`), which the BPF programs need to shorten the SYN
+    /// retransmission timeout. If it is 0, they leave that timeout unchanged.
     pub ticks_per_second: u32,
     /// The cookie of the host network namespace (`SO_NETNS_COOKIE`), whose sockets may not bind
     /// service ports. A value of 0 lifts that restriction, and host ports then do not work on
@@ -96,10 +97,11 @@ impl NodeConfig {
     pub const DIRECT: u32 = 1;
     /// Masquerade traffic from pods to the world.
     pub const MASQUERADE: u32 = 2;
-    /// Socket programs select backends for the node's own sockets only. For pods, the packets are translated.
+    /// Socket-level load balancing applies only to the node's own sockets. For pods, service
+    /// addresses are translated in each packet instead.
     pub const HOST_SOCKETS_ONLY: u32 = 4;
-    /// kube-proxy also runs on the node, and keeps handling the external TCP connections that the
-    /// programs do not know.
+    /// kube-proxy also runs on the node, and keeps handling the existing external TCP connections
+    /// that the BPF programs do not track.
     pub const BESIDE_KUBE_PROXY: u32 = 8;
     /// The node may have pods of another CNI. The network stack forwards between them and the tunnel.
     pub const MIGRATION: u32 = 16;

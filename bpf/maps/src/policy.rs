@@ -47,7 +47,8 @@ pub struct PolicyKey {
     /// Prefix length of `port`: [`ONE_PORT`](Self::ONE_PORT) for one port, 0 for all ports, `n` for a range
     /// of 2^(16-n) ports.
     ///
-    /// The lengths from 1 to 15 must be in [`Endpoint::port_prefixes`](crate::Endpoint::port_prefixes), too.
+    /// A port range is only looked up if its prefix length is also set in
+    /// [`Endpoint::port_prefixes`](crate::Endpoint::port_prefixes).
     pub port_prefix_len: u8,
     /// Reserved for later use, always 0.
     pub reserved: [u8; 3],
@@ -126,17 +127,17 @@ impl BlockKey {
     }
 }
 
-/// The pseudo-identities under which the policy rules for a CIDR are stored ([`PolicyKey::peer`]),
-/// or 0 if there are no such rules. Value of the `IP_BLOCKS` map.
+/// The value of the `IP_BLOCKS` map: the synthetic identities that stand for a CIDR in policy
+/// lookups ([`PolicyKey::peer`]), or 0 if the CIDR has no rules.
 ///
 /// The values start at [`identity::FIRST_BLOCK`], and CIDRs with the same rules share a value.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BlockEntry {
-    /// The pseudo-identity for policy lookups if the address in the CIDR is outside of the mesh.
+    /// The identity under which a CIDR's rules are looked up for an address outside the mesh.
     pub outside: u32,
-    /// The pseudo-identity for policy lookups if the address in the CIDR belongs to a pod or node.
-    /// Only the CIDRs of Kubernetes policies select such addresses.
+    /// The identity under which a CIDR's rules are looked up for a pod or node address. Only the
+    /// CIDRs of Kubernetes policies select such addresses.
     pub mesh: u32,
 }
 
@@ -151,20 +152,22 @@ pub struct KeyForms(pub u16);
 
 impl KeyForms {
     pub const ALL: Self = Self(u16::MAX);
-    /// The bit for policy rules that match a CIDR. Rule sets without such rules skip the lookup in
-    /// the `IP_BLOCKS` map.
+    /// Flags policy rules that match a CIDR. Rule sets without such rules skip the lookup in the
+    /// `IP_BLOCKS` map.
     pub const BLOCKS: Self = Self(1 << 15);
-    /// The bit for policy rules that match pods whose identity is not known yet.
+    /// Flags policy rules that match pods whose labels were not yet known when the rules were
+    /// computed.
     pub const UNKNOWN_PODS: Self = Self(1 << 14);
-    /// The bit for policy rules that match DNS names (`toFQDNs`).
+    /// Flags policy rules that match DNS names (`toFQDNs`).
     pub const NAMES: Self = Self(1 << 13);
-    /// The bit for policy rules that redirect to the proxy or require mTLS.
+    /// Flags policy rules that redirect to the proxy or require mTLS.
     pub const PROXY: Self = Self(1 << 12);
-    /// The number of bits per [`PeerKind`]: one each for a single port, a protocol, and all protocols.
+    /// Each [`PeerKind`] has three flags, for rules that match a single port, a whole protocol, or
+    /// all protocols.
     const PER_PEER: u8 = 3;
 
-    /// Returns the bits that describe how a policy key matches peers and ports. A key with a port
-    /// range sets none of the twelve bits for port matches.
+    /// Returns the flags for the kinds of lookup that are needed to find the policy rule `key`.
+    /// Port ranges have no flag, because they are tracked separately.
     #[inline]
     #[must_use]
     pub const fn of(key: &PolicyKey) -> Self {

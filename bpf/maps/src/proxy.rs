@@ -24,8 +24,8 @@ pub const GATEWAY_ADDRESSES_LEN: u32 = 256;
 pub struct Proxy {
     /// The interface index of the node's end of the veth pair to the proxy, or 0 if none exists.
     pub interface: u32,
-    /// The time after which the proxy is considered stopped, in the unit of
-    /// [`ConnectionEntry::expires_at`](crate::ConnectionEntry).
+    /// The time at which the proxy's last heartbeat expires and the proxy is considered stopped.
+    /// The unit is 2^27 ns, as in [`ConnectionEntry::expires_at`](crate::ConnectionEntry).
     pub alive_until: u32,
 }
 
@@ -40,9 +40,9 @@ impl Proxy {
     /// The destination MAC address with which the proxy reinjects a packet that it has held back, so
     /// that the packet is then delivered to the proxy's socket.
     pub const RELEASE_MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 4];
-    /// The EtherType of a packet that is held until the proxy releases it: a SYN, or the first packet
-    /// with a new identity. Only a packet socket receives it. IEEE 802 has assigned this number for
-    /// local use.
+    /// The EtherType that diverts a packet to the proxy's packet socket, where it waits until the
+    /// proxy reinjects it. This applies to a SYN, and to the first packet with a new security
+    /// identity. IEEE 802 has assigned this number for local use.
     pub const HELD_ETHER_TYPE: u16 = 0x88b5;
     /// The firewall mark bit on packets and sockets for which the proxy enforces the client's egress
     /// policy.
@@ -115,8 +115,9 @@ pub struct ProxyBudget {
 }
 
 impl ProxyBudget {
-    /// The limit on datagrams from one pod to the proxy, equal to about 3,800 per second. All pods
-    /// share the receive queue of the proxy's socket, which has room for several times this limit.
+    /// How many datagrams one pod may send to the proxy in 2^27 ns, which amounts to about 3,800
+    /// per second. All pods share the receive queue of the proxy's socket, which has room for
+    /// several times this limit.
     pub const DATAGRAMS: u32 = 512;
     /// The rate limit for a client's packets that must wait for the proxy to release them, such as
     /// SYNs. It allows about 7,600 new connections a second, and is tracked in `HELD_BUDGETS`.
@@ -130,7 +131,8 @@ impl ProxyBudget {
     #[inline]
     #[must_use]
     pub const fn index_of_pod(address: Address) -> u32 {
-        /// 2^32 divided by the golden ratio, which spreads neighbouring addresses evenly.
+        /// The multiplier for Fibonacci hashing, 2^32 divided by the golden ratio. It spreads
+        /// neighbouring addresses evenly over the counters.
         const MULTIPLIER: u32 = 0x9e37_79b9;
 
         let [first, second, third, fourth] = address.words();
@@ -152,15 +154,17 @@ pub struct NameKey {
     pub endpoint_tag: u32,
 }
 
-/// The `toFQDNs` selectors that match the names of an address. Value of the `NAMED_ADDRESSES` map.
+/// The `toFQDNs` selectors that apply to an IP address, because a pod has resolved a matching DNS
+/// name to that address. Value of the `NAMED_ADDRESSES` map.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NameEntry {
     /// The time until which new connections to the address are allowed, in the unit of
     /// [`Proxy::alive_until`]. The BPF programs extend this time while packets flow.
     pub expires_at: u32,
-    /// The pseudo-identities of the matching `toFQDNs` selectors, one for each distinct list of ports
-    /// (see [`identity::FIRST_NAME`]). Unused elements at the end are 0.
+    /// The pseudo-identities under which the policy map holds the rules of the matching `toFQDNs`
+    /// selectors (see [`identity::FIRST_NAME`]). Selectors with the same ports need only one
+    /// element. Unused elements at the end are 0.
     pub selectors: [u32; Self::SELECTORS],
 }
 
@@ -175,13 +179,15 @@ impl NameEntry {
 /// for a service in another namespace.
 pub const ROUTE_CONSUMERS_LEN: u32 = 1 << 15;
 
-/// A pod whose namespace has a route for a port of another namespace's service. Its connections to that port go to the proxy.
+/// A client pod and a service port to which a Gateway API consumer route applies: a route in the
+/// pod's namespace for a service in another namespace. The pod's connections to that port go to the
+/// proxy.
 ///
 /// Key of the `ROUTE_CONSUMERS` map, a `BPF_MAP_TYPE_HASH` whose values have no meaning.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteConsumer {
-    /// The ID of the service to which the route applies.
+    /// The ID of the service to which the Gateway API route applies.
     pub service: u32,
     /// The service port, in network byte order.
     pub port: [u8; 2],

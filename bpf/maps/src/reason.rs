@@ -9,12 +9,12 @@
 pub struct Reason(pub u8);
 
 impl Reason {
-    /// Counts the packets that XDP has forwarded, which are also counted as forwarded. This is not
-    /// a drop reason, and is not part of [`Reason::ALL`].
+    /// A pseudo reason under which the metrics count packets that XDP has forwarded. These packets
+    /// are also included in the total of forwarded packets. It is not part of [`Reason::ALL`].
     pub const ACCELERATED: Self = Self(127);
 }
 
-/// Declares the constant, the number and the text of each reason.
+/// Declares a constant for each drop reason, with its numeric code and its description.
 macro_rules! reasons {
     ($($(#[$meaning:meta])+ $name:ident = $number:literal, $text:literal;)+) => {
         impl Reason {
@@ -62,9 +62,9 @@ reasons! {
     MISSED_TAIL_CALL = 140, "Missed tail call";
     /// The kernel refused to change the packet.
     WRITE_FAILED = 141, "Error writing to packet";
-    /// A packet from the tunnel has no tunnel key.
+    /// The metadata of a tunnelled packet's outer headers (the tunnel key) could not be read.
     INVALID_TUNNEL_KEY = 147, "Error retrieving tunnel key";
-    /// The destination is not on this node.
+    /// The packet was sent to this node, but its destination address is not on this node.
     UNKNOWN_TARGET = 150, "Unknown L3 target address";
     /// A BPF map has no room to track the connection, so its replies would be dropped. The
     /// `UNWRITTEN` counters show which map is full.
@@ -109,8 +109,8 @@ reasons! {
     TTL_EXCEEDED = 196, "TTL exceeded";
     /// A pod has exceeded its rate limit for DNS queries or SYNs to the proxy.
     RATE_LIMITED = 198, "Rate limit of the proxy exceeded";
-    /// The pod reuses the address of an earlier pod, and the remote node has not yet confirmed that
-    /// it knows about the change.
+    /// The packet is between a pod with a reused IP and a remote node that may still associate the
+    /// IP with the previous pod.
     REUSED_ADDRESS = 250, "Peer has outdated records of a reused address";
     /// The source address is in a CIDR that the prefilter blocks.
     PREFILTERED = 251, "Source is in a prefilter";

@@ -22,8 +22,8 @@ impl ServiceKey {
     pub const INTERNAL: u8 = 0;
     /// The scope of frontends for external clients, which cannot reach cluster IPs.
     pub const EXTERNAL: u8 = 1;
-    /// The scope of keys that mark a node IP instead of a frontend. See
-    /// [`ServiceKey::node_address`].
+    /// The `scope` value of `SERVICES` entries that describe no service, and only record that an
+    /// address is a node IP. See [`ServiceKey::node_address`].
     pub const NODE_ADDRESS: u8 = 2;
     /// The address in the key of a `NodePort`, which stands for every IPv4 address of every node.
     pub const NODE_PORT: Address = Address::from_ipv4([0; 4]);
@@ -126,8 +126,8 @@ pub struct ServiceSettings {
 }
 
 impl ServiceSettings {
-    /// The largest number of times that the SYN timeout can be halved, which gives an eighth of a
-    /// second.
+    /// How many times a service may halve the initial SYN retransmission timeout of one second. The
+    /// shortest timeout is thus an eighth of a second.
     pub const MAX_TIMEOUT_SHIFT: u8 = 3;
 }
 
@@ -257,7 +257,8 @@ pub struct Backend {
     /// The backend's load balancing weight, relative to the other backends. With a weight of 0, the
     /// backend serves only the clients that are already bound to it by session affinity.
     pub weight: u16,
-    /// 1 if the backend gets only connection retries and the connections of ejected backends.
+    /// 1 for a standby backend, which gets only connection retries and the connections that are
+    /// diverted from ejected backends.
     pub is_standby: u8,
     /// 1 if the backend replies directly to external clients (direct server return).
     pub has_dsr: u8,
@@ -322,7 +323,8 @@ pub struct AffinityKey {
     pub port: [u8; 2],
     /// IP protocol number.
     pub protocol: u8,
-    /// 1 if the client has called an IPv6 address. A dual-stack pod has one backend for each IP family.
+    /// 1 if the client connects to the service's IPv6 address. Session affinity binds a dual-stack
+    /// client to a separate backend for each IP family.
     pub is_ipv6: u8,
 }
 
@@ -415,8 +417,8 @@ pub struct UdpPeerKey {
     pub address: Address,
     /// Port of the backend in network byte order.
     pub port: [u8; 2],
-    /// The number, starting at 1, of one of the services that the socket has sent to. It is 0 in a
-    /// key that identifies a backend.
+    /// Numbers the entries in which a UDP socket remembers its backend for each service, starting
+    /// at 1. It is 0 in the entries that map a backend back to its service address.
     pub session: u16,
     /// Reserved, always 0.
     pub reserved: [u8; 4],

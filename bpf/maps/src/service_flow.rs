@@ -27,7 +27,7 @@ pub struct ServiceFlowKey {
 }
 
 impl ServiceFlowKey {
-    /// The direction of a key that matches a client's packets to a service address.
+    /// Marks a key as matching requests, which go from a client to a service address.
     pub const TO_SERVICE: u8 = 0;
     /// The direction of a key that matches a backend's replies to the client.
     pub const FROM_BACKEND: u8 = 1;
@@ -57,16 +57,19 @@ impl ServiceFlow {
     /// The value of `client_port` which means that the client's port is not translated.
     pub const SAME_PORT: [u8; 2] = [0; 2];
 
-    /// The value that replaces the backend index if the connection was moved to another backend
-    /// during its handshake, or if another node forwarded it here for direct server return.
+    /// A special value of `position`, used instead of an index into the service's backend list. The
+    /// connection was moved to another backend during its handshake, or another node forwarded it
+    /// here for direct server return.
     pub const REDIRECTED: u32 = u32::MAX;
 
-    /// A flag in the `position` field for direct server return, where replies bypass this node. It
-    /// is stored per connection, so that the connection keeps its path if the service changes.
+    /// A flag in `position` that marks a connection as using direct server return, where replies
+    /// bypass this node. It is stored per connection, so that changing the service does not reroute
+    /// open connections.
     pub const DSR: u32 = 1 << 30;
 
-    /// A flag that is added to the backend index if the connection uses a
-    /// [standby](crate::Backend::is_standby) backend in place of an ejected backend.
+    /// A flag in `position` that marks a connection as using a
+    /// [standby](crate::Backend::is_standby) backend, because outlier detection has ejected the
+    /// regular backend.
     pub const STANDBY: u32 = 1 << 29;
 
     /// Returns whether the connection uses a standby backend in place of an ejected backend.

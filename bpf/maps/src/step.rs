@@ -24,7 +24,8 @@ pub enum Step {
     OverlaySlow = 6,
     /// Checks policies for a packet from an uplink that missed the flow cache.
     UplinkInSlow = 7,
-    /// Masquerades, if necessary, a packet to an uplink that missed the flow cache.
+    /// Handles a flow cache miss for a packet that leaves through an uplink, and masquerades the
+    /// packet if necessary.
     UplinkOutSlow = 8,
     /// Handles packets from an uplink that are not addressed to a pod: replies to masqueraded
     /// connections, and requests to services.
@@ -38,12 +39,13 @@ pub enum Step {
     ExternalSnat = 12,
     /// Restores the service address as the source of a backend's reply to an external client.
     ExternalReply = 13,
-    /// Releases a buffered out-of-order fragment, by overwriting a clone of the datagram's first
-    /// fragment with it.
+    /// Sends an IP fragment that was buffered because it arrived before the first fragment. BPF
+    /// cannot create packets, so the buffered bytes are written into a clone of the first fragment.
     HeldFragment = 14,
     /// Redirects a packet from or to a pod to the proxy, after the policy check.
     ToProxy = 15,
-    /// Delivers a packet from the proxy to a pod, or forwards it as if the pod had sent it.
+    /// Handles a packet that the proxy has sent: delivers it to a local pod, or forwards it on
+    /// behalf of the pod whose connection is proxied.
     FromProxy = 16,
     /// Translates an external client's packet that another node has forwarded through the tunnel for
     /// direct server return.

@@ -51,44 +51,52 @@ pub struct Location {
 #[must_use]
 #[expect(clippy::cast_possible_truncation, reason = "words are taken apart")]
 pub fn locate(key: &ConnectionKey, groups: u32, hash: impl Fn(&Address, u32) -> u64) -> Location {
-    // The last word of the key holds both ports, the protocol, the direction and the endpoint tag.
+    // From its lowest bits, the connection key's last word holds the source port (16 bits), the
+    // destination port (16), the protocol (8), the direction (8) and a tag for the local pod (16).
     let [.., last_word] = key.words();
-    let source = hash(&key.source, last_word as u32 & HASHED_PORT_BITS);
-    let destination = hash(
+    let source_hash = hash(&key.source, last_word as u32 & HASHED_PORT_BITS);
+    let destination_hash = hash(
         &key.destination,
-        (last_word >> 16) as u32 & HASHED_PORT_BITS,
+        (last_word >> DESTINATION_PORT_OFFSET) as u32 & HASHED_PORT_BITS,
     );
-    let hash_sum = source
-        .wrapping_add(destination)
-        .wrapping_add(last_word >> 32 & 0xff);
-    let mixed = (hash_sum ^ hash_sum >> 32).wrapping_mul(MULTIPLIERS[0]);
+    let hash_sum = source_hash
+        .wrapping_add(destination_hash)
+        .wrapping_add((last_word >> PROTOCOL_OFFSET) & 0xff);
+    let mixed_hash = (hash_sum ^ (hash_sum >> 32)).wrapping_mul(MULTIPLIERS[0]);
 
-    let first_group = (((mixed >> 32) * u64::from(groups)) >> 32) as u32;
-    let port = (last_word >> PORT_SHIFT) as u32 & (ADJACENT_GROUPS - 1);
-    let group =
-        first_group + (port ^ (last_word >> (16 + PORT_SHIFT)) as u32 & (ADJACENT_GROUPS - 1));
+    // Scale the hash to a bucket (group) index without a division. Then add the XOR of the unhashed
+    // bits of both ports, which is the same in both directions.
+    let first_group = (((mixed_hash >> 32) * u64::from(groups)) >> 32) as u32;
+    let source_port_bits = (last_word >> PORT_SHIFT) as u32 & (ADJACENT_GROUPS - 1);
+    let group = first_group
+        + (source_port_bits
+            ^ ((last_word >> (DESTINATION_PORT_OFFSET + PORT_SHIFT)) as u32
+                & (ADJACENT_GROUPS - 1)));
 
-    // Whatever is left out of the hash must be in the fingerprint: direction, endpoint, the order of the
-    // sides and the port bits. These are 25 bits; multiplying by an odd number keeps them distinct.
-    let direction = (last_word >> 40) as u32 & 3;
-    let endpoint = (last_word >> 48) as u32;
-    let unhashed_bits =
-        direction | endpoint << 2 | port << 18 | u32::from(source > destination) << 24;
+    // Connections with the same hash must still get different fingerprints. So mix in the 25 bits
+    // that the hash ignores: the direction, the local pod, the unhashed port bits, and which side
+    // is the source. Multiplying by an odd number keeps distinct values distinct.
+    let direction = (last_word >> DIRECTION_OFFSET) as u32 & 3;
+    let pod_tag = (last_word >> POD_TAG_OFFSET) as u32;
+    let unhashed_bits = direction
+        | (pod_tag << 2)
+        | (source_port_bits << 18)
+        | (u32::from(source_hash > destination_hash) << 24);
     Location {
         group: if group < groups {
             group
         } else {
             group - groups
         },
-        fingerprint: (mixed as u32 ^ unhashed_bits.wrapping_mul(MULTIPLIERS[0] as u32))
+        fingerprint: (mixed_hash as u32 ^ unhashed_bits.wrapping_mul(MULTIPLIERS[0] as u32))
             & FINGERPRINT,
     }
 }
 
 /// Hashes the address and port of one side of a connection with a secret key.
 ///
-/// Without the secret, a collision takes 2^32 attempts: this is a sum of products of secret halves (NH of
-/// UMAC, RFC 4418). So an attacker cannot choose ports that evict the connections of others.
+/// The function is UMAC's NH hash (RFC 4418). Without the secret, finding a collision takes 2^32
+/// attempts, so an attacker cannot choose ports that evict the connections of others.
 #[inline(always)]
 #[must_use]
 #[expect(clippy::cast_possible_truncation, reason = "words are taken apart")]
@@ -104,11 +112,18 @@ pub fn side_hash(address: &Address, port: u32, secret: impl Fn(usize) -> u64) ->
     (sum ^ sum >> 32).wrapping_mul(MULTIPLIERS[0])
 }
 
-/// The number of consecutive hash buckets over which the ports of one client are spread.
+// The bit offsets of the fields in the last 64-bit word of a connection key.
+const DESTINATION_PORT_OFFSET: u32 = 16;
+const PROTOCOL_OFFSET: u32 = 32;
+const DIRECTION_OFFSET: u32 = 40;
+const POD_TAG_OFFSET: u32 = 48;
+
+/// The number of adjacent hash buckets that hold a client's connections from consecutive source
+/// ports, for CPU cache locality.
 pub const ADJACENT_GROUPS: u32 = 64;
-/// The offset of the port bits that select one of the adjacent hash buckets. The port's lowest bit
-/// is skipped, because kernels give clients every second port. The offset includes a byte swap,
-/// because ports are big-endian and BPF is little-endian.
+/// The shift that extracts the port bits which choose among adjacent hash buckets. Eight bits reach
+/// the low byte of the big-endian port. One more skips its lowest bit, because kernels give clients
+/// every second port.
 const PORT_SHIFT: u32 = 9;
 /// The mask of the port bits that are included in the hash of a connection.
 const HASHED_PORT_BITS: u32 = 0xffff & !((ADJACENT_GROUPS - 1) << PORT_SHIFT);
@@ -298,8 +313,8 @@ pub fn slot_to_reuse<G: Group + ?Sized>(group: &G, now: u64) -> usize {
         if state < now {
             return slot;
         }
-        // Put the entry's index into the lowest bits of its state, so that the minimum also identifies
-        // the entry that expires first.
+        // Packed connection states sort by expiry time. Put each entry's index into the lowest
+        // bits, so that the minimum also says which entry expires first.
         earliest = group.smaller(earliest, state & !SLOT_MASK | slot as u64);
         slot = group.next_slot(slot);
     }

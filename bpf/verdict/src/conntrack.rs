@@ -35,8 +35,8 @@ pub trait Connections {
         self.update_connection_as(key, key.protocol, flags, now)
     }
 
-    /// Updates a tracked connection for a packet, using the idle timeouts of `protocol` instead of
-    /// the key's protocol.
+    /// Updates a tracked connection for a packet, but lets the caller choose which protocol's idle
+    /// timeouts apply. TCP with direct server return, for example, has timeouts of its own.
     fn update_connection_as(
         &self,
         key: &ConnectionKey,
@@ -69,12 +69,12 @@ const LIFETIME_OTHER: u32 = coarse_seconds(60);
 /// The idle timeout of an SCTP association is seven heartbeat intervals, as in Linux
 /// (`nf_conntrack_sctp_timeout_established`).
 const LIFETIME_SCTP: u32 = coarse_seconds(210);
-/// The lifetime of a TCP connection with direct server return, as in IPVS. This node sees no
-/// replies, so the client may be spoofed. Entries from a flood must not outlast other idle
-/// connections.
+/// The idle timeout of a TCP connection with direct server return, as in IPVS. This node sees no
+/// replies and so cannot detect spoofed clients. The timeout is short so that the entries from a
+/// flood do not outlast other idle connections.
 const LIFETIME_ONE_WAY: u32 = coarse_seconds(900);
-/// The protocol number that [`Lifetimes::of`] takes for TCP with direct server return. IANA has
-/// reserved the number.
+/// A pseudo protocol number that makes [`Lifetimes::of`] return the timeouts for TCP with direct
+/// server return. IANA has reserved the number, so no real protocol uses it.
 pub(crate) const ONE_WAY_TCP: u8 = 255;
 /// The lifetime of a connection that is not established yet, as in Linux
 /// (`nf_conntrack_udp_timeout`).
@@ -122,15 +122,16 @@ pub(crate) const fn coarse_seconds(seconds: u64) -> u32 {
 pub struct ConntrackStatus(pub u8);
 
 impl ConntrackStatus {
-    /// The packet created the connection.
+    /// The packet created a new entry in the connection tracking table.
     pub const NEW: Self = Self(1);
-    /// The packet goes to the side that opened the connection.
+    /// The packet is a reply: it travels towards the side that opened the connection.
     pub const REPLY: Self = Self(2);
     /// The packet changed or refreshed the tracked connection, so it is worth a trace event.
     pub const UPDATED: Self = Self(4);
     /// The connection went to a service: a reply has to get the service's address as its source.
     pub const TRANSLATED: Self = Self(8);
-    /// Policy denies the packet, but the endpoint is in [audit mode](landbridge_bpf_maps::Endpoint::AUDIT).
+    /// Policy denies the packet, but it is let through because the endpoint is in [audit
+    /// mode](landbridge_bpf_maps::Endpoint::AUDIT).
     pub const AUDITED: Self = Self(16);
     /// The connection goes through the proxy, or the proxy has opened it.
     pub const PROXIED: Self = Self(32);
@@ -294,7 +295,8 @@ impl Lifetimes {
 #[must_use]
 pub const fn visible_flags(entry: &ConnectionEntry, now: u64) -> u32 {
     let remaining_lifetime = entry.expires_at.wrapping_sub(coarse_time(now));
-    // Compare the remaining lifetime with the threshold by taking the sign bit, to avoid a branch.
+    // The sign bit of the difference is 1 if the connection expires soon enough to be replaced.
+    // Unlike a comparison, this needs no branch.
     let is_replaceable = remaining_lifetime.wrapping_sub(LIFETIME_OPENING - PORT_LIFETIME) >> 31;
     entry.flags | (is_replaceable * REPLACEABLE)
 }
@@ -310,7 +312,9 @@ pub const fn is_alive(entry: &ConnectionEntry, now: u64) -> bool {
 #[inline(always)]
 #[must_use]
 pub const fn is_established(entry: &ConnectionEntry, now: u64) -> bool {
-    // Add a margin of one second, because another CPU may have read the clock later.
+    // Only an established connection can have more time left than the timeout for opening
+    // connections. Add a margin of one second, because the CPU that wrote the entry may have read
+    // the clock later.
     entry.expires_at > coarse_time(now) + LIFETIME_OPENING + REFRESH_INTERVAL
 }
 
@@ -364,7 +368,9 @@ pub fn update_entry(
     flags: u32,
     now: u64,
 ) -> Option<UpdatedEntry> {
-    // Only the initiator's packets show whether a service address was used, so replies always match.
+    // A client's packet belongs to the tracked connection only if both went through a service
+    // address, or neither did. A reply does not carry that information, so it always counts as the
+    // same connection.
     let is_same_connection = flags & ConnectionEntry::REPLIED != 0
         || (entry.flags ^ flags) & ConnectionEntry::TRANSLATED == 0;
     if !is_alive(entry, now) || !is_same_connection {
@@ -382,8 +388,8 @@ pub fn update_entry(
         flags,
     };
 
-    // The difference is signed, because another CPU may have written a later expiry after this CPU
-    // read the clock.
+    // The change in expiry time can be negative, because another CPU may have written a later
+    // expiry after this CPU read the clock.
     let expiry_increase = updated
         .expires_at
         .wrapping_sub(entry.expires_at)

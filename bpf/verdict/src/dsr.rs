@@ -51,8 +51,9 @@ pub const fn encode(backend: &ServiceFlow) -> [u32; 3] {
     ]
 }
 
-/// Returns the address and the port that [`encode`] has written. `gateway` is the gateway address
-/// of this node's pods, in the IP version of the packet.
+/// Decodes the backend address and port that [`encode`] has stored in a frame's MAC addresses. The
+/// first eight bytes of the address come from `gateway`, the gateway address of this node's pods in
+/// the packet's IP version.
 #[inline(always)]
 #[must_use]
 #[expect(

@@ -34,7 +34,8 @@ fn goes_to_port(load: &impl Fn(u32) -> Option<[u8; 8]>, udp: u32, port: u32) -> 
     load(udp).is_some_and(|header| u32::from(u16::from_be_bytes([header[2], header[3]])) == port)
 }
 
-/// Whether a packet goes to the tunnel port, or is a later fragment of UDP. Other nodes may send nothing else through WireGuard.
+/// Whether a packet may be tunnel traffic: it is UDP to the tunnel port, or a later UDP fragment,
+/// whose port is unknown. Other nodes may send nothing else through WireGuard.
 #[inline(always)]
 pub fn may_be_tunnel_packet(load: &impl Fn(u32) -> Option<[u8; 8]>, port: u32) -> bool {
     matches!(transport(load, 0), Some((UDP, udp)) if udp.is_none_or(|udp| goes_to_port(load, udp, port)))

@@ -27,7 +27,8 @@ pub enum Effect {
     /// The packet is sent to the agent, which holds it for the injected delay.
     Delayed {
         millis: u32,
-        /// The index of the network interface through which the packet is sent to the agent.
+        /// The index of the interface that carries the packet to the agent, which applies the
+        /// injected delay.
         through: u32,
     },
 }
@@ -48,31 +49,32 @@ pub fn effect(
     now: u64,
     random: u32,
 ) -> Effect {
-    let port = match direction {
+    let peer_port = match direction {
         Direction::Egress => flow.destination_port,
         Direction::Ingress => flow.source_port,
     };
 
-    // Collect the faults that target the peer's node, its cluster, or the peer as a backend. Each map
-    // key is built in its own statement, so that the keys can reuse the same stack space.
+    // Collect the injected faults that target the remote end's node, cluster, or address and port.
+    // Each map key is built in its own statement, so that the keys can reuse the same stack space.
     let mut fault_bits = faults.of_target(&FaultTarget::node(node.underlay));
     fault_bits |= faults.of_target(&FaultTarget::cluster(node.cluster));
     fault_bits |= faults.of_target(&FaultTarget::backend(
         *flow.peer_address(direction),
-        port,
+        peer_port,
         flow.protocol,
     ));
     if fault_bits == 0 {
         return Effect::None;
     }
 
-    // Apply each unexpired fault. A loss or a refusal ends the search, while delays accumulate.
-    let chance = random % Fault::ALL;
+    // Apply each injected fault that has not expired. The first fault that drops or refuses the
+    // packet decides the result. Otherwise, the delays add up.
+    let loss_roll = random % Fault::ALL;
     let is_egress = matches!(direction, Direction::Egress);
     let mut millis = 0;
     let mut through = 0;
     for number in 0..FAULTS_LEN {
-        if fault_bits & 1 << number == 0 {
+        if fault_bits & (1 << number) == 0 {
             continue;
         }
         let Some(fault) = faults.fault(number) else {
@@ -82,7 +84,7 @@ pub fn effect(
             continue;
         }
 
-        if fault.acts_on(direction) && chance < fault.loss {
+        if fault.acts_on(direction) && loss_roll < fault.loss {
             return Effect::Lost;
         }
         if is_egress {
@@ -93,6 +95,7 @@ pub fn effect(
             }
 
             // A fault that applies both to and from the target adds its delay twice.
+            // Each term is 1 if its flag is set, and 0 otherwise.
             let direction_count =
                 (fault.flags & Fault::TO) + (fault.flags & Fault::FROM) / Fault::FROM;
             millis += fault.delay_millis * direction_count;

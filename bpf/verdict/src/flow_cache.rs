@@ -38,6 +38,9 @@ const IPV4_LEN: usize = 20;
 const IPV4_WITHOUT_OPTIONS: u8 = 0x45;
 /// The "more fragments" flag and the upper bits of the fragment offset in an IPv4 header.
 const IPV4_FRAGMENT_BITS: u8 = 0x3f;
+const IPV4_SOURCE_OFFSET: usize = 12;
+const IPV6_SOURCE_OFFSET: usize = 8;
+const IPV6_DESTINATION_OFFSET: usize = 24;
 const UDP_LEN: u16 = 8;
 
 /// The header information that the fast path needs in addition to the flow key.
@@ -59,18 +62,21 @@ pub struct Headers {
     reason = "the headers before the transport have 54 bytes at most"
 )]
 pub fn read_flow_key<P: Packet + ?Sized>(packet: &P, key: &mut FlowKey) -> Option<Headers> {
-    // Read the last word of the Ethernet header and the first three words of the IP header.
-    let [link, first_word, second_word, third_word]: [u32; 4] = packet.words(ETHERNET_LEN - 4)?;
-    let [_, _, ether_type @ ..] = link.to_ne_bytes();
+    // Read 16 bytes at once: the end of the Ethernet header, which tells IPv4 from IPv6, and the
+    // first three 32-bit words of the IP header.
+    let [ethernet_tail, first_word, second_word, third_word]: [u32; 4] =
+        packet.words(ETHERNET_LEN - 4)?;
+    let [_, _, ether_type @ ..] = ethernet_tail.to_ne_bytes();
 
     let (version, ttl) = match ether_type {
         TYPE_IPV4 => {
-            let [source, destination]: [u32; 2] = packet.words(ETHERNET_LEN + 12)?;
+            let [source, destination]: [u32; 2] =
+                packet.words(ETHERNET_LEN + IPV4_SOURCE_OFFSET)?;
             let [version_and_len, ..] = first_word.to_ne_bytes();
-            let [_, _, flags, offset] = second_word.to_ne_bytes();
+            let [_, _, flags, fragment_offset] = second_word.to_ne_bytes();
             if version_and_len != IPV4_WITHOUT_OPTIONS
                 || flags & IPV4_FRAGMENT_BITS != 0
-                || offset != 0
+                || fragment_offset != 0
             {
                 return None;
             }
@@ -84,8 +90,8 @@ pub fn read_flow_key<P: Packet + ?Sized>(packet: &P, key: &mut FlowKey) -> Optio
             (4, ttl)
         }
         TYPE_IPV6 => {
-            let source: [u32; 4] = packet.words(ETHERNET_LEN + 8)?;
-            let destination: [u32; 4] = packet.words(ETHERNET_LEN + 24)?;
+            let source: [u32; 4] = packet.words(ETHERNET_LEN + IPV6_SOURCE_OFFSET)?;
+            let destination: [u32; 4] = packet.words(ETHERNET_LEN + IPV6_DESTINATION_OFFSET)?;
             let [version, ..] = first_word.to_ne_bytes();
             if version >> 4 != 6 {
                 return None;
@@ -181,7 +187,7 @@ pub const fn slot_index(key: &FlowKey) -> u32 {
     let ports = u16::from_be_bytes(key.source_port) ^ u16::from_be_bytes(key.destination_port);
     let both = (source ^ destination) as u64 | (source.wrapping_add(destination) as u64) << 32;
     let mixed = both ^ ((ports & !ADJACENT_PORTS) as u64).wrapping_mul(MULTIPLIERS[1]);
-    // Use the highest bits of the product, because they depend on all input bits.
+    // This is a multiplicative hash, so keep the upper 32 bits, which depend on all input bits.
     let hash = (mixed.wrapping_mul(MULTIPLIERS[0]) >> 32) as u32;
     // A packet may pass two hooks, so offset the index to give each hook its own cache entry.
     let hook = (key.hook as u32) << (ADJACENT_PORTS.count_ones() + 1);
@@ -189,23 +195,27 @@ pub const fn slot_index(key: &FlowKey) -> u32 {
     (connection & !1 | (source > destination) as u32) % KNOWN_FLOWS_LEN
 }
 
-/// The port bits that select among adjacent flow cache entries. The lowest bit is skipped, because
-/// kernels give clients every second port.
+/// The port bits that are added to the flow cache index instead of being hashed, so that
+/// consecutive client ports get adjacent entries. The lowest bit is left out, because kernels
+/// assign ephemeral ports in steps of two.
 const ADJACENT_PORTS: u16 = 0x7e;
 
-/// Whether to cache the flow of a packet that was allowed: whether more packets like this one are expected.
+/// Whether the flow of an allowed packet should be added to the flow cache. That only pays off if
+/// more packets of the flow are expected.
 #[inline(always)]
 #[must_use]
 pub fn is_cacheable(flow: &Flow, status: ConntrackStatus, generation: u32) -> bool {
     let is_expected = match flow.policy_protocol {
-        // Do not cache closing segments. A RST is allowed even without a tracked connection.
+        // Do not cache a flow on a FIN or RST. A RST passes even without a tracked connection, so
+        // it does not show that the flow is allowed.
         protocol::TCP => flow.tcp_flags & (tcp::FIN | tcp::RST | tcp::ACK) == tcp::ACK,
         protocol::UDP => !status.contains(ConntrackStatus::UPDATED),
         _ => false,
     };
     // Do not cache proxied flows, because the entry would let the pod's packets bypass the proxy.
     let is_expected = is_expected && !status.contains(ConntrackStatus::PROXIED);
-    // Do not cache replies to the hairpin address, because the slow path must rewrite each packet.
+    // Do not cache the replies of a pod that has reached itself through a service (hairpin),
+    // because the slow path must rewrite each of them.
     is_expected
         && flow.fragment == Fragment::WHOLE
         && !is_hairpin_reply(flow)

@@ -35,8 +35,8 @@ pub const fn millis(nanoseconds: u64) -> u32 {
 /// The shortest retransmission interval, in [`millis`]. A SYN that repeats sooner was duplicated by
 /// the network.
 pub const MIN_TIMEOUT: u32 = 30;
-/// How long a client must wait before its giving up counts against the backend, in [`millis`]. This
-/// is a little less than half a second.
+/// A connection that the client abandons counts against the backend only if the client has waited
+/// at least this long. The value is in [`millis`], and is a little less than half a second.
 pub const MIN_PATIENCE: u32 = 450;
 
 /// The retry state of a TCP handshake, packed into 64 bits: the current attempt, the last allowed
@@ -44,12 +44,14 @@ pub const MIN_PATIENCE: u32 = 450;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct State(pub u64);
 
-/// The numbers of the current attempt and of the last allowed attempt take two bits each.
+/// The mask for a two-bit attempt number. The handshake state holds the current attempt in bits 0
+/// and 1, and the last allowed attempt in bits 2 and 3.
 const TRY_MASK: u64 = 3;
 const LAST_SHIFT: u32 = 2;
+const LAST_ATTEMPT_BITS: u64 = TRY_MASK << LAST_SHIFT;
 const _: () = assert!(MAX_TRIES as u64 <= TRY_MASK + 1);
-/// The current backend differs from the destination of the client's packets, or from the backend
-/// that was selected first.
+/// Set if the connection is redirected, which means that its current backend is not the address
+/// that the client sends to, or is not the backend that was selected first.
 const REDIRECTED: u64 = 1 << 4;
 /// The SYN was not sent to the current backend, which is ejected or at its connection limit.
 const SKIPPED: u64 = 1 << 5;
@@ -57,11 +59,14 @@ const SKIPPED: u64 = 1 << 5;
 const DENIED: u64 = 1 << 6;
 /// The client retransmitted its SYN before the current backend accepted the connection.
 const OVERDUE: u64 = 1 << 7;
-/// The current backend has refused the SYN more than once. The bits between `OVERDUE` and this flag
-/// hold the results of the connection attempts.
+/// Set if the current backend has refused the SYN more than once. This flag comes after the bits
+/// that hold the results of the connection attempts.
 const REFUSED_AGAIN: u64 = 1 << 40;
+/// The flags that are cleared when the connection is retried with another backend.
+const PER_ATTEMPT_FLAGS: u64 = DENIED | OVERDUE | REFUSED_AGAIN;
 
-/// Returns the state bit for a result of an attempt. Each result has four bits, one per attempt.
+/// Returns the bit of the handshake state which records that connection attempt number `attempt`
+/// had `result`. Each kind of result has four bits, one per attempt.
 #[inline(always)]
 const fn bit(result: ConnectResult, attempt: u32) -> u64 {
     1 << (8 + 4 * result as u32 + (attempt & 3))
@@ -134,7 +139,8 @@ impl State {
         self.present() < self.last()
     }
 
-    /// Whether no other backend can still accept the connection after the current backend refused it.
+    /// Whether the current backend's refusal of the connection is final, because no attempts are
+    /// left and no late SYN-ACK from an earlier backend is expected.
     #[inline(always)]
     const fn is_hopeless(self) -> bool {
         let may_be_late = self.has(bits_of_all_attempts(ConnectResult::Unanswered));
@@ -153,12 +159,14 @@ impl State {
     #[inline(always)]
     #[must_use]
     pub const fn differs(self, previous_state: Self, attempt: u32) -> bool {
-        // The mask selects every fourth bit, which is this attempt's bit of each result.
+        // Each kind of result has four bits, one per attempt, so the results of a single attempt
+        // are in every fourth bit.
         (self.0 ^ previous_state.0) >> (8 + (attempt & 3)) & 0x11_1111 != 0
     }
 
-    /// Returns how the count of a result changes for the backend of an attempt, from `previous_state` to
-    /// this state: -1, 0 or 1.
+    /// Returns the amount (-1, 0 or 1) to add to a backend's counter for `result` when the
+    /// handshake goes from `previous_state` to this state. `attempt` identifies the backend. A
+    /// result can be taken back, for example when a late answer arrives.
     #[inline(always)]
     #[must_use]
     pub const fn change(self, previous_state: Self, result: ConnectResult, attempt: u32) -> i64 {
@@ -184,6 +192,7 @@ impl State {
 
         Self(match event {
             Event::Accepted(attempt) => {
+                // A late answer takes back the earlier result that the attempt was unanswered.
                 let answered = self.0 & !bit(ConnectResult::Unanswered, attempt);
                 if self.is_accepted() {
                     answered
@@ -192,13 +201,15 @@ impl State {
                     // recorded failure.
                     let kept_bits =
                         answered & !TRY_MASK & !bits_of_all_attempts(ConnectResult::Failed);
-                    kept_bits | bit(ConnectResult::Accepted, attempt) | attempt as u64 & TRY_MASK
+                    kept_bits | bit(ConnectResult::Accepted, attempt) | (attempt as u64 & TRY_MASK)
                 }
             }
             // A RST on an open connection is not a refusal, so the state does not change.
             Event::Refused(attempt) if self.is_accepted() && attempt == current_attempt => self.0,
             Event::Refused(attempt) => {
-                let refused = self.0 & !bit(ConnectResult::Unanswered, attempt)
+                // A refusal is an answer too. Only a refusal of the current attempt can fail the
+                // connection.
+                let refused = (self.0 & !bit(ConnectResult::Unanswered, attempt))
                     | bit(ConnectResult::Refused, attempt);
                 if attempt != current_attempt {
                     refused
@@ -220,20 +231,21 @@ impl State {
             Event::Denied => self.0 | DENIED,
             Event::Skipped => self.0 | SKIPPED,
             // Leaving a backend that never received the SYN does not use up an attempt.
-            Event::Moved if self.is_skipped() => self.0 & !SKIPPED | REDIRECTED,
+            Event::Moved if self.is_skipped() => (self.0 & !SKIPPED) | REDIRECTED,
             // Increment the attempt number in the lowest bits, and reset the per-attempt flags.
-            Event::Moved => (self.0 + 1) & !(DENIED | OVERDUE | REFUSED_AGAIN) | REDIRECTED,
+            Event::Moved => ((self.0 + 1) & !PER_ATTEMPT_FLAGS) | REDIRECTED,
             // No other backend exists, so make the current attempt the last. `REDIRECTED` is set
             // because the packet is already on the path for translated packets.
             Event::Stayed => {
-                self.0 & !(TRY_MASK << LAST_SHIFT)
-                    | (current_attempt as u64) << LAST_SHIFT
+                (self.0 & !LAST_ATTEMPT_BITS)
+                    | ((current_attempt as u64) << LAST_SHIFT)
                     | REDIRECTED
             }
         })
     }
 
-    /// Whether the backend reply that led to this handshake state is delivered to the client.
+    /// Whether a backend's SYN-ACK or refusal is forwarded to the client rather than dropped.
+    /// `self` must be the state after `answer` was applied.
     #[inline(always)]
     #[must_use]
     pub const fn passes(self, answer: Event) -> bool {
@@ -256,9 +268,10 @@ pub enum Event {
     Repeated,
     /// A policy of this node has dropped the SYN.
     Denied,
-    /// The backend that was selected first is ejected or at its connection limit.
+    /// The SYN is not sent to the initially selected backend, because that backend is ejected or at
+    /// its connection limit.
     Skipped,
-    /// The SYN goes to another backend.
+    /// The connection has switched to another backend, which now receives the SYN.
     Moved,
     /// The SYN stays with the current backend, because no other backend is available.
     Stayed,
@@ -315,6 +328,10 @@ pub fn is_whole_syn(flow: &Flow) -> bool {
 /// the SYN. Returns `None` for other packets.
 #[inline(always)]
 pub fn syn_sequence<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> Option<u32> {
+    const RST_ACK: u8 = tcp::RST | tcp::ACK;
+    const ICMP_HEADER_LEN: usize = 8;
+    const TCP_SEQUENCE_OFFSET: usize = 4;
+
     if flow.fragment != Fragment::WHOLE {
         return None;
     }
@@ -325,8 +342,7 @@ pub fn syn_sequence<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> Option<u32> 
     let [first, second, third]: [u32; 3] = packet.words(transport)?;
     if !flow.is_error() {
         // A SYN-ACK or a RST-ACK acknowledges the SYN's sequence number plus 1.
-        let is_answer =
-            is_syn_ack(flow) || flow.tcp_flags & (tcp::RST | tcp::ACK) == tcp::RST | tcp::ACK;
+        let is_answer = is_syn_ack(flow) || (flow.tcp_flags & RST_ACK) == RST_ACK;
         let acknowledged = is_answer.then_some(u32::from_be(third).wrapping_sub(1));
         return if is_syn(flow) {
             Some(u32::from_be(second))
@@ -341,14 +357,15 @@ pub fn syn_sequence<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> Option<u32> 
     }
     let [version_and_len, ..] = third.to_ne_bytes();
     let quoted_header_len = if flow.version == 4 {
+        // The low four bits hold the IPv4 header length in 32-bit words.
         usize::from(version_and_len & 0xf) * 4
     } else {
         IPV6_LEN
     };
 
-    // Skip the ICMP header (8 bytes), the quoted IP header and the quoted TCP ports (4 bytes).
+    // Read the sequence number from the TCP header that the ICMP error quotes.
     packet
-        .words(transport + 8 + quoted_header_len + 4)
+        .words(transport + ICMP_HEADER_LEN + quoted_header_len + TCP_SEQUENCE_OFFSET)
         .map(|[sequence]: [u32; 1]| u32::from_be(sequence))
 }
 

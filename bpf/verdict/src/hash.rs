@@ -7,7 +7,7 @@ use landbridge_bpf_maps::Address;
 #[derive(Clone, Copy, Debug)]
 pub struct Hash(u64);
 
-/// The golden ratio as a fraction of 2^64.
+/// The initial state of the hash: 2^64 divided by the golden ratio.
 const START: u64 = 0x9e37_79b9_7f4a_7c15;
 /// The constants of `MurmurHash3`'s 64-bit finalizer.
 pub(crate) const MULTIPLIERS: [u64; 2] = [0xff51_afd7_ed55_8ccd, 0xc4ce_b9fe_1a85_ec53];

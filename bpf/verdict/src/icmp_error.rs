@@ -1,6 +1,7 @@
 //! ICMP errors that the node sends about packets that it drops (RFC 792, RFC 4443).
 //!
-//! A message is everything behind the Ethernet header, as words in the byte order of the packet.
+//! Each error is built as an IP packet without an Ethernet header, and returned as 32-bit words in
+//! network byte order.
 
 use landbridge_bpf_maps::{Address, NodeEntry};
 
@@ -138,7 +139,8 @@ pub(crate) fn sum6<const N: usize>(words: &[u32; N]) -> u64 {
     sum(&words[2..]) + u64::from(pseudo) + u64::from(u32::from(protocol::ICMP6).to_be())
 }
 
-/// Folds `sum` into a 16-bit Internet checksum, and appends the checksum to the two given bytes.
+/// Builds a four-byte header word from two leading bytes, such as the ICMP type and code, and the
+/// 16-bit Internet checksum that `sum` folds into.
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "it is folded")]
 pub(crate) fn with_checksum([a, b]: [u8; 2], sum: u64) -> [u8; 4] {
@@ -150,9 +152,9 @@ pub(crate) fn with_checksum([a, b]: [u8; 2], sum: u64) -> [u8; 4] {
     [a, b, c, d]
 }
 
-/// Returns the largest packet of an IP version that fits into the tunnel to a node, or 0 for no limit.
+/// Returns the MTU of the tunnel to a node for packets of the given IP version, or 0 for no limit.
 ///
-/// `overlay_mtu` is the size that the interfaces of this node allow in a tunnel over IPv4.
+/// `overlay_mtu` is the MTU that this node's interfaces allow for a tunnel over IPv4.
 #[inline(always)]
 pub fn tunnel_mtu(node: &NodeEntry, overlay_mtu: u32, version: u8) -> u32 {
     /// An IPv6 header is longer than an IPv4 header by this many bytes.

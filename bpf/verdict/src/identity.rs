@@ -43,7 +43,8 @@ pub fn ipcache_entry<O: Ipcache + ?Sized>(ipcache: &O, address: &Address) -> Opt
     }
 }
 
-/// Whether an apiserver of the mesh allocated this identity, or it stands for a whole cluster.
+/// Whether a security identity is in the range that clusters allocate from, as opposed to being
+/// reserved or node-local. The range includes the placeholder identity of each cluster.
 #[inline(always)]
 pub const fn is_allocated(identity: u32) -> bool {
     identity >= identity::FIRST_ALLOCATED && identity <= identity::MAX

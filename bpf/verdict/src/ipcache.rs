@@ -36,6 +36,8 @@ const FIRST_BYTES: usize = 2;
 
 const ADDRESS_SUFFIX: u64 = 0xffff_ffff;
 const ONE_SEQUENCE: u64 = 1 << 32;
+/// The lowest bit of a slot's sequence counter, which is set while the slot holds an address.
+const OCCUPIED: u64 = ONE_SEQUENCE;
 const SEQUENCE: u64 = 0xffff << 32;
 const ONE_OVERFLOW: u64 = 1 << 48;
 const OVERFLOW: u64 = 0xffff << 48;
@@ -75,6 +77,8 @@ pub fn index_of(address: &Address, len: u32) -> u32 {
 /// misprediction costs more than the comparison.
 #[inline(always)]
 pub fn find(address: &Address, read: impl Fn(usize) -> u64) -> Lookup {
+    const MISMATCH: u64 = 1;
+
     let expected_state = taken_by(address);
     let [prefix_start, prefix_end] = first_bytes(address);
     let ipv6_mask = if_ipv6(address);
@@ -87,9 +91,10 @@ pub fn find(address: &Address, read: impl Fn(usize) -> u64) -> Lookup {
         let slot_entry = read(slot + ENTRY);
 
         // `differing_bits` stays 0 only if the slot is occupied and holds the requested address.
-        let mut differing_bits = (state ^ expected_state) & (ADDRESS_SUFFIX | ONE_SEQUENCE);
-        // An IPv6 slot spans two IPv4 slots. The second half holds the first bytes of the address,
-        // and must never match by itself.
+        let mut differing_bits = (state ^ expected_state) & (ADDRESS_SUFFIX | OCCUPIED);
+        // An IPv6 entry spans two IPv4 slots, and keeps the first 12 address bytes in the second
+        // slot. For IPv6, compare these bytes too, and force a mismatch when the loop reaches a
+        // second slot.
         differing_bits |= ipv6_mask
             & if slot.is_multiple_of(IPV6_SLOT) {
                 folded(
@@ -97,7 +102,7 @@ pub fn find(address: &Address, read: impl Fn(usize) -> u64) -> Lookup {
                         | (read(slot + FIRST_BYTES + 1) ^ prefix_end),
                 )
             } else {
-                1
+                MISMATCH
             };
         // Read the sequence counter again, and reject the entry if a writer has changed it meanwhile.
         differing_bits |= (read(slot) ^ state) & SEQUENCE;
@@ -137,7 +142,8 @@ fn all_if_zero(number: u64) -> u64 {
     (one_less.cast_signed() >> 63).cast_unsigned()
 }
 
-/// Returns a 32-bit number that is 0 only if `word` is 0.
+/// Combines both halves of `word` into a 32-bit number that is 0 only if `word` is 0. The result is
+/// small enough for the branchless zero test in `all_if_zero`.
 #[inline(always)]
 const fn folded(word: u64) -> u64 {
     (word | word >> 32) & u32::MAX as u64
@@ -199,7 +205,7 @@ pub fn add<S: Storage>(
     entry: IpcacheEntry,
 ) -> Result<(), S::Error> {
     let words = storage.line().words();
-    if let Some(slot) = slots(address).find(|slot| words[*slot] & ONE_SEQUENCE == 0) {
+    if let Some(slot) = slots(address).find(|slot| words[*slot] & OCCUPIED == 0) {
         if !address.is_ipv4() {
             let [a, b] = first_bytes(address);
             storage.write(slot + FIRST_BYTES, a);
@@ -252,7 +258,7 @@ pub fn entries(
     let is_ipv4 = index < len / 2;
     let occupied_slots = (0..LINE)
         .step_by(if is_ipv4 { IPV4_SLOT } else { IPV6_SLOT })
-        .filter(move |slot| words[*slot] & ONE_SEQUENCE != 0);
+        .filter(move |slot| words[*slot] & OCCUPIED != 0);
     occupied_slots.map(move |slot| {
         let [a, b, c] = if is_ipv4 {
             Address::IPV4_PREFIX
@@ -279,7 +285,7 @@ fn slots(address: &Address) -> impl Iterator<Item = usize> {
 }
 
 fn is_at(words: &[u64; LINE], slot: usize, address: &Address) -> bool {
-    (words[slot] ^ taken_by(address)) & (ADDRESS_SUFFIX | ONE_SEQUENCE) == 0
+    (words[slot] ^ taken_by(address)) & (ADDRESS_SUFFIX | OCCUPIED) == 0
         && (address.is_ipv4() || words[slot + FIRST_BYTES..][..2] == first_bytes(address))
 }
 

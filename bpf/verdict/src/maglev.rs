@@ -106,8 +106,8 @@ pub fn fill(table: &mut [u16], permutations: &mut [Permutation]) {
         return;
     };
 
-    // Give each backend half the cost of a table slot, so that rounding does not favour the largest
-    // weight.
+    // Start each backend with half of the credit that it needs to claim a table slot. Its number of
+    // slots would otherwise be rounded down, which favours the backend with the largest weight.
     for permutation in &mut *permutations {
         permutation.credit = max_weight / 2;
     }

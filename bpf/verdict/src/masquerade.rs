@@ -61,8 +61,8 @@ pub struct PortSearch {
     pub choice: u32,
 }
 
-/// How many ports are tried before a connection is refused. In the second half of the attempts, a
-/// new connection may also take the port of a replaceable connection. The remote host lets a new
+/// How many masquerade ports are tried before a new connection is refused. The second half of the
+/// attempts may also take the port of a half-open or closed connection. The remote host lets a new
 /// connection replace a closed connection (RFC 6191).
 const TRIES: u32 = 32;
 /// The step between the ports that are tried. It is the golden ratio as a fraction of 2^32, whose
@@ -100,8 +100,8 @@ const fn port_holder(flow: &Flow, endpoint_tag: u16) -> MasqueradeEntry {
     }
 }
 
-/// Returns the masquerade address and port for a packet of the pod with this endpoint tag, if the
-/// connection already has a mapping. `node` is the node IP.
+/// Returns the address and port to which a pod's connection is already masqueraded, if any.
+/// `endpoint_tag` identifies the pod, and `node` is the node IP.
 #[inline(always)]
 pub fn existing_mapping<T: MasqueradeMappings>(
     tables: &T,
@@ -125,8 +125,9 @@ pub fn has_mapping<T: MasqueradeMappings>(tables: &T, flow: &Flow) -> bool {
     tables.mapping(&key_of(flow)).is_some()
 }
 
-/// Whether a packet without an [existing mapping](existing_mapping) keeps its source: a reply to a client
-/// that connected to the pod's own address, or an error. `now` is the monotonic clock in nanoseconds.
+/// Whether a packet without an [existing mapping](existing_mapping) is exempt from masquerading.
+/// ICMP errors are exempt, and so are replies to a client that connected directly to the pod IP.
+/// `now` is the monotonic clock in nanoseconds.
 #[inline(always)]
 pub fn keeps_source<T: Connections>(tables: &T, flow: &Flow, endpoint_tag: u16, now: u64) -> bool {
     flow.is_error()
@@ -161,7 +162,8 @@ pub fn create_mapping<T: MasqueradeMappings + Connections>(
     let mut number = search.choice;
     let mut attempt = 0;
     while attempt < TRIES {
-        // Multiplying and shifting scales the number to the port range without a division.
+        // Scale the random 32-bit number to the port range. Multiplying and shifting avoids a
+        // division.
         let port_offset = (u64::from(number) * (last_port + 1 - first_port)) >> 32;
         let [.., a, b] = (first_port + port_offset).to_be_bytes();
         source.port = [a, b];
@@ -284,8 +286,8 @@ pub fn forget_mapping<T: MasqueradeMappings>(tables: &T, connection: &Connection
     }
 }
 
-/// Returns the pod that a packet to an address of the node belongs to; `None` if the packet is for the node
-/// itself. `now` is the monotonic clock in nanoseconds.
+/// Returns the pod's original address and port for a reply on a masqueraded connection, or `None`
+/// if the packet is for the node itself. `now` is the monotonic clock in nanoseconds.
 #[inline(always)]
 pub fn reverse_mapping<T: MasqueradeMappings + Connections>(
     tables: &T,
@@ -307,8 +309,8 @@ pub fn reverse_mapping<T: MasqueradeMappings + Connections>(
     let reply_key = reloaded(&reply_key);
     let holder = tables.mapping(reply_key)?;
     if is_syn_ack(flow) && !tables.has_connection(&connection_of(&holder, reply_key), now) {
-        // The node's network stack opened this connection, so delete the stale mapping. With
-        // kube-proxy, the stack may masquerade to any port.
+        // The pod no longer has this connection, so the SYN-ACK is for the node's network stack,
+        // which may masquerade to any port with kube-proxy. Delete the pod's stale mapping.
         tables.remove_mapping(reply_key);
         return None;
     }

@@ -28,17 +28,20 @@ use crate::hash::MULTIPLIERS;
 /// After this many NAT entries have been examined for eviction, the entry of a connection that is
 /// not established may also be evicted.
 const PROBES_FOR_ENDED: u32 = 8;
-/// After this many NAT entries have been examined for eviction in vain, the new connection is
-/// refused. About 1 % of new connections are refused if 87 % of the entries are established.
+/// The maximum number of NAT entries to examine for eviction before a new connection is refused.
+/// About 1 % of new connections are refused if 87 % of the entries belong to established
+/// connections.
 const PROBES: u32 = 32;
-/// A connection with at most this lifetime left has been closed for a second, so its last packets have passed.
+/// The remaining lifetime at or below which a NAT entry may be evicted right away. A TCP connection
+/// reaches it one second after closing, when its last packets have passed.
 const ENDED: u32 = LIFETIME_TCP_CLOSED - coarse_seconds(1);
 /// The grace period of a new NAT entry. The entry is created just before its tracked connection, so
 /// the connection may briefly be missing.
 const GRACE: u32 = 2;
 
-/// Selects the slot of the NAT owner array that a new translation overwrites. `slots` is the array
-/// length. Returns `None` if all examined slots are still in use.
+/// Selects the NAT entry to evict for a new connection, and returns its slot in the array that
+/// tracks the entries. `slots` is the array length. Returns `None` if all examined slots are still
+/// in use.
 ///
 /// `turn` counts the earlier translations, and so points to the oldest slot, which is examined
 /// first. `random` selects the other slots. `remaining` returns a slot's [`remaining_lifetime`].
@@ -52,8 +55,8 @@ pub fn slot_to_reuse(
     let mut slot = turn.checked_rem(slots)?;
     let mut number = u64::from(random);
     let mut probes = 0;
-    // The remaining lifetime is packed into the bits above the array index, so that the minimum
-    // also identifies the entry that expires first.
+    // Each eviction candidate is encoded as `remaining lifetime << 31 | slot`, so that the smallest
+    // value identifies the NAT entry that expires first.
     let mut earliest = u64::MAX;
     while probes < PROBES {
         earliest = smaller(earliest, u64::from(remaining(slot)) << 31 | u64::from(slot));

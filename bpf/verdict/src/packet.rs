@@ -62,8 +62,8 @@ pub trait Packet {
     /// Reading words avoids one BPF instruction per byte.
     fn words<const N: usize>(&self, offset: usize) -> Option<[u32; N]>;
 
-    /// Reads words from the headers that every packet has. The BPF programs read these headers
-    /// without a helper call.
+    /// Reads 32-bit words from the start of the frame, within the headers that every packet has.
+    /// The BPF programs can read this part directly, without a helper call.
     #[inline(always)]
     fn first_words<const N: usize>(&self, offset: usize) -> Option<[u32; N]> {
         self.words(offset)
@@ -105,7 +105,8 @@ pub fn parse<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> Result<Scope, R
         _ => return Err(Reason::UNSUPPORTED_PROTOCOL),
     }
 
-    // Reset the transport fields, using a zero whose value the verifier does not track.
+    // Zero the ports and flags. Hiding the zero from the BPF verifier saves it from checking the
+    // subsequent code again for this constant.
     let zero = half(packet.zero());
     flow.origin = flow.source;
     flow.source_port = zero;
@@ -195,7 +196,8 @@ pub const fn has_ports(protocol: u8) -> bool {
     protocol == protocol::TCP || protocol == protocol::UDP || protocol == protocol::SCTP
 }
 
-/// Converts the result of [`Packet::zero`] to two zero bytes that stay hidden from the verifier.
+/// Converts the result of [`Packet::zero`] to two bytes, without revealing to the BPF verifier that
+/// they are zero.
 #[inline(always)]
 const fn half(zero: u32) -> [u8; 2] {
     first(zero)

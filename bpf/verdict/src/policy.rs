@@ -74,7 +74,7 @@ pub trait Rules {
 /// The result of checking a packet against a set of policy rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// A rule allows the packet and none denies it, or the set is not enforced.
+    /// The packet may pass: a rule allows it and none denies it, or no policy is enforced.
     Allow,
     Deny,
     /// No policy rule matches the packet, so it is denied by default.
@@ -88,12 +88,13 @@ pub struct PolicyQuery {
     pub set: PolicySet,
     /// The security identity of the connection's other side.
     pub peer: u32,
-    /// Number of identity bits below the cluster ID.
+    /// The bit position at which the cluster ID starts within a security identity.
     pub shift: u32,
     pub protocol: u8,
     /// Destination port in network byte order; the type of an ICMP message; 0 for protocols without ports.
     pub port: [u8; 2],
-    /// The sizes of port ranges in this set, see [`Endpoint::port_prefixes`].
+    /// A bit set of the port range sizes that the policy rules use. See
+    /// [`Endpoint::port_prefixes`].
     ///
     /// [`Endpoint::port_prefixes`]: landbridge_bpf_maps::Endpoint::port_prefixes
     pub port_prefixes: u16,
@@ -158,7 +159,8 @@ pub fn matching<R: Rules + ?Sized>(
     query: &mut PolicyQuery,
     block: impl FnOnce(PolicySet) -> BlockEntry,
 ) -> u8 {
-    // Look up the peer's own identity. All node-local CIDR identities are treated as `FIRST_LOCAL`.
+    // First look up the rules for the peer's security identity. The identities that this node
+    // assigns to CIDRs all share the rules that are stored under `FIRST_LOCAL`.
     let is_dns_selector = query.peer >= identity::FIRST_NAME;
     let peer = if is_dns_selector {
         query.peer
@@ -209,7 +211,8 @@ impl Decision {
     }
 }
 
-/// Whether the policy verdicts redirect a packet to the proxy, if its connection is not yet proxied.
+/// Whether the matching policy rules require redirecting a packet to the proxy. This applies to
+/// connections that do not go through the proxy yet.
 ///
 /// If the proxy would allow everything, it only observes and must not break connections. It then
 /// gets the packet only if `may_join` is true: the proxy is running and the connection is new.
@@ -234,7 +237,8 @@ pub const fn is_plain(direction: Direction, peer: u32, client_port: u16) -> bool
         || matches!(direction, Direction::Ingress) && client_port < Proxy::FIRST_PORT
 }
 
-/// Whether the policy verdicts require mTLS for a packet whose connection cannot be using mTLS.
+/// Whether a packet violates an mTLS requirement: a matching policy rule requires mTLS, but the
+/// packet's peer or source port shows that the connection does not use it.
 #[inline(always)]
 #[must_use]
 pub const fn lacks_authentication(

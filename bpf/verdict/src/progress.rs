@@ -63,7 +63,8 @@ pub enum Finding {
     Stalled,
 }
 
-/// Starts observing a connection to the service with this ID, given the client's SYN.
+/// Returns the initial state for tracking whether a backend responds to a new connection, given the
+/// service's ID and the client's SYN.
 #[inline(always)]
 #[must_use]
 pub const fn begin(service: u32, syn: SequenceNumbers) -> Progress {
@@ -87,7 +88,8 @@ pub fn advance(
     numbers: SequenceNumbers,
     now: u32,
 ) -> Finding {
-    // Setting the service ID to 0 ends the observation of the connection.
+    // Stop tracking the backend's response when the client closes the connection. A service ID of 0
+    // marks the connection as untracked.
     let service = progress.service;
     let is_closing = tcp_flags & (tcp::FIN | tcp::RST) != 0;
     progress.service = if is_closing { 0 } else { service };

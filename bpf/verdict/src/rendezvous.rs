@@ -26,7 +26,7 @@ const POSITION_BITS: u32 = MAX_BACKENDS.ilog2();
 /// The worst possible rank, which means that no eligible backend has been found.
 const UNRANKED: u64 = u64::MAX;
 
-/// The number 1 with 32 fractional bits.
+/// The number 1 in fixed-point format with 32 fractional bits.
 const ONE: u64 = 1 << 32;
 /// The natural logarithm of 2 with 32 fractional bits.
 const LN_2: u64 = 0xb172_17f8;
@@ -108,8 +108,8 @@ pub fn rank_backend<S: Services + ?Sized>(
         .end();
     let fraction = (hash >> 32) | 1;
 
-    // A service without a lookup table has equal weights, so skip the logarithm, which would not
-    // change the order of the scores.
+    // If the service has no Maglev table, all its backends have the same weight. The hash alone
+    // then ranks them in the same order as `-ln(hash) / weight`, so skip the logarithm.
     let score = if service.maglev_len == 0 {
         Some(ONE - fraction)
     } else {
@@ -123,7 +123,9 @@ pub fn rank_backend<S: Services + ?Sized>(
 /// Returns `-ln(fraction)` within 0.3 %. Both numbers have 32 fractional bits, and `fraction` is between 0 and 1.
 #[inline(always)]
 fn negative_logarithm(fraction: u64) -> u64 {
-    // Doubles the fraction until it is at least a half. There is no branch, because the verifier would follow both ways.
+    // Scale the input by powers of two into the range from 0.5 to 1, where the series for the
+    // logarithm converges quickly. Avoid branches, because the verifier would explore both paths of
+    // each.
     let mut mantissa = fraction;
     let mut doublings = 0;
     for bits in [16, 8, 4, 2, 1] {

@@ -32,7 +32,8 @@ pub trait Services {
     #[inline(always)]
     fn identify_pod(&self, _service: &ServiceEntry, _client: &mut AffinityKey) {}
 
-    /// Runs one step of the binary search for a backend. See [`search_step`].
+    /// Runs one step of the binary search for `target` in a service's backend list. See
+    /// [`search_step`].
     #[inline(always)]
     fn search_step(
         &self,
@@ -72,12 +73,12 @@ pub trait Services {
 /// The inputs for the choice of a backend.
 #[derive(Clone, Copy, Debug)]
 pub struct Request {
-    /// Selects among the backends: a random number, or a [`tuple_hash`].
+    /// The random number or [`tuple_hash`] from which the backend's index is derived.
     pub number: u32,
-    /// How many connections round robin has assigned before.
+    /// The service's round-robin counter, which is the number of connections assigned so far.
     pub turn: u32,
-    /// The backend index within the service that [consistent hashing](crate::rendezvous) selected.
-    /// If set, it overrides `number`.
+    /// The index in the service's backend list that [consistent hashing](crate::rendezvous) has
+    /// already selected, if any. It takes precedence over the random number or hash.
     pub position: Option<u32>,
     /// The monotonic clock in nanoseconds.
     pub now: u64,
@@ -193,8 +194,8 @@ pub fn choose<S: Services>(
     (position < service.backend_count).then_some(service.first_backend.wrapping_add(position))
 }
 
-/// The search for a replacement backend first samples `DRAWN` backends by weight, then examines
-/// `IN_A_ROW` consecutive backends, and finally the standby backends.
+/// The number of backends that are sampled by weight when a connection needs a replacement backend.
+/// The search then examines `IN_A_ROW` consecutive backends, and finally the standby backends.
 const DRAWN: u32 = 8;
 const IN_A_ROW: u32 = 16;
 /// The number of candidates that the search for a replacement backend examines.
@@ -274,8 +275,9 @@ pub fn tuple_hash(
     (hash.word(key.protocol as u64).end() >> 32) as u32
 }
 
-/// Limits the array entries per backend of a service with session affinity. Such backends keep their
-/// indices when other backends leave. Above this limit, all indices are reassigned.
+/// The maximum ratio of `BACKENDS` entries to actual backends for a service with session affinity.
+/// Affinity refers to backends by index, so the entries are not compacted when backends are
+/// removed, until this ratio is exceeded.
 pub const MAX_POSITIONS_PER_BACKEND: usize = 4;
 
 /// Returns how many blocks ([`SlotGroup`]s) are needed to store a Maglev table of this length.

@@ -44,7 +44,8 @@ pub fn check<O: Ipcache>(
     };
 
     if entry.node == NodeNumber::NONE {
-        // Outside of its pod CIDR, a node may only use the address where the tunnel starts.
+        // The inner source is in no node's pod CIDR. Accept it only if it is the sending node's own
+        // IP, that is, the outer source address.
         let is_sending_node = entry.identity == identity::REMOTE_NODE && source == tunnel_source;
         return match (is_sending_node, claimed) {
             (false, _) => Err(Reason::UNKNOWN_SENDER),

@@ -85,7 +85,7 @@ pub trait ServiceFlows {
     }
 }
 
-/// The backends that a service offers to one connection.
+/// The set of backends from which the backend of one connection is selected.
 pub trait Candidates {
     /// Selects a backend. Different values of `attempt` select different backends where possible.
     fn candidate(&self, attempt: u32) -> Option<Candidate>;
@@ -97,7 +97,8 @@ pub trait Candidates {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
     pub entry: ServiceFlow,
-    /// Whether load balancing newly selected the backend. See [`Selected::is_new`].
+    /// Whether the load balancing algorithm chose the backend, rather than session affinity. See
+    /// [`Selected::is_new`].
     pub is_new: bool,
 }
 
@@ -127,7 +128,8 @@ impl Candidates for Direct<'_> {
     }
 }
 
-/// A candidate set that contains only the backend of a [connection retry](crate::handshake).
+/// Restricts backend selection to the one backend on which a connection is being
+/// [retried](crate::handshake).
 #[derive(Clone, Copy, Debug)]
 pub struct Redirected<'a>(pub &'a TriedBackend);
 
@@ -164,11 +166,12 @@ const ALIASES: (u16, u64) = (10_000, 20_000);
 /// is found only if its index within the service has not changed.
 const MOST_BACKENDS: u32 = 1 << 16;
 
-/// The length of each of the two nested loops of a linear search. The search is split because the
-/// verifier follows every iteration of a loop.
+/// The number of iterations of each of the two nested loops that search a service's backends
+/// linearly. The search is split because the verifier follows every iteration of a loop.
 const ROW: u32 = 32;
 
-/// The address that a pod sees as the client if it is its own backend: the same as in Cilium.
+/// The source address that a pod sees when it reaches itself through a service. Cilium uses the
+/// same address.
 const HAIRPIN: Address = Address::from_ipv4([169, 254, 42, 1]);
 /// The IPv6 hairpin address, in the prefix for local translation (RFC 8215). Unlike a link-local
 /// address, it is routed to the pod's gateway.
@@ -188,8 +191,8 @@ pub fn is_hairpin_reply(flow: &Flow) -> bool {
     flow.destination == HAIRPIN || flow.destination == HAIRPIN6
 }
 
-/// Returns the key for packets from a client to a service. `endpoint_tag` is the tag of the client
-/// pod, or 0 for an external client.
+/// Returns the NAT map key for packets from a client to a service. `endpoint_tag` identifies the
+/// client pod, or is 0 for an external client.
 #[inline(always)]
 #[must_use]
 pub const fn request_key(flow: &Flow, endpoint_tag: u16) -> ServiceFlowKey {
@@ -278,7 +281,8 @@ pub fn select_candidate<S: Services>(
         request.number
     };
     let request = Request {
-        // Each attempt skips a quarter of all backends.
+        // Advance the 32-bit number that selects the backend by a quarter of its range per attempt,
+        // so that a retry after a collision lands in another part of the backend list.
         number: number.wrapping_add(attempt << 30),
         turn: request.turn.wrapping_add(attempt),
         ..*request
@@ -307,8 +311,9 @@ pub const fn entry_of(service: &ServiceEntry, index: u32, backend: &Backend) -> 
 /// Whether the backend in a NAT entry still belongs to a service. Checks the backend's recorded index
 /// first, and then falls back to a binary search.
 ///
-/// A standby backend counts only for flows that selected it as a standby, and only at its recorded
-/// index. Other flows leave a backend when it becomes a standby.
+/// Standby backends only stand in for ejected backends. They count only for flows that selected
+/// them in that role, and only at their recorded index. Other flows leave a backend when it becomes
+/// a standby.
 #[inline(always)]
 pub fn has_backend<S: Services>(maps: &S, service: &ServiceEntry, entry: &ServiceFlow) -> bool {
     if entry.is_standby() {
@@ -460,8 +465,8 @@ pub fn existing_backend<T: ServiceFlows + Connections, O: Candidates>(
     let is_init = flow.policy_protocol == protocol::SCTP && flow.tcp_flags == SCTP_INIT;
     let may_change_backend = is_new_syn || is_init || flow.policy_protocol == protocol::UDP;
 
-    // Select a new backend if a SYN reuses the ports of a closed connection, or if the backend has
-    // left the service and the flow can move without breaking.
+    // Select a new backend if a SYN reuses the ports of a closed connection. Also do so if the
+    // backend has left the service, but only for UDP or for a packet that opens a connection.
     if is_new_syn && flags & ConnectionEntry::CLOSED != 0
         || may_change_backend && !candidates.has(known_backend)
     {
@@ -472,7 +477,8 @@ pub fn existing_backend<T: ServiceFlows + Connections, O: Candidates>(
 }
 
 /// Chooses a backend and a source port that do not collide with the client's other connections, and
-/// writes them to `entry`. Returns whether load balancing newly selected the backend.
+/// writes them to `entry`. Returns whether the load balancing algorithm chose the backend, rather
+/// than session affinity.
 ///
 /// # Errors
 /// [`Reason::NO_SERVICE_BACKEND`]; [`Reason::CONNECTION_CONFLICT`] if other connections of the client block each port that was tried.
@@ -661,6 +667,7 @@ pub fn track_request<T: Connections>(
     // Multiply by 0 or 1 instead of branching, because the verifier would follow both branches.
     // `black_box` keeps the compiler from reintroducing the branch.
     let dsr = black_box(u32::from(has_dsr));
+    // With direct server return, the client's FIN closes both directions.
     let fin_flags =
         ConnectionEntry::CLOSED_BY_SOURCE | (dsr * ConnectionEntry::CLOSED_BY_DESTINATION);
     let flags = black_box(closed_flags(flow, fin_flags)) | ConnectionEntry::TRANSLATED;
@@ -672,6 +679,7 @@ pub fn track_request<T: Connections>(
         } else {
             flow.protocol
         };
+        // With direct server return, a packet after the first is taken as a sign of a reply.
         let flags = flags | (dsr * ConnectionEntry::REPLIED);
         if let Some(status) = tables.update_connection_as(&connection, timeout_protocol, flags, now)
         {
@@ -721,38 +729,41 @@ pub fn is_backend_free<T: ServiceFlows + Connections + ?Sized>(
         .connection_flags(&connection, now)
         .filter(|flags| is_open(*flags))
     {
-        // An open connection with these ports is a collision, unless it is this same service
-        // connection. An untranslated connection goes to the backend directly.
+        // An open connection already uses these addresses and ports. That is a collision if it goes
+        // to the backend directly, or if the NAT entry for its replies belongs to another
+        // connection.
         return is_translated(flags) && tables.is_reply_entry_free(flow_key, entry);
     }
 
-    // If the client is a local pod, it tracks connections opened by the backend as ingress.
-    let mut opposite_direction = Direction::Ingress;
+    // Decide where to look for a connection that the backend has opened to the client. If the
+    // client is a local pod, such a connection is tracked as ingress at that pod.
+    let mut backend_to_client_direction = Direction::Ingress;
     if reloaded(flow_key).endpoint_tag == 0 {
         // The client is external, so its direct connections are tracked only at the backend. Look
         // there if the backend is a local pod.
-        let Some(backend) = tables.endpoint_tag(&connection.destination) else {
+        let Some(backend_tag) = tables.endpoint_tag(&connection.destination) else {
             return true;
         };
         connection.direction = Direction::Ingress as u8;
-        connection.endpoint_tag = backend;
+        connection.endpoint_tag = backend_tag;
         if let Some(flags) = tables.connection_flags(&connection, now)
             && is_open(flags)
         {
             return is_translated(flags);
         }
-        opposite_direction = Direction::Egress;
+        backend_to_client_direction = Direction::Egress;
     }
 
-    // Check for a connection from the backend to the client, which peers that listen and send on one
-    // port may have. The packets of the new connection would be mistaken for its replies.
+    // The backend may have opened a connection to the client with the same ports, if both send from
+    // their listening ports. That is a collision too, because the packets of the new connection
+    // would be mistaken for replies.
     connection.source = reloaded(entry).address;
     connection.destination = reloaded(flow_key).client;
     core::mem::swap(
         &mut connection.source_port,
         &mut connection.destination_port,
     );
-    connection.direction = opposite_direction as u8;
+    connection.direction = backend_to_client_direction as u8;
     !tables
         .connection_flags(&connection, now)
         .is_some_and(is_open)

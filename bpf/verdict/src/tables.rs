@@ -1,4 +1,5 @@
-//! The maps as ordinary collections, and frames as byte slices, for tests and their models.
+//! Test doubles for the datapath: ordinary collections stand in for BPF maps, and byte slices for
+//! packets.
 
 use core::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -27,7 +28,7 @@ pub struct Tables {
     pub fragments: RefCell<BTreeMap<FragmentKey, FragmentPorts>>,
     pub masquerades: RefCell<BTreeMap<MasqueradeKey, MasqueradeEntry>>,
     pub service_flows: RefCell<BTreeMap<ServiceFlowKey, ServiceFlow>>,
-    /// The tags of the pods of this node.
+    /// The number that identifies each local pod in conntrack and NAT entries, by pod IP.
     pub endpoint_tags: BTreeMap<Address, u16>,
     /// Simulates full maps, which have no room for new connections.
     pub full: Cell<bool>,

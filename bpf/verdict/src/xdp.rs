@@ -14,6 +14,10 @@ use crate::packet::{
 
 const IPV4_LEN: usize = 20;
 const UDP_LEN: usize = 8;
+/// The first byte of an IPv4 header without options: version 4, and a length of five words.
+const IPV4_VERSION_AND_LEN: u8 = 0x45;
+/// The first byte of an IPv6 header with the default traffic class.
+const IPV6_VERSION: u8 = 0x60;
 /// The length in bytes of a VXLAN header (RFC 7348), and of a Geneve header without options (RFC
 /// 8926).
 const TUNNEL_LEN: usize = 8;
@@ -133,7 +137,8 @@ fn replace<P: PacketMut, const N: usize>(
     Some(sum(&new) + negated(sum(&old)))
 }
 
-/// Negates a ones' complement sum of up to 256 words: any multiple of 65,535 stands for 0.
+/// Negates a ones' complement sum of up to 256 words, by subtracting it from a large multiple of
+/// 65,535, which equals 0 in checksum arithmetic.
 #[inline(always)]
 const fn negated(sum: u64) -> u64 {
     ((u32::MAX as u64) << 8).wrapping_sub(sum)
@@ -152,8 +157,8 @@ fn add_to_checksum<P: PacketMut>(packet: &mut P, offset: usize, change: u64) -> 
 #[inline(always)]
 fn checked(leading_bytes: [u8; 2], sum: u64) -> u32 {
     let [a, b, c, d] = with_checksum(leading_bytes, sum);
-    // `if_zero` is 0xff only for a checksum of 0. This avoids a branch that the verifier would have
-    // to follow.
+    // Replace a checksum of 0 with 0xffff. Use a mask instead of a branch, which the verifier would
+    // have to follow.
     let [.., if_zero] = u32::from(c | d).wrapping_sub(1).to_le_bytes();
     u32::from_ne_bytes([a, b, c | if_zero, d | if_zero])
 }
@@ -205,12 +210,13 @@ impl Tunnel {
             .inner_len
             .wrapping_add(const { (UDP_LEN + TUNNEL_LEN + ETHERNET_LEN) as u16 });
         let [len_high, len_low] = udp_len.to_be_bytes();
-        let [a, b] = (FIRST_SOURCE_PORT | self.hash & SOURCE_PORT_MASK).to_be_bytes();
-        let [c, d] = self.port.to_be_bytes();
+        let [source_high, source_low] =
+            (FIRST_SOURCE_PORT | self.hash & SOURCE_PORT_MASK).to_be_bytes();
+        let [port_high, port_low] = self.port.to_be_bytes();
 
         // These words are the UDP header, the Geneve or VXLAN header, and the inner MAC addresses.
         let mut tunnel_headers = [
-            u32::from_ne_bytes([a, b, c, d]),
+            u32::from_ne_bytes([source_high, source_low, port_high, port_low]),
             u32::from_ne_bytes([len_high, len_low, 0, 0]),
             u32::from_ne_bytes(if is_geneve { GENEVE_START } else { VXLAN_START }),
             (self.vni << 8).to_be(),
@@ -226,12 +232,18 @@ impl Tunnel {
                 udp_len.wrapping_add(IPV4_LEN as u16).to_be_bytes();
             let [id_first, id_second] = self.identification.to_ne_bytes();
             let mut ipv4_header = [
-                u32::from_ne_bytes([0x45, inner.ecn, total_len_high, total_len_low]),
+                u32::from_ne_bytes([
+                    IPV4_VERSION_AND_LEN,
+                    inner.ecn,
+                    total_len_high,
+                    total_len_low,
+                ]),
                 u32::from_ne_bytes([id_first, id_second, 0, 0]),
                 u32::from_ne_bytes([TUNNEL_TTL, protocol::UDP, 0, 0]),
                 source[3],
                 destination[3],
             ];
+            // Fill in the IPv4 header checksum, which follows the TTL and the protocol.
             ipv4_header[2] = checked(first(ipv4_header[2]), sum(&ipv4_header));
             set_type(packet, TYPE_IPV4)?;
             packet.set_words(ETHERNET_LEN, ipv4_header)?;
@@ -248,7 +260,7 @@ impl Tunnel {
             pseudo_header_sum + sum(&tunnel_headers) + inner.sum,
         );
         let ipv6_header_start = [
-            u32::from_ne_bytes([0x60, inner.ecn << 4, 0, 0]),
+            u32::from_ne_bytes([IPV6_VERSION, inner.ecn << 4, 0, 0]),
             u32::from_ne_bytes([len_high, len_low, protocol::UDP, TUNNEL_TTL]),
         ];
 
@@ -260,7 +272,8 @@ impl Tunnel {
     }
 }
 
-/// Writes the EtherType, and overwrites the two bytes before it.
+/// Writes the EtherType. Writes are 32 bits wide, so this also zeroes the last two bytes of the
+/// source MAC address.
 #[inline(always)]
 fn set_type<P: PacketMut>(packet: &mut P, [a, b]: [u8; 2]) -> Option<()> {
     packet.set_words(ETHERNET_LEN - 4, [u32::from_ne_bytes([0, 0, a, b])])
@@ -283,47 +296,52 @@ impl Inner {
     #[inline(always)]
     fn read<P: Packet>(packet: &P, frame: usize) -> Option<Self> {
         const CONGESTED: u8 = 3;
+        const ECN_MASK: u8 = 0b11;
 
+        // Read the end of the Ethernet header and five 32-bit words of the IP header. The last two
+        // words are the addresses only in IPv4. `first` and `second` return the halves of a word.
         let [
-            link,
+            ethernet_end,
             first_word,
             second_word,
             third_word,
             source,
             destination,
         ] = packet.words(frame + ETHERNET_LEN - 4)?;
-        let [_, class] = first(first_word);
-        let ether_type = second(link);
+        let [_, traffic_class] = first(first_word);
+        let ether_type = second(ethernet_end);
 
         let (ecn, ip_header_sum, pseudo_header_sum) = if ether_type == TYPE_IPV4 {
             // An IPv4 header with a correct checksum adds up to 0, so only the pseudo-header is summed:
             // the addresses, the transport length and the protocol.
-            let [high, low] = u16::from_be_bytes(second(first_word))
+            let [len_high, len_low] = u16::from_be_bytes(second(first_word))
                 .wrapping_sub(IPV4_LEN as u16)
                 .to_be_bytes();
             (
-                class & 3,
+                traffic_class & ECN_MASK,
                 0,
                 sum(&[
                     source,
                     destination,
-                    u32::from_ne_bytes([high, low, 0, first(third_word)[1]]),
+                    u32::from_ne_bytes([len_high, len_low, 0, first(third_word)[1]]),
                 ]),
             )
         } else {
-            // The addresses are in both the IPv6 header and the pseudo-header, so they cancel out.
-            let [high, low, next_header, _] = second_word.to_ne_bytes();
+            // Leave the IPv6 addresses out of the checksum: they would be added with the IP header
+            // and subtracted again with the pseudo-header.
+            let [len_high, len_low, next_header, _] = second_word.to_ne_bytes();
             (
-                class >> 4 & 3,
+                (traffic_class >> 4) & ECN_MASK,
                 sum(&[first_word, second_word]),
-                u32::from_ne_bytes([high, low, 0, next_header]).into(),
+                u32::from_ne_bytes([len_high, len_low, 0, next_header]).into(),
             )
         };
 
         let sum =
             u64::from(u16::from_ne_bytes(ether_type)) + ip_header_sum + negated(pseudo_header_sum);
         Some(Self {
-            // "Congestion experienced" (3) becomes ECT(0) (2) in the outer header.
+            // Copy the ECN bits to the outer header, except that "congestion experienced" (3)
+            // becomes "ECN-capable" (2), as RFC 3168 requires.
             ecn: ecn - u8::from(ecn == CONGESTED),
             sum,
         })

@@ -10,8 +10,9 @@ use super::{has_ports, icmp};
 pub struct Flow {
     pub source: Address,
     pub destination: Address,
-    /// The sender within the connection. It equals `source`, except for ICMP errors: those may come from a
-    /// router, and `origin` is the host that the quoted packet was for.
+    /// The source address used to find the packet's connection. It equals `source`, except for an
+    /// ICMP error, which may come from a router: then it is the destination of the packet that
+    /// caused the error.
     pub origin: Address,
     /// The source port in network byte order. For an ICMP echo, this is the identifier. It is 0 for
     /// protocols without ports.
@@ -45,8 +46,8 @@ pub struct Flow {
     pub time: u32,
 }
 
-/// Whether a packet was sent to a service, and which of its connection tracking entries are marked
-/// as translated.
+/// Whether a packet's service address was translated to a backend, and which connection tracking
+/// entries (egress, ingress) are marked so that replies are translated back.
 ///
 /// The source of a reply that matches a marked entry is rewritten to the service address.
 #[repr(transparent)]
@@ -58,10 +59,11 @@ impl Translated {
     /// A local pod sent the packet to a service. The pod's tracked connection is marked as translated.
     pub const FOR_POD: Self = Self(Direction::Egress as u8);
     /// An external client sent the packet to a service. The client has no endpoint on this node, so
-    /// the backend's tracked connection, which replies pass, is marked as translated too.
+    /// the backend's connection tracking entry is also marked for translating replies back.
     pub const FOR_EXTERNAL: Self = Self(Direction::Egress as u8 | Direction::Ingress as u8);
 
-    /// Returns 1 if tracked connections in this direction are marked as translated, otherwise 0.
+    /// Returns 1 if the connection tracking entry for `direction` must be marked for translating
+    /// replies back to the service address, otherwise 0.
     ///
     /// The result is a number so that callers can avoid a branch, which is costly to verify.
     #[inline(always)]
@@ -122,8 +124,8 @@ impl Flow {
         self.icmp_kind == IcmpKind::REQUEST
     }
 
-    /// Whether the packet is an unfragmented echo request that may be a health probe. Echo requests
-    /// with the identifier 0 are notices for the agent instead.
+    /// Whether the packet is an unfragmented echo request that may be a health probe. The
+    /// identifier 0 is excluded, because agents use it to send notifications to each other.
     #[inline(always)]
     pub fn may_be_probe(&self) -> bool {
         let is_echo = matches!(self.policy_port, [0, 8 | 128]);

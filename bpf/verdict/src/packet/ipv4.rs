@@ -7,8 +7,9 @@ use super::{ETHERNET_LEN, Flow, Fragment, Packet, first, protocol, second};
 /// Number of 32-bit words in an IPv4 header without options.
 pub(super) const WORDS: usize = 5;
 
-/// Parses an IPv4 header into `flow`. `zero` comes from [`Packet::zero`], and hides constants from
-/// the verifier.
+/// Parses an IPv4 header into `flow`. `zero` is a 0 whose value the BPF verifier does not know, see
+/// [`Packet::zero`]. Mixing it into constants keeps the verifier from checking later code once per
+/// constant.
 #[inline(always)]
 #[expect(
     clippy::cast_possible_truncation,
@@ -36,7 +37,8 @@ pub(super) fn read(header: &[u32; WORDS], zero: u32, flow: &mut Flow) -> Result<
     Ok(())
 }
 
-/// Decrements the time to live and updates the header checksum (RFC 1624). Both are in the same word.
+/// Decrements the time to live and updates the header checksum (RFC 1624). `word` is the third
+/// 32-bit word of the IPv4 header, which contains both fields.
 #[inline(always)]
 #[must_use]
 pub const fn decrement_ttl(word: u32) -> u32 {

@@ -78,23 +78,24 @@ const fn is_extension(next: u8) -> bool {
 #[inline(never)]
 fn extensions<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> u8 {
     let mut headers_left = MAX_EXTENSIONS;
+    // In fragments other than the first, only payload follows the fragment header.
     while headers_left > 0 && is_extension(flow.protocol) && flow.fragment != Fragment::LATER {
         headers_left -= 1;
         let Some([first_word, second_word]) = packet.words(usize::from(flow.transport)) else {
             return Reason::INVALID_PACKET.0;
         };
         let [next_header, len] = first(first_word);
-        let [kind, segments_left] = second(first_word);
+        let [routing_type, segments_left] = second(first_word);
 
         // The header length is in units of 8 bytes, not counting the first 8 bytes.
         let mut units = u16::from(len);
         if flow.protocol == FRAGMENT {
             // A fragment header has a fixed length. Its third and fourth bytes are the offset and flags.
             units = 0;
-            let offset = u16::from_be_bytes([kind, segments_left]);
-            if offset & FRAGMENT_OFFSET_MASK != 0 {
+            let offset_and_flags = u16::from_be_bytes([routing_type, segments_left]);
+            if offset_and_flags & FRAGMENT_OFFSET_MASK != 0 {
                 flow.fragment = Fragment::LATER;
-            } else if offset & MORE_FRAGMENTS != 0 {
+            } else if offset_and_flags & MORE_FRAGMENTS != 0 {
                 flow.fragment = Fragment::FIRST;
             }
             flow.identification = second_word.to_ne_bytes();
