@@ -108,7 +108,8 @@ impl Listing {
         };
         let header = [self.columns, wide_columns].concat();
 
-        // Every row includes the cells of the wide columns, so cut it to the length of the header.
+        // Rows always include the extra columns of the wide output format. Drop those cells if the
+        // header does not show them.
         let rows = self.items.iter().flat_map(|item| &item.rows);
         let rows: Vec<_> = rows
             .map(|cells| &cells[..header.len().min(cells.len())])

@@ -117,7 +117,8 @@ impl Connection {
 /// The error for a Kubernetes cluster without Landbridge.
 #[derive(Debug)]
 pub(crate) struct NotInstalled {
-    /// Cilium's namespace, if the cluster runs Cilium instead.
+    /// The namespace in which Cilium is installed, if the cluster runs Cilium instead of
+    /// Landbridge.
     pub(crate) cilium: Option<String>,
 }
 

@@ -80,7 +80,8 @@ impl Mesh {
                     ..Self::default()
                 };
             }
-            // No configuration is required if the user has named clusters.
+            // Ignore the failure to list the configured clusters, and continue with the clusters
+            // that the user has named.
             Err(_) => {}
         }
         Self::of(clusters, timeout).await
@@ -148,7 +149,8 @@ impl Mesh {
             .collect()
     }
 
-    /// Translates a configured name to the cluster's name in the mesh. Other names are unchanged.
+    /// Translates a cluster's name in the `clusterctl` configuration to the name that the cluster
+    /// itself reports. An unknown name is returned unchanged.
     pub(crate) fn own_name(&self, name: &str) -> String {
         self.own_names
             .get(name)

@@ -50,7 +50,7 @@ struct Report {
 struct Outcome {
     code: String,
     part: String,
-    /// Describes the state in which the check passes.
+    /// A description of the healthy state that the check verifies.
     description: String,
     /// The problems that the check found. The list is empty if the check has passed.
     problems: Vec<Finding>,

@@ -592,9 +592,10 @@ fn agree_to_cilium(
         format!("the traffic between {landbridge_side} and {cilium_side} will not be encrypted");
     progress.step(format_args!("  {} {warning}", Mark::Warning))?;
 
-    // Steps are printed only when a single pair is connected, and only then can the user be asked.
-    // With several pairs, even the dry run fails without consent, so that no cluster is changed.
+    // The user is prompted only when a single pair of clusters is connected. With several pairs,
+    // missing consent must already fail the dry run, before any cluster is changed.
     let is_only_pair = progress == Progress::Steps;
+    // An explicit `--encryption off`, or an existing connection, counts as consent.
     let has_consent = options.encryption.is_some() || is_connected;
     if has_consent || (options.dry_run && is_only_pair) {
         return Ok(());
@@ -744,7 +745,8 @@ async fn wait_until_verified(
     };
     verified.map_err(|missing| {
         let advice = if near.is_cilium() || far.is_cilium() {
-// The three-minute delay in this advice was taken from the log of Cilium's kvstoremesh 1.20.5.
+// Cilium accepts a removed peer again only after three minutes, according to the log of kvstoremesh
+// 1.20.5.
             "; Cilium replies only when it has read the store: see `cilium clustermesh status`. It accepts a peer again three \
              minutes after its removal at the earliest"
         } else {
@@ -868,7 +870,8 @@ impl Side {
         })
     }
 
-    /// Creates a private key in this cluster, and returns a certificate for it from `signer`.
+    /// Makes this cluster create a private key and a signing request, and returns the certificate
+    /// that the cluster `signer` issues for the key.
     async fn certificate_from(&mut self, signer: &mut Self) -> anyhow::Result<String> {
         let request = RequestCertificateRequest {
             peer: signer.description.name.clone(),
@@ -955,7 +958,8 @@ impl Side {
             .map_err(|status| self.api.error(&status))
     }
 
-    /// Removes `peer`. Returns false and changes nothing if another user has connected it.
+    /// Rolls back the addition of `peer`. Returns false and keeps the peer if someone else has
+    /// confirmed the connection in the meantime.
     async fn undo_add_peer(&mut self, peer: &str) -> anyhow::Result<bool> {
         let is_confirmed = self
             .status()

@@ -226,6 +226,7 @@ impl Drain {
             return Ok(REFUSED);
         }
 
+        // The result is only partial if some cluster has not said whether it needs the backends.
         let is_fully_checked = responses
             .iter()
             .all(|response| response.unchecked.is_empty());
@@ -247,6 +248,7 @@ impl Drain {
         let member_count = members.len();
         let mut started_drains = Vec::new();
         for (member, response) in members.into_iter().zip(responses) {
+            // With a single cluster, the first request has already started the drain.
             if first_request.dry_run {
                 match self.start_after_dry_run(&member, request).await {
                     Ok(new_response) => *response = new_response,
@@ -319,7 +321,8 @@ fn worse_exit_code(first: u8, second: u8) -> u8 {
     })
 }
 
-/// Returns the name of the cluster that is drained when `member` receives `request`.
+/// Returns the name of the cluster whose backends a request drains: the peer that the request
+/// names, or else the cluster that receives the request.
 fn drained_cluster(member: &Member, request: &DrainRequest) -> String {
     if request.peer.is_empty() {
         member.name.clone()
@@ -363,7 +366,7 @@ fn may_begin(part: &Part, responses: &[DrainResponse], force: bool) -> bool {
         .flat_map(|response| &response.needed_by)
         .map(|user| user.cluster.clone());
     let clients = match names(&clusters.collect()).as_str() {
-        // `names` formats an empty list of clusters as a dash.
+        // A dash means that the list of client clusters is empty, so omit it from the message.
         "-" => String::new(),
         clusters => format!(" for clients in {clusters}"),
     };

@@ -306,7 +306,8 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
 }
 
 /// Merges the chart values detected in the cluster, the installed values and the user's values, and
-/// runs the preflight checks on the result. In a migration, also clears `facts.old_pods`.
+/// runs the preflight checks on the result. When migrating from another CNI, also clears the list
+/// of pods to restart, `facts.old_pods`.
 fn checked_values(
     facts: &mut Facts,
     user_values: Value,

@@ -84,6 +84,7 @@ fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
     };
     let link = cluster.links.iter().find(|link| link.cluster == peer.name);
     let encryption_state = match (peer.encryption.as_str(), link) {
+        // "prepared" is the intermediate mode while encryption is being turned on or off.
         ("prepared", _) => Tone::Bad.paint("switching"),
         (mode, None) => escaped(mode),
         (_, link) => encryption(link.into_iter()),

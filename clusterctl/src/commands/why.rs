@@ -206,8 +206,8 @@ impl Why {
         let Departure { node, next_hops } =
             depart(clusters, &client_cluster, request.clone(), &mut answer).await?;
         if next_hops.iter().any(|hop| hop.gateway.is_empty()) {
-            // A route without a Gateway redirects the client's requests directly, so discard the
-            // trace to the service's own backends.
+            // A route that is attached to the service itself replaces the service's backends with
+            // the route's backends, so discard the steps that were traced to the original backends.
             answer.steps.clear();
             answer.ways.clear();
         }
@@ -270,6 +270,7 @@ impl Why {
             hop.steps.push(NodeStep { node, step });
         }
 
+        // A hop without a service, such as a redirect or an invalid backend, ends the trace.
         if !service.is_empty() {
             let pod = if gateway.is_empty() {
                 request.pod.clone()
@@ -342,7 +343,7 @@ impl Why {
     /// is not running, records the obstacle in `answer` and returns `None`.
     async fn destination(
         &self,
-        client: &str,
+        client_cluster: &str,
         to: &Target,
         clusters: &mut Clusters<'_>,
         answer: &mut Answer,
@@ -369,8 +370,10 @@ impl Why {
             Name::Object { cluster, name } => (cluster, name),
         };
 
+        // The name may refer to a pod or a service, unless `--pod` rules out the service.
+        let has_pod_flag = self.pod;
         let server_cluster = match context {
-            None => Ok(client.to_owned()),
+            None => Ok(client_cluster.to_owned()),
             Some(context) => clusters.open(context).await,
         };
         let server_cluster = match server_cluster {
@@ -379,7 +382,8 @@ impl Why {
                 answer.unknown.push(format!("{error:#}"));
                 // The server's cluster is unreachable, so ask the client's cluster, which keeps a
                 // copy of the store records of its peers.
-                let is_service = !self.pod && find(clusters, client, name).await?.is_service;
+                let is_service =
+                    !has_pod_flag && find(clusters, client_cluster, name).await?.is_service;
                 let kind = if is_service {
                     Kind::Service(name.clone())
                 } else {
@@ -399,7 +403,7 @@ impl Why {
             .port
             .is_none_or(|port| lookup.service_ports.contains(&port.into()));
         let means_service =
-            lookup.is_service && !self.pod && (is_service_port || lookup.pod.is_none());
+            lookup.is_service && !has_pod_flag && (is_service_port || lookup.pod.is_none());
         if means_service {
             if lookup.pod.is_some() {
                 answer.notes.push(format!(
@@ -407,7 +411,7 @@ impl Why {
                 ));
             }
             // An empty cluster name selects the service's backends in all clusters.
-            let backend_cluster = if server_cluster == client {
+            let backend_cluster = if server_cluster == client_cluster {
                 ""
             } else {
                 &server_cluster
@@ -477,11 +481,11 @@ fn destination_in(cluster: &str, kind: Kind) -> Destination {
     }
 }
 
-/// Returns the trace steps in which a cluster's prefilter (a CIDR deny list) drops packets from the
+/// Returns the trace steps in which one of a cluster's CIDR deny lists drops packets from the
 /// external address `client`.
 ///
 /// A trace cannot start outside the cluster, so this traces a ping in the opposite direction, from
-/// any reporting node to `client`, and keeps only the prefilter steps.
+/// any node with a live agent to `client`, and keeps only the steps named `prefilter`.
 async fn prefilter_steps(
     clusters: &Clusters<'_>,
     cluster_name: &str,
@@ -536,7 +540,7 @@ struct Departure {
 }
 
 /// Traces the connection on the client's node and adds the steps to `answer`. If the client is not
-/// found or its node is unavailable, records that in `answer` and returns an empty departure.
+/// found or its node is unavailable, records that in `answer` and returns no node and no next hops.
 async fn depart(
     clusters: &Clusters<'_>,
     client: &str,

@@ -32,12 +32,13 @@ pub(super) enum Api {
 pub(super) struct Invited {
     join: JoinClient<Channel>,
     token: MetadataValue<Ascii>,
-    /// Name of the invited cluster.
+    /// The name of the cluster that uses the invite to join.
     cluster: MetadataValue<Ascii>,
 }
 
 impl Invited {
-    /// Creates a client that calls through the invited cluster, whose cluster name is `name`.
+    /// Creates a client for the cluster that issued the invite `token`. Calls are relayed by
+    /// `invited_cluster`, which is called `name`.
     pub(super) fn new(invited_cluster: &Cluster, name: &str, token: &str) -> anyhow::Result<Self> {
         let token = token
             .trim()
@@ -65,7 +66,8 @@ impl Invited {
     }
 }
 
-/// Defines a method of [`Api`] for each call. An entry has the form
+/// Generates the methods of [`Api`], each of which dispatches a call to the admin API, the join API
+/// or a Cilium cluster. An entry has the form
 /// `admin method | join method: request => response = implementation for Cilium`.
 macro_rules! calls {
     ($($name:ident | $invited:ident: $request:ty => $response:ty = $for_cilium:expr,)*) => {

@@ -103,7 +103,8 @@ async fn take_steps(
     let Options {
         timeout, progress, ..
     } = options;
-    // Entering or leaving "on" interrupts traffic, so that step is abandoned sooner.
+    // Starting or ending encryption interrupts traffic until all nodes have switched, so that step
+    // gets a shorter timeout.
     let short_timeout = timeout.min(STEP_TIMEOUT);
 
     if target == EncryptionMode::Off {
@@ -116,8 +117,8 @@ async fn take_steps(
         return progress.success(format_args!("all nodes send plain packets"));
     }
 
-    // Skip the "prepared" mode if a cluster already encrypts, so that it never falls back to
-    // unencrypted packets.
+    // First let the nodes set up WireGuard sessions while they still send unencrypted packets. Skip
+    // this step if a cluster already encrypts, so that its encryption is never turned off.
     if !previous_modes.contains(&EncryptionMode::On) {
         apply_mode(sides, EncryptionMode::Prepared, target, timeout).await?;
 

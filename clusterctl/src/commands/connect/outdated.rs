@@ -7,13 +7,13 @@ use landbridge_output::Mark;
 use super::{Options, Progress, Side};
 use crate::terminal::confirmation::ask;
 
-/// Whether an outdated connection may be replaced.
+/// Whether the user allows replacing a connection between two clusters that no longer works.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Consent {
     Given,
     Ask,
-    /// The connection cannot be replaced, because joining with an invite never changes an existing
-    /// peer.
+    /// The connection between the clusters cannot be replaced, because they are being connected
+    /// with an invite, and an invite cannot change an existing peer.
     Impossible,
 }
 
@@ -36,7 +36,8 @@ pub(super) fn reason(side: &Side, peer: &Side, dry_run: &AddPeerResponse) -> Opt
     }
 }
 
-/// Makes sure that the user wants to replace the connection. The new cluster gets all the access that policies grant to its name.
+/// Asks the user to confirm replacing the connection between two clusters. Confirmation is needed
+/// because a rebuilt cluster inherits all access that policies grant to its name.
 ///
 /// # Errors
 /// If the user declines or cannot be asked.

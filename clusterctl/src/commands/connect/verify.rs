@@ -41,8 +41,9 @@ pub(super) fn verify(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<Str
     verify_views(clusters, &views(clusters))
 }
 
-/// Like [`verify`], but uses only the measurements of the first cluster. A reply to a health probe
-/// proves that the remote node has received the store records of the first cluster.
+/// Verifies a connection like [`verify`], but only from the first cluster's side. That is enough,
+/// because a remote node can only answer health probes once it has the first cluster's store
+/// records.
 pub(super) fn verify_from_first(clusters: [&GetStatusResponse; 2]) -> Result<Proof, Vec<String>> {
     if reporting(clusters[1]).next().is_none() {
         return Err(vec![format!(
@@ -53,8 +54,8 @@ pub(super) fn verify_from_first(clusters: [&GetStatusResponse; 2]) -> Result<Pro
     verify_views(clusters, &views(clusters)[..1])
 }
 
-/// Verifies the connection between two clusters in each of the directions in `views`. On failure,
-/// returns a message for each unmet condition.
+/// Verifies the connection between two clusters from one or both sides, as listed in `views`. On
+/// failure, returns a message for each unmet condition.
 fn verify_views(
     clusters: [&GetStatusResponse; 2],
     views: &[View<'_>],
@@ -300,12 +301,12 @@ impl View<'_> {
             mut round_trips,
             mut silent_nodes,
             mut unlisted_nodes,
-            unproven_nodes,
+            nodes_with_unverified_mtu,
         } = ProbeResults::collect(node, self.other);
 
-        // A large node report lists only some of the remote nodes, and counts how many of the rest
-        // reply to health probes. Treat an unlisted node as unreachable unless that count covers
-        // it.
+        // In a large mesh, a node's report lists only some remote nodes, and merely counts how many
+        // of the rest answer health probes. Fail if that count is below the number of unlisted
+        // nodes.
         let omitted_paths = node
             .omitted_paths
             .iter()
@@ -333,10 +334,10 @@ impl View<'_> {
                 silent_nodes.join(", "),
                 if is_encrypted { IN_WIREGUARD } else { "" }
             ))
-        } else if !unproven_nodes.is_empty() {
+        } else if !nodes_with_unverified_mtu.is_empty() {
             Err(format!(
                 "{LARGE_PACKETS} between node {name} and {}",
-                unproven_nodes.join(", ")
+                nodes_with_unverified_mtu.join(", ")
             ))
         } else {
             Ok(round_trips)
@@ -354,7 +355,7 @@ struct ProbeResults<'a> {
     /// The remote nodes that the probing node's status report does not list.
     unlisted_nodes: Vec<&'a str>,
     /// The remote nodes that reply to health probes, but that full-size packets have not reached.
-    unproven_nodes: Vec<&'a str>,
+    nodes_with_unverified_mtu: Vec<&'a str>,
 }
 
 impl<'a> ProbeResults<'a> {
@@ -378,7 +379,7 @@ impl<'a> ProbeResults<'a> {
             if !has_replied {
                 results.silent_nodes.push(target);
             } else if path.fault == "unproven" {
-                results.unproven_nodes.push(target);
+                results.nodes_with_unverified_mtu.push(target);
             } else {
                 results.round_trips.push(path.round_trip_micros);
             }

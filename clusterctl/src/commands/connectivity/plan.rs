@@ -296,8 +296,8 @@ pub(super) fn encryption(status: &GetStatusResponse) -> Vec<Outcome> {
     outcomes
 }
 
-/// Checks that the network forwards direct server return replies. Nodes that do not probe the
-/// return path are skipped.
+/// Checks that the network forwards packets whose source address is not the sending node's, which
+/// direct server return requires. Nodes that report no probe result for this are skipped.
 pub(super) fn direct_return(status: &GetStatusResponse) -> impl Iterator<Item = Outcome> {
     status.nodes.iter().filter_map(|node| {
         let has_return_path = node.edge.as_ref()?.has_return_path?;

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::terminal::signals::Signals;
 
-/// The TCP and UDP port that every pod may reach.
+/// The echo server's TCP and UDP port that the test's network policy leaves open to every pod.
 pub(in super::super) const OPEN_PORT: u16 = 8080;
 /// The TCP port that only the pods allowed by the network policy may reach.
 pub(super) const GUARDED_PORT: u16 = 8081;
@@ -142,8 +142,8 @@ impl Probe {
         match self {
             Self::Answer { to, clusters } => check_answering_clusters(*to, clusters).await,
             Self::Denied { to, open } => {
-                // Connect to the open port first, so that an unreachable pod does not pass as a
-                // denial.
+                // First connect to the port that the policy allows, so that an unreachable pod is
+                // not mistaken for a policy denial.
                 in_time(greet(*open))
                     .await
                     .context("cannot tell, because the open port fails, too")?;

@@ -41,7 +41,7 @@ pub(super) struct Wait {
 /// A drain that one cluster has started, and whose progress the command polls.
 pub(super) struct Watched<'a> {
     pub(super) part: &'a Part,
-    /// The mesh name of the cluster that owns the drain target.
+    /// The name of the drain target's cluster, as it is known in the mesh.
     pub(super) cluster: String,
     /// A message suffix such as " from cluster a". Empty if the drain applies to all clients.
     pub(super) from: String,
@@ -87,7 +87,7 @@ impl Wait {
             output,
             ..
         } = watched;
-        let is_waiting = self.confirmed || self.idle;
+        let requires_confirmation = self.confirmed || self.idle;
         let unchanged_note = watched.unchanged_note();
 
         // A gradual drain (`--over`) ramps the traffic down first, so say how long that will take.
@@ -104,7 +104,7 @@ impl Wait {
 
         let timeout = self.confirmation_timeout(ramp_time);
         let state = watched
-            .poll_until_confirmed(&mut member, timeout, is_waiting)
+            .poll_until_confirmed(&mut member, timeout, requires_confirmation)
             .await;
         let Some(drain) = watched.drain_or_report(state) else {
             return Ok(WaitOutcome::LOST);
@@ -121,12 +121,16 @@ impl Wait {
         if !effect.confirmed {
             // Do not warn about a drain that is still ramping down, because it cannot be confirmed
             // yet.
-            if is_waiting || ramp_time.is_none() {
-                let mark = if is_waiting { Mark::Bad } else { Mark::Warning };
+            if requires_confirmation || ramp_time.is_none() {
+                let mark = if requires_confirmation {
+                    Mark::Bad
+                } else {
+                    Mark::Warning
+                };
                 eprintln!("{mark} {part} is drained{from}, but {}", doubts(&drain));
             }
             return Ok(WaitOutcome {
-                exit_code: if is_waiting { PARTIAL } else { 0 },
+                exit_code: if requires_confirmation { PARTIAL } else { 0 },
                 last_status: Some(drain),
             });
         }

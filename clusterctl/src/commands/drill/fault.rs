@@ -22,9 +22,10 @@ const CONTEXT_NAME_HINT: &str = "; for a context with ':' or '/', use the name o
 /// The longest delay that the faults API accepts.
 const MAX_DELAY: Duration = Duration::from_secs(10);
 
-/// The lowest packet loss, in thousandths, at which connections and health probes fail.
+/// The injected packet loss, in thousandths, from which a drill expects connections and health
+/// probes to fail.
 const OUTAGE_LOSS: u32 = 200;
-/// The shortest delay at which clients and health probes time out.
+/// The injected packet delay from which a drill expects clients and health probes to time out.
 const OUTAGE_DELAY: Duration = Duration::from_secs(1);
 
 /// The flags that select the fault.
@@ -119,7 +120,7 @@ impl FromStr for Link {
 /// The part of the mesh in which a failure drill drops or delays packets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Where {
-    /// The traffic between one cluster or node and the rest of the mesh.
+    /// The fault affects the traffic between one cluster or node and the rest of the mesh.
     Place(Place),
     Link(Link),
 }
@@ -194,7 +195,7 @@ impl FromStr for Delay {
 /// How an injected network fault affects packets: it drops or delays them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disturbance {
-    /// Drops packets at the given loss rate, in thousandths.
+    /// The injected fault drops this many of every 1,000 packets.
     Loss(u32),
     Delay(Duration),
 }
@@ -207,7 +208,8 @@ pub(crate) enum DrillFault {
         one_way: bool,
         disturbance: Disturbance,
     },
-    /// The service's backends in a cluster are slow, or refuse connections if `delay` is `None`.
+    /// The drill delays packets to the service's backends in a cluster. If `delay` is `None`, it
+    /// makes those backends appear to refuse connections.
     Backends {
         cluster: String,
         delay: Option<Duration>,
@@ -355,8 +357,9 @@ impl DrillFault {
         }
     }
 
-    /// The cluster or node whose backends the clients in cluster `client` should avoid, as `CLUSTER[/NODE]`. `None` if the
-    /// fault is not about backends, or cuts these clients off from all other clusters.
+    /// Returns the `CLUSTER[/NODE]` whose backends the clients in cluster `client` are expected to
+    /// stop using during the drill. Returns `None` if the fault targets the store leader, or cuts
+    /// these clients off from all other clusters.
     pub(crate) fn avoided(&self, client: &str) -> Option<String> {
         match self {
             Self::Packets {

@@ -289,8 +289,8 @@ impl Lease {
         }
     }
 
-    /// Returns how many connections of real clients each node's agent has closed so far. Clusters
-    /// that do not respond are left out.
+    /// Returns how many application connections each node's agent has closed so far because their
+    /// backend or its node was gone. Clusters that do not respond are left out.
     pub(super) async fn aborted_connections(&self) -> BTreeMap<NodeKey, u64> {
         let statuses = self.clusters.iter().map(async |cluster| {
             timeout(CALL_TIMEOUT, cluster.api.clone().get_status(SUMMARY)).await

@@ -321,7 +321,8 @@ pub(crate) fn times(calls: &[Call], phases: Phases, target: Option<&str>) -> Tim
         None => Some(Duration::ZERO),
     };
 
-    // Traffic can return to the target only if it had moved away and the fault has been removed.
+    // Measure how long traffic takes to return to the restored cluster or node. This applies only
+    // if the traffic had moved away and the fault has been removed.
     let time_to_return = if phases.fault_off.is_some() && time_to_detect.is_some() {
         counted_in(calls, phases, fault_end, Duration::MAX)
             .filter(is_affected)
@@ -364,10 +365,10 @@ struct CallStart {
     is_to_target: bool,
 }
 
-/// Returns the time at which the node began to send trial calls to ejected backends.
+/// Returns when the node first let a call through to an ejected backend to test for recovery.
 ///
-/// Calls to the target count as trials if they follow a long pause, and make up only a small part
-/// of the calls since the pause began.
+/// Calls to the faulty cluster or node count as such trials if they follow a long pause, and make
+/// up only a small part of all calls since the pause began.
 fn first_trial(mut calls: Vec<CallStart>) -> Option<Duration> {
     const MIN_PAUSE: Duration = Duration::from_secs(5);
     const MAX_PERCENT: usize = 2;

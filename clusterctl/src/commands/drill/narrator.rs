@@ -12,7 +12,7 @@ use crate::commands::services::shares;
 /// The minimum interval at which the test calls of a running drill are evaluated for events to
 /// print.
 const EVALUATION_INTERVAL: Duration = Duration::from_millis(500);
-/// A summary line is printed after this time even if there is no event.
+/// If a drill has printed nothing for this long, it prints a summary of the recent test calls.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
 
 /// Prints each event of a running drill once, with a summary of the test calls since the previous
@@ -99,7 +99,7 @@ impl Narrator {
         if let Some(fault_start) = phases.fault_on {
             self.announce_first_error(now, fault_start, calls);
 
-            // Exclude the most recent period from the failover times, because its test calls may
+            // Measure the failover only up to one call timeout ago, because newer test calls may
             // still be in flight.
             let settled_phases = Phases {
                 end: now.saturating_sub(timeout),

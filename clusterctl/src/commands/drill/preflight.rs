@@ -76,6 +76,7 @@ impl Plan {
             );
         }
 
+        // Decide which clusters inject the fault, and which cluster sends the test calls.
         let faults = fault.injections(fault_id, service, &known_clusters)?;
         let injecting = faults.keys().cloned().collect();
         let from_cluster = from.map(|from| mesh.own_name(&from.cluster));
@@ -84,12 +85,13 @@ impl Plan {
             .members
             .iter()
             .all(|member| contexts.is_demo(&member.cluster.context));
+        // The lease is the handle that later injects the fault. Nothing is injected yet.
         let lease = prepare_lease(&mesh, faults)?;
 
         let target_node = target_node(&mesh, &fault).await?;
         let status = status(&mesh, &source).await?;
         let service_status = find_service(&status, service)?;
-        let node = match from.and_then(|from| from.node.clone()) {
+        let calling_node = match from.and_then(|from| from.node.clone()) {
             Some(node) => node,
             None => other_node(&fault, &status)?,
         };
@@ -109,7 +111,7 @@ impl Plan {
             lease,
             injecting,
             source: source.context("bug: the source cluster is not a member of the mesh")?,
-            node,
+            node: calling_node,
             target_node,
             dangers,
             is_demo,
@@ -224,9 +226,10 @@ fn source(
             place: Where::Link(link),
             ..
         } => return Ok(link.from.clone()),
-        // Measure in the cluster whose backends are removed, because its clients are affected most.
+        // Send the test calls from the cluster whose backends are removed, because its clients are
+        // affected most.
         DrillFault::RemovedBackends { cluster } => return Ok(cluster.clone()),
-        // Measure the failure of a whole cluster, or of its backends, from one of its peers.
+        // If a whole cluster or its backends fail, send the test calls from one of its peers.
         DrillFault::Packets {
             place:
                 Where::Place(Place {
@@ -238,7 +241,7 @@ fn source(
         | DrillFault::Backends { cluster, .. } => known
             .iter()
             .find(|known| known.name != *cluster && known.peers.contains(cluster)),
-        // Measure the failure of a node or of the store leader from within the same cluster.
+        // If a node or the store leader fails, send the test calls from the same cluster.
         DrillFault::Packets {
             place: Where::Place(Place { cluster, .. }),
             ..

@@ -33,7 +33,8 @@ pub(super) struct Report {
     pub(super) source: String,
     /// The requested rate of test calls, in calls per second.
     pub(super) rate: u32,
-    /// Notes on broken connections and on the limits of the measurement, one sentence each.
+    /// Remarks for the report's reader, one sentence each, about connections that broke during the
+    /// drill and about limitations of the measurement.
     #[serde(default)]
     pub(super) notes: Vec<String>,
     /// The number of calls that were skipped because too many calls were in flight.
@@ -87,7 +88,7 @@ impl DrillResult {
 #[serde(rename_all = "camelCase")]
 pub(super) struct BudgetUse {
     pub(super) max_percent: f64,
-    /// The number of failed calls that `max_percent` allows.
+    /// The drill's error budget, converted from a percentage to a number of failed test calls.
     pub(super) max_errors: u32,
     pub(super) errors: u32,
     pub(super) calls: u32,
@@ -211,8 +212,8 @@ impl Report {
                 "time to detect: {}, until new connections avoided the fault",
                 seconds(millis)
             )),
-            // Omit the detection time if no call failed, because clients then had no backends to
-            // avoid. This is the case with `--store-leader`.
+            // Omit the time to detect the fault if no test call failed, because there was no
+            // failing backend to detect. This is the case in a `--store-leader` drill.
             None if self.had_traffic() && times.recover_millis == Some(0) => {}
             None if self.had_traffic() => {
                 lines

@@ -564,7 +564,8 @@ fn long_lived_note(broken_connections: &[Call], open_count: u32, fault_start: Du
     )
 }
 
-/// The `--max-errors` percentage, with the planned rate and duration of the calls it applies to.
+/// The inputs of a drill's error budget: the percentage of test calls that may fail
+/// (`--max-errors`), and the planned rate and duration of the calls.
 #[derive(Clone, Copy)]
 struct Limit {
     max_percent: f64,
@@ -592,7 +593,8 @@ struct Running {
     aborted: u64,
     keep_going: bool,
     force: bool,
-    /// The `CLUSTER[/NODE]` whose backends clients should avoid.
+    /// The `CLUSTER[/NODE]` that the fault affects, and whose backends clients are therefore
+    /// expected to stop using.
     avoided: Option<String>,
     /// The number of failed calls. The count restarts when the fault is injected.
     errors: u32,
@@ -668,7 +670,8 @@ impl Running {
         let latest_end = end + MAX_BASELINE_EXTENSION;
         while end <= latest_end {
             let stop = self.watch(end).await;
-            // If the source cluster itself is isolated, only calls to other clusters are affected.
+            // A fault normally affects the test calls to its target cluster. If it isolates the
+            // calling cluster itself, it affects the calls to all other clusters instead.
             let is_affected = |call: &Call| {
                 !call.cluster.is_empty() && (*call.cluster == *cluster) != is_isolated
             };
@@ -693,8 +696,8 @@ impl Running {
         self.baseline_calls = std::mem::take(&mut self.calls);
         self.phases.fault_on = Some(self.load.start.elapsed());
 
-        // If the preflight checks found dangers, the user has passed `--force`, which accepts that
-        // some nodes may not inject the fault.
+        // Require every node to inject the fault, unless the user has overridden the drill's safety
+        // checks with `--force`.
         let needs_all_nodes = plan.dangers.is_empty();
         let stop = match plan.lease.inject(needs_all_nodes).await {
             Ok(missing_nodes) => {
@@ -789,7 +792,8 @@ impl Running {
         }
     }
 
-    /// Returns the error budget. The budget shrinks if a busy node makes fewer calls than planned.
+    /// Returns how many test calls may fail. The budget shrinks if the calling node is busy and
+    /// makes fewer calls than planned.
     fn budget(&self) -> Budget {
         let now = if self.phases.end.is_zero() {
             self.load.start.elapsed()

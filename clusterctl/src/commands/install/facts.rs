@@ -241,7 +241,8 @@ impl Facts {
     }
 }
 
-/// The value of `k8sServiceHost` for the API server on the same node.
+/// The special value of the chart's `k8sServiceHost` that makes a pod use the Kubernetes API server
+/// on its own node.
 const HOST_IP: &str = "hostIP";
 
 /// Returns the container image of the Landbridge agents that are installed in `namespace`, if any.
@@ -355,14 +356,14 @@ fn with_new_names(mut values: Value) -> Value {
         values.entry("etcd").or_insert(json!({"enabled": false}));
     }
 
-    // Versions with the value `apiserver.node` pinned the apiservers to nodes at install time. Drop
-    // those settings, and keep only the resources and a replica count other than 1.
+    // Older versions pinned the apiservers to nodes with the chart value `apiserver.node`. If it is
+    // present, discard all `apiserver` values except `resources` and a replica count other than 1.
     if let Some(apiserver) = values
         .get_mut("apiserver")
         .and_then(Value::as_object_mut)
         .filter(|old| old.contains_key("node"))
     {
-        apiserver.retain(|name, value| name == "resources" || name == "replicas" && *value != 1);
+        apiserver.retain(|name, value| name == "resources" || (name == "replicas" && *value != 1));
     }
     values
 }

@@ -170,8 +170,8 @@ async fn read(client: &Client) -> anyhow::Result<CiliumCluster> {
     }
 
     for kind in ["Namespace", "Node", "Pod", "Service"] {
-        // Only the annotations matter here, except that Services are also checked for
-        // `externalIPs`.
+        // Keep only the metadata, because these objects are checked for annotations. Services also
+        // need their spec, which is checked for `externalIPs`.
         let content = if kind == "Service" {
             Content::Full
         } else {

@@ -213,6 +213,7 @@ impl Cluster {
                     .count()
                     .to_string()
             };
+            // The pods that would have to move to one network are the pods that use the other.
             let former_pods = count_to_move(Network::Landbridge);
             let landbridge_pods = count_to_move(Network::Former);
 
@@ -441,7 +442,8 @@ impl Cluster {
         let mut refused_pods = BTreeSet::new();
         loop {
             let pods = self.pods(Some(node)).await?;
-            // The error to report if the deadline has passed. It stays `None` once no pod is left.
+            // Names a pod that is still on the node, for the timeout error. `None` means that all
+            // chosen pods are gone.
             let mut wait_reason = None;
             for pod in self
                 .to_move(&pods, destination)

@@ -178,8 +178,9 @@ pub(super) fn check_installed(
 /// Returns only the preflight problems that new chart values introduce. Problems that the
 /// installation already has must not prevent an upgrade.
 pub(super) fn new_problems(facts: &Facts, values: &Values) -> Vec<String> {
-    // The previous CNI is removed only after the migration ends. Check the installed values with
-    // migration disabled, so that the presence of that CNI counts as an already known problem.
+    // The upgrade that ends a CNI migration must not be blocked by the previous CNI, which is only
+    // removed afterwards. Compute the existing problems with migration disabled, so that they
+    // include that CNI.
     let without_migration = serde_json::json!({"migration": {"enabled": false}});
     let known_problems = Values::new(&[facts.installed_layer(), without_migration])
         .map(|installed| problems(facts, &installed))

@@ -219,7 +219,8 @@ async fn clean_up_nodes(
         apply(client, &chart::prerequisites(namespace)?[0], false).await?;
     }
     if let Some(installation) = installation {
-        // Record that all pods now need a restart, in case the next command is an installation.
+        // The cleanup disconnects all existing pods. Record that they need a restart, in case the
+        // user installs Landbridge again instead of finishing the removal.
         let installed_values = Values::new(std::slice::from_ref(&installation.values))?;
         let config_map =
             values_object(&installed_values, namespace, &old_pods(client, None).await?)?;

@@ -77,7 +77,8 @@ impl Preview {
             }
             summary(&responses).into_iter().try_for_each(print_line)?;
         } else {
-            // The changed connections are already in the list, so omit them from the summaries.
+            // The output already lists the connections whose verdict changes, so do not repeat them
+            // in the per-cluster summaries.
             let cluster_summaries = responses.clusters.iter().map(|(cluster, response)| {
                 json!(in_cluster(
                     cluster,

@@ -24,8 +24,8 @@ pub(super) struct MeshService {
     /// The clusters whose clients use backends in other clusters.
     imported_by: BTreeSet<String>,
     pub(super) backends: BTreeMap<String, Backends>,
-    /// The fraction of traffic assigned to each cluster, in thousandths, if `services weight` has
-    /// set weights.
+    /// The fraction of the service's traffic that `clusterctl services weight` has assigned to each
+    /// cluster, in thousandths. Empty if no weights are set.
     weights: BTreeMap<String, u32>,
     /// The number of new connections within the last minute, keyed by the cluster of their backend.
     connections: BTreeMap<String, u64>,
@@ -48,14 +48,15 @@ pub(super) struct Backends {
     on_drained_nodes: u32,
     /// The number of backends, healthy or not. `None` if their cluster did not respond.
     total: Option<u32>,
-    /// The fraction of its usual new connections that the backends' cluster still receives while it
-    /// is being drained, in thousandths.
+    /// How far these backends are drained: they receive this many thousandths of their usual new
+    /// connections.
     share: u32,
     /// The node that runs all healthy backends. Empty if they run on several nodes.
     only_node: String,
 }
 
-/// The fraction of its usual new connections that an undrained cluster receives, in thousandths.
+/// The value of `Backends::share` for backends that are not drained and receive all of their usual
+/// new connections.
 const FULL_SHARE: u32 = 1000;
 
 /// Merges the service status of all clusters, keyed by namespace and name.
@@ -122,6 +123,7 @@ impl MeshService {
                 .copied()
                 .unwrap_or_default();
             if backend_cluster == cluster {
+                // Only the backends' own cluster knows their total, including unhealthy backends.
                 let total = Some(service.own_backends.max(*healthy));
                 let only_node = service.only_node.clone();
                 let backends = Backends {
@@ -135,7 +137,8 @@ impl MeshService {
                 continue;
             }
 
-            // The reporting cluster uses another cluster's backends, so record an export and an import.
+            // The reporting cluster uses another cluster's backends, so list it as an importer of
+            // the service, and the other cluster as an exporter.
             self.exported_by.insert(backend_cluster.clone());
             self.imported_by.insert(cluster.to_owned());
             // What a cluster reports about its own backends takes precedence over what other
@@ -161,8 +164,9 @@ impl MeshService {
         self.node_ports.extend(ports.filter(|port| *port > 0));
     }
 
-    /// Reduces the traffic fraction of a drained cluster's backends. Drains of a single node, and
-    /// drains that apply only to one cluster's clients, are ignored.
+    /// Records that a drain reduces the new connections to this service's backends in the drained
+    /// cluster. Ignores drains of a single node, and drains that apply only to one cluster's
+    /// clients.
     fn apply(&mut self, drain: &DrainStatus) {
         let covers_service = drain.service.is_empty()
             || drain.service == format!("{}/{}", self.namespace, self.name);
@@ -189,7 +193,8 @@ impl MeshService {
         }
 
         let mut dependencies = Vec::new();
-        // The cluster is no extra risk for a local service, whose clients would fail along with it.
+        // Report the cluster as a single point of failure only for a global service. The clients of
+        // any other service would fail along with the cluster.
         if self.global {
             dependencies.push(format!("cluster {cluster}"));
         }
@@ -219,8 +224,9 @@ impl MeshService {
         });
         let orders = self.orders.iter().map(|order| escaped(&order.join(" > ")));
 
-        // Prefer the counts of accepted connections. Counts from flow logs cover a longer period,
-        // but are only a fallback, as they do not show which backend accepted a proxied connection.
+        // To show how traffic is split between clusters, prefer the counts of connections that
+        // backends have accepted. Flow logs cover a longer period, but are only a fallback, as they
+        // do not show which backend accepted a proxied connection.
         let traffic = if self.health.accepted.is_empty() {
             &self.connections
         } else {

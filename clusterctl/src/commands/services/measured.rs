@@ -17,7 +17,7 @@ use crate::client::admin::relay_metadata;
 use crate::client::mesh::Mesh;
 use crate::client::traffic::by_service;
 
-/// The number of traffic intervals in the sliding window, which covers 10 seconds.
+/// The number of recent traffic reports whose connection counts are summed. They cover 10 seconds.
 const INTERVALS: usize = 5;
 /// The minimum number of connections for their measured distribution across clusters to be
 /// meaningful.
@@ -26,7 +26,7 @@ const MIN_CONNECTIONS: u64 = 50;
 /// connections for a cluster, in percentage points.
 const TOLERANCE: u64 = 5;
 
-/// A sliding window over the most recent traffic intervals.
+/// A sliding window with a service's connection counts from the most recent traffic reports.
 #[derive(Debug, Default)]
 struct Window(VecDeque<Interval>);
 

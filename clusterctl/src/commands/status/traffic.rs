@@ -74,8 +74,8 @@ fn drain_row(drain: &DrainStatus, reporting_cluster: &str) -> [String; 6] {
     ]
 }
 
-/// Describes the fraction of new connections that a drain target receives, both now and when the
-/// gradual change has finished.
+/// Describes what percentage of its usual new connections the target of a drain still receives,
+/// both now and at the end of a gradual drain.
 fn connections(drain: &DrainStatus) -> String {
     let share = |share: u32| match share {
         0 => "none".to_owned(),

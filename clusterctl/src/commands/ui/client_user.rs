@@ -32,7 +32,8 @@ fn owner(table: &str, client: SocketAddr, server: SocketAddr) -> Option<u32> {
         let [_, local, remote, _, _, _, _, user, ..] = columns[..] else {
             return None;
         };
-        // Compare suffixes, because the IPv6 table lists IPv4 addresses with a prefix.
+        // Compare only the end of each address, because the kernel's IPv6 socket table lists IPv4
+        // addresses in their IPv4-mapped form.
         if local.ends_with(&client) && remote.ends_with(&server) {
             user.parse().ok()
         } else {

@@ -26,13 +26,15 @@ pub(super) struct Answer {
     pub(super) protocol: String,
     /// Whether the connection is allowed. `None` if the trace found no obstacle but is incomplete.
     pub(super) allowed: Option<bool>,
-    /// The packet processing steps that happen before a destination address is chosen.
+    /// The trace steps that all paths share, because they happen before a destination address is
+    /// chosen.
     pub(super) steps: Vec<NodeStep>,
     /// One path per backend of a service, or a single path for any other destination.
     pub(super) ways: Vec<WayAnswer>,
     /// The number of additional service backends that were left out of the trace.
     pub(super) omitted: u32,
-    /// The traces to the backends of a route, starting from a Gateway or from the client.
+    /// If a Gateway API route handles the connection, the traces of the onward connections to the
+    /// route's backends. They start at the Gateway or at the client.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) next_hops: Vec<Self>,
     /// The reasons why parts of the connection could not be traced.

@@ -221,7 +221,8 @@ fn fix(answer: &Answer, step: &NodeStep, obstacle: &Obstacle, clusters: &Cluster
     )
 }
 
-/// Returns the `--protocol` flag that repeats a trace, or nothing if the target implies it.
+/// Returns the `--protocol` flag for a command line that runs the same trace again. Returns an
+/// empty string if the destination already implies the protocol.
 fn protocol_flag(answer: &Answer) -> String {
     if answer.protocol == implied_protocol(&answer.to).name() {
         String::new()

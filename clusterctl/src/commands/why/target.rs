@@ -15,7 +15,7 @@ pub(crate) struct Target {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Name {
-    /// A pod or service.
+    /// A pod or a service that the user has named as the client or the server.
     Object {
         /// The context of the object's cluster, or `None` for the default cluster.
         cluster: Option<String>,

@@ -61,7 +61,8 @@ pub(super) struct Mesh {
 #[serde(rename_all = "camelCase")]
 pub(super) enum Action {
     Connect,
-    /// Only one cluster has the other as its peer. That peer is removed before reconnecting.
+    /// Repairs a one-sided connection, in which only one cluster lists the other as a peer, by
+    /// removing that entry and connecting the clusters again.
     Repair,
     Change,
     Disconnect,

@@ -100,7 +100,8 @@ impl Installation {
             .iter()
             .flat_map(|secret| &secret.data)
             .flat_map(BTreeMap::keys);
-        // Skip the files that are not named after a cluster, which hold certificates and keys.
+        // The Secret has one configuration file per peer, named after that cluster. Skip the other
+        // files, which hold certificates and keys.
         files
             .map(String::as_str)
             .filter(|name| ClusterName::new(name).is_ok())
@@ -249,7 +250,8 @@ impl Installation {
             ));
         }
 
-        // Cilium must expose its store to other clusters, and accept peers with separate users.
+        // Cilium must expose its store to other clusters, read the configuration of its peers, and
+        // give each peer its own etcd user.
         let has_store = self.service.is_some();
         if !has_store {
             problems.push("it publishes no records: set clustermesh.useAPIServer=true".to_owned());

@@ -88,7 +88,8 @@ impl Chart {
         LEFT + (WIDTH - LEFT - RIGHT) * millis as f64 / self.end_millis.max(1) as f64
     }
 
-    /// Returns the SVG path data of a series. An area is closed along the x-axis.
+    /// Returns the SVG path data of a series. For a series that is drawn as a filled area, the path
+    /// returns to its start along the x-axis.
     fn path(&self, series: &Series, top: f64) -> String {
         let mut path = String::new();
         for (millis, value) in &series.values {

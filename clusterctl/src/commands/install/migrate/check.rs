@@ -169,7 +169,8 @@ impl Check<'_> {
         .await
     }
 
-    /// Starts `clusterctl connectivity` in a pod, and waits until the pod satisfies `has_state`.
+    /// Starts `clusterctl connectivity` in a pod on `node`, and polls the pod until the predicate
+    /// `has_state` returns true.
     async fn start(
         &self,
         node: &str,
