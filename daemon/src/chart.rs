@@ -99,7 +99,8 @@ fn replace_flags(message: &str) -> String {
             translated.push_str("chart value ");
             translated.push_str(&setting.values.join(" or "));
 
-            // In `--map-size policy=…`, the map's name is a key below the chart value.
+            // The Helm chart has a nested value for each BPF map, so for `--map-size policy=…`,
+            // append the map's name with a dot.
             let has_key =
                 piece == "--map-size " && pieces.peek().is_some_and(|next| next.ends_with('='));
             translated.push_str(if has_key { "." } else { &piece[word.len()..] });

@@ -213,9 +213,10 @@ impl CrashLog {
                 continue;
             };
 
-            // Trust the PID only while its marker file is locked, which proves that the PID has not
-            // been reused. Also discard a link whose name does not match its content: a new process
-            // replaced the marker file just before the link was created.
+            // Trust the PID of a hanging process only while the process still locks its marker
+            // file, because the PID may otherwise have been reused. Also discard an entry whose
+            // file name and content identify different processes, which happens if a new process
+            // took over just as the hang was recorded.
             match RunId::read(&marker) {
                 Some(run) if is_locked(&marker)? && entry.file_name() == *run.to_string() => {
                     pids.extend(run.local_pid());

@@ -81,13 +81,14 @@ impl LogArgs {
     }
 }
 
-/// Writes log events to standard error, after applying [`translate_flags`].
+/// Writes log events to standard error. In a Helm installation, [`translate_flags`] first replaces
+/// the command-line flags that they mention with the names of chart values.
 struct LogWriter;
 
 impl Write for LogWriter {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        // Each log event arrives in a single write, so a command-line flag in a message is never
-        // split and can be replaced without buffering.
+        // Flag names can be replaced with Helm chart values without buffering, because each log
+        // event arrives in a single write.
         let text = String::from_utf8_lossy(event);
         io::stderr().write_all(translate_flags(&text).as_bytes())?;
         Ok(event.len())

@@ -43,11 +43,13 @@ const MAX_CALLS: u32 = 8;
 /// Clients without a certificate must reconnect after this time, so that they cannot occupy one of
 /// the limited connections for long.
 const MAX_CONNECTION_AGE: Duration = Duration::from_mins(1);
-/// A connection that does not answer pings is closed after this interval plus [`PING_TIMEOUT`]. The
-/// age limit alone is not enough, because the server waits for the client before it closes.
+/// The interval between HTTP/2 keep-alive pings. A connection is closed if a ping is not answered
+/// within [`PING_TIMEOUT`]. The maximum connection age does not remove unresponsive clients,
+/// because a graceful shutdown waits for the client.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for a call, including its request. A connection stays open while it has active calls.
+/// The timeout for a gRPC call, including the time to receive its request. Without it, an
+/// unfinished call could keep its connection open forever.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The paths of a TLS server's certificate, private key and client CAs, all in PEM format.
@@ -153,6 +155,7 @@ pub async fn accept(
             .acquire_owned()
             .await
             .expect("the semaphore is never closed");
+        // Reap the handshake tasks that have finished.
         while handshakes.try_join_next().is_some() {}
         let (stream, address) = Listener::accept(&mut listener).await;
 
@@ -160,6 +163,8 @@ pub async fn accept(
         let connections = connections.clone();
         let preferred = Arc::clone(&preferred);
         let other_permits = Arc::clone(&other_permits);
+        // Count the connection against the per-IP limit. The returned token is cancelled if newer
+        // connections from the same IP evict this connection.
         let eviction = anonymous.add(address.ip());
         handshakes.spawn(async move {
             // Dropping this guard stops the connection from counting against the per-IP limit.
