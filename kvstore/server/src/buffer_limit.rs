@@ -199,7 +199,8 @@ impl ConnectionBuffers {
         self.0.shared.limit / CONNECTION_SHARE
     }
 
-    /// Completes when the client reads a response after this call, or soon after that.
+    /// Returns a future that completes when, or soon after, the client next reads a response and so
+    /// frees buffer space.
     pub(crate) fn response_read(&self) -> OwnedNotified {
         Arc::clone(&self.0.response_read).notified_owned()
     }
@@ -213,7 +214,8 @@ impl ConnectionBuffers {
         }
 
         if self.0.response_bytes.fetch_add(len, Relaxed) == 0 {
-            // Restart the stall timer, because the client had nothing to read until now.
+            // The client had nothing to read until now, so the time before this response must not
+            // count as a stall.
             self.note_progress();
         }
         self.0.shared.response_bytes.fetch_add(len, Relaxed);

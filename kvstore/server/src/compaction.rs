@@ -16,7 +16,8 @@ use crate::engine::{Command, Engine};
 const MIN_INTERVAL: Duration = Duration::from_millis(1);
 /// Upper bound of the time between two compactions, as in etcd.
 const MAX_INTERVAL: Duration = Duration::from_hours(1);
-/// How often the store's revision is sampled between two compactions, as in etcd.
+/// How many times per compaction interval the current revision is recorded, to find out later which
+/// revisions are old enough to compact. The value is etcd's.
 const SAMPLES_PER_INTERVAL: u32 = 10;
 /// Time between two compactions in revision mode, as in etcd.
 const REVISION_MODE_INTERVAL: Duration = Duration::from_mins(5);

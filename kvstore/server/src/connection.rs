@@ -14,7 +14,8 @@ use crate::accept::AcceptedStream;
 use crate::access::Credentials;
 use crate::fair_semaphore::{FairPermit, FairSemaphore};
 
-/// The user whose connection limit applies. All connections without a certificate share `None`.
+/// The user name under which a connection counts towards the per-user connection limit. All clients
+/// without a certificate count as one user, `None`.
 pub(crate) type User = Option<Arc<str>>;
 
 /// A connection with the credentials of its client. The server can close it at any time.

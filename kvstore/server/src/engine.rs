@@ -142,7 +142,8 @@ struct Inner {
     /// Wakes the task that raises the NOSPACE alarm.
     quota_exceeded: Arc<Notify>,
     counters: Arc<Counters>,
-    /// Whether it is certain that this member has not lost its data.
+    /// Set once the Raft log or another member has confirmed that this member is not rejoining its
+    /// cluster with a wiped data directory.
     is_start_confirmed: AtomicBool,
     /// Set once the cluster knows the name and the client URLs of this member.
     published: SetOnce<()>,
@@ -464,9 +465,9 @@ impl Engine {
     ///
     /// After that, writes are refused and the state is no longer updated.
     pub async fn ended(&self) -> Option<String> {
-        // The server metrics channel rarely changes, and closes when openraft stops. The full
-        // metrics change with every log entry, and waking this task each time would cost more than
-        // a put.
+        // Detect that openraft has stopped by waiting for its server metrics channel to close. The
+        // full metrics channel would wake this task for every log entry, which costs more than the
+        // write itself.
         let mut server_metrics = self.0.raft.server_metrics();
         while server_metrics.changed().await.is_ok() {}
 

@@ -16,13 +16,16 @@ pub enum PlantedBug {
     /// A deliberate bug in which the events of one revision are split across watch responses.
     RevisionSplit,
     LeaseExpiredEarly,
-    /// An incomplete write stays in the write-ahead log, and later writes are appended after it.
+    /// A deliberate bug in which an incomplete write stays in the write-ahead log, and later writes
+    /// are appended after it.
     TornTailKept,
     /// A deliberate bug in which a directory is not synced after a file in it is renamed.
     RenameNotSynced,
-    /// The first member that applies a put stores a wrong value. This bug triggers only once.
+    /// A deliberate bug in which the first member that applies a put stores a wrong value. It
+    /// triggers only once.
     OtherValueAtOneMember,
-    /// A member that lost its disk rejoins the cluster with an empty disk.
+    /// A deliberate bug in which a member that has lost its data is allowed to rejoin the cluster
+    /// under its old ID.
     RejoinsWithoutData,
 }
 

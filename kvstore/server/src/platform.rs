@@ -65,7 +65,7 @@ pub(crate) trait SimulatedHost: Debug + Send + Sync {
     /// Connects to the member at the first of its URLs.
     async fn dial(&self, urls: &[String]) -> io::Result<Box<dyn Connection>>;
 
-    /// Waits as long as the disk takes for a write.
+    /// Sleeps for the simulated latency of one disk write.
     async fn write_to_disk(&self);
 }
 

@@ -48,8 +48,8 @@ const FIRST_BYTES: u64 = 1 << 20;
 /// The factor by which each log segment file is larger than the previous one, until segments reach
 /// their full length.
 const GROWTH: u64 = 4;
-/// Bytes reserved for writes that were accepted before the disk filled up. The reserve is capped at
-/// a quarter of the segment size.
+/// The log space in bytes that is kept in reserve, so that writes that were already accepted can
+/// complete when the disk fills up. The reserve is capped at a quarter of the segment size.
 const RESERVE_BYTES: u64 = 16 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,8 +131,8 @@ pub struct Wal {
 }
 
 impl Wal {
-    /// Opens the write-ahead log in `dir` and returns all its records (frames). If no log exists,
-    /// creates a log that begins with `prologue`, the caller's initial state.
+    /// Opens the write-ahead log in `dir` and returns all its frames. If no log exists, creates a
+    /// log that begins with `prologue`, the caller's initial state.
     ///
     /// Use [`Self::open_on`] to avoid keeping all frames in memory.
     ///
@@ -177,7 +177,7 @@ impl Wal {
     /// Opens and recovers the write-ahead log in `dir` on `disk`. If no log exists, creates a log
     /// that begins with `prologue`, the caller's initial state.
     ///
-    /// Calls `visit` with every recovered record (frame) in order, even if recovery fails later.
+    /// Calls `visit` with every recovered frame in order, even if recovery fails later.
     ///
     /// # Errors
     /// - [`WalError::Damaged`] if an acknowledged frame cannot be read.
@@ -251,8 +251,8 @@ impl Wal {
         segment::list(disk, dir).is_ok_and(|files| !files.sequences.is_empty())
     }
 
-    /// Appends `payload` to the write-ahead log as one record (frame), syncs it to disk, and
-    /// returns its location.
+    /// Appends `payload` to the write-ahead log as one frame, syncs it to disk, and returns its
+    /// location.
     ///
     /// If the frame needs a new segment file, `prologue` provides the state to write at its start.
     ///
@@ -323,8 +323,8 @@ impl Wal {
         self.disk_space.clone()
     }
 
-    /// Removes the segments that hold only frames before `number` from the log. Some of their files
-    /// are kept for reuse.
+    /// Removes the old write-ahead log segments in which all frames have a sequence number below
+    /// `number`. Some of their files are kept for reuse.
     ///
     /// # Errors
     /// [`WalError::Io`] if a file operation fails. The next call releases the remaining segments.
@@ -372,8 +372,8 @@ struct RecoveredSegments {
     summary: Opened,
 }
 
-/// Opens the write-ahead log segments in order, and calls `visit` with each record (frame). Fails
-/// if the segment sequence numbers or the frame numbers have a gap.
+/// Opens the write-ahead log segments in order, and calls `visit` with each frame. Fails if the
+/// segment sequence numbers or the frame numbers have a gap.
 fn recover_segments(
     disk: &dyn Disk,
     dir: &Path,

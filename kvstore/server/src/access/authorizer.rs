@@ -32,7 +32,8 @@ pub(crate) struct Authorizer {
     cache: Mutex<PermissionCache>,
 }
 
-/// What is needed to authenticate the users that are kept in the store.
+/// The settings and the store handle for authenticating users that are managed through etcd's auth
+/// API.
 #[derive(Debug)]
 struct StoreUsers {
     options: AuthOptions,
@@ -90,8 +91,8 @@ impl Authorizer {
         }
     }
 
-    /// The options for users in the store, or `None` if the embedding program sets the access
-    /// rules.
+    /// Returns the authentication settings for the users that are kept in the store, or `None` if
+    /// the program that embeds the server sets the access rules.
     pub(crate) fn options(&self) -> Option<&AuthOptions> {
         self.users.as_ref().map(|users| &users.options)
     }
@@ -136,8 +137,9 @@ impl Authorizer {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         let permissions = cache.permissions(&identity.user)?;
 
-        // Permissions that come from the embedding program's access rules, or from a store without
-        // users, have version 0. They never cause a token to be treated as outdated.
+        // Mark the permissions as stale if users or roles have changed since the token was issued.
+        // This never happens if the program that embeds the server sets the access rules, or if the
+        // store has no users, because the permissions then have version 0.
         if identity
             .revision
             .is_some_and(|revision| revision < permissions.version())

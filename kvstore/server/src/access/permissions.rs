@@ -9,8 +9,8 @@ use super::AccessError;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permissions {
     scope: Scope,
-    /// The [`AuthStore::version`] that these permissions were derived from, or 0 if they come from
-    /// the embedding program's access rules.
+    /// The [`AuthStore::version`] that these permissions were derived from, or 0 if they were
+    /// configured by the program that embeds this server.
     version: u64,
     /// Whether the user's auth token was issued before the last change to users and roles.
     is_stale: bool,
@@ -41,7 +41,8 @@ impl Permissions {
         }
     }
 
-    /// Returns the permissions that the embedding program's access rules grant.
+    /// Creates permissions from the readable and writable keys that the program embedding this
+    /// server has configured for a user.
     pub(super) fn from_rules(read: KeySet, write: KeySet) -> Self {
         let scope = Scope::Granted {
             read,

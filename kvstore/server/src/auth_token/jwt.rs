@@ -199,7 +199,7 @@ impl Jwt {
     }
 }
 
-/// Returns a JSON number without its fraction.
+/// Converts a numeric JWT claim to an unsigned integer, discarding any fractional part.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,

@@ -67,7 +67,8 @@ pub enum BackupError {
     Etcd { path: PathBuf, source: EtcdError },
     #[error("{path} is used by a running etcd: stop it first")]
     InUse { path: PathBuf },
-    /// etcd's database file does not contain the last entries of etcd's write-ahead log.
+    /// etcd's data cannot be imported, because its latest writes are only in its write-ahead log
+    /// and not in its database file.
     #[error(
         "{path} lacks the last writes of etcd, which was not stopped cleanly: start it again and stop it with SIGTERM, or \
          restore a snapshot with `landbridge-kvstore snapshot restore`"
@@ -465,8 +466,8 @@ fn create_member(
     };
 
     let (mut identity, nodes) = options.new_cluster(backup.hash)?;
-    // Keeping the old cluster ID is safe after a compaction, because no client can resume from an
-    // old revision. Backups written by etcd contain no cluster ID.
+    // Keep the backup's cluster ID if the restored history is compacted. This is safe because no
+    // client can resume from an old revision. Backups written by etcd contain no cluster ID.
     if *mark_compacted && backup.cluster_id != 0 {
         identity.cluster_id = backup.cluster_id;
     }
@@ -576,7 +577,8 @@ pub fn import_etcd(options: &EngineOptions) -> Result<Option<BackupFile>, Backup
     // Unlike a backup, etcd's database has no cluster ID or checksum, so both are set to zero.
     let backup = BackupFile::new(database.into(), 0, size_bytes, [0; 32]);
     create_member(disk, &backup, &single_member_options(options)).inspect_err(|_| {
-        // Remove the snapshot, or the next start would conclude that the member has lost its log.
+        // Remove the snapshot of the failed import. The next start would otherwise find a snapshot
+        // without a write-ahead log, and conclude that the log was lost.
         let _ = std::fs::remove_dir_all(&snapshot_dir);
     })?;
     Ok(Some(backup))

@@ -267,7 +267,8 @@ fn has_run(answer: &MembersResponse, identity: Identity) -> bool {
         .members
         .iter()
         .find(|member| member.id == identity.member_id);
-    // The first log entry lists all initial members, so a missing member must have been removed.
+    // Every initial member is in the member list from the first Raft log entry on. If this member
+    // is not listed, it must have been removed from the cluster.
     local_member.is_none_or(|member| member.has_started) && !planted(PlantedBug::RejoinsWithoutData)
 }
 
@@ -457,8 +458,8 @@ impl Engine {
             // recognized by their empty name: only initial members have a name in the Raft
             // membership.
             let node = metrics.membership_config.get_node(&id);
-            let has_caught_up =
-                voters.contains(&id) && node.is_some_and(|node| node.name.is_empty());
+            let was_added = node.is_some_and(|node| node.name.is_empty());
+            let has_caught_up = was_added && voters.contains(&id);
 
             is_published || has_entries || has_caught_up
         };

@@ -26,7 +26,7 @@ const KEPT_HASHES: usize = 10;
 /// A compaction whose checksum has not been computed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PendingCompaction {
-    /// The compacted revision before this compaction.
+    /// The revision up to which the previous compaction discarded the store's history.
     previous_revision: i64,
     revision: i64,
 }
@@ -38,8 +38,8 @@ pub(super) struct Compactions {
     newest: i64,
     waiting: VecDeque<PendingCompaction>,
     hashes: VecDeque<HashKv>,
-    /// Whether compactions arrive faster than their checksums are computed. While this is true,
-    /// checksums are skipped until all compacted history has been freed.
+    /// Whether compactions arrive faster than the store checksum can be computed for each of them.
+    /// If so, checksums are skipped until all compacted history has been freed.
     is_behind: bool,
 }
 
@@ -67,8 +67,8 @@ impl Compactions {
         }
     }
 
-    /// Records that all compacted history has been freed, so that new compactions get checksums
-    /// again.
+    /// Resumes computing a store checksum at each compaction, after the backlog of compacted
+    /// history has been freed.
     pub(super) fn caught_up(&mut self) {
         self.is_behind = false;
     }
@@ -78,8 +78,8 @@ impl Compactions {
         self.waiting.front().copied()
     }
 
-    /// Stores the checksum that was computed for the next pending compaction, unless a snapshot has
-    /// replaced the store in the meantime.
+    /// Saves the store checksum for the oldest pending compaction. The checksum is discarded if a
+    /// Raft snapshot replaced the store while it was being computed.
     fn finish(&mut self, hash: HashKv) {
         if self
             .next()

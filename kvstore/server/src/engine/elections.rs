@@ -24,7 +24,7 @@ pub(super) async fn run(engine: Weak<Inner>, election_timeout: Duration, stop: C
     let mut next_check_delay = election_timeout;
     // The time of the last leader message whose timeout has already expired. Remembering it limits
     // each period of silence to one election.
-    let mut handled_contact = None;
+    let mut expired_contact_time = None;
 
     while stop
         .run_until_cancelled(sleep(next_check_delay))
@@ -37,21 +37,21 @@ pub(super) async fn run(engine: Weak<Inner>, election_timeout: Duration, stop: C
         let Inner { peers, raft, .. } = &*engine.0;
 
         next_check_delay = election_timeout;
-        let Some(contact) = peers.last_leader_contact() else {
+        let Some(last_contact_time) = peers.last_leader_contact() else {
             continue;
         };
-        if handled_contact == Some(contact) {
+        if expired_contact_time == Some(last_contact_time) {
             continue;
         }
 
         // Contact times are measured as this member's uptime. Sleep until the timeout would expire.
-        let time_left = (contact + silence_timeout).saturating_sub(peers.uptime());
+        let time_left = (last_contact_time + silence_timeout).saturating_sub(peers.uptime());
         if !time_left.is_zero() {
             next_check_delay = time_left;
             continue;
         }
 
-        handled_contact = Some(contact);
+        expired_contact_time = Some(last_contact_time);
         silence_timeout = random_timeout();
 
         // Only a follower starts an election. Without a known leader, one is already in progress.

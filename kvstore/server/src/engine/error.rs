@@ -19,7 +19,7 @@ use crate::wal::WalError;
 pub enum OpenError {
     #[error("invalid setting of the store: {reason}")]
     Options { reason: String },
-    /// A member that has run before starts with an empty data directory.
+    /// The member has lost its data: it has run before, but its data directory is empty.
     #[error(
         "member {member_id:x} has already been bootstrapped, but its data directory is empty: run `etcdctl member remove \
          {member_id:x}` and `etcdctl member add {name} --peer-urls={peer_urls}`, then start it with \
@@ -175,8 +175,8 @@ impl ProposeError {
                 other_leader(&forward, identity)
                     .map_or(Self::NoLeader, |leader| Self::NotLeader { leader })
             }
-            // The remaining API errors concern membership changes and conditional writes, which a
-            // proposal never makes.
+            // openraft's other API errors are not expected here. They concern membership changes
+            // and conditional writes, and proposing a store command involves neither.
             RaftError::APIError(_) => Self::LeaderChanged,
             RaftError::Fatal(fatal) => End::new(failure, peers, Some(&fatal)).into(),
         }

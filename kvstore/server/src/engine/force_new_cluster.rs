@@ -47,9 +47,13 @@ pub(super) async fn force_new_cluster(
         return Ok(());
     }
 
-    if let Some(applied) = last_applied.filter(|applied| Some(*applied) > last_log_id) {
+    if let Some(applied_log_id) = last_applied
+        && last_applied > last_log_id
+    {
         // The snapshot is ahead of the log, so finish the log purge that a crash interrupted.
-        log.purge(applied).await.map_err(|error| failed(&error))?;
+        log.purge(applied_log_id)
+            .await
+            .map_err(|error| failed(&error))?;
     }
 
     // The membership entry needs a term that is higher than any term this member has seen.

@@ -81,7 +81,8 @@ impl Forwarder {
         batch: &Arc<Batch>,
         deadline: Instant,
     ) -> Result<Submitted, ProposeError> {
-        // Check for removal first, because openraft on a removed member may still report a leader.
+        // First check whether this member was removed from the cluster, because openraft may still
+        // report a leader in that case.
         if self.peers.is_removed() {
             return Err(ProposeError::Removed);
         }

@@ -12,8 +12,8 @@ use super::InitialMember;
 pub(super) struct Identity {
     pub(super) cluster_id: u64,
     pub(super) member_id: u64,
-    /// Whether this member creates a single-member cluster. Any other member without log entries
-    /// waits for its cluster, even if it is restarted with different options.
+    /// Whether this member bootstraps a single-member cluster. If not, a member with an empty Raft
+    /// log waits for the rest of its cluster, even if it is restarted with different options.
     pub(super) alone: bool,
 }
 

@@ -102,7 +102,8 @@ async fn try_change(
         Change::Remove(id) if result.is_err() => {
             running_members.insert(id);
         }
-        // Forget which members were running, because they may have stopped in the meantime.
+        // Allow another attempt to remove the members whose removal was refused earlier, because
+        // they may have stopped in the meantime.
         _ => running_members.clear(),
     }
     result
@@ -137,8 +138,9 @@ fn next_step(
             // earlier instance of the joining member, whose data was lost.
             member.has_started
         } else {
-            // Remove the joining member's entry at an old address, and members that are no longer
-            // configured. This is safe, because the leader refuses to remove a running member.
+            // A member at other URLs is stale if it has the joining member's name, or is no longer
+            // among the configured members. Asking for its removal is safe, because the leader
+            // refuses to remove a running member.
             let has_same_name = member.name == options.name;
             let was_replaced = !is_initial_member(member) && !running_members.contains(&member.id);
             has_same_name || was_replaced

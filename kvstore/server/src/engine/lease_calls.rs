@@ -123,7 +123,8 @@ impl Engine {
                 _ => Err(ReadError::NoLeader),
             },
             Err(status) => {
-                // Classifying the error also records whether this member has been removed.
+                // `call_error` is called for its side effect: it notes if the error says that this
+                // member was removed from the cluster.
                 peers.call_error(&status);
                 Err(ReadError::NoLeader)
             }
@@ -172,8 +173,9 @@ impl Engine {
                 return Ok(Some(i64::try_from(ttl_seconds).unwrap_or(i64::MAX)));
             }
 
-            // The lease has expired or is unknown. Catch up with the Raft log, and if the lease
-            // exists then, retry after the next applied entry, which may revoke it.
+            // The lease has expired or is unknown, so catch up with the Raft log. If the lease
+            // still exists, its revocation may be pending: retry once the next log entry is
+            // applied.
             self.read_barrier().await?;
             if !shared.has_lease(id) {
                 return Ok(None);

@@ -13,7 +13,8 @@ use crate::platform::Clock;
 /// The clock must be read at least this often, so that normally elapsed time is not mistaken for a
 /// clock jump and ignored.
 pub(super) const MAX_READ_INTERVAL: Duration = Duration::from_millis(250);
-/// The longest plausible gap between two clock reads on a busy member. Longer gaps count as jumps.
+/// The longest plausible gap between two clock reads on a busy member. A longer gap is treated as a
+/// clock jump, which must not make leases expire.
 const MAX_STEP: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]

@@ -88,7 +88,7 @@ pub(super) struct LogStore {
 struct InlineWrites {
     writer: Arc<SharedWriter>,
     member_id: u64,
-    /// Whether this member is the only member in the log's latest membership.
+    /// Whether the Raft cluster has no other member, according to the latest membership log entry.
     is_only_member: bool,
 }
 
@@ -143,7 +143,8 @@ impl SharedLog {
             let index = entry_ref.index();
             match entry_ref.read(&mut frame) {
                 Ok(entry) => entries.push(entry),
-                // Skip a log entry that was purged in the meantime, which openraft tolerates.
+                // The read failed because the entry was concurrently purged from the log. Skip it,
+                // since openraft tolerates missing purged entries.
                 Err(_) if index < self.lock().first_index() => {}
                 Err(error) => return Err(error.into()),
             }
@@ -231,9 +232,9 @@ impl RaftLogReader<TypeConfig> for SharedLog {
             log.find(start..end).take(count).collect()
         })?;
 
-        // If the first entries were purged, openraft would send the remaining entries with a gap.
-        // Return no entries instead, so that openraft sends an empty message and `network` ends the
-        // stream.
+        // If the start of the requested range was purged, the follower would receive a log with a
+        // gap. Return no entries instead: openraft then sends an empty message, upon which the
+        // `network` module ends the replication stream.
         let has_gap = entries
             .first()
             .is_some_and(|first| first.log_id.index != start);

@@ -37,7 +37,7 @@ use super::{ClusterMember, Engine};
 /// A learner can be promoted once it has replicated this percentage of the leader's log.
 const IN_SYNC_PERCENT: u64 = 90;
 
-/// The number of voters that adding or promoting a member contributes to the quorum check.
+/// Tells the quorum check that a membership change adds one voting member.
 const ONE_NEW_VOTER: usize = 1;
 
 /// An ID that is never assigned to a member.
@@ -518,7 +518,8 @@ impl Engine {
         voters.len() == 1 || self.knows_connections() && connected > voters.len().div_ceil(2)
     }
 
-    /// Whether this member has run long enough to know which members stay connected.
+    /// Whether this member has been up long enough for quorum checks to rely on its view of which
+    /// members are reachable.
     fn knows_connections(&self) -> bool {
         self.0
             .options

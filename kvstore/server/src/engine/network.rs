@@ -222,7 +222,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
     {
         let interrupted = match self.class {
             TrafficClass::Log => self.peers.replication_token(self.target),
-            // Only log replication can be interrupted, so use a token that is never cancelled.
+            // Heartbeats and snapshots do not depend on purged log entries, so their cancellation
+            // token never fires.
             TrafficClass::Control | TrafficClass::Snapshot => CancellationToken::new(),
         };
 

@@ -310,8 +310,8 @@ impl Engine {
     /// Creates the cluster if it is new, and starts serving other members. If this member is the
     /// only voter, also waits until it has become the leader.
     async fn join_cluster(&self, listeners: Vec<PeerListener>) -> Result<(), OpenError> {
-        // Append the initial membership entry before serving other members, because
-        // `may_have_lost_data` inspects that entry.
+        // Append the initial membership entry before serving other members. `may_have_lost_data`
+        // recognizes a possibly wiped member by a log that contains only this entry.
         self.append_initial_members().await?;
         self.spawn_peer_tasks(listeners);
         if self.is_only_voter().await? {

@@ -8,7 +8,8 @@ use crate::tls_settings::PeerTls;
 use crate::wal::disk::RealDisk;
 use crate::wal::{Wal, WalOptions};
 
-// The default quota and the health interval are the same as in etcd.
+// These are etcd's defaults for the store's size limit, and for how long a leader must have run
+// before it accepts membership changes that could cost the quorum.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -262,7 +262,8 @@ impl Peers {
         token.is_some()
     }
 
-    /// Records progress in sending the snapshot at `index` to a member. `None` ends the transfer.
+    /// Records progress in sending a Raft snapshot to `member`. `index` is the snapshot's last log
+    /// index, or `None` once the transfer has ended.
     pub(super) fn set_transfer(&self, member: u64, index: Option<u64>) {
         let mut transfers = self
             .0
@@ -444,8 +445,8 @@ pub(super) async fn change_members_of(
     }
 }
 
-/// Creates a short-lived channel for calls made before this member runs. Cancelling `stop` closes
-/// it.
+/// Creates a short-lived gRPC channel to the member at `urls`, for use before the local member has
+/// started. Cancelling `stop` closes the channel.
 fn channel_to(
     urls: &[String],
     tls: Option<&PeerTls>,

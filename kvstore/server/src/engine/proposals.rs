@@ -176,32 +176,34 @@ pub(super) async fn run(
     } = queue;
     let mut in_flight = InFlight::new();
     let mut requests_in_flight = 0;
-    let mut expected = ExpectedRequests::default();
+    let mut expected_requests = ExpectedRequests::default();
     let mut sequence = 0;
     // The sequence numbers of the batches that are outstanding with the current leader.
-    let mut counted_batches = Vec::with_capacity(MAX_IN_FLIGHT);
+    let mut current_leader_batches = Vec::with_capacity(MAX_IN_FLIGHT);
     let mut leader = None;
 
     loop {
-        let has_room = counted_batches.len() < MAX_IN_FLIGHT;
+        let has_room = current_leader_batches.len() < MAX_IN_FLIGHT;
         tokio::select! {
             biased;
             () = stop.cancelled() => break,
             finished_batch = in_flight.next() => {
                 let FinishedBatch { sequence: finished_sequence, request_count } = finished_batch;
-                counted_batches.retain(|sequence| *sequence != finished_sequence);
-                // Assume that every active client sends another request for the next batch.
-                expected.set(requests_in_flight + queue.len());
+                current_leader_batches.retain(|sequence| *sequence != finished_sequence);
+                // Estimate how many requests to wait for before the next batch: assume that each
+                // client with a request in flight or queued will send another.
+                expected_requests.set(requests_in_flight + queue.len());
                 requests_in_flight -= request_count;
                 continue;
             }
             new_leader = submit.other_leader(leader), if !has_room => {
                 // The former leader may never answer, so stop counting its batches toward the limit.
                 leader = new_leader;
-                counted_batches.clear();
+                current_leader_batches.clear();
                 continue;
             }
-            () = linger.wait(&queue, &expected), if has_room => {}
+            // Wait for requests to accumulate, then submit them as a batch below.
+            () = linger.wait(&queue, &expected_requests), if has_room => {}
         }
 
         sequence += 1;
@@ -215,12 +217,12 @@ pub(super) async fn run(
         };
 
         requests_in_flight += batch.requests.len();
-        counted_batches.push(sequence);
+        current_leader_batches.push(sequence);
         in_flight.push(submit_batch(&submit, &waiters, batch));
     }
 
-    // Every batch in flight finishes, because openraft is stopping too. Requests that are still
-    // queued fail when the queue is dropped.
+    // Shut down. Waiting for the batches in flight cannot hang, because openraft is stopping too.
+    // Requests that are still queued fail when the queue is dropped.
     queue.close();
     while !in_flight.is_empty() {
         in_flight.next().await;

@@ -144,7 +144,8 @@ struct PendingPurge {
     /// The index up to which the log will be purged. It stays fixed until the purge is done, so
     /// that followers can catch up to it.
     target_index: Option<u64>,
-    /// Whether a snapshot has been taken since the index to purge up to was last chosen.
+    /// Whether another log purge is needed, because a snapshot was taken after the last purge was
+    /// planned.
     has_newer_snapshot: bool,
     followers: Followers,
 }
@@ -152,6 +153,9 @@ struct PendingPurge {
 impl SnapshotSchedule {
     /// Takes snapshots and purges the log until `stop` is cancelled or openraft has stopped.
     pub(super) async fn run(self, mut applied: watch::Receiver<u64>, stop: CancellationToken) {
+        // The replacement for a corrupt snapshot need not cover any particular log entry.
+        const ANY_INDEX: u64 = 0;
+
         // Log entries that already exist at startup count toward the next snapshot, because every
         // start has to replay them.
         let mut at_last_snapshot = Progress::default();
@@ -182,7 +186,7 @@ impl SnapshotSchedule {
                 let is_purge_pending = pending_purge.target_index.is_some();
                 tokio::select! {
                     changed = applied.changed(), if !is_purge_pending => changed.ok()?,
-                    () = self.damaged.notified() => self.take_snapshot(0).await?,
+                    () = self.damaged.notified() => self.take_snapshot(ANY_INDEX).await?,
                     () = std::future::ready(()), if is_purge_pending => {}
                 }
             }

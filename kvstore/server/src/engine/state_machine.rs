@@ -9,7 +9,7 @@
 //! Invariants:
 //! - openraft's worker is the only writer. Entries are applied in batches; a reader sees either none or all
 //!   of a batch.
-//! - A revision can be read before it is announced.
+//! - A revision can be read before watchers are notified of it.
 
 mod apply_batch;
 mod shared;

@@ -289,8 +289,8 @@ fn read_snapshot(
         .open(&path, Access::Read)
         .map_err(OpenError::io("open", &path))?;
     let loaded = snapshot::read(&path, &*file)?;
-    // Skip the cluster ID check if the log has no vote. Such a log was just created because the
-    // original log was lost, and `check_fit` reports that case.
+    // Reject a snapshot of another cluster, unless the log has no Raft vote. Such a log was just
+    // created to replace a lost log, and `check_fit` reports the loss instead.
     if loaded.cluster_id != identity.cluster_id && log.vote.is_some() {
         return Err(OpenError::ForeignSnapshot {
             path,

@@ -1,4 +1,4 @@
-//! The background tasks of an engine.
+//! Spawns the background tasks of a store member, and waits for them at shutdown.
 
 use std::future::Future;
 use std::mem;
@@ -40,7 +40,8 @@ impl Tasks {
         self.add(name, self.tracker.spawn_blocking(task));
     }
 
-    /// Spawns a short task whose panic is not reported.
+    /// Spawns a short-lived task. Shutdown waits for the task, but does not report if it has
+    /// panicked.
     pub(super) fn spawn_short(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.tracker.spawn(task);
     }
@@ -69,7 +70,7 @@ impl Tasks {
             }
         }
 
-        // A concurrent call may have taken some of the join handles, so wait for those tasks too.
+        // Also wait for the tasks whose join handles a concurrent shutdown has taken.
         self.tracker.wait().await;
         outcome
     }

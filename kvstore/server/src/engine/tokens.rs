@@ -76,7 +76,8 @@ impl Tokens {
         }
 
         self.by_text.retain(|_, token| token.expires > now);
-        // Evict a quarter of the tokens at once, so that the next insertions need no scan.
+        // If the token table is still full, evict the quarter that expires first, so that the next
+        // logins do not have to scan it again.
         if self.by_text.len() >= CAPACITY {
             let mut expiries: Vec<Instant> =
                 self.by_text.values().map(|token| token.expires).collect();

@@ -337,20 +337,22 @@ impl pb::kv_server::Kv for Service {
     }
 }
 
-/// Returns the buffer accounting of a request's connection, or `None` for an internal request.
+/// Returns the tracker that limits the memory of unsent responses on a request's connection, or
+/// `None` for an internal request.
 pub(super) fn buffers(extensions: &Extensions) -> Option<ConnectionBuffers> {
     extensions.get().cloned()
 }
 
-/// Waits until the buffer limit allows another response. The caller must then build and return the
-/// response without awaiting anything else.
+/// Waits until the memory limit for unsent responses allows another response. The caller must then
+/// build and return the response without awaiting anything else.
 pub(super) async fn wait_for_room(buffers: Option<&ConnectionBuffers>) {
     if let Some(buffers) = buffers {
         buffers.wait_for_room().await;
     }
 }
 
-/// Returns the error for an outcome that does not match its command, which is a bug in the engine.
+/// Returns the gRPC error for a Raft command that produced the wrong type of result, which is a bug
+/// in the engine.
 fn unexpected_outcome(outcome: &Outcome) -> Status {
     Status::internal(format!(
         "landbridge: bug: the outcome does not match the command: {outcome:?}"

@@ -118,8 +118,8 @@ impl pb::lease_server::Lease for Service {
         let needs_leader = needs_leader(request.metadata());
         let state = Some((self.clone(), request.into_inner()));
 
-        // The connection polls this stream and each request has one response, so no task or queue
-        // is needed.
+        // Renew each lease while gRPC polls the response stream. Each request has exactly one
+        // response, so no separate task or queue is needed.
         let responses = unfold(state, move |state| {
             let credentials = credentials.clone();
             async move {

@@ -33,8 +33,8 @@ fn send_snapshot(snapshot: &backup::Backup, chunks: &mpsc::Sender<Chunk>) {
         Status::internal(format!("landbridge: the store cannot be copied: {error}"))
     };
 
-    // The remaining size excludes the trailing checksum, as in etcd and in clients that show
-    // progress.
+    // Leave the snapshot's trailing checksum out of the reported number of remaining bytes, as etcd
+    // does and as clients that show progress expect.
     let remaining = snapshot.size_bytes() - backup::HASH_BYTES;
     let mut writer = ChunkWriter {
         sender: chunks,

@@ -229,7 +229,7 @@ impl Caller {
                 Ok(entry) => entry,
                 Err(error) => return drop(outcome_sender.send(Err(error))),
             };
-            let created = entry.created();
+            let created_key_and_lease = entry.created();
 
             let outcome = tokio::select! {
                 biased;
@@ -240,11 +240,12 @@ impl Caller {
                 } => outcome,
             };
 
-            // Leave the wait queue unless the client learns that it has acquired the lock or won.
+            // If the call has failed or the client is gone, delete the key that it created, so that
+            // the key does not block the other waiters.
             let has_succeeded = outcome.is_ok();
             let is_client_gone = outcome_sender.send(outcome).is_err();
             if is_client_gone || !has_succeeded {
-                self.delete_created(created).await;
+                self.delete_created(created_key_and_lease).await;
             }
         });
 
@@ -282,14 +283,15 @@ impl Caller {
         }
         let response = response?;
 
-        // The transaction has read the caller's key if it already existed, and then the oldest key
-        // in the wait queue if `ask_for_first` is set.
+        // The response holds up to two reads, in this order: the caller's key if it already
+        // existed, and the key at the head of the wait queue if that was requested.
         let header = response.header.unwrap_or_default();
-        let mut ranges = first_key_of_each_range(response.responses);
-        let (revision, value) = if response.succeeded {
+        let mut read_results = first_key_of_each_range(response.responses);
+        let is_new = response.succeeded;
+        let (revision, value) = if is_new {
             (header.revision, value)
         } else {
-            let existing_kv = ranges
+            let existing_kv = read_results
                 .next()
                 .flatten()
                 .ok_or_else(|| Status::internal("landbridge: no key"))?;
@@ -298,7 +300,7 @@ impl Caller {
                 Bytes::copy_from_slice(existing_kv.value()),
             )
         };
-        let is_first = match ranges.next() {
+        let is_first = match read_results.next() {
             Some(head) => head.is_none_or(|head| head.create_revision() == revision),
             None => false,
         };
@@ -310,7 +312,7 @@ impl Caller {
             header,
             value,
             is_first,
-            is_new: response.succeeded,
+            is_new,
             owns_lease,
         })
     }

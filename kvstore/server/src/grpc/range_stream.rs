@@ -155,29 +155,31 @@ impl PartialRange {
         if self.header.is_none() {
             self.header = Some(self.service.header(revision));
             self.count = page.count;
-            if self.request.revision <= 0 {
+            let reads_latest_revision = self.request.revision <= 0;
+            if reads_latest_revision {
                 self.request.revision = revision;
             }
         }
 
         let last_key = page.kvs.last().map(|kv| Bytes::copy_from_slice(kv.key()));
         self.remaining_keys -= i64::try_from(page.kvs.len()).unwrap_or(i64::MAX);
-        let part = convert::range_response(pb::ResponseHeader::default(), &page, self.keys_only);
+        let response =
+            convert::range_response(pb::ResponseHeader::default(), &page, self.keys_only);
         let is_last = !page.more || self.remaining_keys == 0;
 
         // Only the last response carries the header, the total key count and the `more` flag.
-        let part = if is_last {
+        let response = if is_last {
             pb::RangeResponse {
                 header: self.header,
                 count: self.count,
-                ..part
+                ..response
             }
         } else {
             pb::RangeResponse {
                 header: None,
                 count: 0,
                 more: false,
-                ..part
+                ..response
             }
         };
 
@@ -186,7 +188,7 @@ impl PartialRange {
         }
         Ok(Part {
             response: pb::RangeStreamResponse {
-                range_response: Some(part),
+                range_response: Some(response),
             },
             is_last,
         })

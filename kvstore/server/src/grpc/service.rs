@@ -226,9 +226,9 @@ impl Service {
 
     /// Returns the permissions of a client if they pass `check`.
     ///
-    /// A failed check is repeated after a read barrier, because another member may have granted a
-    /// role or issued the token a moment ago. Permissions that were revoked on another member are
-    /// detected later, by their version.
+    /// A failed check is repeated once this member has caught up with the leader, because another
+    /// member may have granted a role or issued the token a moment ago. A recent revocation is not
+    /// detected here, but later, when the version of the returned permissions is checked.
     pub(super) async fn authorize(
         &self,
         credentials: &Credentials,

@@ -241,7 +241,8 @@ impl Session {
     async fn wait(&mut self) -> Wakeup {
         tokio::select! {
             biased;
-            // `rare_events` is never empty: it always holds the future for the end of the stream.
+            // This branch is never disabled, because `rare_events` always holds at least the future
+            // that waits for the watch stream to end.
             Some(event) = self.rare_events.next() => Wakeup::Rare(event),
             () = std::future::ready(()), if self.watches.is_due() => Wakeup::Due,
             () = self.watches.hub_stream().woken() => Wakeup::Inbox,
@@ -249,7 +250,7 @@ impl Session {
         }
     }
 
-    /// Identifies the client again, and returns its permissions.
+    /// Authenticates the client's credentials again, and returns its current permissions.
     fn identify(&mut self) -> Result<Arc<Permissions>, AccessError> {
         let identity = self.service.authorizer().identify(&self.credentials)?;
         let permissions = self.service.authorizer().permissions(&identity);

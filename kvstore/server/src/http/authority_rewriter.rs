@@ -30,6 +30,14 @@ const MAX_FRAME: usize = 16 << 10;
 /// Index of `:authority` in the static table of RFC 7541.
 const AUTHORITY: usize = 1;
 
+/// The bit in the first byte of an HPACK field that marks an indexed field (RFC 7541, 6.1).
+const INDEXED_FIELD: u8 = 0x80;
+/// The bit that marks a literal HPACK field to be added to the dynamic table (RFC 7541, 6.2.1).
+const INCREMENTAL_INDEXING: u8 = 0x40;
+/// The three leading bits that mark an HPACK dynamic table size update (RFC 7541, 6.3).
+const SIZE_UPDATE: u8 = 0x20;
+const SIZE_UPDATE_MASK: u8 = 0xe0;
+
 /// The URL schemes to overwrite. Each replacement has the same number of letters as its scheme, and
 /// the same number of bits in the Huffman code of RFC 7541 (appendix B). Codes are left-aligned in
 /// a `u64`.
@@ -151,13 +159,15 @@ fn rewrite_headers(payload: &mut [u8], flags: u8) -> Option<bool> {
     }
 
     while fields.offset < fields.block.len() {
+        // The high bits of a field's first byte give its type. The remaining 4 to 7 bits start an
+        // integer, which `number` consumes.
         let first_byte = *fields.block.get(fields.offset)?;
-        if first_byte & 0x80 > 0 {
+        if first_byte & INDEXED_FIELD > 0 {
             // Skip an indexed header field (RFC 7541, 6.1).
             fields.number(7)?;
             continue;
         }
-        if first_byte & 0xe0 == 0x20 {
+        if first_byte & SIZE_UPDATE_MASK == SIZE_UPDATE {
             // Skip a dynamic table size update (RFC 7541, 6.3).
             fields.number(5)?;
             continue;
@@ -165,7 +175,7 @@ fn rewrite_headers(payload: &mut [u8], flags: u8) -> Option<bool> {
 
         // What remains is a literal header field (RFC 7541, 6.2). If its name index is 0, the
         // header name follows as a string, which is skipped.
-        let has_incremental_indexing = first_byte & 0x40 > 0;
+        let has_incremental_indexing = first_byte & INCREMENTAL_INDEXING > 0;
         let index_bits = if has_incremental_indexing { 6 } else { 4 };
         let name_index = fields.number(index_bits)?;
         if name_index == 0 {

@@ -227,8 +227,8 @@ impl ResponseBody {
     fn poll_room(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while self.built == Built::OnDemand && !self.buffers.has_room_on_demand() {
             match &mut self.response_read {
-                // The loop checks the buffer limit again before it waits for the client to read a
-                // response, so no wake-up is missed.
+                // Register for a wake-up when the client reads response data. The loop then checks
+                // the buffer limit again before waiting, so that no wake-up is missed.
                 None => self.response_read = Some(Box::pin(self.buffers.response_read())),
                 Some(response_read) => {
                     ready!(response_read.as_mut().poll(context));
@@ -305,8 +305,8 @@ impl Body for ResponseBody {
             end_or_error => return Poll::Ready(end_or_error),
         };
 
-        // The data counts against the buffer limit from now on, even while it waits to be
-        // compressed.
+        // Charge the response data to the server's buffer limit now, because it takes memory even
+        // while it waits to be compressed.
         let data = self.buffers.track_response(data, self.built);
         if let Some(compressor) = &mut self.compressor {
             compressor.push(data);

@@ -89,8 +89,8 @@ pub(super) const LATENCY_BOUNDS: [f64; 11] = [
 
 #[derive(Debug, Default)]
 pub(super) struct LatencyHistogram {
-    /// The number of calls in each bucket, not cumulative. The last bucket counts calls above all
-    /// bounds.
+    /// The number of gRPC calls in each latency bucket, not cumulative. The last bucket counts the
+    /// calls that were slower than the highest bound.
     pub(super) buckets: [AtomicU64; LATENCY_BOUNDS.len() + 1],
     pub(super) sum_nanoseconds: AtomicU64,
 }
@@ -241,7 +241,7 @@ impl Call {
             .map_err(|BufferLimitExceeded| too_many_requests())
     }
 
-    /// Stops counting the request against the buffer limit.
+    /// Stops counting the request's bytes against the server's memory limit for buffered data.
     fn release_buffer(&self) {
         drop(
             self.0

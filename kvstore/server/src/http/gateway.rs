@@ -53,8 +53,8 @@ pub(super) struct Gateway {
 impl Gateway {
     pub(super) fn new(api: Api, service: &Service) -> Self {
         let max_body = service.max_message().saturating_mul(2);
-        // The descriptors are compiled in. If they were invalid, every gateway path would be
-        // unknown.
+        // The protobuf descriptors are compiled in, so decoding them should not fail. If it did,
+        // the JSON API would report every path as unknown.
         let pool = DescriptorPool::decode(proto::DESCRIPTORS).unwrap_or_default();
         Self {
             api,

@@ -159,7 +159,7 @@ pub(super) struct Compressor {
 #[derive(Debug)]
 struct PartlyCompressed {
     message: Bytes,
-    /// The number of bytes of the gRPC message that compression has consumed, including the prefix.
+    /// The offset of the next byte to compress, from the start of the gRPC message's length prefix.
     consumed_bytes: usize,
     encoder: GzEncoder<Vec<u8>>,
 }

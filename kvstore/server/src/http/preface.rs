@@ -13,7 +13,7 @@ use super::authority_rewriter::AuthorityRewriter;
 /// The connection preface of HTTP/2 (RFC 9113, 3.4).
 const HTTP2: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The read size in bytes while the `:authority` rewriter is still inspecting the connection.
+/// The number of bytes to read at a time while looking for HTTP/2 `:authority` headers to rewrite.
 const CHUNK: usize = 4 << 10;
 
 /// A connection that replays the bytes read to detect its protocol.
@@ -27,7 +27,8 @@ pub(super) struct DetectedConnection<T> {
     /// server.
     replayed: usize,
     rewriter: AuthorityRewriter,
-    /// Received bytes that are held back while the `:authority` rewriter inspects the connection.
+    /// Received bytes that are held back from the HTTP server, because they may contain an
+    /// `:authority` header that must be rewritten.
     buffer: BytesMut,
     /// The number of buffered bytes that the `:authority` rewriter has released to the HTTP server.
     ready: usize,
@@ -61,8 +62,8 @@ impl<T: AsyncRead + Unpin> DetectedConnection<T> {
         Ok((detected, is_http2))
     }
 
-    /// Reads from the connection until the `:authority` rewriter has bytes ready to pass on, or the
-    /// connection ends.
+    /// Reads from the connection and rewrites `:authority` headers, until some bytes are ready for
+    /// the HTTP server or the connection ends.
     fn poll_ready_bytes(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.ready == 0 {
             let buffered = self.buffer.len();

@@ -46,7 +46,8 @@ impl ProcessStats {
         process
     }
 
-    /// Parses `/proc/<pid>/stat` (proc(5)). `start_seconds` counts from the boot of the machine here.
+    /// Parses `/proc/<pid>/stat` (proc(5)). The process start time in the result is still relative
+    /// to the boot of the machine, not to the Unix epoch.
     fn parse(stat: &str, ticks_per_second: u64, page_bytes: u64) -> Self {
         // The program name is in parentheses and may itself contain spaces and parentheses, so
         // parse only what follows the last closing parenthesis.

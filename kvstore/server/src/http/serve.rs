@@ -59,8 +59,8 @@ pub(crate) async fn serve(
 
 /// Limit for the headers of a call, in bytes; etcd allows 16 MiB.
 ///
-/// A connection holds at most two header lists in memory before the server sees the request. That
-/// is hardly more than the client may send as body data.
+/// A connection buffers at most two requests' headers before the server handles them. With this
+/// limit, a client can tie up hardly more memory with headers than with body data.
 const MAX_HEADER_LIST_SIZE: u32 = 1 << 20;
 
 /// Detects whether a client speaks HTTP/1 or HTTP/2, and serves its connection until it closes.
@@ -81,7 +81,8 @@ async fn serve_connection(connection: Connection, router: Arc<Router>, stop: Can
 
     let io = TokioIo::new(connection);
 
-    // The server's buffer limit closes the connection by cancelling this token.
+    // This token lets the server close the connection to enforce its memory limit for buffered
+    // data.
     let close = CancellationToken::new();
     let buffers = router.add_connection(close.clone());
     let service = ConnectionService {

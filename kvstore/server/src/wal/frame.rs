@@ -116,18 +116,15 @@ pub(super) fn scan(salt: u64, first_number: u64, offset: usize, bytes: &[u8]) ->
     // Segments are filled with zeros in advance, so non-zero bytes after the last intact frame
     // belong to a broken frame. A crash explains that frame only if no intact frame comes after it,
     // and one of its disk sectors was never written.
-    let written_end = bytes[end..]
+    let tail = &bytes[end..];
+    let written_len = tail
         .iter()
         .rposition(|byte| *byte != 0)
-        .map(|last| end + last + 1);
-    let rest = match written_end {
+        .map(|last| last + 1);
+    let rest = match written_len {
         None => Rest::Empty,
-        Some(written_end) if has_frame(salt, expected_number, &bytes[end..], written_end - end) => {
-            Rest::Damaged
-        }
-        Some(written_end) if lacks_a_sector(offset + end, &bytes[end..], written_end - end) => {
-            Rest::Torn(written_end)
-        }
+        Some(len) if has_frame(salt, expected_number, tail, len) => Rest::Damaged,
+        Some(len) if lacks_a_sector(offset + end, tail, len) => Rest::Torn(end + len),
         Some(_) => Rest::Damaged,
     };
 

@@ -16,8 +16,8 @@ const FORMAT: u32 = 1;
 /// Length of a segment header. The header holds the magic, the format version, four zero bytes, the
 /// salt, the sequence number, the first frame number, a checksum of these fields, and zero padding.
 const HEADER_LEN: usize = 64;
-/// The frame number of the prologue, which is the caller's state at the start of each segment.
-/// Appended frames are numbered from 1.
+/// The frame number of the prologue, the first record of each segment, in which the user of the log
+/// saves its own state. Appended frames are numbered from 1.
 const PROLOGUE_NUMBER: u64 = 0;
 
 #[derive(Debug)]
@@ -197,8 +197,10 @@ impl Segment {
         );
         let end = frames_start + scan.end as u64;
 
+        // Measure the partial frame that a crash may have left after the last intact frame.
         let torn_bytes = match scan.rest {
             Rest::Empty => 0,
+            // Tests can inject a bug here that leaves the partial frame in the log.
             Rest::Torn(_) if is_last && planted(PlantedBug::TornTailKept) => 0,
             Rest::Torn(written_end) if is_last => (written_end - scan.end) as u64,
             Rest::Torn(_) | Rest::Damaged => return Err(damaged(end)),

@@ -62,8 +62,8 @@ struct DiskSpaceState {
 }
 
 impl DiskSpace {
-    /// Whether new writes must be refused: the disk is full, and only the reserve is left for accepted
-    /// writes.
+    /// Whether new writes must be refused. This is the case if the disk is full, and the space left
+    /// in the active log segment is reserved for writes that were already accepted.
     pub fn is_low(&self) -> bool {
         let DiskSpaceState {
             disk_is_full,
@@ -179,8 +179,10 @@ impl Spares {
                 return Ok(ready);
             }
 
-            // Segments grow until they reach the full size, so a shorter file will never be used.
-            if let Some(outgrown) = state.ready.take_if(|ready| ready.len < self.shared.len) {
+            // The prepared file, if any, is too short. Delete it unless it has the full segment
+            // size: successive log segments grow up to that size, so it would never be used.
+            let full_segment_len = self.shared.len;
+            if let Some(outgrown) = state.ready.take_if(|ready| ready.len < full_segment_len) {
                 // If the removal fails, the file is removed when the log is next opened.
                 drop(self.shared.disk.remove(&outgrown.path));
                 state.requested_len = None;
@@ -188,7 +190,8 @@ impl Spares {
 
             // Create the file on this thread unless the background thread is preparing a file that
             // is long enough. The background thread is idle while any file is ready.
-            let is_being_prepared = self.helper.is_some()
+            let has_background_thread = self.helper.is_some();
+            let is_being_prepared = has_background_thread
                 && state.ready.is_none()
                 && state
                     .requested_len

@@ -399,14 +399,16 @@ fn retained_versions(versions: &[KeyValue], compacted: i64) -> &[KeyValue] {
 
 /// Reads the users, the roles and the authentication settings from an etcd database.
 fn read_auth(bolt: &Bolt) -> Result<AuthStore, EtcdError> {
+    const FIRST_AUTH_REVISION: u64 = 1;
+
     let mut is_enabled = false;
-    let mut revision = 1;
+    let mut revision = FIRST_AUTH_REVISION;
     bolt.for_each("auth", &mut |name, value| match name {
         b"authEnabled" => is_enabled = value == [1],
         b"authRevision" => {
             revision = value
                 .first_chunk()
-                .map_or(1, |value| u64::from_be_bytes(*value));
+                .map_or(FIRST_AUTH_REVISION, |value| u64::from_be_bytes(*value));
         }
         _ => {}
     })?;
@@ -439,7 +441,7 @@ fn read_auth(bolt: &Bolt) -> Result<AuthStore, EtcdError> {
         Some(bucket) => Err(EtcdError::Entry { bucket }),
         None => Ok(AuthStore::from_parts(
             is_enabled,
-            revision.max(1),
+            revision.max(FIRST_AUTH_REVISION),
             users,
             roles,
         )),

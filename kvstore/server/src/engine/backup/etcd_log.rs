@@ -71,17 +71,22 @@ pub(super) fn last_index(disk: &dyn Disk, dir: &Path) -> io::Result<Option<u64>>
 /// Returns the index of the last Raft entry in a segment file of etcd's write-ahead log, or `None`
 /// if there is no entry. Returns [`UNKNOWN`] if anything but zeros follows the readable records.
 fn last_entry(mut bytes: &[u8]) -> Option<u64> {
+    // Each record starts with a 64-bit field whose low bits are the record's length. If the top
+    // bit is set, the three bits above the length are the number of padding bytes.
+    const LENGTH_BITS: u32 = 56;
+    const LENGTH_MASK: u64 = (1 << LENGTH_BITS) - 1;
+    const HAS_PADDING: u64 = 1 << 63;
+    const PADDING_MASK: u64 = 0b111;
+
     let mut newest_index = None;
     while let Some((length_field, rest)) = bytes.split_first_chunk() {
         let length_field = u64::from_le_bytes(*length_field);
-        // The low 56 bits are the record length. If the top bit is set, bits 56 to 58 are the
-        // number of padding bytes.
-        let padding = if length_field >> 63 == 0 {
+        let padding = if length_field & HAS_PADDING == 0 {
             0
         } else {
-            (length_field >> 56) & 7
+            (length_field >> LENGTH_BITS) & PADDING_MASK
         };
-        let len = usize::try_from(length_field & ((1 << 56) - 1))
+        let len = usize::try_from(length_field & LENGTH_MASK)
             .ok()
             .filter(|len| *len > 0);
         let Some((record, rest)) = len.and_then(|len| rest.split_at_checked(len)) else {

@@ -108,7 +108,8 @@ pub(in crate::engine) enum ReadError {
 
 impl From<ReadError> for io::Error {
     fn from(error: ReadError) -> Self {
-        // openraft reports only the outermost message, so include the whole chain.
+        // Put all causes into the error message, because openraft does not report an error's
+        // sources.
         Self::other(chain(&error))
     }
 }

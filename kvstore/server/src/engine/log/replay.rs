@@ -45,8 +45,8 @@ pub(in crate::engine) struct Replay {
 }
 
 impl Replay {
-    /// Decodes the next frame (the data of one write) of the write-ahead log, and applies its
-    /// records to the Raft log that is being rebuilt. [`Self::finish`] reports decoding errors.
+    /// Decodes the next frame of the write-ahead log, and applies its records to the Raft log that
+    /// is being rebuilt. [`Self::finish`] reports decoding errors.
     ///
     /// The caller must pass a disk location either for all frames or for none.
     pub(in crate::engine) fn frame(
@@ -89,7 +89,8 @@ impl Replay {
             }
         }
 
-        // The log writer uses the highest index to decide when the frame can be deleted.
+        // Remember the highest Raft log index in this frame, which tells the log writer when the
+        // frame can be deleted.
         self.frames.push_back(Frame {
             number,
             last_index,
@@ -112,7 +113,8 @@ impl Replay {
             return Err(error);
         }
 
-        // The frames were written after the prologue, so their values take precedence.
+        // Prefer the Raft state from the replayed records, which is newer than the state at the
+        // start of the oldest segment file.
         let durable = Durable {
             vote: frame_state.vote.or(prologue_state.vote),
             purged: frame_state.purged.or(prologue_state.purged),

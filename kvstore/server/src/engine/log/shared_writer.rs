@@ -31,8 +31,8 @@ const FAST_SYNC: Duration = Duration::from_micros(500);
 pub(in crate::engine) struct SharedWriter {
     /// The writer, or `None` once the log is closed.
     writer: Mutex<Option<Writer>>,
-    /// The number of writes that are queued for the writer thread, plus one until that thread has
-    /// started.
+    /// The number of writes that are queued for the writer thread. It is one higher until that
+    /// thread has started, which keeps callers from writing directly before then.
     pending: AtomicUsize,
 }
 

@@ -234,7 +234,8 @@ impl Writer {
                 self.next.purges = true;
                 None
             }
-            // The data of a deferred write is already in the buffer.
+            // There is nothing to add for a write that was postponed by a full disk, because its
+            // data is still in the buffer.
             Write::Deferred => None,
         };
         self.next.waiters.extend(waiter);

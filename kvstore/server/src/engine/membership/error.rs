@@ -12,7 +12,8 @@ pub enum MemberError {
     InvalidUrls,
     #[error("etcdserver: re-configuration failed due to not enough started members")]
     NotEnoughStarted,
-    /// Not enough members are connected, so the change could cost the quorum.
+    /// Too few members are connected, so the membership change could leave the cluster without a
+    /// quorum.
     #[error("etcdserver: unhealthy cluster")]
     Unhealthy,
     #[error("etcdserver: can only promote a learner member")]

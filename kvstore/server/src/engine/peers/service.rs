@@ -26,7 +26,8 @@ use crate::wal::disk::{Access, DiskFile};
 
 type AppendResponses = Pin<Box<dyn Stream<Item = Result<proto::AppendResponse, Status>> + Send>>;
 
-/// Serves other members as long as the engine exists.
+/// Handles the RPCs of the other Raft members. It does not keep the store engine alive, and fails
+/// all calls once the engine is gone.
 #[derive(Clone, Debug)]
 pub(in crate::engine) struct PeerService(Weak<Inner>);
 
@@ -68,7 +69,8 @@ impl PeerService {
                     return Err(Status::failed_precondition(REMOVED));
                 }
 
-                // Now that the sender is known, count the connection's bytes in its statistics.
+                // Attribute the connection's bytes to the sending member in the peer traffic
+                // metrics.
                 if from != NO_MEMBER
                     && let Some(counter) = request.extensions().get::<ByteCounter>()
                 {
@@ -106,7 +108,8 @@ impl PeerService {
     }
 }
 
-/// Refuses a call while this member may have lost its data.
+/// Refuses a Raft RPC while this member may have lost its data, that is, until the leader has
+/// confirmed that the member is starting for the first time.
 fn refuse_without_data(engine: &Engine) -> Result<(), Status> {
     if engine.may_have_lost_data() {
         return Err(Status::unavailable(

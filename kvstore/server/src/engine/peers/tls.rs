@@ -35,7 +35,8 @@ pub(super) fn client_config(tls: &PeerTls) -> Result<ClientConfig, TlsError> {
         .as_deref()
         .map(|ca| verifier(ca, &provider))
         .transpose()?;
-    // The certificate names allowed for incoming connections also restrict outgoing connections.
+    // Check the remote member's server certificate against the same list of allowed names as the
+    // client certificates of incoming connections.
     let allowed = match &server.clients {
         ClientCertificates::Required { allowed, .. } => allowed.clone(),
         ClientCertificates::NotRequested => AllowedNames::Any,

@@ -77,8 +77,8 @@ impl Linger {
     pub(super) async fn wait<T>(&self, queue: &mpsc::Receiver<T>, expected: &ExpectedRequests) {
         self.wait_for_len(queue, 1).await;
         if expected.batch_size() > 1 {
-            // On a timeout, a smaller batch is submitted. The expected number of requests is
-            // updated after that batch.
+            // A timeout is not an error: the requests that have arrived are submitted as a smaller
+            // batch, and the expected size of the next batch is adjusted afterwards.
             let _ = timeout(MAX_LINGER, self.wait_for_len(queue, expected.batch_size())).await;
         }
     }

@@ -13,8 +13,8 @@ const MAX_REQUESTS: usize = 512;
 #[derive(Default)]
 pub(super) struct ApplyBatch {
     pub(super) entries: Vec<(Entry, Option<ApplyResponder<TypeConfig>>)>,
-    /// The number of requests. An entry without requests counts as one request, so that the number
-    /// of entries is bounded too.
+    /// The total number of requests in the batch's Raft log entries. An entry without requests
+    /// counts as one, so that the limit on requests also bounds the number of entries.
     pub(super) requests: usize,
     pub(super) bytes: u64,
     /// The number of log entries that carry requests, as opposed to blank and membership entries.

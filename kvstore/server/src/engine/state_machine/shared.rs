@@ -46,7 +46,7 @@ pub(in crate::engine) struct Shared {
     pub(in crate::engine) applied: watch::Sender<u64>,
     /// Notified when a compaction request has been applied, so that the old history can be freed.
     pub(in crate::engine) compacted: Notify,
-    /// Whether compacted history is still in memory.
+    /// Whether old revisions have been compacted, but their memory has not been freed yet.
     has_compacted_history: watch::Sender<bool>,
     compactions: Mutex<Compactions>,
     counters: Arc<Counters>,
@@ -61,7 +61,8 @@ pub(in crate::engine) struct Shared {
 }
 
 impl Shared {
-    /// Wraps the recovered `state`. `session` identifies this run of the member.
+    /// Creates the engine's shared state from the `state` recovered at startup. `session`
+    /// distinguishes this run of the member from earlier runs.
     pub(in crate::engine) fn new(
         state: State,
         member: u64,
@@ -111,8 +112,8 @@ impl Shared {
     /// After releasing the lock, publishes the new revision, and only then sends the results to the
     /// callers of `propose` and to openraft.
     pub(super) fn apply(&self, batch: &mut ApplyBatch) {
-        let mut answers = Vec::with_capacity(batch.requests);
-        let mut responders = Vec::with_capacity(batch.entries.len());
+        let mut caller_results = Vec::with_capacity(batch.requests);
+        let mut raft_responders = Vec::with_capacity(batch.entries.len());
         let start_time = Instant::now();
 
         let revision;
@@ -135,11 +136,11 @@ impl Shared {
                     if let Ok(outcome) = &applied.outcome {
                         self.handle_outcome(store, command, outcome);
                     }
-                    if let Some(answer) = waiters.next() {
-                        answers.push((answer, applied));
+                    if let Some(waiter) = waiters.next() {
+                        caller_results.push((waiter, applied));
                     }
                 });
-                responders.extend(responder);
+                raft_responders.extend(responder);
             }
 
             revision = state.store.revision();
@@ -154,11 +155,11 @@ impl Shared {
         batch.batches = 0;
 
         self.publish(revision, index, auth);
-        for (answer, applied) in answers {
+        for (waiter, applied) in caller_results {
             // A send error is ignored, because the caller may have stopped waiting for the result.
-            drop(answer.send(Ok(applied)));
+            drop(waiter.send(Ok(applied)));
         }
-        for responder in responders {
+        for responder in raft_responders {
             responder.send(());
         }
     }
@@ -212,8 +213,8 @@ impl Shared {
         self.waiters.abandon();
     }
 
-    /// Announces the applied state. Users and roles are announced first, so that a reader never
-    /// sees a change together with outdated permissions.
+    /// Notifies other tasks of the new permissions, revision and applied log index. Permissions go
+    /// first, so that a reader never sees a change together with outdated permissions.
     fn publish(&self, revision: i64, index: u64, auth: Arc<AuthStore>) {
         self.auth.send_if_modified(|current| {
             let is_new = !Arc::ptr_eq(current, &auth);
@@ -321,8 +322,8 @@ impl Shared {
         self.size.store(state.store.size_bytes(), Ordering::Relaxed);
         if !has_more_history {
             self.compactions().caught_up();
-            // Report that all compacted history is freed while still holding the state lock, so
-            // that a later compaction is not reported as finished.
+            // Signal the end of the compaction while still holding the state lock. Otherwise a new
+            // compaction could start in between, and be reported as finished.
             self.has_compacted_history.send_replace(false);
         }
         has_more_history

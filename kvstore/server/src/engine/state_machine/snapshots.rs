@@ -58,8 +58,8 @@ pub(in crate::engine) struct Snapshots {
     pub(in crate::engine) stop: CancellationToken,
 }
 
-/// Guards changes to the data directory. Further changes are refused before the directory is
-/// unlocked for another engine or process.
+/// Serializes changes to the data directory, and refuses them once the directory has been released
+/// for use by another engine or process.
 #[derive(Clone, Debug, Default)]
 pub(in crate::engine) struct DirLock(Arc<Mutex<Released>>);
 

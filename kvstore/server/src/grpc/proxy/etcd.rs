@@ -217,7 +217,8 @@ impl Etcd {
             )))
         };
 
-        // A final `None` marks the end of the responses, so that the merged stream ends with them.
+        // Append `None` as an end marker. Without it, the stream would keep waiting for a failover
+        // after etcd's last response.
         let responses = responses.map(Some).chain(stream::iter([None]));
         tokio_stream::StreamExt::map_while(
             stream::select(responses, stream::once(failover)),

@@ -164,8 +164,9 @@ fn update_watches(watches: &mut Vec<Watch>, response: &pb::WatchResponse) {
             watches[index].id = Some(response.watch_id);
         }
     } else if response.canceled && response.compact_revision == 0 {
-        // A compacted watch stays until the client cancels it. The compaction notice may arrive
-        // after the ID was reused, and must not exempt the new watch from permission checks.
+        // Stop tracking a cancelled watch, unless etcd cancelled it because of a compaction. That
+        // notice may arrive after the client has reused the watch ID, and removing the ID would
+        // then exempt the new watch from permission checks.
         watches.retain(|watch| watch.id != Some(response.watch_id));
     }
 }

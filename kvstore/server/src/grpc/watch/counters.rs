@@ -14,7 +14,7 @@ pub struct WatchCounters {
     wakes: AtomicU64,
 }
 
-/// Selects a gauge of [`WatchCounters`].
+/// What a gauge in [`WatchCounters`] counts: streams, watches, or watches that are catching up.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Gauge {
     Stream,

@@ -29,10 +29,11 @@ pub(super) struct Delivery {
 #[derive(Debug, PartialEq)]
 pub(super) struct Part {
     pub(super) events: Vec<mvccpb::Event>,
-    /// The revision after which the watch may resume, once the client has received all fragments of
-    /// that revision.
+    /// The store revision that this watch response brings the client up to. If the revision is
+    /// split over several responses, the client may resume after it only once it has them all.
     pub(super) revision: i64,
-    /// Whether the events of the last revision continue in the next response.
+    /// Whether this watch response ends in the middle of a revision, whose remaining events follow
+    /// in the next response.
     pub(super) fragment: bool,
 }
 

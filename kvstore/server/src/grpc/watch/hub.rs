@@ -124,8 +124,8 @@ impl Hub {
     /// Dispatches the changes of new revisions to watch streams until the store stops.
     pub(crate) async fn run(self: Arc<Self>, mut revisions: watch::Receiver<i64>) {
         while revisions.changed().await.is_ok() {
-            // Do not yield after the last revision, because that would wake another thread for each
-            // write.
+            // Yield to other tasks only while more revisions are waiting to be dispatched. Yielding
+            // every time would make Tokio wake another thread for each write to the store.
             while self.advance() && self.position() < *revisions.borrow() {
                 tokio::task::yield_now().await;
             }

@@ -37,7 +37,8 @@ struct State {
     /// Maps the ID of a watch whose events were dropped to the first revision that it must read
     /// from the store's history. No events are buffered for such a watch.
     unsynced: BTreeMap<i64, i64>,
-    /// If set, every watch that is not in `unsynced` must read the history from this revision.
+    /// The revision from which all watches must catch up from the store's history, if the whole
+    /// stream has lost events. A watch's own revision in `unsynced` takes precedence.
     all_unsynced: Option<i64>,
     /// Whether a wake-up of the watch stream is already scheduled.
     wake_pending: bool,
@@ -52,7 +53,8 @@ pub(super) struct InboxContents {
     /// Maps a watch ID to the first revision that the watch must read from the history. The watch
     /// has received all earlier events.
     pub(super) unsynced: BTreeMap<i64, i64>,
-    /// If set, every watch that is not in `unsynced` must read the history from this revision.
+    /// The first revision that all watches of the stream have missed, if any. A watch's own
+    /// revision in `unsynced` takes precedence.
     pub(super) all_unsynced: Option<i64>,
 }
 

@@ -59,8 +59,8 @@ pub(super) struct Watches {
     due: VecDeque<i64>,
     /// The number of watches that have caught up with the store and have events waiting to be sent.
     with_pending: usize,
-    /// The revision up to which store changes had been dispatched when this stream last took its
-    /// buffered events.
+    /// The store revision up to which this stream has collected the events for its caught-up
+    /// watches.
     position: i64,
     /// The revision that all watches must reach before the client's pending progress request is
     /// answered.
@@ -113,7 +113,8 @@ enum SyncState {
 pub(super) enum Output {
     /// A batch of key change events to send to one watch.
     Events(Delivery),
-    /// A response without events, and the revision to put in its header.
+    /// A watch response without events, such as a progress notification, and the store revision for
+    /// its header.
     Message(i64, pb::WatchResponse),
 }
 
@@ -504,8 +505,8 @@ impl Watches {
             };
             watch.due = false;
 
-            // A watch that has caught up is queued only while it has unsent events. All of them are
-            // taken now, so the watch no longer counts as having events pending.
+            // Update the count of caught-up watches with unsent events. Such a watch is queued only
+            // if it has events, and all of them are sent below.
             if watch.is_synced() {
                 self.with_pending -= 1;
             }
@@ -576,8 +577,8 @@ impl Watches {
             .filter(|revision| *revision >= requested_revision && all_watches_started(*revision))
     }
 
-    /// If a progress response is only waiting for more revisions to be dispatched, schedules a
-    /// wake-up of the stream for when they have been dispatched.
+    /// Schedules a wake-up of an idle stream for when enough store revisions have been dispatched
+    /// to answer the client's pending progress request.
     fn wake_for_progress(&mut self) {
         let Some(requested_revision) = self.requested_progress else {
             return;
@@ -626,7 +627,7 @@ fn refusal(error: AccessError) -> String {
     let code = match error {
         AccessError::Anonymous | AccessError::OldRevision => "InvalidArgument",
         AccessError::InvalidToken => "Unauthenticated",
-        // As in etcd, a deleted user also gets `PermissionDenied`.
+        // As in etcd, a watch by a user who no longer exists is refused with `PermissionDenied`.
         AccessError::Denied | AccessError::UserNotFound => "PermissionDenied",
     };
     format!("rpc error: code = {code} desc = {error}")

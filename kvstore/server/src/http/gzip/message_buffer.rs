@@ -48,8 +48,8 @@ impl MessageBuffer {
                 return Ok(None);
             }
 
-            // If only the prefix was completed, loop again to read the payload, unless the message
-            // is empty.
+            // The gRPC message is complete if its payload has been read, or if its prefix gives a
+            // length of zero. Otherwise, loop again to read the payload.
             let has_read_payload = len > PREFIX_LEN;
             if has_read_payload || self.partial[1..].iter().all(|byte| *byte == 0) {
                 return Ok(Some(self.partial.split().freeze()));

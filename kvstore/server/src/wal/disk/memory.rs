@@ -16,24 +16,24 @@ use super::{Access, Disk, DiskFile, Lock};
 /// The size of a disk sector in bytes. A disk writes each sector completely or not at all.
 const SECTOR: usize = 512;
 
-/// Injected faults.
+/// The failures and delays that a test injects into the simulated disk.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Faults {
     /// The number of the operation, counted from 1, that a power failure interrupts. All later operations
     /// fail, too.
     pub(crate) crash_at: Option<u64>,
-    /// The number of a single operation that fails, and its error.
+    /// Makes only the n-th modifying disk operation fail, with the given error.
     pub(crate) fail_at: Option<(u64, io::ErrorKind)>,
     /// The maximum total size of all files in bytes.
     pub(crate) capacity: Option<u64>,
-    /// Duration of each sync.
+    /// An artificial delay that is added to each sync, to simulate a slow disk.
     pub(crate) sync_takes: Duration,
 }
 
 /// How much unsynced data is lost in a simulated crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loss {
-    /// All unsynced data is lost.
+    /// The simulated crash discards all data that was not synced.
     Whole,
     /// Some unsynced sectors and file name changes survive. The random seed decides which.
     Part(u64),
@@ -84,7 +84,7 @@ impl Change {
 }
 
 impl State {
-    /// Counts a modifying operation, and returns the fault that is due for it.
+    /// Counts a modifying disk operation, and fails if the test has injected a fault for it.
     fn operation(&mut self) -> io::Result<()> {
         self.operations += 1;
         if self.faults.crash_at.is_some_and(|at| self.operations >= at) {
@@ -138,7 +138,7 @@ impl MemoryDisk {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Number of modifying operations, failed ones included.
+    /// Returns how many modifying disk operations were attempted, including those that failed.
     pub(crate) fn operations(&self) -> u64 {
         self.state().operations
     }
@@ -153,7 +153,8 @@ impl MemoryDisk {
         self.state().faults.crash_at = Some(0);
     }
 
-    /// A copy of the disk after the process was killed: all written data is left.
+    /// Returns a copy of the disk as it would be after the process is killed. Unlike in a power
+    /// failure, unsynced writes survive.
     pub(crate) fn after_kill(&self) -> Self {
         let state = self.state();
         let inodes = state.inodes.clone();
@@ -175,48 +176,53 @@ impl MemoryDisk {
     /// A copy of the disk after a power failure.
     pub(crate) fn after_crash(&self, loss: Loss) -> Self {
         let state = self.state();
-        let mut coin = match loss {
+        let mut rng = match loss {
             Loss::Whole => None,
             Loss::Part(seed) => Some(fastrand::Rng::with_seed(seed)),
         };
-        let mut keep = || coin.as_mut().is_some_and(fastrand::Rng::bool);
+        let mut change_survives = || rng.as_mut().is_some_and(fastrand::Rng::bool);
+
+        // Each file starts from its synced content. Its unsynced length and each unsynced sector
+        // survive independently of each other.
         let mut inodes = Vec::new();
         for Inode { written, durable } in &state.inodes {
-            let mut left = durable.clone();
-            if keep() {
-                left.resize(written.len(), 0);
+            let mut content = durable.clone();
+            if change_survives() {
+                content.resize(written.len(), 0);
             }
-            let len = left.len().min(written.len());
+            let len = content.len().min(written.len());
             for from in (0..len).step_by(SECTOR) {
                 let to = (from + SECTOR).min(len);
-                if left[from..to] != written[from..to] && keep() {
-                    left[from..to].copy_from_slice(&written[from..to]);
+                if content[from..to] != written[from..to] && change_survives() {
+                    content[from..to].copy_from_slice(&written[from..to]);
                 }
             }
             inodes.push(Inode {
-                written: left.clone(),
-                durable: left,
+                written: content.clone(),
+                durable: content,
             });
         }
+
         let mut names = state.durable_names.clone();
         for changes in state.pending.values() {
             // Changes to file names reach the disk in the order in which they were made.
             for change in changes {
-                if !keep() {
+                if !change_survives() {
                     break;
                 }
                 change.apply(&mut names);
             }
         }
+
         let dirs = state.dirs.clone();
-        let left = State {
+        let state_after_crash = State {
             inodes,
             durable_names: names.clone(),
             names,
             dirs,
             ..State::default()
         };
-        Self(Arc::new(Mutex::new(left)))
+        Self(Arc::new(Mutex::new(state_after_crash)))
     }
 }
 
@@ -242,7 +248,8 @@ impl Disk for MemoryDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state();
         state.operation()?;
-        // Directories are durable at once: they are created before anything is acknowledged.
+        // Simulated crashes never lose directories, because the store creates them before it
+        // acknowledges any write.
         state.dirs.insert(dir.to_owned());
         Ok(())
     }
@@ -356,7 +363,8 @@ impl DiskFile for MemoryFile {
         );
         let mut state = self.disk.state();
         let outcome = state.operation();
-        // A failed write may have written some sectors. The seed of `after_crash` decides which.
+        // A failed write to a real disk may still change some sectors, so overwrite existing data
+        // despite an injected error. `after_crash` randomly decides which sectors persist.
         let from = usize::try_from(offset).unwrap();
         let to = usize::try_from(offset).unwrap() + bytes.len();
         if to > state.inodes[self.inode].written.len() {

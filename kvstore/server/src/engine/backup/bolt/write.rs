@@ -137,7 +137,8 @@ impl<'a> Tree<'a> {
         {
             let keys = (0..child_level.len())
                 .map(|page| tree.first_key(tree.levels.len() - 1, page).len());
-            // Two children per branch page make each level smaller, however long the keys are.
+            // Put at least two children on each branch page, so that the tree narrows to a single
+            // root even if the keys are very long.
             let level = arrange(keys, 2, next_page_id);
             tree.levels.push(level);
         }
