@@ -171,7 +171,8 @@ impl KvClient {
                 )
                 .await?;
 
-            // Revisions of different etcd clusters are unrelated, so the caller has to start over.
+            // If this page came from a different etcd cluster than the first page, their revisions
+            // are unrelated, so the caller has to restart the listing.
             if page.header.cluster_id != cluster_id {
                 let call = self.requests.unsent("list", prefix);
                 let message = "the endpoint belongs to another cluster now".to_owned();
@@ -327,7 +328,8 @@ impl KvClient {
         value: impl Into<Vec<u8>>,
         expected_mod_revision: i64,
     ) -> Result<bool, ClientError> {
-        // etcd refuses `ignore_lease` for a key that does not exist.
+        // Ask etcd to keep the key's lease (`ignore_lease`) only if the key is expected to exist,
+        // because etcd rejects that option for a new key.
         let options = (expected_mod_revision > 0).then(|| PutOptions::new().with_ignore_lease());
         let txn = Txn::new()
             .when([Compare::mod_revision(

@@ -231,7 +231,8 @@ impl Connections {
             options = options.with_tls(tls_options(files, &certificate, call).await?);
         }
 
-        // Without a user name to authenticate, `connect` defers connecting to the first request.
+        // This call does not contact the store yet. `etcd_client` connects on the first request,
+        // unless it has to log in with a user name.
         let client = etcd_client::Client::connect([&call.endpoint], Some(options)).await;
         let client = client.map_err(|error| ClientError::from_library(call.clone(), error))?;
         Ok(Connection {

@@ -56,7 +56,8 @@ pub enum ClientError {
     /// The client writes only while it holds a lock, and has lost it. Nothing was written.
     #[error("{call}: the lock is no longer held")]
     LockLost { call: Call },
-    /// The revision is compacted, or the store was replaced and has not reached it yet.
+    /// The requested revision is unavailable: it was compacted, or the store was replaced and has
+    /// not reached that revision yet.
     #[error("{call}: the revision is not available: {message}")]
     RevisionGone {
         call: Call,

@@ -34,13 +34,14 @@ use crate::page::PageLimit;
 const QUEUE_LEN: usize = 512;
 /// After queuing this many bytes of events, the task waits for the receiver to drain the queue.
 const QUEUE_BYTES: usize = 4 << 20;
-/// How often to poll the store's revision while an oversized batch of events prevents a watch.
+/// How often to poll the store for a new revision while watching is impossible, because the latest
+/// revision's events are too large to receive.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An event from listing and watching store keys with a [`Feed`].
 #[derive(Clone, Debug)]
 pub enum FeedEvent {
-    /// A key was created or changed, or is part of the first list.
+    /// A key was created or changed, or was found by the initial listing of the prefix.
     Upsert(KeyValue),
     /// A key was deleted.
     Delete {
@@ -209,19 +210,22 @@ impl Source {
         };
 
         match open_watch.next(client.requests()).await {
-            // A new watch would receive the same oversized batch, so catch up with a list instead.
+            // The watch response is too large to receive. A new watch would get the same response,
+            // so catch up by listing the keys instead.
             Err(ClientError::TooLarge { .. }) => {
                 *watch = None;
 
-                // A watch replays the last known revision. If that revision is the oversized batch,
-                // there is nothing new to list until the store's revision changes.
+                // Wait until the store has moved past the last known revision. Each new watch
+                // replays that revision, so if its events are the ones that are too large, listing
+                // again any earlier would not help.
                 let last_known_revision = start_revision - 1;
                 while client.probe().await?.revision == last_known_revision {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
 
                 info!(prefix, "a batch of changes is too large, listing again");
-                // Reporting a compaction makes the state machine list all keys again.
+                // Pretend that the watch history was compacted, which makes `FeedState` list all
+                // keys again.
                 Ok(Input::Compacted)
             }
             input => input,
@@ -246,7 +250,8 @@ async fn send_events(
 
     if *queued_bytes > QUEUE_BYTES {
         *queued_bytes = 0;
-        // Reserving the whole capacity waits until the receiver has drained the queue.
+        // Wait until the receiver has drained the event queue, by briefly reserving all of its
+        // capacity.
         drop(queue.reserve_many(QUEUE_LEN).await);
     }
     ControlFlow::Continue(())

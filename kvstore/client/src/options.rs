@@ -16,7 +16,7 @@ pub struct ClientOptions {
     pub request_timeout: Duration,
 }
 
-/// PEM files, read again for each new connection.
+/// The client's TLS certificates and key, as PEM files that are read again for each new connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
     /// The CA certificates that verify the server certificate. No other CA is trusted.

@@ -20,11 +20,11 @@ pub(crate) enum Effect {
     Writes,
 }
 
-/// Why a response is unusable.
+/// Why a store request has produced no usable response.
 pub(crate) enum ResponseError {
     Library(etcd_client::Error),
     Malformed(&'static str),
-    /// The client's lock is no longer held.
+    /// The client may write only while it holds a lock in the store, and has lost that lock.
     LockLost,
 }
 
@@ -73,7 +73,8 @@ impl Requests {
         Fut: Future<Output = Result<T, ResponseError>>,
     {
         let deadline = Instant::now() + self.timeout;
-        // The connection may have broken unnoticed, so even a single endpoint gets a second attempt.
+        // Make one attempt per store endpoint, but at least two, because the current connection may
+        // have broken unnoticed.
         for _ in 1..self.connections.endpoints().len().max(2) {
             match self.once(operation, key, deadline, &send).await {
                 Err(error) if may_retry(&error, effect) && Instant::now() < deadline => {}
@@ -138,7 +139,8 @@ impl Requests {
         }
     }
 
-    /// Describes a request for an error that does not concern a particular endpoint.
+    /// Returns the operation, key and endpoints to show in the error for a request. All store
+    /// endpoints are listed, because the error concerns none in particular.
     pub(crate) fn unsent(&self, operation: &'static str, key: &str) -> Call {
         Call {
             operation,
@@ -147,7 +149,8 @@ impl Requests {
         }
     }
 
-    /// Counts keys that are not UTF-8, and logs one line for all of them.
+    /// Records that store keys were skipped because they are not UTF-8: adds them to a counter, and
+    /// logs one warning for all of them.
     pub(crate) fn note_skipped(&self, prefix: &str, keys: &[Vec<u8>]) {
         let Some(first) = keys.first() else { return };
         self.skipped_keys

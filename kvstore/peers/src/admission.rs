@@ -50,7 +50,8 @@ pub const fn limit(kind: Kind) -> usize {
         Kind::Ips => 250_000,
         Kind::Services => 20_000,
         Kind::EndpointSlices => 50_000,
-        // Each service export consumes a cluster IP.
+        // The limit is low, because each service that a peer exports consumes a cluster IP in this
+        // cluster.
         Kind::ServiceExports => 2_000,
     }
 }
@@ -186,7 +187,8 @@ pub struct AdmissionRules {
     pub node_cidrs: Option<Vec<IpPrefix>>,
     /// The encryption mode for the peer. It is configured locally, not read from the peer.
     pub encryption: EncryptionMode,
-    /// The addresses of all clusters except the node IPs of peers, shared by all peers' rules.
+    /// The addresses that each cluster uses, for detecting overlaps. The node IPs of peer clusters
+    /// are tracked separately in `node_owners`.
     pub clusters: Arc<AddressesByCluster>,
     /// Which peer cluster owns each node IP.
     pub node_owners: Arc<NodeOwners>,
@@ -245,8 +247,8 @@ fn check_size(admitted: Admitted, original: &[u8]) -> Result<Admitted, Refusal> 
         .reduced
         .as_ref()
         .map_or(original.len(), |(reduced, _)| reduced.len());
-    // Limit the growth, because the per-peer limits count only the original size. JSON escapes can
-    // make a record six times as large when it is re-encoded without its refused addresses.
+    // Refuse a record that grows too much when it is re-encoded without its refused addresses. JSON
+    // escapes can make it six times as large, and the per-peer size limits count only the original.
     let max_bytes = MAX_COPY_BYTES.min(2 * original.len() + 1024);
     if bytes > max_bytes {
         Err(Refusal::LargeCopy { bytes, max_bytes })
@@ -283,8 +285,8 @@ fn admit_service(
         Some(refusal) if service.backends.is_empty() => Err(refusal),
         Some(refusal) => {
             let value = service.encode(&rules.origin).into();
-            // A refused backend may be on a node that is not known yet, so recheck the service
-            // when the peer's nodes change.
+            // A refused backend IP may belong to a node whose record has not arrived yet, so
+            // recheck the service when the peer's nodes change.
             Ok(Admitted {
                 depends_on_nodes: true,
                 reduced: Some((value, refusal)),
@@ -368,8 +370,8 @@ fn check_health_and_ingress_ips(rules: &AdmissionRules, node: &Node) -> Result<(
 
 /// Removes the underlay addresses of `node` that are outside the peer's node CIDRs.
 ///
-/// Returns the refusal to report if any address was removed. An address that other nodes need to
-/// reach the node takes precedence over an unused address.
+/// Returns the refusal to report if any address was removed. If there are several, it preferably
+/// names an address that other nodes need in order to reach the node.
 fn remove_addresses_outside_node_cidrs(rules: &AdmissionRules, node: &mut Node) -> Option<Refusal> {
     let needed_address_refusal = needed_addresses(node)
         .into_iter()
@@ -535,7 +537,7 @@ impl AdmissionRules {
 /// on, and any parts that were removed from it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Admitted {
-    /// Underlay addresses, if the record is a node.
+    /// The node IPs that a node record claims. Empty for other kinds of records.
     pub node_addresses: BTreeSet<IpAddr>,
     /// The IP of the pod's node, if the record is a pod IP.
     pub host: Option<IpAddr>,

@@ -29,8 +29,8 @@ use super::admission::{
     AdmissionRules, Admitted, MAX_CIDRS, Refusal, admit, cidr_count, limit, limit_bytes,
 };
 
-/// Maximum number of refused peer records that [`Counts::refusals`] describes. Each exceeded limit
-/// adds one more line.
+/// Maximum number of refused peer records that [`Counts::refusals`] describes. Messages about size
+/// limits that the peer exceeds do not count towards this maximum.
 pub const MAX_LISTED_REFUSALS: usize = 20;
 
 /// Maximum number of a peer cluster's invalid keys that are remembered for status reports.
@@ -56,12 +56,14 @@ pub struct Mirror {
     total_cidrs: usize,
     /// The addresses of the admitted nodes, each with the number of nodes that use it.
     nodes: BTreeMap<IpAddr, usize>,
-    /// The number of admitted pod IPs per host IP. A host IP need not belong to an admitted node.
+    /// For each node IP, the number of admitted pod IP records that name it as their host. The
+    /// node's own record may be missing or refused.
     hosts: BTreeMap<IpAddr, usize>,
     /// A counter that increases whenever one of the peer cluster's node records changes.
     node_changes: u64,
     invalid_keys: BTreeSet<String>,
-    /// Number of records that were ignored because their kind exceeds its limit.
+    /// For each record kind, the number of records that were ignored because the peer publishes too
+    /// many records or bytes of that kind.
     overflow: BTreeMap<Kind, u64>,
     /// Number of records that were ignored because they would exceed [`MAX_CIDRS`].
     cidr_overflow: u64,
@@ -84,8 +86,9 @@ pub struct Counts {
     pub admitted: BTreeMap<Kind, usize>,
     /// The number of refused records per [`Refusal::reason`].
     pub refused: BTreeMap<&'static str, u64>,
-    /// A sample of the refused records, each with its key and reason. Unused node addresses are
-    /// listed last and are not counted in `refused`.
+    /// Messages for a sample of the refused records, each with the key and the reason. Harmless
+    /// notices about a node address that is left unused come last, and are not counted in
+    /// `refused`.
     pub refusals: Vec<String>,
 }
 
@@ -230,8 +233,9 @@ impl Mirror {
         let old_rules = std::mem::replace(&mut self.rules, rules);
         let rules = &self.rules;
 
-        // Every peer gets new rules whenever a node or a peer is added or removed. That rarely
-        // affects a peer's records, so avoid rechecking all of them.
+        // The admission rules of every peer cluster are replaced whenever a node or a peer is added
+        // or removed. Recheck all records only if the peer's own settings or the pod CIDRs of other
+        // clusters have changed, which is rare.
         let affects_all = old_rules.origin != rules.origin
             || old_rules.pod_cidrs != rules.pod_cidrs
             || old_rules.node_cidrs != rules.node_cidrs
@@ -272,7 +276,8 @@ impl Mirror {
         };
 
         if lost_node_ips.is_empty() {
-            // No admitted record can be affected, so scan only the refused records.
+            // The peer has lost no node IP to another cluster, so its admitted records stay valid.
+            // Only the refused records need to be checked again.
             let refused_records = self
                 .refused
                 .iter()
@@ -331,8 +336,8 @@ impl Mirror {
             key: (*key).to_owned(),
         });
 
-        // Write the epoch (the peer's change stream marker) last, because it tells readers that the
-        // local copy contains all earlier changes.
+        // Write the peer's epoch last, because it tells readers that the local copy contains all
+        // earlier changes.
         puts.chain(deletions).chain(self.epoch_write()).collect()
     }
 
@@ -459,6 +464,7 @@ impl Mirror {
         );
         let key = self.copy.key(&name);
 
+        // A record that was admitted without some of its addresses is also listed as refused.
         let is_fully_admitted = result
             .as_ref()
             .is_ok_and(|admitted| admitted.reduced.is_none());
@@ -472,19 +478,24 @@ impl Mirror {
         let new_copy = record.copy().cloned();
         let new_node_ips = record.node_addresses();
         let new_host_ip = record.host();
-        self.node_changes += u64::from(name.kind() == Kind::Nodes);
+
+        if name.kind() == Kind::Nodes {
+            self.node_changes += 1;
+        }
         let old_record = self
             .records
             .entry(name.kind())
             .or_default()
             .insert(name, record);
 
+        // If the record is a pod IP, update the number of pod IPs per node.
         let old_host_ip = old_record.as_ref().and_then(Record::host);
         recount(&mut self.hosts, &old_host_ip, &new_host_ip);
 
         let old_copy = old_record.as_ref().and_then(Record::copy);
         let write = write_for_change(key, old_copy, new_copy);
 
+        // If the record is a node, recheck the services whose admission depends on node IPs.
         let old_node_ips = old_record
             .as_ref()
             .map(Record::node_addresses)

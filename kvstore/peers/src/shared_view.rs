@@ -18,8 +18,8 @@ use super::state::PeerState;
 /// Maximum number of keys read below a peer's `landbridge/shared/` prefix. A peer has up to five
 /// keys for each of its own peers, and a mesh has at most 511 clusters.
 const MAX_KEYS: usize = 4_000;
-/// Maximum size of a record that a peer shares. Longer values are truncated, which makes them
-/// invalid. A store's own size limit is lower.
+/// The maximum size of a record that a peer shares, which exceeds the size limit of a regular
+/// store. Longer values are truncated, which makes them invalid.
 const MAX_VALUE_BYTES: usize = 2 << 20;
 /// Minimum delay before a peer cluster's shared records are listed again after their watch was
 /// interrupted.
@@ -45,10 +45,9 @@ pub struct SharedRecords {
     pub wanted_labels: SharedValue,
     pub trust_bundle: SharedValue,
     pub authentication_rules: SharedValue,
-    /// The peer's report on how the drains of this cluster affect its clients.
+    /// The peer's report on how its clients are affected when this cluster drains backends.
     pub clients: SharedValue,
-    /// The peer cluster's report of which epochs (markers in this cluster's change stream) its
-    /// nodes have applied.
+    /// The peer cluster's report of how far its nodes have applied this cluster's record changes.
     pub confirmations: SharedValue,
     pub store_endpoints: SharedValue,
     /// The peer's request for a certificate to access this cluster's store.
@@ -239,7 +238,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Marks the peer's shared records as outdated when their watch ends, and returns `pause`.
+    /// Marks the peer's shared records as outdated when their watch ends. Passes through `pause`,
+    /// the minimum delay before the records are listed again.
     fn end(&self, pause: Duration) -> Duration {
         self.view.send_modify(|view| {
             for records in view.iter_mut() {

@@ -106,7 +106,8 @@ impl<D: Destination> PeerWatcher<D> {
                 }
             });
 
-            // Probe a failing store at the shortest interval, however many peers there are.
+            // A larger mesh probes healthy stores less often, but a failing store is always probed
+            // at the shortest interval.
             let next_probe = if result.is_ok() {
                 self.pace.next_probe(started)
             } else {
@@ -279,7 +280,8 @@ impl<D: Destination> PeerWatcher<D> {
                 }
                 changed = may_write.changed() => {
                     if changed.is_err() { return }
-                    // Another replica may have written so far, so take over with a full sync.
+                    // Do a full sync when this replica becomes the writer, because another replica
+                    // may have changed the local copy.
                     records.needs_full_sync |= *may_write.borrow_and_update();
                 }
                 () = sleep_until(next_config_read) => {
@@ -288,7 +290,8 @@ impl<D: Destination> PeerWatcher<D> {
                 }
                 _ = housekeeping.tick(), if records.has_work_for_later() => {
                     self.report_record_counts(&mut records);
-                    // Start over to recover records that were dropped for a limit but now fit.
+                    // List the peer's records again if some were dropped for exceeding a record
+                    // limit, and there is now room for them.
                     if records.mirror.needs_relist() && started.elapsed() >= RELIST_INTERVAL { return }
                     // Retry failed writes only on this timer: an immediate retry would fail again.
                     records.can_write = true;
@@ -333,7 +336,8 @@ impl<D: Destination> PeerWatcher<D> {
                 Verification::StillComplete => records.list = ListState::Complete,
                 Verification::Changed => return ControlFlow::Break(()),
                 Verification::Unavailable => {
-                    // Retry later with a full sync, so that changes need not be queued meanwhile.
+                    // Suspend writes while the peer's store is unreachable. A later full sync
+                    // catches up, so changes need not be queued.
                     records.can_write = false;
                     records.needs_full_sync = true;
                 }
@@ -494,7 +498,8 @@ enum Verification {
     Unavailable,
 }
 
-/// Why the peer's config cannot be used. Both variants describe what the watcher waits for.
+/// Why a peer's cluster config cannot be used. Each variant's text completes the status message
+/// "waiting for ...".
 #[derive(Debug, PartialEq)]
 enum ConfigError {
     /// The peer's store did not respond.

@@ -83,10 +83,12 @@ pub enum InvalidClusterName {
 /// is set when a cluster is installed, because a change would renumber all identities.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MaxClusters {
-    /// 255 clusters with 65,536 identities each: 8 bits and 16 bits.
+    /// Up to 255 clusters with 65,536 security identities each. The cluster ID takes 8 of an
+    /// identity's 24 bits.
     #[default]
     Of255,
-    /// 511 clusters with 32,768 identities each: 9 bits and 15 bits.
+    /// Up to 511 clusters with 32,768 security identities each. The cluster ID takes 9 of an
+    /// identity's 24 bits.
     Of511,
 }
 

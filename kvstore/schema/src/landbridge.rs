@@ -156,7 +156,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// The prefix `landbridge/<area>/<name>/`.
+/// Returns the store key prefix for one kind of record, `landbridge/<area>/<name>/`.
 fn folder(area: Area, name: &str) -> KeyPrefix {
     KeyPrefix::new(format!("{}{name}/", area.prefix()))
 }

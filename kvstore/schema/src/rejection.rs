@@ -71,8 +71,8 @@ pub enum Rejection {
         field: &'static str,
         source: InvalidClusterId,
     },
-    /// A cluster config declares a different maximum number of clusters than the local mesh. This is
-    /// checked only if the local maximum is 511.
+    /// A cluster config declares a different maximum number of clusters than the local mesh. This
+    /// is checked only if the local mesh has raised its maximum from 255 to 511.
     #[error("{field} is {value}, but this mesh has {expected}")]
     MaxClustersMismatch {
         field: &'static str,
@@ -110,14 +110,16 @@ pub enum Rejection {
     /// Cilium accepts such identities from peer clusters; see cilium#45065 for the consequences.
     #[error("{field} is the reserved identity {value}")]
     ReservedIdentity {
-        /// The name of the field, or `key` if the identity is in the record's key.
+        /// The name of the field that contains the reserved identity, or `key` for the record's
+        /// key.
         field: &'static str,
         value: NumericIdentity,
     },
     /// The record uses a security identity outside the numeric range of the publishing cluster.
     #[error("{field} is identity {value}, which is not one of cluster {cluster}")]
     ForeignIdentity {
-        /// The name of the field, or `key` if the identity is in the record's key.
+        /// The name of the field that contains the out-of-range identity, or `key` for the record's
+        /// key.
         field: &'static str,
         value: NumericIdentity,
         /// The cluster that the record was read from.
@@ -131,8 +133,8 @@ pub enum Rejection {
         /// The source prefix that the cluster name label has instead of `k8s`.
         value: Excerpt,
     },
-    /// A label has a node-local source prefix, so it must not be shared between clusters. Cilium
-    /// does not check this.
+    /// An identity has a label whose source prefix is only meaningful on a single node, and which
+    /// must not be shared between clusters. Cilium does not check this.
     #[error("label {value} has a node-local source")]
     NodeLocalLabel { value: Excerpt },
     #[error("{value} is not a label")]
@@ -143,7 +145,8 @@ pub enum Rejection {
         /// The second of the two labels that have the same key.
         value: Excerpt,
     },
-    /// The last label has no `;`, so the value may be truncated. Cilium does not check this.
+    /// The label list of an identity record does not end in `;`, so the record may be truncated.
+    /// Cilium does not check this.
     #[error("label {value} does not end in ';'")]
     UnterminatedLabels {
         /// The last label of the identity record, which lacks its terminating `;`.

@@ -230,7 +230,8 @@ fn engine(values: &Values, data_dir: PathBuf, warnings: &mut Vec<String>) -> Res
     Ok(options)
 }
 
-/// Returns the advertised peer IP if connections to other members must use it as their source.
+/// Returns the source IP for connections to other members, which is this member's advertised peer
+/// IP. Returns `None` unless etcd's `SetMemberLocalAddr` feature is enabled.
 fn local_address(values: &Values) -> Option<IpAddr> {
     let is_enabled =
         values.switch("set-member-localaddr") || has_feature(values, "SetMemberLocalAddr");
@@ -307,10 +308,12 @@ fn data_dir(values: &Values) -> PathBuf {
 /// Builds the settings of the gRPC services from the flags, and validates their limits and
 /// intervals.
 fn service(values: &Values) -> Result<ServiceSettings> {
+    const REQUEST_HEADROOM_BYTES: usize = 1 << 20;
+
     let size =
         |name: &str| usize::try_from(values.number(name)).with_context(|| format!("--{name}"));
     let max_request_bytes = size("max-request-bytes")?;
-    let upper_limit = usize::try_from(i32::MAX)? - (1 << 20);
+    let upper_limit = usize::try_from(i32::MAX)? - REQUEST_HEADROOM_BYTES;
     ensure!(
         (1..=upper_limit).contains(&max_request_bytes),
         "--max-request-bytes is {max_request_bytes}: set it to 1 to {upper_limit}"

@@ -88,7 +88,7 @@ enum ValueKind {
     AsServer,
     /// The flag takes a non-negative integer.
     Number,
-    /// The flag's value is the name of an output format.
+    /// The flag takes the name of an output format for `snapshot status`.
     Format,
     /// A boolean value, `true` or `false`. Passing the flag without a value means `true`.
     Switch,

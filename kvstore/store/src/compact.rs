@@ -71,25 +71,27 @@ impl Store {
     /// to the compacted revision. `self.sweep` records where the next call resumes.
     pub fn compact_step(&mut self, max_keys: usize) -> bool {
         let compacted = self.compacted;
-        let mut budget = max_keys;
-        while self.sweep.completed_revision < compacted && budget > 0 {
+        let mut remaining_keys = max_keys;
+        while self.sweep.completed_revision < compacted && remaining_keys > 0 {
             let revision = self.sweep.next_revision;
             let visited_changes = self.sweep.visited_changes;
             let changes = self.history.at(revision);
-            let unvisited_events = changes
+            let unvisited_changes = changes
                 .as_ref()
                 .and_then(|changes| changes.get(visited_changes..))
                 .unwrap_or_default();
 
-            let batch_len = unvisited_events.len().min(budget);
-            for event in &unvisited_events[..batch_len] {
-                self.compact_key(event.key());
+            let batch_len = unvisited_changes.len().min(remaining_keys);
+            for change in &unvisited_changes[..batch_len] {
+                self.compact_key(change.key());
             }
-            // A revision without changes also uses up budget, so that the work per step is bounded.
-            budget -= batch_len.max(1);
+            // Count a revision without changes as one key, so that a single call cannot walk an
+            // unlimited number of revisions.
+            remaining_keys -= batch_len.max(1);
 
-            if batch_len < unvisited_events.len() {
-                // The budget ran out within this revision, so the next call resumes here.
+            if batch_len < unvisited_changes.len() {
+                // The limit of keys per call was reached within this revision. Remember where the
+                // next call must resume.
                 self.sweep.visited_changes += batch_len;
             } else if revision < compacted {
                 // This revision is done and can no longer be watched, so free its history too.

@@ -159,8 +159,8 @@ impl StoreBuilder {
                 events.push(entry.event);
             }
 
-            // Accept a compacted revision without changes, which results from a restore that
-            // raised the store's revision.
+            // Every revision must have at least one change. The exception is the compacted
+            // revision, which has none if a restore raised the store's revision.
             if events.is_empty() && !may_be_incomplete {
                 return Err(BuildError::UnknownVersion { revision });
             }

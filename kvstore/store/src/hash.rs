@@ -51,7 +51,8 @@ impl Store {
     ///
     /// [`Store::compact_step`] must not have run since the compaction to `revision`.
     pub fn hash_compaction(&self, previous_compaction: i64, revision: i64) -> HashKv {
-        // A deletion at the compacted revision counts as a version that is kept.
+        // etcd also hashes superseded key versions if no version survives the compaction, so check
+        // for that case. A tombstone written exactly at `revision` counts as surviving.
         let is_kept =
             |change: &KeyValue| !change.is_deletion() || change.mod_revision() == revision;
         let none_is_kept = self

@@ -25,7 +25,7 @@ use crate::{KeyRange, KeyValue};
 pub struct Event(KeyValue);
 
 impl Event {
-    /// Creates the event for the change that produced `version`.
+    /// Creates the watch event for the put or deletion that produced this version of a key.
     pub fn new(version: KeyValue) -> Self {
         Self(version)
     }

@@ -28,11 +28,11 @@ pub struct KeyValue(Arc<[u8]>);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Fields<'a> {
     pub key: &'a [u8],
-    /// Revision of the put that created the key; 0 in a deletion.
+    /// The revision at which the key was created, or 0 if this version records the key's deletion.
     pub create_revision: i64,
     /// The revision of the put or deletion that produced this version of the key.
     pub mod_revision: i64,
-    /// Number of puts since the key was created, starting with 1; 0 in a deletion.
+    /// The number of puts since the key was created, starting at 1. It is 0 if the key was deleted.
     pub version: i64,
     /// The value stored under the key, which may be empty.
     pub value: &'a [u8],
@@ -56,7 +56,8 @@ impl KeyValue {
         Self::with_sub_revision(fields, 0)
     }
 
-    /// Encodes a version. `sub_revision` is the zero-based index of the change within its revision.
+    /// Encodes a key with its value and metadata. One revision can change several keys, and
+    /// `sub_revision` is the zero-based index of this change among them.
     pub fn with_sub_revision(fields: &Fields<'_>, sub_revision: u32) -> Self {
         let prefix_len = if sub_revision == 0 { 0 } else { PREFIX_LEN };
         // Encode directly into the `Arc`, so that a key version needs only one allocation.
@@ -72,7 +73,8 @@ impl KeyValue {
         Self(bytes)
     }
 
-    /// Restores a version from [`KeyValue::encoded`] and [`KeyValue::sub_revision`].
+    /// Rebuilds a key-value pair from the results of [`KeyValue::encoded`] and
+    /// [`KeyValue::sub_revision`].
     ///
     /// # Errors
     /// [`InvalidKeyValue`] if `encoded` is not in canonical form.
@@ -183,7 +185,8 @@ impl KeyValue {
         Self::with_sub_revision(&fields, sub_revision)
     }
 
-    /// The bytes that etcd stores on disk and hashes: for a deletion, only the key.
+    /// Returns the bytes that etcd would store on disk and hash for this key-value pair. For a
+    /// deleted key, they contain only the key.
     pub fn stored_by_etcd(&self) -> &[u8] {
         let encoded = self.encoded();
         if self.is_deletion() {
@@ -199,7 +202,8 @@ impl KeyValue {
     }
 }
 
-/// Compares only what clients see, and so ignores the index of a change within its revision.
+/// Two key-value pairs are equal if they look the same to clients. Their order among the changes of
+/// one revision is ignored.
 impl PartialEq for KeyValue {
     fn eq(&self, other: &Self) -> bool {
         self.encoded() == other.encoded()

@@ -32,7 +32,8 @@ impl LeaseId {
     }
 }
 
-/// A key that is attached to a lease. It points to the key's current version instead of a copy.
+/// A key that is attached to a lease. It shares the store's current key-value pair, so that the
+/// key's bytes are not copied.
 #[derive(Clone, Debug)]
 pub(crate) struct AttachedKey(KeyValue);
 
@@ -50,7 +51,8 @@ impl Item for AttachedKey {
 }
 
 impl AttachedKey {
-    /// Returns the keys of `attached` in order, prefetching them one leaf at a time.
+    /// Returns a lease's keys in order, prefetching them into the CPU cache one tree leaf at a
+    /// time.
     ///
     /// Keys are scattered in memory, so sequential cache misses would dominate the cost. Touching
     /// every key of a leaf first lets the CPU fetch many keys in parallel.

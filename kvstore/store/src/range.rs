@@ -213,8 +213,9 @@ impl Store {
             return request.filter_and_sort(keys, limit);
         }
 
-        // The index is already in response order, so stop reading at the limit. The total number of
-        // keys then needs a separate count only if the limit was reached.
+        // The keys are already in the requested order, so stop reading at the limit. The response
+        // also reports the total number of keys in the range, which must be counted separately if
+        // the limit was reached.
         let kvs: Vec<KeyValue> = keys.take(limit).cloned().collect();
         let count = if kvs.len() < limit {
             kvs.len()

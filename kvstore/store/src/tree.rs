@@ -50,7 +50,8 @@ pub(crate) trait Item: Clone {
         true
     }
 
-    /// Returns a short key that is greater than the key of `before` and at most the key of `from`.
+    /// Returns a short key that separates two adjacent tree nodes. The key is greater than the key
+    /// of the left item, `before`, and at most the key of the right item, `from`.
     fn separator(before: &Self, from: &Self) -> Self::Separator;
 }
 

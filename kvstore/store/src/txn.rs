@@ -198,7 +198,8 @@ impl Store {
 
     fn check_puts(&self, branch: &Branch<'_>) -> Result<(), StoreError> {
         branch.steps.iter().try_for_each(|step| match step {
-            // As in etcd, a transaction checks the key before the lease, unlike a single put.
+            // To return the same error as etcd, validate the key of a put before its lease. A put
+            // outside a transaction uses the opposite order.
             Step::Put(put) => self
                 .check_put_key(put)
                 .and_then(|()| self.check_put_lease(put)),
@@ -376,7 +377,8 @@ impl<'r> Changes<'r> {
         self
     }
 
-    /// Combines the changes of operations that both run. Fails if the changes conflict.
+    /// Merges the keys changed by two sets of operations in the same transaction branch. Fails if a
+    /// key is put twice, or is both put and deleted.
     fn and(self, other: Self) -> Result<Self, StoreError> {
         let put_twice = !self.puts.is_disjoint(&other.puts);
         if put_twice || self.deletes_any_of(&other.puts) || other.deletes_any_of(&self.puts) {

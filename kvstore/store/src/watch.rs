@@ -187,8 +187,9 @@ impl Watcher {
 
     fn previous(&self, store: &Store, event: &Event) -> Option<KeyValue> {
         let previous_revision = event.revision() - 1;
-        // Never return a compacted version, even if it is still in memory. Members free versions at
-        // different times, and would otherwise send different events.
+        // Omit the key's previous version if it was compacted, even if it is still in memory.
+        // Members free that memory at different times, and would otherwise send different watch
+        // events.
         if !self.prev_kv || previous_revision < store.compacted_revision() {
             return None;
         }

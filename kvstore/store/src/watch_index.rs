@@ -237,7 +237,8 @@ fn split<T>(link: Link<T>, span: &Span) -> (Link<T>, Link<T>) {
     }
 }
 
-/// Joins two trees. Every node in `before` must sort before every node in `after`.
+/// Merges two trees of watched ranges. Every range in `before` must sort before every range in
+/// `after`.
 fn merge<T>(before: Link<T>, after: Link<T>) -> Link<T> {
     match (before, after) {
         (Some(mut before), Some(after)) if before.priority >= after.priority => {

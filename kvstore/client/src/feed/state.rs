@@ -327,8 +327,8 @@ impl FeedState {
             }
         }
 
-        // Take the highest revision from the changes and not from the response header, because
-        // batches with older revisions may still follow (etcd `watchable_store.go`).
+        // Advance the highest known revision only as far as the delivered changes. The response
+        // header may be ahead of batches that are still to come (etcd `watchable_store.go`).
         self.highest = self.highest.max(self.reached);
         events
     }
@@ -377,8 +377,8 @@ impl FeedState {
         };
     }
 
-    /// Starts a key listing that is abandoned if its first page shows that the store was not
-    /// replaced after all.
+    /// Starts listing all keys again because the store seems to have been replaced. The listing is
+    /// abandoned if its first page shows that a store member was merely lagging behind.
     fn relist_if_store_was_replaced(&mut self) {
         self.phase = Phase::Listing {
             next_page: None,

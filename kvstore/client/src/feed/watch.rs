@@ -16,7 +16,8 @@ use crate::key_range::KeyRange;
 use crate::request::Requests;
 
 const OPERATION: &str = "watch";
-/// Delay of the first progress request of a watch. It is short, to detect the end of an interruption soon.
+/// How long a new watch waits before it requests a progress notification. The delay is short,
+/// because after a reconnect the notification shows that the watch works again.
 const FIRST_PROGRESS_REQUEST: Duration = Duration::from_millis(500);
 /// Interval between repeated progress requests. A store ignores them while the watch catches up.
 const PROGRESS_REQUEST_INTERVAL: Duration = Duration::from_secs(2);
@@ -34,7 +35,8 @@ pub(crate) struct Watch {
     from: i64,
     /// How long to wait for a watch message before requesting a progress notification.
     quiet_time: Duration,
-    /// The idle time before a progress request once the watch has delivered its first event.
+    /// How long the watch may be idle before it requests a progress notification. A shorter delay
+    /// applies until the watch has delivered its first event.
     silence: Duration,
 }
 
@@ -101,8 +103,9 @@ impl Watch {
             Ok((input, skipped)) => {
                 requests.note_skipped(&self.prefix, &skipped);
 
-                // Keep requesting progress quickly until the receiver gets an event, because only
-                // an event tells the receiver that an interruption is over.
+                // Switch to the normal, longer delay between progress requests only once the
+                // consumer gets an event. Until then, the consumer does not know that an
+                // interrupted watch has recovered.
                 if self.produces_event(&input) {
                     self.quiet_time = self.silence;
                 }
@@ -115,8 +118,8 @@ impl Watch {
         }
     }
 
-    /// Whether a watch message is news for the receiver, as opposed to the confirmation that the
-    /// watch was created or a replay of changes that were already delivered.
+    /// Whether a watch message results in an event for the consumer. The confirmation that the
+    /// watch was created does not, and neither do changes that were already delivered.
     fn produces_event(&self, input: &Input) -> bool {
         match input {
             Input::Watching(_) => false,
@@ -128,6 +131,7 @@ impl Watch {
     }
 
     /// Waits for the next response, and sends progress requests while the watch is silent.
+    /// Fails if the store stays silent for `PROGRESS_TIMEOUT` after the first of these requests.
     async fn response(&mut self, call: &Call) -> Result<WatchResponse, ClientError> {
         let mut first_progress_request = None;
         loop {

@@ -57,7 +57,8 @@ impl AddressesByCluster {
             .chain(inner_ranges)
             .any(|(_, used)| used.user.as_ref() != Some(excluded_cluster));
 
-        // Scan the clusters only if the index shows a possible overlap.
+        // Skip the scan of every cluster's addresses if the index shows that no other cluster can
+        // overlap `range`.
         let other_clusters = overlaps_other_cluster
             .then_some(&self.clusters)
             .into_iter()
@@ -105,7 +106,8 @@ impl From<BTreeMap<ClusterName, Addresses>> for AddressesByCluster {
         for (range, cluster) in ranges {
             let last = outermost.values_mut().next_back();
             if let Some(outer) = last.filter(|last| last.range.contains(range.network())) {
-                // A nested range from another cluster means that the outer range has no sole user.
+                // If the nested range belongs to another cluster, mark the enclosing range as
+                // shared by clearing its cluster name.
                 outer.user.take_if(|user| user != cluster);
             } else {
                 outermost.insert(

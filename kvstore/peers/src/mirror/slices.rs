@@ -120,7 +120,8 @@ impl Slices {
         ))
     }
 
-    /// Whether a slice that was ignored because of a limit would now fit within 90% of the limits.
+    /// Whether the peer's endpoint slices should be listed again, because a slice that was ignored
+    /// for exceeding the count or memory limit would now fit within 90% of both limits.
     pub(super) fn needs_relist(&self) -> bool {
         let kind = Kind::EndpointSlices;
         self.smallest_ignored_bytes.is_some_and(|ignored_bytes| {

@@ -1,4 +1,4 @@
-//! The destination to which the admitted records of a peer cluster are copied.
+//! Writes the local copy of a peer cluster's records, after they have passed validation.
 
 use std::time::SystemTime;
 
@@ -11,13 +11,13 @@ use tracing::info;
 use crate::admission::{COPIED_KINDS, KINDS};
 use crate::mirror::Mirror;
 
-/// Receives the admitted records of a peer cluster, with keys below `cilium/cache/`. After an
-/// error, the next call is [`Destination::replace_all`].
+/// Holds a copy of a peer cluster's validated records, with keys below `cilium/cache/`. After a
+/// failed write, the caller resynchronizes the copy with [`Destination::replace_all`].
 pub trait Destination: Send + Sync {
     /// Applies incremental writes to the copy of a peer cluster's records, in the given order.
     fn change(&self, writes: Vec<Write>) -> impl Future<Output = Result<(), ClientError>> + Send;
 
-    /// Replaces the config and all records of `peer`.
+    /// Replaces the whole copy of a peer cluster's records, including its cluster config.
     fn replace_all(
         &self,
         peer: &ClusterName,
@@ -32,8 +32,8 @@ impl Destination for KvClient {
         self.apply(writes).await.map(drop)
     }
 
-    /// Makes the local store match the peer's config and admitted records, writing only what
-    /// differs, and then marks the copy as complete.
+    /// Makes the local store match the peer's cluster config and the records in `mirror`, writing
+    /// only what differs, and then marks the copy as complete.
     async fn replace_all(
         &self,
         peer: &ClusterName,

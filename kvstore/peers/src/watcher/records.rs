@@ -1,4 +1,5 @@
-//! The desired copy of a peer's records, and the changes that are not written yet.
+//! Holds a peer cluster's records in memory, and queues the writes that copy them to the local
+//! store.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -33,10 +34,11 @@ pub(super) struct PeerRecords {
     /// Whether writes to the local copy of the peer's records may be attempted. It is `false` from
     /// a failed request until the next retry.
     pub(super) can_write: bool,
-    /// The value of [`Mirror::changes`] when the numbers of admitted and refused records were last
-    /// reported.
+    /// The change counter [`Mirror::changes`] at the last report of how many peer records passed or
+    /// failed validation. It shows whether a new report is needed.
     pub(super) reported_changes: u64,
-    /// The value of [`Mirror::node_changes`] when the peer cluster's node IPs were last reported.
+    /// The change counter [`Mirror::node_changes`] at the last report of the peer cluster's node
+    /// IPs. It shows whether a new report is needed.
     reported_node_changes: Option<u64>,
 }
 
@@ -103,12 +105,14 @@ impl PeerRecords {
                 if self.list == ListState::Incomplete {
                     self.list = ListState::Complete;
                 }
-                // Accept a lower revision too, because the peer's store may have been recreated.
+                // Adopt the listing's revision even if it is lower than the last known revision,
+                // because the peer's store may have been recreated.
                 self.revision = revision;
                 return;
             }
             FeedEvent::Progress { revision } => (Vec::new(), revision),
-            // `apply_available` has already turned an exceeded key limit into an error.
+            // The peer has too many records. The caller, `apply_available`, reports that as an
+            // error.
             FeedEvent::TooManyKeys { .. } => return,
             FeedEvent::Interrupted { error } => {
                 self.interruption = Some(chain(&error));
@@ -125,7 +129,8 @@ impl PeerRecords {
             self.revision = self.revision.max(revision);
         }
 
-        // Do not queue individual writes if a full sync is due, because it covers all changes.
+        // Do not queue individual writes if the whole local copy is about to be synced, because
+        // that covers all changes.
         if !self.needs_full_sync {
             self.pending.extend(writes);
         }
@@ -148,8 +153,8 @@ impl PeerRecords {
             || self.mirror.needs_relist()
     }
 
-    /// Returns the numbers of admitted and refused peer records if they changed since the last
-    /// call.
+    /// Returns how many of the peer's records passed and failed validation, or `None` if nothing
+    /// has changed since the last call.
     pub(super) fn changed_counts(&mut self) -> Option<Counts> {
         let changes = self.mirror.changes();
         (std::mem::replace(&mut self.reported_changes, changes) != changes)
@@ -159,7 +164,8 @@ impl PeerRecords {
     /// Returns the node addresses that the peer claims, if they may have changed since the last call.
     pub(super) fn changed_nodes(&mut self) -> Option<BTreeSet<IpAddr>> {
         let changes = Some(self.mirror.node_changes());
-        // Report no node IPs until all nodes are listed, or IPs still in use would be released.
+        // Wait until all of the peer's nodes are listed. A partial set would drop the peer's claim
+        // on node IPs that it still uses.
         if self.list == ListState::Incomplete || self.reported_node_changes == changes {
             return None;
         }
@@ -202,9 +208,10 @@ fn config_of(rules: &AdmissionRules) -> Vec<u8> {
     .encode()
 }
 
-/// Returns the peer's config for agents of this cluster.
+/// Builds the cluster config that describes a peer to the agents of this cluster.
 ///
-/// The config marks the records as cached and advertises only the kinds that are copied.
+/// The config says that the peer's records are cached in the local store, and advertises only the
+/// kinds of records that are copied there.
 pub fn mirrored_config(id: ClusterId, encryption: Option<ClusterEncryption>) -> ClusterConfig {
     ClusterConfig {
         id,

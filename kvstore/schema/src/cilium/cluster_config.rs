@@ -95,7 +95,8 @@ impl ClusterConfig {
         })
     }
 
-    /// Decodes the config of `cluster`, for a reader in a mesh of size `max`.
+    /// Decodes and validates the config of `cluster`. `max` is the maximum number of clusters that
+    /// the reading cluster is configured for.
     ///
     /// # Errors
     /// [`RecordError`] if the two clusters cannot be connected, because one would misread the identities of
@@ -151,7 +152,8 @@ impl Wire {
             source,
         })?;
 
-        // Like Cilium, require equal mesh sizes only if the reader does not use the default of 255.
+        // Both clusters must agree on the maximum number of clusters. Like Cilium, skip this check
+        // if the reading cluster uses the default of 255.
         if max != MaxClusters::Of255 && max_connected_clusters != u32::from(max.get()) {
             return Err(Rejection::MaxClustersMismatch {
                 field: "maxConnectedClusters",

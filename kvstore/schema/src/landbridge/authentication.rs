@@ -48,8 +48,8 @@ impl SpiffeId {
         format!("{cluster}.landbridge.local")
     }
 
-    /// Returns the DNS name with which a certificate proves a numeric identity. Policies select
-    /// identities, not service accounts.
+    /// Returns the DNS name that encodes a numeric security identity in a workload certificate. The
+    /// SPIFFE ID is not enough, because policies select identities, not service accounts.
     pub fn identity_name(cluster: &ClusterName, identity: u32) -> String {
         format!("identity-{identity}.{}", Self::trust_domain(cluster))
     }
@@ -189,8 +189,8 @@ impl Selector {
 impl PolicyRule {
     /// Returns the ports at which the rule requires mTLS.
     ///
-    /// A rule with a named port requires mTLS on all ports. Both ends must agree on mTLS, and a
-    /// client may learn the port number of a new pod too late.
+    /// A rule with a named port requires mTLS on all ports. Otherwise, a client that has not yet
+    /// learned the port's number on a new pod would disagree with that pod about using mTLS.
     pub fn authenticated_ports(&self) -> Vec<PolicyPort> {
         if !self.is_authenticated {
             return Vec::new();
@@ -222,8 +222,8 @@ impl PolicyRule {
 }
 
 impl Policy {
-    /// Returns the mTLS requirements of this policy of `cluster`, which the other ends of the
-    /// connections need to know.
+    /// Returns rules that describe which connections this policy requires mTLS for, so that the
+    /// other ends of these connections use mTLS too. `cluster` is the policy's cluster.
     pub fn authentication_rules(
         &self,
         cluster: &ClusterName,

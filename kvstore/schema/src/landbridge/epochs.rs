@@ -29,21 +29,21 @@ pub struct Epoch {
     /// The sequence number of this change stream marker. It is at least the Unix time in
     /// milliseconds, so that it keeps increasing after the store is rebuilt.
     pub number: u64,
-    /// The first epoch (change stream marker) after the most recent node removal. The removal
-    /// matters because a new node may reuse the removed node's pod CIDR.
+    /// The first epoch that the cluster published after it last removed a node. The removal matters
+    /// because a new node may reuse the removed node's pod CIDR.
     pub after_node_removal: u64,
 }
 
 impl LandbridgeRecord for Epoch {}
 
 impl Epoch {
-    /// The store key of a cluster's epoch (change stream marker). It is stored among Cilium's
+    /// The store key under which a cluster publishes its latest epoch. It is stored among Cilium's
     /// records so that one watch delivers records and epochs in order, and it sorts after all of
     /// those records. Cilium does not read this key.
     pub const KEY: &str = "cilium/state/withdrawals/v1/epoch";
 
-    /// Returns the store key of the local copy of a peer cluster's epoch, the latest marker in its
-    /// change stream.
+    /// Returns the store key of the epoch that marks how up to date the local copy of a peer
+    /// cluster's records is.
     pub fn copy_key(peer: &ClusterName) -> String {
         format!("{EPOCH_COPIES}{peer}/epoch")
     }
@@ -55,16 +55,16 @@ impl Epoch {
     }
 }
 
-/// Reports how far a node's datapath has applied each cluster's changes, in epochs (change stream
-/// markers). The record has no lease, because the datapath keeps working without the agent.
+/// Reports how far a node's datapath has applied each cluster's record changes. This report has no
+/// lease, because the datapath keeps working without the agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeEpochs {
-    /// For each cluster, the last epoch (a marker in its change stream) up to which all changes are
-    /// in the node's BPF maps.
+    /// For each cluster, the epoch up to which all of its record changes are in the node's BPF
+    /// maps.
     pub applied: BTreeMap<ClusterName, u64>,
-    /// The epoch (change stream marker) that the node asks its cluster to publish, so that other
-    /// nodes can confirm the withdrawal of the pod IP that this node released last.
+    /// The epoch number that the node asks its cluster to publish after releasing a pod IP. By
+    /// confirming that number, other nodes show that they have seen the IP's withdrawal.
     pub wanted: u64,
 }
 
@@ -83,16 +83,14 @@ impl NodeEpochs {
     }
 }
 
-/// Reports how far the nodes of a reading cluster have applied one cluster's changes, in epochs
-/// (markers in the change stream).
+/// Tells a cluster how far the nodes of a peer, or its own nodes, have applied its record changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Confirmations {
-    /// The epoch (a marker in the change stream) that all nodes have applied, except the nodes in
-    /// `stalled`.
+    /// All nodes, except those listed as stalled, have applied the record changes up to this epoch.
     pub epoch: u64,
-    /// The nodes that have stopped applying changes, such as nodes without a running agent, each
-    /// with the last epoch (change stream marker) that it applied.
+    /// The nodes that have stopped applying record changes, such as nodes without a running agent,
+    /// each with the epoch at which it stopped.
     pub stalled: BTreeMap<ObjectName, u64>,
 }
 
@@ -121,12 +119,12 @@ impl Confirmations {
         folder(Area::Local, CONFIRMATIONS)
     }
 
-    /// Returns the last epoch (change stream marker) up to which `node` has applied all changes.
+    /// Returns the epoch up to which `node` has applied all record changes.
     pub fn epoch_of(&self, node: &ObjectName) -> u64 {
         self.stalled.get(node).copied().unwrap_or(self.epoch)
     }
 
-    /// Returns the last epoch (change stream marker) that every node has applied.
+    /// Returns the epoch up to which even the slowest node has applied all record changes.
     pub fn oldest(&self) -> u64 {
         self.stalled.values().copied().fold(self.epoch, u64::min)
     }

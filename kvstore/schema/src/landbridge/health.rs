@@ -48,8 +48,8 @@ pub struct NodeReport {
         deserialize_with = "problems::deserialize_for_node"
     )]
     pub problems: Vec<Problem>,
-    /// The global services whose preferred clusters do not get all new connections from this node,
-    /// limited to a few entries.
+    /// The global services that are failing over: this node sends some or all of their new
+    /// connections to clusters other than the preferred ones. Only a few are listed.
     #[serde(skip_serializing_if = "is_default")]
     pub failovers: BTreeMap<NamespacedName, FailoverReport>,
     /// Whether the network paths to nearly all other nodes are lossy or slow. The cause is then
@@ -114,7 +114,8 @@ pub struct NetworkReport {
     /// The subnets of the node's uplinks. The list is limited to a few entries.
     #[serde(skip_serializing_if = "is_default")]
     pub subnets: Vec<IpPrefix>,
-    /// The UDP port of the node's tunnels. `None` with direct routing, and from older agents.
+    /// The UDP port of the node's tunnels. It is `None` if the node uses direct routing, or if its
+    /// agent is too old to report the port.
     #[serde(skip_serializing_if = "is_default")]
     pub tunnel_port: Option<u16>,
     #[serde(skip_serializing_if = "is_default")]
@@ -135,7 +136,7 @@ pub struct AuditReport {
     pub audited: u64,
 }
 
-/// The certificates of an agent and of the pods on its node.
+/// The expiry and renewal status of the certificates of an agent and of the pods on its node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CredentialsReport {
@@ -164,7 +165,8 @@ pub struct EdgeReport {
     pub needs_xdp: bool,
     /// The number of packets that the XDP program has forwarded.
     pub accelerated: u64,
-    /// The forwarding mode for services that have no forwarding mode annotation.
+    /// How the node forwards external traffic to backends on other nodes, for example with SNAT,
+    /// unless a service's annotation selects another mode.
     pub forwarding_mode: ForwardingMode,
     /// Whether the network forwards packets that the node sends with a source address other than
     /// its own, as direct server return requires. `None` if this has not been tested.
@@ -380,16 +382,15 @@ impl EjectionCause {
     }
 }
 
-/// Reports which drains (backends taken out of service) of one cluster a node has applied to its
-/// BPF maps.
+/// A node's progress in taking the drained backends of one cluster out of load balancing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AppliedDrains {
-    /// The applied version ([`Drains::generation`](crate::Drains::generation)) of the drain record
-    /// that the backends' cluster publishes.
+    /// The version ([`Drains::generation`](crate::Drains::generation)) that the node has applied of
+    /// the record in which a cluster lists its own drained backends.
     pub generation: i64,
-    /// The applied version of the drains that the node's own cluster has configured for traffic to
-    /// the backends' cluster.
+    /// The node's own cluster can also drain the backends of another cluster. This is the version
+    /// of that configuration that the node has applied.
     pub own_generation: i64,
     /// The services that still use drained backends because they have no other backends, limited to
     /// a few entries.
@@ -421,8 +422,9 @@ impl Validity {
         (self.from..=self.until).contains(&now)
     }
 
-    /// Whether two thirds of the validity period have passed. A certificate that is not valid yet
-    /// is also due, because a clock must have been wrong.
+    /// Whether the certificate needs renewal, because two thirds of its validity period have
+    /// passed. A certificate that is not valid yet also needs renewal, because a clock must have
+    /// been wrong.
     pub fn is_due_for_renewal(self, now: i64) -> bool {
         let renewal_time = self.from + (self.until - self.from) / 3 * 2;
         !(self.from..renewal_time).contains(&now)
@@ -463,7 +465,8 @@ pub struct PathReport {
 pub enum PathFault {
     Lossy,
     Slow,
-    /// The path leads to a new peer that has not yet answered a full-size probe.
+    /// The probed node is in a newly connected cluster that has not yet answered a health probe of
+    /// the maximum packet size.
     Unproven,
 }
 
@@ -553,7 +556,8 @@ impl NodeReport {
             return;
         }
 
-        // Divide the limit evenly between replying and silent nodes, and among the clusters.
+        // Each cluster gets an equal part of the report: half for nodes that answer health probes,
+        // and half for nodes that do not.
         let quota = (MAX_PATHS / 2 / self.paths.len()).max(1);
         for (cluster, paths) in &mut self.paths {
             let mut sorted_paths: Vec<_> = std::mem::take(paths).into_iter().collect();
@@ -563,7 +567,7 @@ impl NodeReport {
                 .max()
                 .unwrap_or(0);
 
-            // Sort the paths with a known problem first, so that they stay within the quota.
+            // Sort unhealthy probe results first, so that they survive when the list is truncated.
             sorted_paths.sort_by_key(|(_, path)| path.is_healthy());
             let (replying, silent): (Vec<_>, Vec<_>) = sorted_paths
                 .into_iter()

@@ -46,5 +46,5 @@ pub use service::{
 };
 pub use service_cidrs::ServiceCidrs;
 
-/// The label of a node that a migration has moved to Landbridge. Its value is `true`.
+/// The node label that is set to `true` once the node has migrated from another CNI to Landbridge.
 pub const MIGRATED_LABEL: &str = "landbridge.io/migrated";

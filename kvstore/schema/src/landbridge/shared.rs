@@ -43,7 +43,8 @@ pub struct WantedLabels {
 impl LandbridgeRecord for WantedLabels {}
 
 const PEER_WANTED_LABELS: &str = "peer-wanted-labels";
-/// Labels that tell the pods of one workload apart (Kubernetes, "Well-Known Labels").
+/// The labels that Kubernetes controllers set to tell the pods of one workload apart (Kubernetes,
+/// "Well-Known Labels"). They take priority if too many labels are requested.
 const CONTROLLER_LABELS: [&str; 5] = [
     "statefulset.kubernetes.io/pod-name",
     "apps.kubernetes.io/pod-index",
@@ -61,8 +62,9 @@ impl WantedLabels {
     /// The maximum length of a label key or value in bytes.
     pub const MAX_TEXT_BYTES: usize = 100;
 
-    /// Keeps the first `max` label keys that are short enough. The labels that Kubernetes
-    /// controllers set come first, so that no tenant or peer can displace them.
+    /// Builds a request for at most `max` pod labels, skipping duplicate and overlong keys. The
+    /// labels that Kubernetes controllers set come first, so that no tenant or peer can displace
+    /// them.
     pub fn limited(keys: impl IntoIterator<Item = String>, max: usize) -> Self {
         let mut seen_keys = BTreeSet::new();
         let (controller_keys, other_keys): (Vec<_>, Vec<_>) = keys

@@ -62,7 +62,8 @@ impl Ramp {
         if self.to == to && self.end <= end {
             self
         } else if duration <= 0 {
-            // Use a constant, so that the traffic shift is immediate even if a node's clock is off.
+            // Use a schedule without start and end times, so that the traffic moves immediately
+            // even on a node whose clock is off.
             Self::constant(to)
         } else {
             Self {
@@ -96,7 +97,8 @@ impl Ramp {
             return None;
         }
 
-        // Round up, so that the next step is complete at the returned time.
+        // Round the time up, so that the traffic shift has already taken its next step when the
+        // returned time is reached.
         let steps = i128::from(self.steps());
         let next_step = i128::from(self.step(now) + 1);
         let offset_millis = (next_step * self.duration() + steps - 1) / steps;
@@ -104,8 +106,8 @@ impl Ramp {
         Some(i64::try_from(change_time).unwrap_or(self.end).min(self.end))
     }
 
-    /// Returns the final value of a finished traffic shift as a constant, or `None` if the shift has
-    /// not ended. The constant is also correct on a node whose clock is behind.
+    /// If the traffic shift has ended, returns a constant schedule with its final fraction of
+    /// traffic. Unlike the original schedule, it is also correct on a node whose clock is behind.
     pub fn ended(&self, now: i64) -> Option<Self> {
         (now >= self.end).then_some(Self::constant(self.to))
     }
@@ -142,10 +144,12 @@ pub struct Drains {
     pub nodes: BTreeMap<ObjectName, Ramp>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub services: BTreeMap<NamespacedName, Ramp>,
-    /// The services for which the drains in `cluster` and `services` remove even the last backends.
+    /// The services for which a cluster or service drain is forced: their drained backends are not
+    /// used even if the service has no other backends.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub forced: BTreeSet<NamespacedName>,
-    /// For each drained node, the services for which the drain removes even the last backends.
+    /// For each drained node, the services that must stop using the node's backends even if they
+    /// have no other backends.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub forced_on_nodes: BTreeMap<ObjectName, BTreeSet<NamespacedName>>,
     /// The version of the drain record. It increases with each change, so that nodes can confirm
@@ -171,7 +175,7 @@ pub enum DrainedPart {
 }
 
 impl DrainedPart {
-    /// Whether this part of the cluster includes the backends of `service` on `node`.
+    /// Whether a drain of this cluster, node or service covers the backends of `service` on `node`.
     pub fn contains(&self, service: &NamespacedName, node: Option<&ObjectName>) -> bool {
         match self {
             Self::Cluster => true,
@@ -219,8 +223,9 @@ pub struct DrainNote {
     pub reason: String,
     /// When the drain began, in milliseconds since the Unix epoch.
     pub since: i64,
-    /// The first version of the drain record ([`Drains::generation`]) that stops all new connections
-    /// to the drain target regardless of a node's clock. This is 0 until the drain has finished.
+    /// The first version of the drain record ([`Drains::generation`]) in which this drain is
+    /// complete, or 0 while it is in progress. A node that has applied this version treats the
+    /// backends as fully drained, even if its clock is behind.
     pub complete_in: i64,
     /// The schedule for closing connections to the drained backends, expressed as the fraction of
     /// connections that may stay open.
@@ -391,8 +396,8 @@ impl Drains {
     /// Replaces finished traffic shifts with constants that do not depend on the clock. Removes
     /// drains whose target is back at full traffic, and proposed drains that have expired.
     pub fn settle(&mut self, now: i64) {
-        // Replaces a finished traffic shift with its final value, and returns whether its entry is
-        // still needed.
+        // Replaces a finished traffic shift with its final value. Returns false if the drained
+        // backends are back at full traffic, in which case the drain can be removed.
         let settle = |ramp: &mut Ramp| {
             *ramp = ramp.ended(now).unwrap_or(*ramp);
             *ramp != Ramp::constant(Ramp::ALL)

@@ -147,7 +147,7 @@ fn set_from_variables(
         };
         let flag: Option<&'static Flag> = find(&name.to_ascii_lowercase().replace('_', "-"));
         match flag {
-            // Scripts set these variables for etcd's other tools, so they do not cause a warning.
+            // Do not warn about `ETCD_*` variables that scripts set for etcd's other tools.
             _ if VARIABLES_OF_OTHER_PROGRAMS.contains(&variable.as_str()) => {}
             None => values.warnings.push(format!(
                 "unknown environment variable {variable} is ignored"

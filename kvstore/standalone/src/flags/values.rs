@@ -61,7 +61,7 @@ impl Values {
         Some(self.text(name)).filter(|text| !text.is_empty())
     }
 
-    /// Whether a switch is on, or a flag of another kind has a value.
+    /// Whether a boolean flag is true, or a flag of any other type has a non-empty value.
     pub(crate) fn is_enabled(&self, name: &str) -> bool {
         find(name).is_some_and(|flag| match flag.kind {
             Kind::Switch => self.switch(name),

@@ -59,8 +59,9 @@ impl Chunk {
         self.count_changes[index / 64] >> (index % 64) & 1 == 1
     }
 
-    /// Builds the key index. Returns `None` if a revision that creates or deletes a key has several
-    /// changes, in which case counting has to scan the chunk.
+    /// Builds a sorted index of the keys that this chunk creates or deletes, for counting the keys
+    /// in a range. Returns `None` if a revision that creates or deletes a key has several changes,
+    /// in which case counting has to scan the chunk.
     fn sorted_by_key(&self) -> Option<ByKey> {
         let count_changes =
             (0..=u8::MAX).filter(|index| self.changes_key_count(usize::from(*index)));

@@ -108,7 +108,7 @@ pub(super) fn key_field(encoded: &[u8]) -> &[u8] {
     &encoded[..encoded.len() - reader.0.len()]
 }
 
-/// Whether an encoded key version is a deletion, which has only a key and a mod revision.
+/// Whether an encoded `mvccpb.KeyValue` is a tombstone, which has only a key and a mod revision.
 pub(super) fn is_deletion(encoded: &[u8]) -> bool {
     let mut reader = Reader(encoded);
     let _key = reader.bytes(tag::KEY);

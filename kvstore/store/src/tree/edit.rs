@@ -28,7 +28,8 @@ impl<T: Item> Tree<T> {
             .root
             .get_or_insert_with(|| Arc::new(Node::Leaf(Vec::new())));
 
-        // `edit` reports back how the change affected the item counts and where it inserted.
+        // Record how the change affects the tree's item counts and where an item is inserted, in
+        // order to update the totals and split the root afterwards.
         let mut edit = Edit {
             before: Count::default(),
             after: Count::default(),
@@ -89,9 +90,10 @@ impl<T: Item> Tree<T> {
 /// The effect of editing one item, which is passed from the leaf up to the root so that each node
 /// can update its item counts and split if necessary.
 struct Edit {
-    /// What the edited item contributed to the tree's item counts before the change.
+    /// The number of items and of live (not deleted) items at the edited key before the change.
+    /// Each is 0 or 1.
     before: Count,
-    /// What the edited item contributes to the tree's item counts after the change.
+    /// The number of items and of live items at the edited key after the change.
     after: Count,
     /// The index of the latest insertion into a node, which decides where that node is split.
     inserted_index: usize,

@@ -1,8 +1,9 @@
 //! Converts between [`Problem`] and its wire format in a node report.
 //!
-//! Older apiservers require `problems` to be a list of strings, so the check codes travel in a
-//! parallel list, which those apiservers ignore. Older agents send no codes. Their problems belong
-//! to the default check of the report section.
+//! A problem consists of a message and the code of the health check that found it. Older apiservers
+//! require `problems` to be a list of strings, so the codes are sent in a parallel list, which
+//! those apiservers ignore. Older agents send no codes, so their problems get a default code for
+//! each section of the report.
 
 use landbridge_checks::{self as checks, Check, Problem};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

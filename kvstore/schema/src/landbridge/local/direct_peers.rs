@@ -10,7 +10,7 @@ use crate::{Area, ClusterName, IpPrefix, KeyPrefix, LandbridgeKey, Peer};
 
 const FOLDER: &str = "direct-peers";
 
-/// A peer, with the credentials for its store in PEM format.
+/// The settings of a peer cluster, and the TLS credentials (PEM) with which agents read its store.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectPeer {
     /// The peer's settings, with `node_addresses` updated to the peer's current node IPs.

@@ -70,7 +70,8 @@ impl DnsPattern {
             }
         }
 
-        // The name must have DNS labels left over if and only if the pattern starts with `**.`.
+        // A leading `**.` must match at least one more DNS label. Any other pattern must have
+        // consumed the whole name.
         labels.next().is_some() == parent_pattern.is_some()
     }
 }

@@ -76,8 +76,8 @@ impl Failover {
     pub const MAX_SLOW_START_SECONDS: u32 = 3600;
 }
 
-/// Returns the store key that records that an operator has stopped a fault injected by a failover
-/// drill. The key has a lease.
+/// Returns the store key that marks the injected fault `id` as stopped by an operator. The key has
+/// a lease, so it expires by itself.
 pub fn stopped_fault_key(id: &str) -> LandbridgeKey {
     key(Area::Lock, &["stopped-faults", id])
 }

@@ -111,7 +111,7 @@ impl RoutingKey {
         folder(Area::Local, "routing")
     }
 
-    /// Parses a store key. Returns `None` if the key is not a routing key.
+    /// Parses the store key of a certificate, Gateway or route. Returns `None` for any other key.
     pub fn parse(key: &str) -> Option<Self> {
         match key.strip_prefix(Self::prefix().as_str())?.split_once('/')? {
             ("certificates", name) => Some(Self::Certificates(name.to_owned())),

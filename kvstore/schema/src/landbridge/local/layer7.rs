@@ -49,7 +49,8 @@ pub struct HeaderMatch {
     pub name: String,
     /// The required header value. `None` matches any value.
     pub value: Option<String>,
-    /// The action to take if the header does not match. With an action, the rule matches anyway.
+    /// The action to take if the request's header does not match. If an action is set, a mismatch
+    /// triggers it and does not keep the rule from allowing the request.
     pub mismatch: Option<Mismatch>,
 }
 

@@ -54,7 +54,8 @@ pub struct Policy {
     /// [`LocalPod::labels`]: crate::LocalPod::labels
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub pod_labels: BTreeSet<String>,
-    /// The apiserver ports, which stay open between nodes. Only host policies set this field.
+    /// The apiserver's ports, on which the host firewall always allows traffic between nodes. Only
+    /// host policies set this field.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub exempt_ports: BTreeSet<u16>,
     /// Whether the user's policy was rejected for exceeding a quota of its namespace. If so, this
@@ -98,13 +99,13 @@ pub struct PolicyRule {
     /// allow rules set this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns: Option<DnsRule>,
-    /// The L7 rules that restrict which requests this rule allows over TCP. In the store, such a
-    /// rule is nested inside a rule that allows nothing.
+    /// The L7 rules that restrict which requests this rule allows over TCP. Such a rule is stored
+    /// so that agents without L7 support see a rule that allows nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub layer7: Option<Arc<Layer7Rules>>,
     /// Whether matching connections require mTLS, regardless of what other rules allow. Such a rule
-    /// has only TCP ports, and only pods or entities as peers. In the store, the rule is nested
-    /// inside a rule that allows nothing.
+    /// has only TCP ports, and only pods or entities as peers. It is stored so that agents without
+    /// mTLS support see a rule that allows nothing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_authenticated: bool,
     /// Additional peers that are selected through other objects, such as services or CIDR groups.
@@ -113,7 +114,8 @@ pub struct PolicyRule {
     pub references: Vec<PeerReference>,
 }
 
-/// Hides rules with [`PolicyRule::layer7`] or mTLS from agents of earlier versions, which would allow too much.
+/// Serializes rules with [`PolicyRule::layer7`] or mTLS so that older agents do not see them. Those
+/// agents would ignore the restrictions, and so allow too much traffic.
 mod stored {
     use std::borrow::Cow;
 
