@@ -16,9 +16,11 @@ use crate::{
     setup, workspace,
 };
 
-/// The last commit in which apiserver and agents compute everything again after each change.
+/// The baseline for benchmarks of incremental updates: the last commit in which the apiserver and
+/// the agents recompute all state after each change.
 const EARLIER_BUILD: &str = "d205b9f1f4089dbfa52ee83573423876e9047581";
-/// A commit from before connection retries and outlier detection were added.
+/// The baseline for the failover benchmark: a commit without connection retries and outlier
+/// detection.
 const BEFORE_CONNECTION_RETRIES: &str = "ff54ab1a530d0e07edcd8cf230530702d3401c91";
 
 /// Run a benchmark: apply, cilium, kvstore, datapath, datapath-programs, dns, edge, encryption, failover, flows, kubernetes, proxy, source, mesh or lab
@@ -39,15 +41,18 @@ pub(crate) struct Args {
     rest: Vec<OsString>,
 }
 
+/// Builds the programs that a benchmark needs, and replaces this process with the benchmark.
 pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
-    let needs_no_peer = |option: &OsString| {
+    // A benchmark compares Landbridge with a baseline: other software or an earlier commit. Provide
+    // the baseline unless the user names one with `--peer`, or the run does not need one.
+    let needs_baseline = !args.rest.iter().any(|option| {
         ["--alone", "--help", "--peer", "-h"]
             .iter()
             .any(|name| option == name)
-    };
+    });
 
     if args.name == "kvstore" {
-        if !args.rest.iter().any(needs_no_peer) {
+        if needs_baseline {
             let cache = Cache::open()?;
             setup::build_on_demand(&setup::ETCD, &cache)?;
             args.rest.extend([
@@ -59,13 +64,10 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
     }
 
     // Build earlier commits first, because their binaries overwrite the current binaries.
-    if args.name == "mesh"
-        && has_case(&args.rest, "apiserver-change")
-        && !args.rest.iter().any(needs_no_peer)
-    {
+    if args.name == "mesh" && has_case(&args.rest, "apiserver-change") && needs_baseline {
         earlier_build(EARLIER_BUILD, "landbridge-apiserver")?;
     }
-    if args.name == "failover" && !args.rest.iter().any(needs_no_peer) {
+    if args.name == "failover" && needs_baseline {
         earlier_build(BEFORE_CONNECTION_RETRIES, "landbridge-cni")?;
         args.rest.extend([
             "--peer".into(),
@@ -73,6 +75,49 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
         ]);
     }
 
+    build_mesh_programs(&args)?;
+
+    if args.name == "proxy" && needs_baseline {
+        setup::install(&[setup::Extra::Layer7])?;
+    }
+    if args.name == "cilium" && needs_baseline {
+        return run_against_cilium(args);
+    }
+
+    if args.name == "kubernetes" || args.name == "mesh" {
+        build("landbridge-kvstore", &workspace::root())?;
+    }
+
+    // These benchmarks compare one program with its build from an earlier commit. In the datapath
+    // benchmark, only the `policies` case does so.
+    let needs_programs = args.name != "datapath" || has_case(&args.rest, "policies");
+    let programs = [
+        ("source", "landbridge-apiserver"),
+        ("mesh", "landbridge-agent"),
+        ("datapath", "landbridge-agent"),
+    ];
+    for (name, program) in programs {
+        if args.name == name && needs_programs {
+            if needs_baseline {
+                args.rest.extend([
+                    "--peer".into(),
+                    earlier_build(EARLIER_BUILD, program)?.into(),
+                ]);
+            }
+            build(program, &workspace::root())?;
+        }
+    }
+
+    let mut command = cargo::cargo();
+    command
+        .args(["run", "--release", "--package", "landbridge-bench", "--"])
+        .arg(args.name)
+        .args(args.rest);
+    process::become_command(command)
+}
+
+/// Builds the Landbridge programs for the benchmarks that start a mesh.
+fn build_mesh_programs(args: &Args) -> anyhow::Result<()> {
     if ["apply", "dns", "encryption", "failover", "proxy"]
         .iter()
         .any(|name| args.name == *name)
@@ -103,57 +148,28 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
         }
     }
 
-    if args.name == "proxy" && !args.rest.iter().any(needs_no_peer) {
-        setup::install(&[setup::Extra::Layer7])?;
-    }
-    if args.name == "cilium" && !args.rest.iter().any(needs_no_peer) {
-        setup::install(&setup::CILIUM_CLUSTER)?;
-        // A single cargo invocation builds shared dependencies only once.
-        let programs = cargo::PROGRAMS
-            .iter()
-            .chain(&["landbridge-bench"])
-            .flat_map(|program| ["--bin", program]);
-        ensure!(
-            cargo::cargo()
-                .args(["build", "--release", "--workspace"])
-                .args(programs)
-                .status()?
-                .success(),
-            "cannot build the programs"
-        );
-        images::write(&[Architecture::host()?], Build::Optimized)?;
-        let mut command = Command::new(workspace::target_dir().join("release/landbridge-bench"));
-        command.arg(args.name).args(args.rest);
-        return process::become_command(command);
-    }
+    Ok(())
+}
 
-    if args.name == "kubernetes" || args.name == "mesh" {
-        build("landbridge-kvstore", &workspace::root())?;
-    }
-
-    let needs_programs = args.name != "datapath" || has_case(&args.rest, "policies");
-    let programs = [
-        ("source", "landbridge-apiserver"),
-        ("mesh", "landbridge-agent"),
-        ("datapath", "landbridge-agent"),
-    ];
-    for (name, program) in programs {
-        if args.name == name && needs_programs {
-            if !args.rest.iter().any(needs_no_peer) {
-                args.rest.extend([
-                    "--peer".into(),
-                    earlier_build(EARLIER_BUILD, program)?.into(),
-                ]);
-            }
-            build(program, &workspace::root())?;
-        }
-    }
-
-    let mut command = cargo::cargo();
-    command
-        .args(["run", "--release", "--package", "landbridge-bench", "--"])
-        .arg(args.name)
-        .args(args.rest);
+/// Builds the container images, and runs the benchmark that compares Landbridge with Cilium.
+fn run_against_cilium(args: Args) -> anyhow::Result<ExitCode> {
+    setup::install(&setup::CILIUM_CLUSTER)?;
+    // A single cargo invocation builds shared dependencies only once.
+    let programs = cargo::PROGRAMS
+        .iter()
+        .chain(&["landbridge-bench"])
+        .flat_map(|program| ["--bin", program]);
+    ensure!(
+        cargo::cargo()
+            .args(["build", "--release", "--workspace"])
+            .args(programs)
+            .status()?
+            .success(),
+        "cannot build the programs"
+    );
+    images::write(&[Architecture::host()?], Build::Optimized)?;
+    let mut command = Command::new(workspace::target_dir().join("release/landbridge-bench"));
+    command.arg(args.name).args(args.rest);
     process::become_command(command)
 }
 

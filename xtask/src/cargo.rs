@@ -34,13 +34,14 @@ pub(crate) const PROGRAMS: [&str; 8] = [
     "landbridge-wireguard",
 ];
 
-/// Builds programs for this machine, in the build that tests use.
+/// Builds the named binaries for this machine, with the same profile and features as the tests.
 ///
-/// Debug builds do not affect measured times, because the kernel does the work.
+/// A debug build is good enough for measurements, because the measured work happens in the kernel.
 pub(crate) fn build_programs(programs: &[&str]) -> anyhow::Result<()> {
     let mut build = cargo();
-    // `--package` would change the features of dependencies, and so build them again. `--examples` builds nothing, but
-    // switches on the features of dev-dependencies, as tests do.
+    // Select the same dependency features as the tests, to avoid a rebuild. That takes
+    // `--workspace` instead of `--package`, and `--examples`, which builds nothing but enables the
+    // features of dev-dependencies.
     build.args(["build", "--workspace", "--examples"]);
     build.args(programs.iter().flat_map(|program| ["--bin", program]));
     let status = build.status().context("cannot run cargo")?;

@@ -34,7 +34,8 @@ pub(crate) enum Architecture {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Build {
-    /// The existing debug binaries from tests or the demo, which need this machine's libraries.
+    /// Reuses the debug binaries that were built for tests or the demo. They need this machine's
+    /// shared libraries.
     Debug,
     /// The existing optimized binaries from benchmarks, which need this machine's libraries.
     Optimized,

@@ -182,7 +182,8 @@ fn inspect_and_plan(cache: &Cache, extras: &[Extra]) -> anyhow::Result<(Facts, P
     let mut facts = gather::gather(cache, extras)?;
     let mut planned = plan(&facts, extras);
     if !planned.is_empty() && !facts.is_root {
-        // Only root can update apt's package lists, so plan again with the lists as they are.
+        // Only root can run `apt-get update`, so redo the setup plan with the packages that apt
+        // already knows about.
         facts.offered = gather::offered_packages(&facts.installed, extras);
         planned = plan(&facts, extras);
     }

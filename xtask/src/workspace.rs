@@ -9,7 +9,8 @@ use anyhow::Context;
 
 /// The folder of the root `Cargo.toml`.
 pub(crate) fn root() -> PathBuf {
-    // Prefer the variable at run time, because the binary may come from the build of another source tree.
+    // Prefer the run-time value of `CARGO_MANIFEST_DIR` to the compiled-in value, because the
+    // binary may have been built in another source tree.
     let xtask = env::var_os("CARGO_MANIFEST_DIR")
         .map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from);
     xtask

@@ -157,7 +157,8 @@ fn names_in_root(code: TokenStream, depth: usize) -> Vec<Ident> {
                 if let TokenTree::Group(group) = first {
                     names.extend(names_in_root(group.stream(), depth));
                 }
-                // Skip a `super::` chain that does not end at the crate root, or else one token.
+                // No path from the crate root starts here, so advance by one token. Skip a chain of
+                // `super::` as a whole, so that its tail is not mistaken for such a path.
                 (SEGMENT_TOKENS * super_count).max(1)
             }
         };

@@ -44,7 +44,7 @@ impl Extra {
                 ("python3-pip", "pip3"),
             ],
             Self::Kubernetes => &[("runc", "runc"), BUSYBOX],
-            // The container images of the Kubernetes network tests run these programs in pods.
+            // The upstream Kubernetes network tests run `dig`, `curl` and `nc` inside their pods.
             Self::KubernetesTests => &[
                 ("bind9-dnsutils", "dig"),
                 ("curl", "curl"),

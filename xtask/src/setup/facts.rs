@@ -18,11 +18,12 @@ pub(crate) struct Facts {
     pub(crate) has_rustup: bool,
     /// Whether a bpf-linker of the pinned minor version is installed and starts.
     pub(crate) has_bpf_linker: bool,
-    /// Versions of etcd in the cache.
+    /// The etcd versions whose binaries are already cached on this machine.
     pub(crate) etcds: BTreeSet<EtcdVersion>,
-    /// Versions of etcdctl in the cache.
+    /// The etcdctl versions whose binaries are already cached on this machine.
     pub(crate) etcdctls: BTreeSet<EtcdVersion>,
-    /// The requested optional software that is already installed, not counting its Debian packages.
+    /// The optional software that the user requested and that is already installed. The Debian
+    /// packages that it needs are checked separately.
     pub(crate) present: Vec<Extra>,
     /// The path of a Go toolchain that is new enough to build the Go modules in `tests`.
     pub(crate) go: Option<PathBuf>,

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use super::Extra;
 
-/// The packages of a recent Rust toolchain with standard library sources, which Debian maintains
-/// for building web browsers.
+/// The Debian packages of a recent Rust toolchain and its standard library sources. They are named
+/// `-web` because Debian maintains them for building web browsers.
 pub(crate) const RUST: [&str; 3] = ["rustc-web", "cargo-web", "rust-web-src"];
 
 /// The major version of LLVM that the compiler in the [`RUST`] packages uses.

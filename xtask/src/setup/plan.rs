@@ -391,7 +391,8 @@ fn plan_etcd(facts: &Facts, plan: &mut Plan) {
         }
     }
 
-    // Fall back to the distribution's etcd, unless apt lacks package lists that only root can fetch.
+    // Fall back to the distribution's etcd. Skip this if `apt-get update` has yet to run and setup
+    // cannot run it because it is not root.
     let waits_for_lists = !facts.is_root && facts.offered == Offered::Unknown;
     if facts.etcds.is_empty() && !waits_for_lists {
         if facts.offers(packages::ETCD_SERVER) {
@@ -447,8 +448,8 @@ fn plan_without_apt(facts: &Facts, name: &str, extras: &[Extra]) -> Plan {
 }
 
 impl Facts {
-    /// Whether apt can install a package. Without package lists, every package is assumed to be
-    /// available, except that only Debian itself has the Rust packages.
+    /// Whether apt can install a package. Before `apt-get update` has run, this is a guess: the
+    /// Rust packages are assumed to exist only on Debian, and all other packages everywhere.
     fn offers(&self, name: &str) -> bool {
         match &self.offered {
             Offered::Known(names) => names.contains(name),
