@@ -22,6 +22,7 @@ const EARLIER_BUILD: &str = "d205b9f1f4089dbfa52ee83573423876e9047581";
 /// The baseline for the failover benchmark: a commit without connection retries and outlier
 /// detection.
 const BEFORE_CONNECTION_RETRIES: &str = "ff54ab1a530d0e07edcd8cf230530702d3401c91";
+const BENCH_PROGRAM: &str = "landbridge-bench";
 
 /// Run a benchmark: apply, cilium, kvstore, datapath, datapath-programs, dns, edge, encryption, failover, flows, kubernetes, proxy, source, mesh or lab
 ///
@@ -51,126 +52,68 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
             .any(|name| option == name)
     });
 
-    if args.name == "kvstore" {
-        if needs_baseline {
-            let cache = Cache::open()?;
-            setup::build_on_demand(&setup::ETCD, &cache)?;
-            args.rest.extend([
-                "--peer".into(),
-                setup::ETCD.programs(&cache).join("server").into(),
-            ]);
-        }
-        build("landbridge-kvstore", &workspace::root())?;
+    // Earlier commits are built first, because their binaries overwrite the current binaries.
+    if needs_baseline && let Some(baseline) = prepare_baseline(&args)? {
+        args.rest.extend(["--peer".into(), baseline.into()]);
     }
 
-    // Build earlier commits first, because their binaries overwrite the current binaries.
-    if args.name == "mesh" && has_case(&args.rest, "apiserver-change") && needs_baseline {
-        earlier_build(EARLIER_BUILD, "landbridge-apiserver")?;
+    // One cargo invocation for the whole workspace builds each dependency only once.
+    let mut build = cargo::cargo();
+    build.args(["build", "--release", "--workspace", "--bin", BENCH_PROGRAM]);
+    for program in needed_programs(&args) {
+        build.args(["--bin", program]);
     }
-    if args.name == "failover" && needs_baseline {
-        earlier_build(BEFORE_CONNECTION_RETRIES, "landbridge-cni")?;
-        args.rest.extend([
-            "--peer".into(),
-            earlier_build(BEFORE_CONNECTION_RETRIES, "landbridge-agent")?.into(),
-        ]);
-    }
+    ensure!(build.status()?.success(), "cannot build the programs");
 
-    build_mesh_programs(&args)?;
-
-    if args.name == "proxy" && needs_baseline {
-        setup::install(&[setup::Extra::Layer7])?;
-    }
     if args.name == "cilium" && needs_baseline {
-        return run_against_cilium(args);
+        images::write(&[Architecture::host()?], Build::Optimized)?;
     }
 
-    if args.name == "kubernetes" || args.name == "mesh" {
-        build("landbridge-kvstore", &workspace::root())?;
-    }
-
-    // These benchmarks compare one program with its build from an earlier commit. In the datapath
-    // benchmark, only the `policies` case does so.
-    let needs_programs = args.name != "datapath" || has_case(&args.rest, "policies");
-    let programs = [
-        ("source", "landbridge-apiserver"),
-        ("mesh", "landbridge-agent"),
-        ("datapath", "landbridge-agent"),
-    ];
-    for (name, program) in programs {
-        if args.name == name && needs_programs {
-            if needs_baseline {
-                args.rest.extend([
-                    "--peer".into(),
-                    earlier_build(EARLIER_BUILD, program)?.into(),
-                ]);
-            }
-            build(program, &workspace::root())?;
-        }
-    }
-
-    let mut command = cargo::cargo();
-    command
-        .args(["run", "--release", "--package", "landbridge-bench", "--"])
-        .arg(args.name)
-        .args(args.rest);
-    process::become_command(command)
-}
-
-/// Builds the Landbridge programs for the benchmarks that start a mesh.
-fn build_mesh_programs(args: &Args) -> anyhow::Result<()> {
-    if ["apply", "dns", "encryption", "failover", "proxy"]
-        .iter()
-        .any(|name| args.name == *name)
-    {
-        for package in [
-            "landbridge-demo",
-            "landbridge-proxy",
-            "landbridge-wireguard",
-        ] {
-            build(package, &workspace::root())?;
-        }
-    }
-    if [
-        "apply",
-        "dns",
-        "encryption",
-        "kubernetes",
-        "failover",
-        "flows",
-        "mesh",
-        "proxy",
-    ]
-    .iter()
-    .any(|name| args.name == *name)
-    {
-        for package in ["landbridge-agent", "landbridge-apiserver", "clusterctl"] {
-            build(package, &workspace::root())?;
-        }
-    }
-
-    Ok(())
-}
-
-/// Builds the container images, and runs the benchmark that compares Landbridge with Cilium.
-fn run_against_cilium(args: Args) -> anyhow::Result<ExitCode> {
-    setup::install(&setup::CILIUM_CLUSTER)?;
-    // A single cargo invocation builds shared dependencies only once.
-    let programs = cargo::PROGRAMS
-        .iter()
-        .chain(&["landbridge-bench"])
-        .flat_map(|program| ["--bin", program]);
-    ensure!(
-        cargo::cargo()
-            .args(["build", "--release", "--workspace"])
-            .args(programs)
-            .status()?
-            .success(),
-        "cannot build the programs"
-    );
-    images::write(&[Architecture::host()?], Build::Optimized)?;
-    let mut command = Command::new(workspace::target_dir().join("release/landbridge-bench"));
+    let mut command = Command::new(workspace::target_dir().join("release").join(BENCH_PROGRAM));
+    command.current_dir(workspace::root());
     command.arg(args.name).args(args.rest);
     process::become_command(command)
+}
+
+/// Installs or builds the software that the benchmark compares Landbridge with. Returns the value
+/// for the benchmark's `--peer` option, if it has one.
+fn prepare_baseline(args: &Args) -> anyhow::Result<Option<PathBuf>> {
+    match args.name.to_str().unwrap_or_default() {
+        "cilium" => setup::install(&setup::CILIUM_CLUSTER).map(|()| None),
+        "proxy" => setup::install(&[setup::Extra::Layer7]).map(|()| None),
+        "kvstore" => {
+            let cache = Cache::open()?;
+            setup::build_on_demand(&setup::ETCD, &cache)?;
+            Ok(Some(setup::ETCD.programs(&cache).join("server")))
+        }
+        "failover" => {
+            earlier_build(BEFORE_CONNECTION_RETRIES, "landbridge-cni")?;
+            earlier_build(BEFORE_CONNECTION_RETRIES, "landbridge-agent").map(Some)
+        }
+        "mesh" => {
+            if has_case(&args.rest, "apiserver-change") {
+                earlier_build(EARLIER_BUILD, "landbridge-apiserver")?;
+            }
+            earlier_build(EARLIER_BUILD, "landbridge-agent").map(Some)
+        }
+        "source" => earlier_build(EARLIER_BUILD, "landbridge-apiserver").map(Some),
+        "datapath" if has_case(&args.rest, "policies") => {
+            earlier_build(EARLIER_BUILD, "landbridge-agent").map(Some)
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Returns the Landbridge programs that the benchmark starts.
+fn needed_programs(args: &Args) -> &'static [&'static str] {
+    match args.name.to_str().unwrap_or_default() {
+        "kvstore" => &["landbridge-kvstore"],
+        "source" => &["landbridge-apiserver"],
+        "datapath" if has_case(&args.rest, "policies") => &["landbridge-agent", "landbridge-cni"],
+        "apply" | "cilium" | "dns" | "encryption" | "failover" | "flows" | "kubernetes"
+        | "mesh" | "proxy" => &cargo::PROGRAMS,
+        _ => &[],
+    }
 }
 
 /// Whether the command-line options select the given benchmark case. Without `--case`, all cases
