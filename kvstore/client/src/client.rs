@@ -20,7 +20,6 @@ use crate::fence::{Fence, guarded};
 use crate::key_range::KeyRange;
 use crate::key_value::{Creation, Header, KeyValue, Listing, Probe};
 use crate::lease::{self, LeaseKeeper};
-use crate::leased_keys::LeasedKeys;
 use crate::options::{ClientOptions, OptionsError};
 use crate::page::{Page, PageLimit, Position};
 use crate::request::{Effect, Requests, ResponseError};
@@ -505,17 +504,6 @@ impl KvClient {
     /// [`ClientError`] if the store does not respond in time, or refuses the request.
     pub async fn keep_lease(&self, ttl: Duration) -> Result<LeaseKeeper, ClientError> {
         lease::grant(self.requests.clone(), ttl).await
-    }
-
-    /// Maintains a set of keys under `prefix`, attached to a lease of `ttl`.
-    ///
-    /// The keys exist as long as the returned [`LeasedKeys`] does. If the lease is lost, or another client
-    /// changes or deletes a key, it is written again. Must be called within a Tokio runtime.
-    ///
-    /// This watches all keys with `prefix`, so the client needs permission to read them, and the
-    /// prefix should contain few unrelated keys.
-    pub fn leased_keys(&self, prefix: &str, ttl: Duration) -> LeasedKeys {
-        LeasedKeys::start(self.clone(), prefix, ttl)
     }
 
     /// Lists the keys with `prefix` and watches them. Must be called within a Tokio runtime.

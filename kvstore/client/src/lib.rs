@@ -3,8 +3,7 @@
 //! ```text
 //! KvClient ────► requests ──┐
 //! Feed ────────► task ──────┼──► Connections: one endpoint at a time, the next one after a failure ──► etcd
-//! LeaseKeeper ─► task ──────┤
-//! LeasedKeys ──► task ──────┘
+//! LeaseKeeper ─► task ──────┘
 //!                 └─ FeedState, Renewal, Backoff: state machines without clock, socket or randomness
 //! ```
 //!
@@ -27,7 +26,6 @@ mod fence;
 mod key_range;
 mod key_value;
 mod lease;
-mod leased_keys;
 mod options;
 mod page;
 mod request;
@@ -40,5 +38,4 @@ pub use feed::{Feed, FeedEvent};
 pub use fence::Fence;
 pub use key_value::{Creation, KeyValue, Listing, Probe, Write};
 pub use lease::LeaseKeeper;
-pub use leased_keys::LeasedKeys;
 pub use options::{ClientOptions, OptionsError, TlsFiles};

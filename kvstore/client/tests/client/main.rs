@@ -30,7 +30,6 @@ macro_rules! scenarios {
 mod certificates;
 mod feed;
 mod lease;
-mod leased_keys;
 mod proxy;
 mod requests;
 mod store;
