@@ -52,7 +52,12 @@ fn start_feeds(node: &mut NodeContext<'_>, settings: &StoreSettings) -> mpsc::Re
     let state_dir = &node.settings.state_dir;
     direct_peers::remove_credentials(state_dir);
     if settings.has_direct_peers {
-        let peers = DirectPeers::insert(&mut queue, node.settings.local.clone(), state_dir);
+        let peers = DirectPeers::insert(
+            &mut queue,
+            node.settings.local.clone(),
+            state_dir,
+            journal.clone(),
+        );
         node.report.follow(peers.problems(), |report, problems| {
             report.problems.extend(problems);
         });

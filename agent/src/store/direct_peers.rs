@@ -33,12 +33,14 @@ use landbridge_kvstore_peers::state::{PeerState, Phase};
 use landbridge_kvstore_peers::watcher::{Destination, PeerWatcher};
 use landbridge_kvstore_schema::{Addresses, ClusterName, DirectPeer, LandbridgeRecord, store_name};
 use tokio::sync::{mpsc, watch};
+use tokio::task::block_in_place;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
-use self::copies::{Copies, Update};
+use self::copies::{CACHE_PREFIX, Copies, Update};
 use super::feeds::{Change, EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
+use super::journal::Journal;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the tasks that watch the stores of connected clusters are checked and get updated
@@ -62,6 +64,8 @@ pub(crate) struct DirectPeers {
     reconciler: mpsc::Sender<StoreEvent>,
     problems: watch::Sender<Vec<Problem>>,
     copies: Copies,
+    /// The records that the previous agent saved. `None` once they have been read.
+    journal: Option<Journal>,
     complete_feeds: BTreeSet<usize>,
     records: BTreeMap<ClusterName, DirectPeer>,
     own_addresses: Option<Addresses>,
@@ -97,6 +101,7 @@ impl DirectPeers {
         queue: &mut mpsc::Sender<StoreEvent>,
         local: LocalNode,
         state_dir: &Path,
+        journal: Journal,
     ) -> Self {
         let (sender, events) = mpsc::channel(EVENT_QUEUE_LEN);
         Self {
@@ -106,6 +111,7 @@ impl DirectPeers {
             reconciler: std::mem::replace(queue, sender),
             problems: watch::Sender::default(),
             copies: Copies::default(),
+            journal: Some(journal),
             complete_feeds: BTreeSet::new(),
             records: BTreeMap::new(),
             own_addresses: None,
@@ -135,7 +141,9 @@ impl DirectPeers {
             let events = tokio::select! {
                 Some(event) = self.events.recv() => {
                     self.note(&event);
-                    self.copies.filter(event)
+                    let mut events = self.restore_newer_records();
+                    events.extend(self.copies.filter(event));
+                    events
                 }
                 Some((peer, update)) = updates.recv() => self.copies.update(&peer, update),
                 _ = ticks.tick() => self.check(&queue)?,
@@ -147,6 +155,25 @@ impl DirectPeers {
                     // reconciler's error.
                     return std::future::pending().await;
                 }
+            }
+        }
+    }
+
+    /// Once the local store has been listed, restores the records that the previous agent read
+    /// directly and that the apiserver's cache still lacks.
+    fn restore_newer_records(&mut self) -> Vec<StoreEvent> {
+        if self.complete_feeds.len() < PREFIXES.len() {
+            return Vec::new();
+        }
+        let Some(journal) = self.journal.take() else {
+            return Vec::new();
+        };
+
+        match block_in_place(|| journal.read(CACHE_PREFIX)) {
+            Ok(saved) => self.copies.restore_newer(&saved.unwrap_or_default()),
+            Err(error) => {
+                warn!(%error, "cannot read the saved records of connected clusters");
+                Vec::new()
             }
         }
     }

@@ -25,9 +25,9 @@ use landbridge_kvstore_schema::{
     ClusterName, Drains, Epoch, LandbridgeRecord as _, cluster_of_config_key,
 };
 
-use crate::store::feeds::{Change, StoreEvent};
+use crate::store::feeds::{Change, PREFIXES, StoreEvent};
 
-const CACHE_PREFIX: &str = "cilium/cache/";
+pub(super) const CACHE_PREFIX: &str = "cilium/cache/";
 
 /// An update that was read directly from a connected cluster's store and has passed validation.
 #[derive(Debug)]
@@ -40,15 +40,25 @@ pub(super) enum Update {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Copies(BTreeMap<ClusterName, PeerCopy>);
+pub(super) struct Copies {
+    clusters: BTreeMap<ClusterName, PeerCopy>,
+    /// Whether the node uses the records that the previous agent saved, because the apiserver's
+    /// cache has not been listed yet. The cache's epochs are unknown until then.
+    awaits_cache: bool,
+}
+
+/// Store records by key.
+pub(super) type Records = BTreeMap<String, Vec<u8>>;
 
 #[derive(Debug, Default)]
 struct PeerCopy {
     /// Whether the local store has a cluster config for this cluster, which marks it as connected.
     is_peer: bool,
     is_direct: bool,
+    /// The directly read records, while their epoch is older than the epoch that the node has.
+    outdated_list: Option<Records>,
     /// The connected cluster's records as they were last sent to the reconciler, by store key.
-    applied: BTreeMap<String, Vec<u8>>,
+    applied: Records,
     /// The records for which the apiserver's cache differs from what the reconciler has received.
     /// `None` means that the cache lacks the record.
     cache_differences: BTreeMap<String, Option<Vec<u8>>>,
@@ -60,7 +70,7 @@ struct PeerCopy {
 impl Copies {
     /// Returns the clusters that have a cluster config, including the local cluster.
     pub(super) fn peers(&self) -> BTreeSet<ClusterName> {
-        self.0
+        self.clusters
             .iter()
             .filter(|(_, copy)| copy.is_peer)
             .map(|(name, _)| name.clone())
@@ -73,13 +83,13 @@ impl Copies {
     /// is read directly is held back, in case the node has to fall back to the cache.
     pub(super) fn filter(&mut self, event: StoreEvent) -> Vec<StoreEvent> {
         let Some(Change { key, value }) = event.change() else {
-            return vec![event];
+            return self.note_listing(event);
         };
 
         // A cluster is connected for as long as the local store holds its cluster config.
         if let Ok(cluster) = cluster_of_config_key(key.as_bytes()) {
             if value.is_some() {
-                self.0.entry(cluster).or_default().is_peer = true;
+                self.clusters.entry(cluster).or_default().is_peer = true;
                 return vec![event];
             }
 
@@ -90,12 +100,13 @@ impl Copies {
             return vec![event];
         };
         // A deletion must not create state for a cluster that is unknown or already removed.
-        if value.is_none() && !self.0.contains_key(&cluster) {
+        if value.is_none() && !self.clusters.contains_key(&cluster) {
             return vec![event];
         }
 
-        let copy = self.0.entry(cluster.clone()).or_default();
-        let is_in_sync_with_cache = !copy.is_direct && copy.cache_differences.is_empty();
+        let copy = self.clusters.entry(cluster.clone()).or_default();
+        let follows_cache = !copy.is_direct && !self.awaits_cache;
+        let is_in_sync_with_cache = follows_cache && copy.cache_differences.is_empty();
         if is_in_sync_with_cache {
             copy.set(key, value);
             return vec![event];
@@ -104,10 +115,10 @@ impl Copies {
         // The node may be ahead of the cache, so hold the change back. If direct reads have ended,
         // the held changes are released as soon as the cache has caught up.
         copy.hold(key, value);
-        let mut events = if copy.is_direct {
-            Vec::new()
-        } else {
+        let mut events = if follows_cache {
             copy.follow_cache(&cluster)
+        } else {
+            Vec::new()
         };
 
         // Replace the original change with a progress event, so that the reconciler still learns
@@ -125,6 +136,28 @@ impl Copies {
         events
     }
 
+    /// Tracks whether the apiserver's cache has been listed. Returns the changes that have waited
+    /// for the listing, followed by `event`.
+    fn note_listing(&mut self, event: StoreEvent) -> Vec<StoreEvent> {
+        let mut events = Vec::new();
+
+        match event {
+            StoreEvent::Restored(feed) if PREFIXES[feed] == CACHE_PREFIX => {
+                self.awaits_cache = true;
+            }
+            StoreEvent::Feed(feed, FeedEvent::Synced { .. }) if PREFIXES[feed] == CACHE_PREFIX => {
+                self.awaits_cache = false;
+                for (peer, copy) in self.clusters.iter_mut().filter(|(_, copy)| !copy.is_direct) {
+                    events.extend(copy.follow_cache(peer));
+                }
+            }
+            _ => {}
+        }
+
+        events.push(event);
+        events
+    }
+
     /// Forgets a disconnected cluster, and returns `config_deletion` followed by deletions of all
     /// the cluster's applied records. The apiserver's own deletions are not enough, because its
     /// cache may lack records that the node has read directly.
@@ -134,7 +167,7 @@ impl Copies {
         config_deletion: StoreEvent,
     ) -> Vec<StoreEvent> {
         let keys = self
-            .0
+            .clusters
             .remove(cluster)
             .into_iter()
             .flat_map(|copy| copy.applied.into_keys().rev());
@@ -149,7 +182,7 @@ impl Copies {
     /// events to pass to the reconciler. A complete list replaces all of the cluster's records, and
     /// switches the cluster from the apiserver's cache to direct reads.
     pub(super) fn update(&mut self, peer: &ClusterName, update: Update) -> Vec<StoreEvent> {
-        let Some(copy) = self.0.get_mut(peer).filter(|copy| copy.is_peer) else {
+        let Some(copy) = self.clusters.get_mut(peer).filter(|copy| copy.is_peer) else {
             return Vec::new();
         };
 
@@ -161,41 +194,46 @@ impl Copies {
                 ))]
             }
             Update::Changes(writes) if copy.is_direct => copy.apply(writes),
-            // Drop incremental changes while the apiserver's cache is in use. Direct reads always
-            // resume with a complete list of records.
-            Update::Changes(_) => Vec::new(),
-            Update::List(mut writes) => {
-                copy.is_direct = true;
-                let listed: BTreeSet<_> = writes.iter().map(|write| parts(write).0).collect();
-                // Delete unlisted records in reverse key order, so that each IP is removed before
-                // the security identity that it refers to.
-                let stale = copy
-                    .applied
-                    .keys()
-                    .rev()
-                    .filter(|key| !listed.contains(key.as_str()));
-                writes.extend(
-                    stale
-                        .map(|key| Write::Delete { key: key.clone() })
-                        .collect::<Vec<_>>(),
-                );
+            Update::Changes(writes) => match copy.outdated_list.take() {
+                Some(records) => copy.switch_to_direct(peer, records, writes),
+                // Direct reads always resume with a complete list of records.
+                None => Vec::new(),
+            },
+            Update::List(writes) => copy.switch_to_direct(peer, Records::new(), writes),
+        }
+    }
 
-                // Apply the epoch record last. It is a counter that confirms that all earlier
-                // changes, including the deletions, have been applied.
-                writes.sort_by_key(|write| Epoch::peer_of(parts(write).0).is_some());
-                copy.held.clear();
-                copy.apply(writes)
+    /// Applies the records that the previous agent saved, for each cluster whose cache has an older
+    /// epoch. Call this after the first listing of the local store, before the maps are written.
+    pub(super) fn restore_newer(&mut self, saved: &Records) -> Vec<StoreEvent> {
+        let mut events = Vec::new();
+
+        for (peer, copy) in self.clusters.iter_mut().filter(|(_, copy)| copy.is_peer) {
+            let key = Epoch::copy_key(peer);
+            if compare_epochs(saved.get(&key), copy.applied.get(&key)).is_gt() {
+                let writes = saved
+                    .iter()
+                    .filter(|(key, _)| cluster_of_cache_key(key).as_ref() == Some(peer))
+                    .map(|(key, value)| write(key.clone(), Some(value.clone())));
+                events.extend(copy.replace_all(writes.collect()));
             }
         }
+
+        events
     }
 
     /// Switches a connected cluster from direct reads back to the local apiserver's cache, and
     /// returns the cache changes that were held back in the meantime.
     pub(super) fn fall_back(&mut self, peer: &ClusterName) -> Vec<StoreEvent> {
-        let Some(copy) = self.0.get_mut(peer) else {
+        let Some(copy) = self.clusters.get_mut(peer) else {
             return Vec::new();
         };
         copy.is_direct = false;
+        copy.outdated_list = None;
+
+        if self.awaits_cache {
+            return Vec::new();
+        }
         copy.follow_cache(peer)
     }
 }
@@ -242,12 +280,62 @@ impl PeerCopy {
     /// Compares the [`Epoch`] in the apiserver's cache with the epoch that the node has applied.
     fn compare_cached_epoch(&self, peer: &ClusterName) -> Ordering {
         let key = Epoch::copy_key(peer);
-        let number = |value: Option<&Vec<u8>>| Some(Epoch::decode(&key, value?).ok()?.number);
 
         match self.cache_differences.get(&key) {
-            Some(cached) => number(cached.as_ref()).cmp(&number(self.applied.get(&key))),
+            Some(cached) => compare_epochs(cached.as_ref(), self.applied.get(&key)),
             None => Ordering::Equal,
         }
+    }
+
+    /// Adds `writes` to the directly read `records`, and switches to those records unless their
+    /// epoch is older than the epoch that the node has.
+    fn switch_to_direct(
+        &mut self,
+        peer: &ClusterName,
+        mut records: Records,
+        writes: Vec<Write>,
+    ) -> Vec<StoreEvent> {
+        for write in writes {
+            match write {
+                Write::Put { key, value } => records.insert(key, value),
+                Write::Delete { key } => records.remove(&key),
+            };
+        }
+
+        let key = Epoch::copy_key(peer);
+        self.is_direct = compare_epochs(records.get(&key), self.applied.get(&key)).is_ge();
+        if !self.is_direct {
+            self.outdated_list = Some(records);
+            return Vec::new();
+        }
+
+        self.outdated_list = None;
+        self.replace_all(
+            records
+                .into_iter()
+                .map(|(key, value)| Write::Put { key, value })
+                .collect(),
+        )
+    }
+
+    /// Replaces all applied records with the records in `writes`.
+    fn replace_all(&mut self, mut writes: Vec<Write>) -> Vec<StoreEvent> {
+        let listed: BTreeSet<_> = writes.iter().map(|write| parts(write).0).collect();
+        // Delete unlisted records in reverse key order, so that each IP is removed before the
+        // security identity that it refers to.
+        let deletions: Vec<_> = self
+            .applied
+            .keys()
+            .rev()
+            .filter(|key| !listed.contains(key.as_str()))
+            .map(|key| Write::Delete { key: key.clone() })
+            .collect();
+        writes.extend(deletions);
+
+        // Apply the epoch last, because it confirms that all earlier changes have been applied.
+        writes.sort_by_key(|write| Epoch::peer_of(parts(write).0).is_some());
+        self.held.clear();
+        self.apply(writes)
     }
 
     /// Applies `writes` to a connected cluster's records, and returns an event for the reconciler
@@ -276,6 +364,16 @@ impl PeerCopy {
 
         events
     }
+}
+
+/// Compares two encoded [`Epoch`] records. They count as equal if either is missing, because Cilium
+/// and older versions of Landbridge have no epochs.
+fn compare_epochs(left: Option<&Vec<u8>>, right: Option<&Vec<u8>>) -> Ordering {
+    let number = |value: Option<&Vec<u8>>| Some(Epoch::decode(Epoch::KEY, value?).ok()?.number);
+
+    number(left)
+        .zip(number(right))
+        .map_or(Ordering::Equal, |(left, right)| left.cmp(&right))
 }
 
 /// Returns the cluster name in a key of the form `cilium/cache/<kind>/v1/<cluster>/…`.
@@ -458,6 +556,65 @@ mod tests {
                 assert!(states.iter().all(String::is_empty), "{case}");
             }
             assert_eq!(agent.copied("n2", Some("1")), "n2=1", "{case}");
+        }
+    }
+
+    #[test]
+    fn an_outdated_direct_list_waits_until_it_has_caught_up() {
+        let mut agent = Agent::default();
+        agent.copied(CONFIG, Some(""));
+        agent.after(|copies, _| copies.filter(PeerChange::Epoch(2).cache_event()));
+
+        let list = [PeerChange::Publish, PeerChange::Epoch(1)].map(PeerChange::write);
+        assert_eq!(
+            agent.after(|copies, lyon| copies.update(lyon, Update::List(list.into()))),
+            ""
+        );
+        assert_eq!(agent.read(Update::Changes, &[("n2", "1")]), "");
+
+        let changes = [PeerChange::Withdraw, PeerChange::Epoch(2)].map(PeerChange::write);
+        assert_eq!(
+            agent.after(|copies, lyon| copies.update(lyon, Update::Changes(changes.into()))),
+            "n2=1"
+        );
+    }
+
+    #[test]
+    fn a_restart_does_not_return_to_a_cache_with_an_older_epoch() {
+        let feed = PREFIXES
+            .iter()
+            .position(|prefix| *prefix == CACHE_PREFIX)
+            .unwrap();
+
+        for is_store_late in [false, true] {
+            for (cached_epoch, expected) in [(1, ""), (2, "n1=1"), (3, "n1=1")] {
+                let Write::Put { key, value } = PeerChange::Epoch(2).write() else {
+                    unreachable!();
+                };
+                let saved = Records::from([(key.clone(), value.clone())]);
+                let mut agent = Agent::default();
+                agent.copied(CONFIG, Some(""));
+
+                if is_store_late {
+                    agent.after(|copies, _| copies.filter(StoreEvent::Saved { key, value }));
+                    agent.after(|copies, _| copies.filter(StoreEvent::Restored(feed)));
+                    agent.after(|copies, _| copies.restore_newer(&saved));
+                }
+                for change in [PeerChange::Publish, PeerChange::Epoch(cached_epoch)] {
+                    agent.after(|copies, _| copies.filter(change.cache_event()));
+                }
+                if !is_store_late {
+                    agent.after(|copies, _| copies.restore_newer(&saved));
+                }
+
+                let synced = StoreEvent::Feed(feed, FeedEvent::Synced { revision: 7 });
+                agent.after(|copies, _| copies.filter(synced));
+                assert_eq!(
+                    agent.after(Copies::fall_back),
+                    expected,
+                    "late: {is_store_late}, epoch: {cached_epoch}"
+                );
+            }
         }
     }
 
