@@ -235,8 +235,8 @@ impl Blocks {
         self.0.contains_key(&Range::block(address))
     }
 
-    /// Whether `ranges` may contain one of the IPs that were added. Only /16 or /64 blocks are
-    /// compared, so false positives are possible, but false negatives are not.
+    /// Whether `ranges` may contain an IP from this set. The set stores only the /16 or /64 prefix
+    /// of each IP, so false positives are possible, but false negatives are not.
     pub(crate) fn may_overlap(&self, ranges: &Ranges<()>) -> bool {
         self.0.keys().any(|block| ranges.overlaps(*block))
     }

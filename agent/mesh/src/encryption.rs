@@ -80,7 +80,8 @@ pub struct EncryptionPlan {
 pub struct EncryptedNode {
     /// The remote node's tunnel address, which is the only address it may use inside WireGuard.
     pub underlay: IpAddr,
-    /// The local node's tunnel address, or `None` if it has no address in the same IP family.
+    /// The source IP of tunnel packets to the remote node, or `None` if the local node has no
+    /// address in the remote node's IP family.
     pub source: Option<IpAddr>,
     /// The remote node's router IP, at which its agent confirms that it has installed a WireGuard
     /// key. `None` if the node has no such address, in which case health probes cannot reach it
@@ -160,9 +161,10 @@ impl Encryption {
         self.guarded.values().flatten().min().copied()
     }
 
-    /// Derives from the encryption modes which pod CIDRs are blocked for unencrypted packets.
-    /// `is_needed` says whether unencrypted packets must reach a CIDR, and `has_node` whether a
-    /// node uses part of a CIDR.
+    /// Updates the list of pod CIDRs that must not receive unencrypted packets. It has the CIDRs of
+    /// all clusters that require encryption, except those that `is_needed` says must stay reachable
+    /// in plaintext. A CIDR that no longer qualifies stays listed for a grace period, unless
+    /// `has_node` reports that a node uses it.
     pub(crate) fn update_guarded(
         &mut self,
         now: i64,

@@ -163,7 +163,8 @@ pub struct NodePath {
     pub delay: Option<Duration>,
     /// The percentage of recent probes that got no reply.
     pub loss_percent: u8,
-    /// Whether the path is lossy or slow, judged only by the probes sent on this path.
+    /// Whether the probes to this node show high packet loss or latency. The probe results for
+    /// other nodes are not taken into account.
     pub fault: Option<PathFault>,
     /// Whether the node is probed at every interval. If not, `loss_percent` and `fault` may be stale.
     pub is_watched: bool,
@@ -296,9 +297,9 @@ impl Prober {
     pub fn on_notice(&mut self, now: Instant, sender: &NodeRef, notice: &Notice) {
         let is_allowed = [&self.this_node.cluster, notice.cluster()].contains(&&sender.cluster);
         if is_allowed && let Some(sender) = self.targets.get(sender) {
-            // An unreachable sender may itself have been cut off from the network, and so wrongly
-            // believe that a whole cluster failed or recovered. In that case, probe only the nodes
-            // that this node considers unreachable.
+            // If the notice comes from an unreachable node, that node may have mistaken its own
+            // network outage for the failure or recovery of a whole cluster. In that case, probe
+            // only the nodes that are currently marked as unreachable.
             let only_unreachable = !sender.is_reachable() && matches!(notice, Notice::Cluster(_));
             self.probe_reported_nodes(now, notice, only_unreachable);
         }
@@ -417,8 +418,9 @@ impl Prober {
             .update(last_target, |target| target.wake(now, &self.options));
     }
 
-    /// Handles a node failure or recovery that no other node has reported. Probes more nodes in the
-    /// same cluster, and notifies other nodes unless reporting on this target is left to others.
+    /// Handles a failure or recovery of `node` that no other node has reported. Probes more nodes
+    /// in its cluster to see if they are affected, and notifies the other nodes if this node is
+    /// responsible for doing so.
     fn on_change(&mut self, now: Instant, node: &NodeRef, change: Change) {
         let cluster = &node.cluster;
         let last_change = self
@@ -451,8 +453,9 @@ impl Prober {
             Notice::Node(node.clone())
         };
 
-        // Report the failure or recovery, unless other nodes are responsible for that. A local node
-        // is reported to all clusters, and a remote node only to the local cluster.
+        // Report that the probed node has failed or recovered, unless other nodes are assigned to
+        // report on it. If it is in the local cluster, notify the nodes of all clusters. Otherwise,
+        // notify only the local cluster's nodes.
         let is_reported_by_others = self.targets[node].role() == Role::Watched;
         if !is_reported_by_others {
             let local_cluster = &self.this_node.cluster;

@@ -70,7 +70,8 @@ pub struct ServiceSpec {
 }
 
 impl ServiceSpec {
-    /// Creates a frontend from the backend list in the maps, which includes the standby backends.
+    /// Creates a service frontend from its backend list in the BPF maps, which it splits into
+    /// active and standby backends.
     pub fn new(settings: ServiceSettings, all: Vec<Backend>) -> Self {
         let (backends, standby) = all.into_iter().partition(|backend| backend.is_standby == 0);
         Self {
@@ -181,8 +182,9 @@ impl MapContents {
         actual: &'a Self,
         writes: &mut Vec<MapWrite>,
     ) -> UnusedRules<'a> {
-        // Stale rules in a rule set that stays in use are wrong, and are always deleted. The rules of
-        // unused sets are deleted only after no endpoint refers to them.
+        // Policy rules that are no longer desired must always be deleted if their rule set stays in
+        // use, because they would still affect packets. The rules of unused sets are deleted only
+        // after no endpoint refers to them.
         let used_sets = self.policy_sets();
         let (wrong_rules, unused_rules): (Vec<&PolicyKey>, Vec<&PolicyKey>) =
             stale(&self.policy, &actual.policy).partition(|key| {
@@ -191,9 +193,9 @@ impl MapContents {
         let (wrong_blocks, unused_blocks): (Vec<&BlockKey>, Vec<&BlockKey>) =
             stale(&self.ip_blocks, &actual.ip_blocks).partition(|key| used_sets.contains(&key.set));
 
-        // Policy map entries with the set ID `NOT_ENFORCED` are not rules. Each marks a security
-        // identity as covered by the current rules, so write them last, after the endpoints have
-        // switched to those rules.
+        // Policy map entries with the set ID `NOT_ENFORCED` are not rules. Each tells the BPF
+        // programs that a security identity was taken into account when the rules were computed.
+        // Write them last, after the endpoints have switched to the new rules.
         let (known_identities, rules): (Vec<_>, Vec<_>) = changed(&self.policy, &actual.policy)
             .partition(|(key, _)| key.set == PolicySet::NOT_ENFORCED);
 
@@ -295,7 +297,8 @@ impl MapContents {
         );
     }
 
-    /// Like [`writes`](Self::writes), but the maps for policies never have more entries than `limits`.
+    /// Returns the map writes that turn `actual` into `self`, like [`writes`](Self::writes), but
+    /// keeps the size of the policy maps within `limits` at every step.
     ///
     /// If the old and the new rules do not fit together, the writes block the endpoints whose rules change, delete
     /// the old rules, and then add the new ones.
@@ -337,8 +340,9 @@ impl MapContents {
                 .retain(|address, _| self.endpoints.contains_key(address));
         }
 
-        // Block each direction in which policy is enforced and the rule set changes. `DENY_ALL` has
-        // no rules, so also mark every kind of policy lookup as unnecessary.
+        // Deny an endpoint's traffic in each direction in which policy is enforced and the rules
+        // change. The `DENY_ALL` set is empty, so tell the BPF programs to skip their lookups in
+        // it.
         let must_block = |current: PolicySet, desired: PolicySet| {
             current != PolicySet::NOT_ENFORCED && current != desired
         };

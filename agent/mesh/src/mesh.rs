@@ -100,8 +100,8 @@ pub struct Mesh {
     /// Whether the external addresses of a service may have changed since the last call of
     /// [`Mesh::take_external_change`].
     are_external_ranges_changed: bool,
-    /// Whether the list of problems in the agent's status may be outdated until all map contents
-    /// are recomputed.
+    /// Whether an incremental update may have made the reported problems, such as address
+    /// conflicts, outdated. A full recomputation of the map contents refreshes them.
     has_old_problems: bool,
 }
 
@@ -139,8 +139,8 @@ struct StoreRecords {
     routing: Arc<Routing>,
     /// The nodes whose agents are running and serve Gateways.
     gateway_leases: BTreeSet<ObjectName>,
-    /// The store keys whose values were rejected, each with its error. Keys whose rejection
-    /// [`Records`] tracks itself are not included.
+    /// The store keys whose values were rejected, each with its error. This excludes the rejected
+    /// keys that are already tracked per cluster, in [`Records`].
     rejected: BTreeMap<String, ApplyError>,
 }
 
@@ -167,7 +167,8 @@ impl StoreRecords {
     }
 }
 
-/// What the agent has observed on this node and in the network.
+/// The inputs that the agent observes itself instead of reading them from the store, such as local
+/// pods and the results of health probes.
 #[derive(Clone, Debug, Default)]
 struct Observations {
     /// The addresses of this node's interfaces, except for host-local addresses.
@@ -178,7 +179,8 @@ struct Observations {
     unmanaged: UnmanagedPods,
     /// Which nodes answer health probes.
     reachability: Reachability,
-    /// The quality of the paths to reachable nodes.
+    /// What health probes have measured about the network paths to reachable nodes, such as which
+    /// paths are lossy or slow.
     quality: PathQuality,
     /// The IDs of the clusters that had backends in the BPF maps when the agent started. These
     /// backends stay in use without waiting for health probes to verify the network path.
@@ -208,7 +210,8 @@ struct Caches {
     last_topology: Option<Topology>,
     /// The intermediate results that incremental updates of the map contents reuse.
     last_pass: LastPass,
-    /// The state of the services when the map contents were last computed.
+    /// The IDs, addresses and failover state of the services when the map contents were last
+    /// computed.
     services_in_maps: ServicesInMaps,
     /// The L7 and mTLS rules for the proxy, as of the last computation of the map contents.
     proxy_rules: Arc<ProxyRules>,
@@ -285,15 +288,16 @@ impl Mesh {
         }
     }
 
-    /// Sets whether all keys of this cluster's store are known. [`Mesh::desired`] is empty until the first
-    /// `true`.
+    /// Sets whether the agent has a complete copy of this cluster's store. [`Mesh::desired`]
+    /// returns empty map contents until the copy has been complete once.
     pub fn set_complete(&mut self, complete: bool) {
         self.recompute();
         self.records.complete = complete;
         self.records.was_complete |= complete;
     }
 
-    /// Whether all keys of the store are known, so that map entries without a record can be deleted.
+    /// Whether the agent has a complete copy of the store. Only then is it safe to delete the BPF
+    /// map entries for which no store record is known.
     pub const fn is_complete(&self) -> bool {
         self.records.complete
     }
@@ -306,8 +310,9 @@ impl Mesh {
             .map(|(ip, endpoint)| (ip.to_canonical(), endpoint))
             .collect();
 
-        // During a CNI migration, whether the node translates service addresses can depend on
-        // whether it has pods. Recompute everything if that changes.
+        // A node that accepts no new pods, as during a CNI migration, translates service addresses
+        // only while it still has pods that Landbridge manages. Recompute all map contents if
+        // translation starts or stops.
         let served_before = self.serves();
         let old_endpoints = std::mem::replace(&mut self.observed.endpoints, endpoints);
         if served_before != self.serves() {
@@ -448,8 +453,9 @@ impl Mesh {
         }
     }
 
-    /// Returns when a traffic shift or a slow start next changes the distribution of traffic, in
-    /// milliseconds since 1970.
+    /// Returns when the passage of time next changes the map contents, in milliseconds
+    /// since 1970. This is the next step of a gradual traffic shift or slow start, or the expiry of
+    /// a block on unencrypted packets.
     pub fn next_traffic_change(&self) -> Option<i64> {
         [
             self.traffic.next_change(),
@@ -570,7 +576,8 @@ impl Mesh {
         &self.caches.proxy_rules
     }
 
-    /// Returns the `toFQDNs` selector that the number `peer` represents in a rule set.
+    /// Returns the DNS name pattern of the `toFQDNs` selector that has the numeric ID `peer` in the
+    /// policy rule set `set`.
     pub fn name_selector(&self, set: landbridge_bpf_maps::PolicySet, peer: u32) -> Option<&str> {
         self.policies
             .selector(set, peer)
@@ -635,8 +642,8 @@ impl Mesh {
             .collect()
     }
 
-    /// Returns the services with the given IDs, or all services if `ids` is `None`. Services with a
-    /// connection limit are always included.
+    /// Returns the backends and outlier detection settings of the services with the given IDs, or
+    /// of all services if `ids` is `None`. Services with a connection limit are always included.
     pub fn called_services(&self, ids: Option<&BTreeSet<u32>>) -> BTreeMap<u32, CalledService> {
         let topology = self.current_topology();
         let peer_records = self.peer_records();

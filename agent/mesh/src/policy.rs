@@ -87,14 +87,15 @@ use selector_cache::SelectorCache;
 /// Each address takes BPF map entries, and a remote cluster must not be able to fill the maps.
 const MAX_ADDRESSES: usize = 4096;
 
-/// All policies of this cluster, and their rule sets.
+/// All network policies of this cluster, and the rules compiled from them for this node's pods.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Policies {
     records: BTreeMap<NamespacedName, Policy>,
     /// The original form of each policy whose peer pods must be matched by IP address instead of by
     /// identity. `records` holds a rewritten copy that lists the addresses.
     by_address: BTreeMap<NamespacedName, Policy>,
-    /// Problems with resolving peers in remote clusters, as of the last [`Policies::rule_sets_of`].
+    /// The problems that the last [`Policies::rule_sets_of`] call encountered while resolving
+    /// policy selectors to the IPs of pods in remote clusters.
     peer_problems: Vec<Problem>,
     /// Policies that cannot be read, and the pods that they may select.
     unreadable: BTreeMap<NamespacedName, Selector>,
@@ -112,8 +113,8 @@ pub(crate) struct Policies {
     pod_families: IpFamilies,
     /// A cache of the identities that each label selector in the resolved policy rules matches.
     selectors: SelectorCache,
-    /// For policies that match peers by address, a cache of the identities that each selector may
-    /// match. Only conditions on identity labels are considered.
+    /// A cache of the candidate identities for each selector that also tests labels outside of
+    /// security identities. The pods with these identities must still be checked individually.
     selectors_by_address: SelectorCache,
     /// A cache of the policies that select each group of local pods. A node has few such groups,
     /// but a cluster may have many policies.
@@ -123,7 +124,7 @@ pub(crate) struct Policies {
     /// Maps each local pod to the group of pods that share its rules, as of the last
     /// [`Policies::rule_sets_of`].
     subjects: BTreeMap<NamespacedName, Subject>,
-    /// The policies that select each group of local pods with the same rules.
+    /// The resolved policies that currently apply to each group of local pods.
     active: BTreeMap<Subject, ActivePolicies>,
     /// The ports of destination pods that egress rules refer to by name.
     receivers: Receivers,
@@ -205,8 +206,8 @@ pub(crate) struct EndpointRules {
 }
 
 impl Policies {
-    /// Returns the identity, named ports and labels that determine a pod's policy rules, as of the
-    /// last [`Policies::rule_sets_of`].
+    /// Returns the identity, named ports and labels from which the last [`Policies::rule_sets_of`]
+    /// call computed a pod's policy rules.
     pub(crate) fn subject(&self, pod: &NamespacedName) -> Option<&Subject> {
         self.subjects.get(pod)
     }
@@ -251,7 +252,7 @@ impl Policies {
         self.rule_sets.find(set)?.for_proxy()
     }
 
-    /// Returns whether the DNS rules of a rule set allow a name, or `None` if it has no DNS rules.
+    /// Returns whether a rule set allows DNS queries for `name`, or `None` if it has no DNS rules.
     pub(crate) fn allows_query(&self, set: PolicySet, name: &str) -> Option<bool> {
         self.rule_sets.find(set)?.allows_query(name)
     }
@@ -294,8 +295,8 @@ impl Policies {
             .any(|policy| peer_addresses::refer_to(policy, service))
     }
 
-    /// Whether policy rules match a pod of this cluster by its address. `labels` are the labels of
-    /// the pod's identity.
+    /// Whether a policy rule needs the IP of a pod in this cluster, because the rule selects the
+    /// pod by labels outside its security identity. `labels` are the labels of that identity.
     pub(crate) fn need_address_of(&self, labels: &Labels, pod: &LocalPod) -> bool {
         self.by_address
             .values()
@@ -310,8 +311,8 @@ impl Policies {
             .any(|policy| peer_addresses::depend_on(policy, labels, owner))
     }
 
-    /// Whether policy rules depend on an identity's labels, because a local pod has the identity or
-    /// because a rule may match its pods by address.
+    /// Whether compiling the policies needs the labels of a security identity. It does if a local
+    /// pod has the identity, or if a rule may have to list the IPs of pods with the identity.
     pub(crate) fn need_labels_of(&self, identity: NumericIdentity, labels: &Labels) -> bool {
         self.subjects
             .values()
@@ -455,8 +456,8 @@ impl Policies {
         );
     }
 
-    /// Returns the identity labels of each group of local pods, or `None` for a group whose labels
-    /// are not known yet. The node itself is given `host_labels`.
+    /// Returns the labels that make up the security identity of each group of local pods, or `None`
+    /// where they are not known yet. The group that represents the node gets `host_labels`.
     fn subjects_with_labels<'a>(
         &self,
         records: &'a Records,
@@ -508,7 +509,8 @@ impl Policies {
         }
     }
 
-    /// Rewrites the policies that match peers by address, so that they list the current addresses.
+    /// Replaces the parts of policy rules that security identities cannot express, such as
+    /// references to services, with the IP addresses that they currently match.
     fn resolve_peer_addresses(&mut self, context: &PolicyContext<'_>) {
         for (name, policy) in &self.by_address {
             let (resolved, problem) = peer_addresses::with_addresses(
@@ -525,8 +527,8 @@ impl Policies {
         }
     }
 
-    /// Returns the rule set IDs for the merged policies of a group of pods, with bitmaps that let
-    /// the datapath skip policy lookups that cannot match.
+    /// Returns the IDs under which a policy's ingress and egress rules are stored in the BPF policy
+    /// map, with bitmaps that let the datapath skip lookups that cannot match.
     fn endpoint_rules(&self, policy: &ResolvedPolicy) -> EndpointRules {
         let ingress = policy.ingress.as_ref();
         let egress = policy.egress.as_ref();
@@ -577,8 +579,8 @@ impl Policies {
             merged.insert(subject.clone(), self.block(&subject, policy_map));
         }
 
-        // Both ends of a connection must know that it uses mTLS. Use the remaining map space to
-        // mirror each mTLS requirement to the local pods at the other end.
+        // Both ends of a connection must know that it uses mTLS. For each rule that requires mTLS,
+        // add entries for the local pods at the other end, while the policy map has room.
         let used_entries: usize = merged
             .values()
             .flat_map(ResolvedPolicy::rule_sets)
@@ -593,8 +595,8 @@ impl Policies {
         merged
     }
 
-    /// Returns the groups of local pods that have a rule set which [does not
-    /// fit](rule_sets::without_room) into the map.
+    /// Returns the groups of local pods whose ingress or egress rules [do not
+    /// fit](rule_sets::without_room) into a BPF map with `limit` entries.
     fn without_room_of(
         &self,
         merged: &BTreeMap<Subject, ResolvedPolicy>,
@@ -622,8 +624,9 @@ impl Policies {
             .collect()
     }
 
-    /// Lists the known identities in the policy map, for each cluster whose unknown pods a rule
-    /// denies. If the map fills up, deny rules treat the remaining identities as unknown.
+    /// Adds the known security identities of each cluster that a deny rule applies to into the
+    /// policy map. Deny rules fail closed: they match every identity that is not listed, including
+    /// those left out because the map is full.
     fn add_known_identities(
         &mut self,
         entries: &mut BTreeMap<PolicyKey, PolicyEntry>,
@@ -656,7 +659,8 @@ impl Policies {
     fn update_selected(&mut self, subjects: &BTreeMap<Subject, Option<&Labels>>) {
         let changed = std::mem::take(&mut self.changed);
         let mut previous_selection = std::mem::take(&mut self.selected);
-        // If many policies have changed, a full scan is faster than looking up each of them.
+        // If many policies have changed, rechecking all policies is faster than looking up the
+        // changed policies by name.
         let needs_full_scan = changed.len() > self.records.len() / 8;
 
         for (subject, labels) in subjects {
@@ -700,13 +704,15 @@ impl Policies {
         }
     }
 
-    /// Returns the selector for the pods that a policy applies to, even if the policy is unreadable.
+    /// Returns the selector for the pods that a policy applies to, even if the policy's rules
+    /// cannot be decoded.
     fn subject_selector(&self, name: &NamespacedName) -> Option<&Selector> {
         let readable = self.records.get(name).map(|policy| &policy.subject);
         readable.or_else(|| self.unreadable.get(name))
     }
 
-    /// Returns every policy, readable or not, with the selector for the pods that it applies to.
+    /// Returns the name and the pod selector of every policy, including the policies whose rules
+    /// cannot be decoded.
     fn subject_selectors(&self) -> impl Iterator<Item = (&NamespacedName, &Selector)> {
         let readable = self
             .records
@@ -731,8 +737,8 @@ impl Policies {
 
         let mut resolved = ActivePolicies::new();
         for (name, policy) in names().filter_map(|name| self.records.get_key_value(name)) {
-            // Resolved rules depend on the pod's named ports that the policy's ingress rules use, so
-            // cache the rules per set of these ports.
+            // A port name in an ingress rule can mean a different port number for each pod, so
+            // include the pod's ports with those names in the cache key.
             let port_names = named_ports::ingress_names([policy].into_iter());
             let ports = subject
                 .ports
@@ -799,8 +805,8 @@ impl Policies {
 }
 
 /// Returns how many policy map entries are available for rules. Up to half of the map is reserved
-/// for the list of known identities: deny rules also match unlisted identities, so an incomplete
-/// list would deny too much in all namespaces.
+/// for the list of known security identities. Deny rules fail closed by matching any identity that
+/// is not listed, so an incomplete list would block legitimate traffic in all namespaces.
 fn room_for_rules(
     merged: &BTreeMap<Subject, ResolvedPolicy>,
     context: &PolicyContext<'_>,

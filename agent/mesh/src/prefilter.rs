@@ -25,8 +25,8 @@ pub(crate) enum Needed {
     Server,
 }
 
-/// The prefilters of a cluster. Cheap to clone and to compare, but [`Prefilter::keys`] takes a
-/// while.
+/// The cluster's prefilters, which are lists of source CIDRs whose packets nodes drop. They are
+/// cheap to clone and compare, but computing their BPF map keys with [`Prefilter::keys`] is slow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Prefilter {
     pub(crate) lists: PrefilterLists,
@@ -39,8 +39,8 @@ impl Prefilter {
         self.lists.is_empty()
     }
 
-    /// Returns the sorted keys of the prefilter map, and a message for each `Prefilter` object that
-    /// is not fully applied.
+    /// Returns the source CIDRs to block as sorted BPF map keys, and a message for each `Prefilter`
+    /// object that has CIDRs which are left out.
     pub fn keys(&self) -> (Vec<PrefilterKey>, Vec<String>) {
         self.keys_within(PREFILTER_LEN as usize)
     }

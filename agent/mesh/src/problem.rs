@@ -10,7 +10,7 @@ use landbridge_kvstore_schema::{
 
 use crate::{AddressOwner, FullMap, NodeRef};
 
-/// Why [`Mesh::apply`](crate::Mesh::apply) has rejected the value of a key.
+/// The reason why [`Mesh::apply`](crate::Mesh::apply) has rejected a record from the store.
 ///
 /// A rejected record counts as absent. The exception is a policy that cannot be read: it blocks all
 /// pods that it may select.
@@ -24,7 +24,8 @@ pub enum ApplyError {
         /// Which name in the store key is invalid: the `cluster` name or the `object` name.
         part: &'static str,
     },
-    /// The value has a wrong format, or does not match its key or cluster.
+    /// The record is malformed, or its content is inconsistent with its store key or with the
+    /// cluster that published it.
     #[error(transparent)]
     Record(#[from] RecordError),
     #[error(
@@ -43,7 +44,7 @@ pub enum ApplyError {
     #[error("record {key} claims {address}, which belongs to {owner}")]
     Claim {
         key: String,
-        /// The address or CIDR that the record claims.
+        /// The address or CIDR that the remote cluster's record contains but is not allowed to use.
         address: String,
         owner: AddressOwner,
     },
@@ -91,7 +92,7 @@ pub enum Problem {
         cluster: ClusterName,
         /// The short name of the reason for the rejection, as in [`ApplyError::reason`].
         reason: &'static str,
-        /// Number of rejected records.
+        /// The number of the cluster's store records that were rejected for the same reason.
         records: usize,
         /// The key of the first rejected record.
         example: String,
@@ -107,7 +108,7 @@ pub enum Problem {
     #[error("node {node} is ignored: its {address} belongs to {owner}")]
     NodeClaim {
         node: NodeRef,
-        /// The address or CIDR that the ignored node claims.
+        /// The address or CIDR in the node's record that already has another owner.
         address: String,
         owner: AddressOwner,
     },
@@ -124,7 +125,8 @@ pub enum Problem {
         /// The number of addresses that are ignored because the publishing cluster does not own
         /// them.
         addresses: usize,
-        /// The first ignored address, which the message shows as an example.
+        /// The first address that the cluster publishes without owning it. The message shows it as
+        /// an example.
         example: String,
     },
     #[error(

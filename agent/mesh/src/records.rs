@@ -40,8 +40,8 @@ pub(crate) struct Records {
     ip_blocks: Blocks,
     /// The /16 and /64 address blocks that contain a service backend.
     backend_blocks: Blocks,
-    /// The raw values of store records that could not be decoded. A rejected value is kept with its
-    /// error, while a value that is waiting for the cluster ID has no error.
+    /// The raw values of store records that are not decoded. An invalid value is kept with its
+    /// error. A value without an error arrived before the cluster's ID, which decoding requires.
     undecoded: BTreeMap<RecordName, (Vec<u8>, Option<RecordError>)>,
     /// The record kinds for which all records of the cluster have been received.
     pub(crate) synced: BTreeSet<Kind>,
@@ -59,7 +59,8 @@ pub(crate) struct IpOwner {
     details: Option<Arc<PodDetails>>,
 }
 
-/// The fields of an [`IpIdentityPair`] that only policies need.
+/// The named ports and labels from a pod's [`IpIdentityPair`] record. Only network policies need
+/// them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct PodDetails {
     named_ports: Vec<NamedPort>,
@@ -127,8 +128,8 @@ impl Records {
         self.services.get(&name.shared_name())
     }
 
-    /// Returns the services with a backend in `ranges`. The backends are scanned only if one of
-    /// their address blocks overlaps `ranges`.
+    /// Returns the services that have a backend IP in `ranges`. The search is skipped if `ranges`
+    /// overlaps none of the /16 or /64 prefixes that contain backends.
     pub(crate) fn services_with_backends_in(
         &self,
         ranges: &Ranges<()>,

@@ -47,7 +47,8 @@ pub enum ListenerPort {
     Udp(u16),
 }
 
-/// Lookup tables that are built from [`Routing`] to find the route for a request.
+/// Lookup tables that find the Gateway API route for a request. They are built from the store
+/// records in [`Routing`].
 #[derive(Debug, Default)]
 pub struct RouteTables {
     /// The listeners of each Gateway, by port.
@@ -114,7 +115,8 @@ impl Routing {
         })
     }
 
-    /// Sets or deletes a Gateway, route or certificate record.
+    /// Updates the in-memory copy of a Gateway, route or certificate after its store record has
+    /// changed. A `value` of `None` means that the record was deleted.
     pub(crate) fn apply(
         &mut self,
         name: RoutingKey,
@@ -141,8 +143,8 @@ impl Routing {
         }
     }
 
-    /// Collects the service ports that routes forward to, and the service ports that have routes
-    /// for the clients of a single namespace.
+    /// Collects the service ports that routes use as backends. For each namespace, also collects
+    /// the service ports with routes that apply only to clients in that namespace.
     pub(crate) fn needs(&self) -> RouteNeeds {
         let backends = self
             .routes

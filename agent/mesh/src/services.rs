@@ -91,7 +91,7 @@ pub struct HealthCheck {
     pub ready: usize,
 }
 
-/// The inputs from which the backends of services are computed.
+/// The state of the local and remote clusters from which the backends of services are computed.
 pub(crate) struct Services<'a> {
     pub(crate) local: &'a LocalNode,
     pub(crate) topology: &'a Topology,
@@ -231,8 +231,8 @@ impl<'a> Services<'a> {
         problems.sort_unstable();
         problems.dedup();
 
-        // While a map is full, any change may make room for a service that was left out. Setting
-        // the free room to `None` makes the next update recompute all services.
+        // While a BPF map is full, any change may make room for a service that did not fit. Record
+        // the free space as unknown (`None`), which makes the next update recompute all services.
         let is_full = problems.iter().any(Problem::is_full_service_map);
         let free_room = if is_full { None } else { Some(budget.room) };
         let ids = ids
@@ -299,7 +299,8 @@ impl<'a> Services<'a> {
         Some(specs)
     }
 
-    /// Returns the problem to report for a frontend at a pod address or at a reserved port.
+    /// Returns the problem to report for a service frontend that is rejected because it uses a
+    /// pod's IP or a reserved port.
     fn reserved_frontend_problem(
         &self,
         name: &NamespacedName,
@@ -642,9 +643,9 @@ impl<'a> Services<'a> {
         }
     }
 
-    /// Returns the network problem, if any, for which new connections should avoid a reachable
-    /// node. A path that health probes have not confirmed yet counts as a problem only if the node
-    /// is in another cluster and has an address that can be probed.
+    /// Returns the problem with the network path to a reachable node, if new connections should
+    /// avoid that node. A node in another cluster is also avoided until health probes show that the
+    /// path works, unless it has no address to probe.
     fn path_fault(&self, node: &NodeRef) -> Option<PathFault> {
         let needs_proof = || {
             node.cluster != self.local.cluster
@@ -737,7 +738,8 @@ impl<'a> Services<'a> {
         }
     }
 
-    /// Returns the ports of a backend, except those on which a node receives tunnel traffic.
+    /// Returns the ports of a backend that may receive service traffic. If the backend's address
+    /// belongs to a node, this excludes the ports on which that node receives tunnel packets.
     fn usable_ports<'s>(
         &self,
         address: IpAddr,
@@ -789,8 +791,9 @@ fn not_ready_by_family(service: &LocalService) -> [u64; 2] {
     [ipv4_count, ipv6_count]
 }
 
-/// Returns the name and the failover report of a global service whose preferred clusters do not
-/// receive all connections, or have backends behind a faulty path.
+/// Returns the name of a global service and a report on its failover to other clusters. There is a
+/// report only if the service's preferred clusters do not receive all connections, or if the
+/// network path to some of their backends is faulty.
 fn failover(
     name: &NamespacedName,
     service: &LocalService,
@@ -831,8 +834,9 @@ fn take_room(spec: &ServiceSpec, room: &mut MapLimits) -> Option<&'static str> {
 
 /// Reserves a frontend's map entries, and shrinks the frontend if it does not fit.
 ///
-/// The frontend first loses its standby backends, then the backends that only keep existing
-/// sessions, and then its weights. Returns `None` on success, or the map that is still full.
+/// Shrinking first removes the backends that are kept for failover, then the backends that only
+/// serve existing sessions, and then the backend weights. Returns `None` on success, or the map
+/// that is still full.
 fn take_reduced_room(
     name: &NamespacedName,
     spec: &mut ServiceSpec,
@@ -849,8 +853,8 @@ fn take_reduced_room(
         },
     };
 
-    // Try to reserve the map entries after each reduction. `take_room` returns `None` on success,
-    // so each `?` returns as soon as the frontend fits.
+    // Shrink the frontend step by step until it fits into the BPF maps. `take_room` returns `None`
+    // once it has reserved the map entries, so each `?` returns early on success.
     let mut full_map_name = take_room(spec, room)?;
     if !spec.standby.is_empty() {
         spec.standby.clear();
@@ -879,8 +883,9 @@ fn take_reduced_room(
     Some(full_map(full_map_name))
 }
 
-/// Gives all backends the same weight, so that the frontend needs no lookup table. Does nothing and
-/// returns `false` if the load balancing algorithm or session affinity needs the table anyway.
+/// Saves BPF map space by giving all backends the same weight, so that the frontend needs no Maglev
+/// lookup table. Does nothing and returns `false` if the load balancing algorithm or session
+/// affinity needs the table anyway.
 fn drop_weights(spec: &mut ServiceSpec) -> bool {
     let is_only_for_weights = !needs_table(spec.settings.algorithm, spec.backends.len())
         && spec.settings.affinity_seconds == 0;
@@ -900,7 +905,8 @@ pub struct FrontendRoom {
 }
 
 impl ServiceSpec {
-    /// The most entries that the frontend can need in the maps `backends` and `tables`.
+    /// Returns the maximum number of BPF map entries that this frontend needs for its backends and
+    /// for its Maglev lookup table.
     pub fn room(&self) -> FrontendRoom {
         let has_affinity = self.settings.affinity_seconds > 0;
         let entries_per_backend = if has_affinity {
@@ -946,8 +952,8 @@ const fn settings_of(service: &LocalService, id: u32) -> ServiceSettings {
         affinity_seconds: service.balance.session_affinity_seconds,
         is_restricted: false,
         is_for_this_node: false,
-        // The next three values are placeholders, which `Candidates::select` replaces when it
-        // selects the backends of each frontend.
+        // The retry count, the timeout and the per-request flag are placeholders.
+        // `Candidates::select` sets them when it selects the backends of each frontend.
         tries: 0,
         timeout_shift: 0,
         is_per_request: false,

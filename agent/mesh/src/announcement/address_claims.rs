@@ -34,8 +34,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(150);
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How often a node checks that no other machine uses an address that the node holds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// How long another machine may keep replying before a conflict is reported. Another node of the
-/// cluster releases an address sooner than this.
+/// How long another machine may answer ARP or NDP requests for an address that this node wants
+/// before a conflict is reported. A normal handover between two nodes takes less time.
 const CONFLICT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The minimum time between two announcements that defend an address against another machine.
 const DEFENCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -184,7 +184,8 @@ impl AddressClaims {
                     claim.next = now + ANSWER_TIMEOUT;
                 }
                 State::Held { announcements } => {
-                    // Forget a competing machine that has been silent for two check intervals.
+                    // Forget another machine's claim to the address if it has not answered ARP or
+                    // NDP requests for two check intervals.
                     claim
                         .other
                         .take_if(|other| now.duration_since(other.last) > 2 * CHECK_INTERVAL);
@@ -195,8 +196,8 @@ impl AddressClaims {
                     }
                     actions.extend([ClaimAction::Confirm(*address), ClaimAction::Ask(*address)]);
 
-                    // A standby node only fills in for the owner of the address, so it has to
-                    // notice quickly when the owner answers ARP or NDP requests again.
+                    // Check more often if this node holds the address only as a standby, so that it
+                    // quickly notices when the regular owner answers ARP or NDP requests again.
                     let is_standby = claim.kind == ClaimKind::GatewayStandby;
                     claim.next = now
                         + if *announcements > 0 || is_standby {
@@ -236,9 +237,9 @@ impl AddressClaims {
         });
 
         let is_held_locally = matches!(claim.state, State::Held { .. });
-        // If this node only fills in for the address's owner, it yields to any machine that keeps
-        // replying for the address. That machine has no running agent, or it would have released
-        // the address after this node's first announcement.
+        // A standby node gives up the address if another machine keeps answering for it. A running
+        // agent on that machine would have released the address after this node's first
+        // announcement, so only this node can end the conflict.
         let must_yield = claim.kind == ClaimKind::GatewayStandby
             && now.duration_since(since) >= DEFENCE_INTERVAL;
         let has_lower_mac = self

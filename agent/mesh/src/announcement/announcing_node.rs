@@ -93,8 +93,9 @@ impl Services<'_> {
                 } else if is_gateway
                     && best_node(&candidates, address, has_agent).is_some_and(is_this_node)
                 {
-                    // The agent is down on all better-ranked nodes, so this node stands by to take
-                    // over the Gateway's address if its owner stops answering.
+                    // All nodes that are preferred for announcing the Gateway's address lack a
+                    // running agent. This node therefore stands by to take over if the announcing
+                    // node stops answering ARP or NDP.
                     ClaimKind::GatewayStandby
                 } else {
                     continue;
@@ -105,8 +106,9 @@ impl Services<'_> {
         claims
     }
 
-    /// Returns the nodes that may announce the load balancer addresses of a service, each with its
-    /// rank. With `externalTrafficPolicy: Local`, only nodes that run a backend are eligible.
+    /// Returns the nodes that may announce the load balancer addresses of a service, and how well
+    /// each is suited to do so. With `externalTrafficPolicy: Local`, only nodes that run a backend
+    /// are eligible.
     fn candidates_for_addresses(
         &self,
         name: &NamespacedName,
@@ -166,7 +168,8 @@ fn best_node<'a>(
         .map(|(node, _)| *node)
 }
 
-/// Hashes a node and an address. Among nodes of equal rank, the highest hash gets the address.
+/// Hashes a node name and a load balancer address to break ties. Among equally suitable nodes, the
+/// one with the highest hash announces the address.
 fn preference(node: &NodeRef, address: IpAddr) -> u32 {
     // Node names often differ only in their last characters, which affect few bits of the hash. Mix
     // the bits, so that addresses are spread evenly over the nodes.

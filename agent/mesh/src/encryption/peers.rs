@@ -30,8 +30,8 @@ const LOWER_KEY_DELAY: Duration = Duration::from_millis(400);
 /// The initial handshake timeout on the side of a WireGuard session that has the higher public key.
 const HIGHER_KEY_DELAY: Duration = Duration::from_millis(700);
 const MAX_DELAY: Duration = Duration::from_secs(6);
-/// The number of attempts that force a handshake by adding the peer again. Later attempts leave
-/// the handshake to WireGuard.
+/// How many retries force a handshake by removing the WireGuard peer and adding it again. Later
+/// retries wait for WireGuard to repeat the handshake by itself.
 const FAST_ATTEMPTS: u32 = 4;
 /// The maximum number of WireGuard peers that one reconciliation removes and adds again to force a
 /// handshake. Removing a peer takes milliseconds.
@@ -119,8 +119,8 @@ impl Attempt {
 }
 
 impl Session {
-    /// Whether the device uses a different endpoint than the current handshake attempt, which
-    /// happens when the peer's packets arrive from another address.
+    /// Whether WireGuard has switched away from the UDP endpoint that the current handshake attempt
+    /// chose. It does so when the peer's packets arrive from another address.
     fn has_roamed(&self, device_endpoint: Option<SocketAddr>) -> bool {
         self.attempt
             .is_some_and(|attempt| Some(attempt.endpoint) != device_endpoint)
@@ -145,7 +145,8 @@ struct Reconciliation<'a> {
     /// Whether this node's private key has changed since the previous reconciliation.
     has_new_key: bool,
     device_peers: &'a DevicePeers<'a>,
-    /// The number of nodes whose WireGuard peers this reconciliation removes and adds again.
+    /// The number of nodes with which this reconciliation has forced a handshake, by removing their
+    /// WireGuard peers and adding them again.
     restarts: usize,
     changes: Vec<PeerChange>,
 }
@@ -193,7 +194,7 @@ impl Reconciliation<'_> {
             return setup;
         }
 
-        // Start over with the first attempt if the device has no peer for this key.
+        // Start the handshake attempts over if the node's key is not on the WireGuard device.
         let running_attempt = if self.device_peers.contains_key(&key) {
             session.attempt
         } else {
@@ -215,7 +216,8 @@ impl Reconciliation<'_> {
                 }
                 attempt.number + 1
             }
-            // The attempt is still running, or its retry has to wait for the next reconciliation.
+            // The handshake has not timed out yet, or this reconciliation has reached its limit of
+            // forced handshakes.
             Some(_) => return setup,
         };
 
@@ -246,9 +248,10 @@ impl Reconciliation<'_> {
                 peer = None;
             }
 
-            // During a key rotation, leave the endpoint of the peer for the node's next key
-            // unchanged. The node may have just used that key from another endpoint, and be about
-            // to switch to it.
+            // During a key rotation, a node has one WireGuard peer for its current key and one for
+            // its next key. Do not overwrite the endpoint of the second peer, because the node may
+            // have just used its next key from another endpoint, and be about to switch to that
+            // key.
             let is_current_key = address.is_some();
             let needs_endpoint = peer.is_none() || (is_current_key && has_new_endpoint);
             if needs_endpoint || peer.is_some_and(|peer| peer.address != address) {
@@ -560,7 +563,8 @@ impl Peers {
         self.owners.get(&key) == Some(node)
     }
 
-    /// Returns the next handshake attempt, or `None` if all nodes have a WireGuard session.
+    /// Returns when the next handshake retry is due, or `None` if all nodes have a WireGuard
+    /// session.
     pub fn next_attempt(&self) -> Option<NextAttempt> {
         let attempts = || self.nodes.values().filter_map(|session| session.attempt);
         let deadline = attempts().map(|attempt| attempt.deadline).min()?;

@@ -60,9 +60,9 @@ impl Rotation {
     ) -> RotationStep {
         let reachable: Vec<_> = reachable.collect();
         if reachable.iter().all(|node| self.answers.contains_key(node)) {
-            // Expire the confirmations of the new key only after every node has confirmed it.
-            // Otherwise, a single silent node would cause all other nodes to be asked again and
-            // again.
+            // Each node must have recently confirmed that it has this node's next key. Discard old
+            // confirmations only once every node has answered. Otherwise, a single silent node
+            // would cause all other nodes to be asked again and again.
             self.answers
                 .retain(|_, answered_at| now - *answered_at < ANSWER_LIFETIME);
             self.next_question = now;
@@ -93,8 +93,8 @@ impl Rotation {
         self.next_question
     }
 
-    /// Returns the nodes that have not confirmed the new key, once the rotation is at least two
-    /// seconds old.
+    /// Returns the nodes that hold up the key rotation because they have not confirmed installing
+    /// this node's next key. No nodes are reported during the first two seconds.
     pub fn waits_for(&self, now: Instant) -> impl Iterator<Item = &NodeRef> {
         let is_overdue = now - self.started >= ANSWER_LIFETIME;
         is_overdue.then_some(&self.missing).into_iter().flatten()

@@ -68,7 +68,8 @@ pub(super) struct NoticeQueue {
 struct Broadcast {
     notice: Notice,
     receivers: Vec<NodeRef>,
-    /// How many receivers have been sent the message so far. Each retransmission starts again at 0.
+    /// The index of the next node in `receivers` to notify. It is reset to 0 for each
+    /// retransmission.
     sent: usize,
     copies_left: u8,
 }

@@ -11,14 +11,16 @@ use landbridge_kvstore_schema::ClusterName;
 use super::NodePath;
 use crate::NodeRef;
 
-/// Every IPv4 host accepts packets of this size in bytes (RFC 791).
+/// The lower bound of the search for the path MTU, in bytes. Every IPv4 host accepts packets of
+/// this size (RFC 791).
 const SMALLEST: u16 = 576;
 /// The number of consecutive losses after which a probe size is considered too large.
 const LOST: u8 = 3;
 /// The precision at which the binary search for the path MTU ends, in bytes.
 const STEP: u16 = 8;
 
-/// The largest packet in bytes that all paths to a cluster forward, for clusters with a limit.
+/// The smallest path MTU, in bytes, to the nodes of each cluster. A cluster is listed only if its
+/// path MTU is lower than expected.
 ///
 /// In a large mesh, only a few nodes of each cluster are probed often enough to discover the path
 /// MTU. Their result is therefore applied to the whole cluster.
@@ -54,8 +56,9 @@ pub(super) struct PathMtu {
     /// size has failed.
     fails: u16,
     lost: u8,
-    /// Whether probes as large as the expected path MTU were lost again after the binary search
-    /// ended. Without this confirmation, random loss could be mistaken for an MTU limit.
+    /// Whether the path MTU is confirmed to be lower than expected, because probes of the expected
+    /// size were still lost after the binary search ended. Without this check, random loss could be
+    /// mistaken for an MTU limit.
     is_confirmed: bool,
     /// Whether a probe as large as the expected path MTU was ever answered.
     has_passed: bool,
@@ -86,8 +89,8 @@ impl PathMtu {
         is_new
     }
 
-    /// Returns the size of the next MTU probe. Once the search has finished, the full size is
-    /// probed again, in case the path has changed.
+    /// Returns the size of the next MTU probe. Once the binary search has finished, probes have the
+    /// size of the expected path MTU again, in case the path has changed.
     pub(super) const fn next_len(self) -> u16 {
         if self.fails > self.full || self.has_ended() {
             self.full

@@ -17,7 +17,8 @@ use landbridge_kvstore_schema::{ClusterName, PathFault};
 use super::NodePath;
 use crate::NodeRef;
 
-/// The minimum number of bad paths needed to blame a whole cluster, or this node itself.
+/// The minimum number of lossy or slow network paths before the fault is attributed to a whole
+/// cluster or to this node, rather than to individual remote nodes.
 const MIN_BAD_PATHS: usize = 2;
 
 /// The measured quality of the paths to reachable nodes. With the default, no node is avoided.
@@ -85,8 +86,8 @@ impl PathQuality {
             }
         }
 
-        // If nearly all paths are bad, even within the local cluster, this node is the cause, and
-        // avoiding other nodes would not help.
+        // If the paths to nearly all nodes are lossy or slow, even within the local cluster, this
+        // node is the cause. Steering connections away from other nodes would not help.
         next.is_own_fault = total_faults.bad >= MIN_BAD_PATHS
             && total_faults.is_nearly_all()
             && local_faults.is_nearly_all();
@@ -109,8 +110,8 @@ impl PathQuality {
             paths: continuous_probe_faults().count(),
         };
 
-        // The measurements of rarely probed nodes may be stale, so judge these nodes by the
-        // majority of the continuously probed nodes in their cluster.
+        // Loss and latency measurements of rarely probed nodes may be stale. Treat these nodes as
+        // degraded if most of the continuously probed nodes in their cluster are degraded.
         let most_are_bad = faults.bad >= MIN_BAD_PATHS && faults.bad * 2 > faults.paths;
         let cluster_fault = if most_are_bad {
             continuous_probe_faults().flatten().min()

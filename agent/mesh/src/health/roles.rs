@@ -11,8 +11,8 @@ use crate::NodeRef;
 /// If there are at most this many other nodes, all of them are probed at every interval, which
 /// takes fewer than 100 probes per second.
 const WATCH_ALL: usize = 28;
-/// Within its own cluster, a node continuously probes this many reachable nodes that follow it in
-/// name order. The same number of immediate successors are probed even if they are unreachable.
+/// Within its own cluster, a node continuously probes this many of the nodes that follow it in name
+/// order. If some are unreachable, it adds further nodes until it probes this many reachable nodes.
 const SUCCESSORS: usize = 4;
 /// How many nodes of other clusters each node picks to probe continuously. The same node may be
 /// picked twice. A node picks more if a remote cluster would otherwise be left out.
@@ -57,7 +57,8 @@ pub(super) fn assign(this_node: &NodeRef, targets: &[(&NodeRef, bool)]) -> Vec<R
     let (earlier_nodes, later_nodes) =
         local_nodes.split_at(local_nodes.partition_point(|index| targets[*index].0 < this_node));
     let ring = later_nodes.iter().chain(earlier_nodes);
-    // Unreachable successors are probed too, but each adds a further reachable node to probe.
+    // Probe the next `SUCCESSORS` nodes in name order. For each that is unreachable, also probe a
+    // reachable node further down the list.
     let successors = ring.clone().take(SUCCESSORS);
     let reachable_successors = ring.filter(is_reachable).take(SUCCESSORS);
     for index in successors.chain(reachable_successors) {
@@ -68,22 +69,23 @@ pub(super) fn assign(this_node: &NodeRef, targets: &[(&NodeRef, bool)]) -> Vec<R
         return roles;
     }
 
-    // The reachable local nodes share the probing of other clusters. In name order, each takes an
-    // equal run of slots, and each slot stands for one remote node to probe.
+    // The reachable local nodes share the probing of other clusters. The probing assignments, one
+    // remote node each, are numbered, and every local node takes an equally long range of these
+    // numbers (slots).
     let rank = earlier_nodes.iter().filter(is_reachable).count();
     let local_node_count = 1 + local_nodes.iter().filter(is_reachable).count();
     let slots_per_node = SLOTS.max(peer_clusters.len().div_ceil(local_node_count));
     for slot in rank * slots_per_node..(rank + 1) * slots_per_node {
         let (index, role) = remote_assignment(slot, &peer_clusters, targets);
-        // If a node is picked twice, keep the role with more duties.
+        // If a remote node is picked twice, this node reports its failures if either pick says so.
         roles[index] = roles[index].max(role);
     }
     roles
 }
 
-/// Picks a remote node to probe continuously, and returns its index in `targets` and its role.
-/// Consecutive values of `slot` cycle through the remote clusters, and each cycle moves on to the
-/// next node of every cluster.
+/// Picks the remote node for the probing assignment numbered `slot`, and returns its index in
+/// `targets` and its role. Consecutive numbers cycle through the remote clusters, and each cycle
+/// moves on to the next node of every cluster.
 fn remote_assignment(
     slot: usize,
     peer_clusters: &[&[usize]],
@@ -93,7 +95,8 @@ fn remote_assignment(
     let cycle = slot / peer_clusters.len();
     let (earlier_nodes, later_nodes) = nodes.split_at(cycle % nodes.len());
 
-    // Prefer a reachable node, because a dead node cannot reveal that its cluster is failing.
+    // Prefer to probe a reachable node. Probes of a node that is already down would not show when
+    // the rest of its cluster fails.
     let is_reachable = |index: &&usize| targets[**index].1;
     let index = *later_nodes
         .iter()

@@ -20,12 +20,12 @@ const SIZED_PROBES: u16 = 4;
 pub(super) struct Target {
     address: IpAddr,
     role: Role,
-    /// The monitoring role that takes effect at the node's next reply. Monitoring is not reduced
-    /// while the node may be failing.
+    /// The role that takes effect at the target's next reply. A switch to less probing or failure
+    /// reporting is deferred until then if the target may be failing.
     next_role: Role,
     state: State,
-    /// When the next probe is due, or `None` while the target waits for its turn in the round-robin
-    /// sweep.
+    /// When the next health probe is due, or `None` while the target waits for its turn among the
+    /// nodes that are probed in rotation.
     next_probe: Option<Instant>,
     last_probe: Option<Instant>,
     next_sequence: u16,
@@ -44,8 +44,8 @@ pub(super) struct Target {
     limit_reached: Option<Instant>,
     /// Whether the node is suspected to have failed, in which case its probes time out sooner.
     is_suspect: bool,
-    /// When the target's failure or recovery was announced among the nodes. This prevents a
-    /// duplicate announcement when local probes detect the same change.
+    /// When this or another node announced that the probed node has failed or recovered. It keeps
+    /// this node from repeating the announcement when its own probes detect the same event.
     announced_at: Option<Instant>,
     round_trip: Option<Duration>,
     is_lost: bool,
@@ -91,8 +91,9 @@ enum State {
 }
 
 impl State {
-    /// Returns a node's health state after a probe reply that ends a period of `silence`. An
-    /// unreachable node must reply without long gaps for the hold-down time to become reachable.
+    /// Returns a node's health state after it answers a probe, having been silent for the duration
+    /// `silence`. An unreachable node becomes reachable only after it has replied without long gaps
+    /// for `options.hold_down`.
     fn after_reply(self, now: Instant, silence: Duration, options: &HealthOptions) -> Self {
         match self {
             Self::New | Self::Reachable => Self::Reachable,
@@ -198,9 +199,9 @@ impl Target {
         }
     }
 
-    /// Changes how closely the target is monitored. If a reachable target has unanswered probes,
-    /// monitoring is not reduced until its next reply, because this node may soon have to report
-    /// its failure.
+    /// Changes how often this node probes the target, and whether it reports the target's failure
+    /// to other nodes. A reachable target with unanswered probes may be failing, so any reduction
+    /// is deferred until its next reply.
     pub(super) fn set_role(&mut self, role: Role, now: Instant, options: &HealthOptions) {
         let is_in_doubt = self.state == State::Reachable && self.lost > 0;
         self.next_role = role;
@@ -228,8 +229,9 @@ impl Target {
         }
     }
 
-    /// Whether an extra probe is useful for detecting the given failure or recovery: the target is
-    /// only probed occasionally, and its state does not reflect that change yet.
+    /// Whether an extra health probe could reveal the given failure or recovery sooner. This is the
+    /// case if the target node is only probed occasionally, and is not yet known to be in the new
+    /// state.
     pub(super) fn could_show(&self, change: Change) -> bool {
         let prior_state = if change == Change::Failed {
             State::Reachable
@@ -247,9 +249,10 @@ impl Target {
     }
 
     pub(super) fn on_notice(&mut self, probe_time: Instant, options: &HealthOptions) {
-        // Remember that another node has announced the change, to avoid announcing it twice. The
-        // exception is a continuously probed target that still replies: if it fails later, the
-        // other nodes have already checked it and need a new announcement.
+        // Remember that another node has announced the target's failure or recovery, so that this
+        // node does not repeat it. Skip this if the target is probed continuously and still
+        // replies: the other nodes will find it healthy, so a later failure needs a new
+        // announcement.
         if self.role == Role::Swept || self.lost >= 2 {
             self.announced_at = Some(probe_time);
         }
@@ -332,8 +335,8 @@ impl Target {
         }
     }
 
-    /// Whether the target needs further probes, because it is monitored continuously or its
-    /// reachability is about to change.
+    /// Whether to schedule another health probe, because the target node is monitored continuously
+    /// or it is not yet certain whether the node is reachable.
     fn needs_probes(&self, now: Instant, options: &HealthOptions) -> bool {
         let is_stable = match self.state {
             State::New | State::Recovering(_) => false,
@@ -383,7 +386,8 @@ impl Target {
             .pending
             .iter()
             .position(|probe| probe.sequence == sequence)?;
-        // Earlier probes stay pending, because their replies may still arrive.
+        // Remove only the answered probe from the pending list, because replies to earlier probes
+        // may still arrive out of order.
         let PendingProbe {
             sent_at,
             history_number,
@@ -419,9 +423,9 @@ impl Target {
             .is_some_and(|announced_at| sent_at <= announced_at + options.interval);
         let silence = now.saturating_duration_since(self.silent_since);
         if self.is_suspect && silence < options.timeout() {
-            // The node may have been declared unreachable early, because a suspected failure
-            // shortens the timeout. It has replied within the normal timeout, so make it reachable
-            // without a recovery period.
+            // The node was suspected to have failed, so it may have been declared unreachable after
+            // a shortened timeout. A reply within the normal timeout shows that this was a false
+            // alarm, so mark the node reachable immediately.
             self.state = State::Reachable;
         }
         let change =

@@ -27,7 +27,8 @@ struct Indexes {
     new: usize,
 }
 
-/// The parts of a node's probe state that are indexed. The default value describes an unknown node.
+/// The parts of a node's health probe state by which nodes are looked up or counted. The default
+/// value stands for a node that is not tracked.
 #[derive(Clone, Copy, Default)]
 struct Indexed {
     deadline: Option<Instant>,
@@ -149,8 +150,9 @@ impl Indexed {
 }
 
 impl Indexes {
-    /// Updates the probe schedule, the sets of unreachable and lost nodes, and the count of new
-    /// nodes after the probe state of `node` has changed.
+    /// Updates the indexes after the health probe state of `node` has changed. They track when each
+    /// node is due for a probe, which nodes have stopped replying, and how many nodes await their
+    /// first result.
     fn replace(&mut self, node: &NodeRef, old_entry: Indexed, new_entry: Indexed) {
         if old_entry.deadline != new_entry.deadline {
             if let Some(deadline) = old_entry.deadline {

@@ -31,8 +31,8 @@ pub enum AddressName {
 }
 
 impl Mesh {
-    /// Returns the names of the objects that owned `addresses` when the map contents were last
-    /// computed. Omits unknown addresses.
+    /// Resolves IP addresses to the names of their owners, such as pods, nodes or services, as of
+    /// the last computation of the BPF map contents. Omits unknown addresses.
     pub fn address_names(&self, addresses: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, AddressName> {
         let mut names = BTreeMap::new();
         let mut unnamed_addresses = BTreeSet::new();
@@ -111,9 +111,11 @@ impl Mesh {
             .collect()
     }
 
-    /// Explains the policy verdict on a packet, using the most recently computed rules.
+    /// Explains why network policies allow or deny a pod's packet, using the most recently computed
+    /// rules.
     ///
-    /// `None` if no policy selects the pod in this direction, or if the pod is not on this node.
+    /// Returns `None` if no policy applies to the pod in the packet's direction (ingress or
+    /// egress), or if the pod is not on this node.
     pub fn explain_policy(&self, question: &PolicyLookup) -> Option<PolicyExplanation> {
         let address = IpAddr::from(question.pod);
         let is_host = || {
@@ -136,8 +138,9 @@ impl Mesh {
             .explain(pod, &question, self.local.id.max_clusters().local_bits())
     }
 
-    /// Returns the IP that policies are matched against for traffic with `address`. If `address` is
-    /// the source IP that another node uses to reach pods, this is that node's node IP.
+    /// Returns the IP under which network policies know `address`. Another node sends to pods from
+    /// its router address, but policies match its node IP. All other addresses are returned
+    /// unchanged.
     pub(super) fn address_in_policies(&self, address: IpAddr) -> IpAddr {
         let node = self
             .caches
@@ -153,7 +156,7 @@ impl Mesh {
             .map_or(address, |(_, node_ip)| node_ip)
     }
 
-    /// Returns the labels of a pod's identity.
+    /// Returns the pod labels that a numeric security identity stands for, in any cluster.
     pub fn identity_labels(&self, identity: u32) -> Option<&Labels> {
         self.clusters()
             .find_map(|(_, records)| records.identities().get(&NumericIdentity(identity)))
@@ -196,8 +199,8 @@ impl Mesh {
             .as_ref()
             .and_then(|topology| topology.node_with(address))
         else {
-            // Attribute an address outside all pod CIDRs to the first cluster that has an IP record
-            // for it, as the ipcache does.
+            // The address is outside all pod CIDRs, so look for a cluster that has published it as
+            // a pod IP. If several clusters have, the first one wins, as in the ipcache.
             let mut owners = self
                 .clusters()
                 .filter_map(|(cluster, records)| Some((cluster, records.ips().get(&key)?)));

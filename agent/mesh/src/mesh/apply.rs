@@ -74,8 +74,9 @@ impl Mesh {
             return Ok(());
         }
 
-        // Remember why the key was rejected, so that `Mesh::problems` can report it. Skip invalid
-        // state records and address or cluster ID conflicts, which that method finds by itself.
+        // Remember why the store record was rejected, so that `Mesh::problems` can report it to
+        // operators. Avoid reporting an error twice: that method already detects address conflicts,
+        // cluster ID conflicts and invalid state records, such as those of nodes and services.
         applied.inspect_err(|error| {
             let is_counted_elsewhere = match error {
                 ApplyError::Record(_) => {
@@ -110,8 +111,9 @@ impl Mesh {
             return Ok(());
         };
 
-        // A record can briefly have both a public and a private key. Ignore the deletion of one key
-        // while the other key remains.
+        // A record briefly exists under two store keys while it moves between the prefix that other
+        // clusters read and the prefix that is hidden from them. Ignore the deletion of one key
+        // while the other remains.
         let key_exists = value.is_some();
         let was_known = self.records.own.contains(&name);
         let must_apply = self
@@ -215,7 +217,8 @@ impl Mesh {
         self.update_synced_clusters();
         self.forget_if_empty(&cluster);
 
-        // Report a decoding error or a cluster ID conflict only now that the state is updated.
+        // An invalid configuration or a conflicting cluster ID is reported last, because the remote
+        // cluster's state must be updated even in those cases.
         let Some(ClusterConfig { id, .. }) = decoded? else {
             return Ok(());
         };
@@ -229,7 +232,8 @@ impl Mesh {
         }
     }
 
-    /// Applies a change of a sync canary, which marks one kind of a peer's records as complete.
+    /// Handles the creation or deletion of a sync canary. This store key signals that all of a peer
+    /// cluster's records of one kind have been copied to the local store.
     fn apply_canary(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
         let canary = match Canary::parse(key.as_bytes()) {
             Ok(canary) => canary,
@@ -509,8 +513,8 @@ impl Mesh {
         key: &str,
         name: &RecordName,
     ) -> Result<(), ApplyError> {
-        // Take the index of the local cluster's addresses out of the cache, or rebuild it. It is put
-        // back after the check.
+        // The remote record is checked against an index of the local cluster's addresses. Take that
+        // index out of the cache until the check is done, or build it if it is not cached.
         let own_topology = self.caches.own_topology.take().unwrap_or_else(|| {
             let nodes = self
                 .records
@@ -592,8 +596,9 @@ impl Mesh {
         }
     }
 
-    /// Returns the cluster that holds `id`, or `None` if no cluster other than `cluster` does. In a
-    /// conflict, the local cluster wins, and otherwise the peer whose name sorts first.
+    /// Returns the other cluster that prevents `cluster` from using the cluster ID `id`, if any. If
+    /// several clusters claim an ID, the local cluster wins, and otherwise the peer whose name
+    /// sorts first.
     pub(super) fn cluster_with_id(
         &self,
         id: ClusterId,
@@ -628,8 +633,8 @@ impl Mesh {
             peer.records.set_id(id);
         }
 
-        // A record's validity depends on its cluster's ID, so the index of IP records has to be
-        // rebuilt.
+        // Rebuild the index of the remote clusters' IP records, because a change of cluster ID can
+        // make a record valid or invalid.
         self.caches.block_users = BlockUsers::new(
             self.records
                 .peers
@@ -640,8 +645,9 @@ impl Mesh {
 }
 
 /// Tracks the local records that are hidden from other clusters under a [`Layout::Private`] store
-/// key. The value says whether the record also has a public [`Layout::State`] key, which is briefly
-/// the case when its namespace starts or stops being global.
+/// key. Each record's name maps to whether it also exists under a [`Layout::State`] key, which
+/// other clusters can read. Both keys exist briefly when the record's namespace starts or stops
+/// being shared with other clusters.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PrivateKeys(BTreeMap<RecordName, bool>);
 

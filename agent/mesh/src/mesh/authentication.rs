@@ -30,8 +30,9 @@ impl Mesh {
             .iter()
             .filter(|(_, pod)| rules.needs_certificate(pod))
         {
-            // To represent an identity, prefer a pod that still has a store record, because the
-            // apiserver signs certificates only for such pods.
+            // Each security identity's certificate is requested on behalf of one of its pods.
+            // Prefer a pod that still has a store record, because the apiserver signs certificates
+            // only for such pods.
             if let Some(endpoint) = self.observed.endpoints.get(address)
                 && (self.records.pods.contains_key(&endpoint.pod)
                     || !pods.contains_key(&pod.identity))
@@ -56,7 +57,8 @@ impl Mesh {
         }
     }
 
-    /// Returns the trust domains by cluster ID. Disconnected peers have no ID and are omitted.
+    /// Returns the CAs that may sign pod certificates for each cluster, by cluster ID. Disconnected
+    /// peers have no ID and are omitted.
     pub(super) fn trust_domains(&self) -> BTreeMap<u32, Arc<TrustDomain>> {
         let domains = self.clusters().filter_map(|(cluster, records)| {
             Some((

@@ -26,8 +26,9 @@ impl BlockUsers {
         users
     }
 
-    /// Updates whether a remote cluster uses the /16 or /64 block of `address`, after the cluster's
-    /// IP record for that address has changed.
+    /// Updates the index after a remote cluster's IP record for `address` has changed. The cluster
+    /// stays listed under the address's /16 or /64 block only while it may have records in that
+    /// block.
     pub(super) fn update(&mut self, peer: &ClusterName, records: &Records, address: IpAddr) {
         let users = self.0.entry(Range::block(address));
         if records.may_have(address) {

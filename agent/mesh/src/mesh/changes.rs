@@ -181,13 +181,15 @@ impl Mesh {
             RecordName::EndpointSlice(_)
             | RecordName::ServiceExport(_)
             | RecordName::Identity(_) => {}
-            // An IP record for a whole CIDR, or this node's own record, needs a full recomputation.
+            // Recompute all BPF map contents if the changed record describes this node, or a whole
+            // CIDR rather than a single IP.
             RecordName::Ip(_) | RecordName::Node(_) => self.recompute(),
         }
     }
 
-    /// Marks the policy rules for recomputation if they depend on a changed record of `cluster`.
-    /// `was_in_rules` is the result of [`Mesh::is_in_rules`] before the change.
+    /// Marks the policy rules for recomputation if they depend on a changed store record of
+    /// `cluster`. `was_in_rules` says whether they depended on the record before the change (see
+    /// [`Mesh::is_in_rules`]).
     pub(super) fn note_rules(
         &mut self,
         cluster: &ClusterName,
@@ -317,8 +319,8 @@ impl Mesh {
         }
     }
 
-    /// Marks the services of Gateways for recomputation, because the load balancer addresses that
-    /// this node claims may change.
+    /// Marks the Services of all Gateways for recomputation. A change to a Gateway or to a node's
+    /// gateway lease can affect which of their load balancer IPs this node claims.
     pub(super) fn note_gateway_addresses(&mut self) {
         if let Some(changes) = &mut self.changes {
             changes

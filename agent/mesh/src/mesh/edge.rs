@@ -1,4 +1,5 @@
-//! Support for external traffic: the prefilter, and the nodes that use direct server return (DSR).
+//! Computes the settings for traffic from outside the mesh: which source CIDRs the prefilter drops
+//! on arrival, and which nodes take part in direct server return (DSR).
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -25,8 +26,8 @@ pub struct ReturnProbe {
     pub to: IpAddr,
     /// The IP of this node in the underlay network.
     pub own: IpAddr,
-    /// A source address that the underlay network does not know: this node's router IP. Replies to
-    /// this address arrive through the tunnel.
+    /// The source address that tests whether the underlay network drops packets from unknown
+    /// sources. It is the gateway IP of this node's pods, so replies arrive through the tunnel.
     pub foreign: IpAddr,
 }
 
@@ -125,8 +126,8 @@ impl Mesh {
                 && !node.routers.iter().any(|router| self.is_encrypted(*router))
         });
 
-        // Each target is probed from two sources: the node IP (`own`), and the router IP
-        // (`foreign`), which the underlay network does not know.
+        // Probe each target node from both the node IP and the pods' gateway IP. If only the first
+        // probe is answered, the underlay network drops packets from unknown sources.
         let probe = |node: &MeshNode| {
             let (foreign, own) = this_node.routers_with_own_address().next()?;
             let to = node
@@ -148,8 +149,9 @@ impl Mesh {
             part: "object",
         })?;
 
-        // Treat a prefilter change as a policy change. Otherwise the next map update would be
-        // reported as affecting only individual addresses and services (`PassScope::Entries`).
+        // Mark the policies as changed when the list of blocked source CIDRs changes. Otherwise the
+        // reconciler would assume that only individual addresses and services have changed
+        // (`PassScope::Entries`), and would skip the rest of its work.
         self.note_policies();
         self.records.prefilters.remove(&name);
         if let Some(value) = value {

@@ -85,8 +85,8 @@ impl Mesh {
                 && owner.is_none_or(|owner| owner == node && endpoint.ip() == node.underlay)
         };
 
-        // The WireGuard endpoints that a node advertises are only tried from other clusters. Its
-        // node IP is always tried.
+        // Try a node's advertised WireGuard endpoints only if the node is in another cluster.
+        // Always try its node IP.
         let is_remote = node.name.cluster != self.local.cluster;
         let mut endpoints: Vec<_> = node
             .endpoints
@@ -141,8 +141,9 @@ impl Mesh {
             .extend(settings.map(|settings| (cluster.clone(), settings)));
 
         if was_required && !self.encryption.is_required(cluster) {
-            // Encryption was turned off for this cluster. Add its nodes to `NODE_ADDRESSES`, so that
-            // established connections from pods to these nodes keep using the tunnel.
+            // Traffic to `cluster` is no longer encrypted. Add its node IPs to the `NODE_ADDRESSES`
+            // BPF map, so that the connections that pods opened to them while encryption was on
+            // keep using the tunnel.
             let nodes = self
                 .caches
                 .last_topology
@@ -156,8 +157,9 @@ impl Mesh {
         self.recompute();
     }
 
-    /// Computes the `ENCRYPTED` map: the node IPs and pod CIDRs that must not receive plaintext.
-    /// Its values are indexes into the `NODES` map, so these must be assigned first.
+    /// Computes the `ENCRYPTED` BPF map: the node IPs and pod CIDRs that must not receive
+    /// plaintext. Its values refer to nodes by their index in the `NODES` map, so call this only
+    /// after the nodes have been assigned their indexes.
     pub(super) fn all_encrypted(&mut self, topology: &Topology) -> BTreeMap<CidrKey, u32> {
         // A wide pod CIDR such as 10.0.0.0/8 may also contain node IPs or the store's address,
         // which must stay reachable without WireGuard. Do not block plaintext to such a CIDR.
@@ -185,8 +187,8 @@ impl Mesh {
             .collect()
     }
 
-    /// Returns an `ENCRYPTED` map entry, from node IP to node index, for each of the `nodes` whose
-    /// cluster requires encryption.
+    /// Returns the `ENCRYPTED` map entries that forbid plaintext to those `nodes` whose cluster
+    /// requires encryption. Each entry maps a node's IP to its index in the `NODES` map.
     pub(super) fn encrypted_entries<'a>(
         &self,
         nodes: impl Iterator<Item = &'a MeshNode>,

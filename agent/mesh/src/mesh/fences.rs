@@ -16,16 +16,17 @@ use landbridge_kvstore_schema::{
 use super::Mesh;
 use crate::{ApplyError, MeshNode, NodeRef, Problem};
 
-/// Tracks how far each cluster's record changes have progressed, how far nodes have applied this
-/// cluster's changes, and how far they must get before they may reach each local pod.
+/// Tracks positions (epochs) in each cluster's stream of store updates, in order to find the nodes
+/// that have not yet learned that a local pod reuses an IP address.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Epochs {
     own: Epoch,
     of_peers: BTreeMap<ClusterName, u64>,
     /// For each cluster, how far its nodes have applied this cluster's stream of record changes.
     confirmations: BTreeMap<ClusterName, Confirmations>,
-    /// For each local pod, how far other nodes must have applied this cluster's record changes
-    /// before they may reach the pod. See [`Mesh::set_required_epochs`].
+    /// For each local pod, the version of this cluster's state that other nodes must have applied,
+    /// so that they do not mistake the pod for an earlier pod with the same IP. See
+    /// [`Mesh::set_required_epochs`].
     required: BTreeMap<u32, u64>,
 }
 
@@ -48,8 +49,8 @@ struct StaleNode<'a> {
 }
 
 impl Epochs {
-    /// Updates the epoch that this cluster's record changes have reached. The previous value is
-    /// kept if the store loses the key.
+    /// Updates the version number of this cluster's published state from its store record. If the
+    /// record was deleted, the previous number is kept.
     pub(super) fn apply_own(&mut self, value: Option<&[u8]>) -> Result<(), ApplyError> {
         if let Some(value) = value {
             self.own = Epoch::decode(Epoch::KEY, value)?;
@@ -94,13 +95,14 @@ impl Epochs {
 }
 
 impl Mesh {
-    /// Returns the epoch up to which this node has received its own cluster's record changes.
+    /// Returns the latest version of the local cluster's published state that this node has
+    /// received.
     pub const fn epoch(&self) -> Epoch {
         self.epochs.own
     }
 
-    /// Returns how far this node has received each cluster's record changes, as an epoch number.
-    /// The changes count as applied only once the next update of the BPF maps has succeeded.
+    /// Returns the latest version of each cluster's published state that this node has received. A
+    /// version counts as applied only once the next update of the BPF maps has succeeded.
     pub fn epochs(&self) -> BTreeMap<ClusterName, u64> {
         let mut epochs = self.epochs.of_peers.clone();
         if self.epochs.own.number > 0 {
@@ -157,8 +159,9 @@ impl Mesh {
     /// Returns the other nodes that may still attribute a local pod's address to an earlier pod,
     /// because they have not confirmed applying enough of this cluster's record changes.
     fn stale_nodes(&self) -> Vec<StaleNode<'_>> {
-        // Find the highest epoch that any local pod requires. Skip pods whose address the store
-        // still lists under an earlier pod, because they are isolated from all other nodes anyway.
+        // Find the version of this cluster's state that a node needs in order to know about every
+        // IP reuse by a local pod. Skip pods whose address the store still lists under an earlier
+        // pod, because they are isolated from all other nodes anyway.
         let epochs = self.epochs.required.values().copied();
         let Some(required) = epochs.filter(|epoch| *epoch != NOT_WITHDRAWN).max() else {
             return Vec::new();
@@ -169,9 +172,9 @@ impl Mesh {
 
         let mut stale_nodes = Vec::new();
         for (cluster, confirmations) in &self.epochs.confirmations {
-            // If the cluster as a whole has not confirmed the required record changes, check all
-            // its nodes. Otherwise, check only those that are known to have stopped applying
-            // changes.
+            // Each cluster reports one version of this cluster's state that its nodes have applied,
+            // and lists stalled nodes as exceptions. If that version is too old, any of its nodes
+            // may be outdated. Otherwise, only the stalled nodes may be.
             let names: Vec<_> = match self.records_of(cluster) {
                 Some(records) if confirmations.epoch < required => records.nodes().keys().collect(),
                 _ => confirmations.stalled.keys().collect(),

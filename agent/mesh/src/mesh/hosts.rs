@@ -74,8 +74,9 @@ impl Mesh {
         });
         let servers: Vec<(IpAddr, u16)> = servers.take(MAX_API_SERVERS).collect();
         if servers.is_empty() {
-            // The last API server removes itself when it stops. Keep the previous exemptions, or
-            // the node could never learn that the server has returned.
+            // The `kubernetes` service has no backends after the last API server has stopped. Keep
+            // the previous firewall exemptions, or the node could not reach a restarted server to
+            // learn that it is back.
             exemptions.extend(&self.hosts.exemptions);
         }
 
@@ -94,9 +95,9 @@ impl Mesh {
         exemptions
     }
 
-    /// Computes the `NODE_ADDRESSES` map, which lists the other nodes that have a host firewall. A
-    /// node stays in the map after its last host policy is deleted, so that established connections
-    /// keep working.
+    /// Computes the `NODE_ADDRESSES` map, which lists the other nodes that have a host firewall, so
+    /// that pods reach them through the tunnel. A node stays in the map after its last host policy
+    /// is deleted, so that established connections keep their path.
     pub(super) fn addresses_of_hosts(&self, topology: &Topology) -> BTreeMap<Address, NodeAddress> {
         let previous_entries = &self.hosts.node_addresses;
         if previous_entries.is_empty() && !self.policies.are_for_nodes() {
@@ -109,8 +110,8 @@ impl Mesh {
                     let record = self.records.own.nodes().get(&node.name.node);
                     let has_policy =
                         record.is_some_and(|record| self.policies.select_node(&record.labels));
-                    // Only the node IP needs an entry. Pods always reach the node's other addresses
-                    // through the tunnel.
+                    // The map entry sends pod traffic through the tunnel. Only the node IP needs
+                    // one, because traffic to the node's other addresses always takes the tunnel.
                     let address: Address = node.underlay.into();
                     let entry = NodeAddress {
                         node: number,
@@ -120,8 +121,8 @@ impl Mesh {
                         .then_some((address, entry))
                 });
 
-        // Keep the nodes of other clusters that are already in the map. They were added when
-        // encryption was turned off, to keep established connections to those nodes in the tunnel.
+        // When encryption is turned off, nodes of other clusters are added to `NODE_ADDRESSES`, so
+        // that established connections to them stay in the tunnel. Keep those entries.
         let previous_nodes = previous_entries
             .keys()
             .filter_map(|address| topology.node_with((*address).into()));
@@ -139,7 +140,8 @@ impl Mesh {
             )
         });
 
-        // Leave half of the map free for the nodes that replace the current nodes.
+        // Fill at most half of `NODE_ADDRESSES`, because the entries of new nodes are written
+        // before the entries of removed nodes are deleted.
         local_entries
             .chain(peer_entries)
             .take(NODE_ADDRESSES_LEN as usize / 2)

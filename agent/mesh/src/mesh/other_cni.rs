@@ -17,14 +17,15 @@ use landbridge_kvstore_schema::{IpPrefix, MIGRATED_LABEL, NamespacedName};
 use super::Mesh;
 use crate::Problem;
 
-/// What another CNI does on the node.
+/// The role of another CNI plugin that runs on the node alongside Landbridge.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OtherCni {
     #[default]
     None,
     /// The other CNI provides the network of all pods until the node is migrated to Landbridge.
     Migration,
-    /// The other CNI creates the interfaces, addresses and routes of all pods.
+    /// Landbridge is chained behind another CNI plugin, which creates the interfaces, addresses and
+    /// routes of all pods.
     Chained,
 }
 

@@ -33,12 +33,13 @@ pub struct Pass {
     /// The writes that bring the BPF maps to their desired contents, in the order to apply them.
     pub writes: Vec<MapWrite>,
     pub scope: PassScope,
-    /// The remote nodes that have changed. The list is empty after a full recomputation.
+    /// The remote nodes that were added, modified or removed since the previous BPF map update.
+    /// Only incremental updates fill this list.
     pub nodes: Vec<NodeChange>,
 }
 
-/// A remote node before and after an update of the map contents. A version is `None` if the node is
-/// unknown or ignored.
+/// The state of a remote node before and after a BPF map update. Either state is `None` if the
+/// agent did not know or ignored the node at that point.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeChange {
     pub name: NodeRef,
@@ -53,24 +54,27 @@ impl NodeChange {
     }
 }
 
-/// How much of the map contents an update has recomputed.
+/// Describes how much of the BPF maps an update has recomputed, from individual entries to
+/// everything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PassScope {
     /// Only individual addresses and services were recomputed. Nodes, endpoints, health checks and
     /// announced addresses are unchanged.
     Entries,
-    /// The update recomputed the map entries of individual nodes, of the policies or of all
-    /// services, but did not rebuild the whole ipcache.
+    /// The update recomputed the BPF map entries for some nodes, for network policies or for all
+    /// services, but did not recompute the entries for every IP address.
     Parts,
     Everything,
 }
 
-/// Intermediate results that incremental updates of the map contents reuse.
+/// Intermediate results of the previous BPF map computation, cached so that an incremental update
+/// does not have to compute them again.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LastPass {
     /// The ipcache entries of the IP records that cover a CIDR. See [`ipcache::Ipcache::cidrs`].
     cidr_records: BTreeMap<CidrKey, IpcacheEntry>,
-    /// Whether any IP record covers a CIDR. See [`ipcache::Ipcache::has_cidr_records`].
+    /// Whether any cluster has published an IP record for a whole CIDR instead of a single address.
+    /// See [`ipcache::Ipcache::has_cidr_records`].
     has_cidr_records: bool,
     /// The host ports of this node's pods, as returned by [`Mesh::host_ports`].
     host_ports: Vec<(IpAddr, NamespacedName, HostPort)>,
@@ -175,8 +179,9 @@ impl Mesh {
         let mut changes = std::mem::take(self.changes.as_mut()?);
         let mut difference = Difference::default();
 
-        // Apply node changes first, because all other entries depend on the topology. Each step adds
-        // entries to `difference`, and may add work for the later steps to `changes`.
+        // Apply node changes first, because all other BPF map entries depend on the nodes. Each
+        // step collects the desired and actual values of its entries in `difference`, and may mark
+        // further entries as outdated in `changes` for the later steps.
         let (topology, nodes) = self.follow_topology(&mut changes, actual, &mut difference)?;
 
         if changes.policies {
@@ -190,8 +195,9 @@ impl Mesh {
 
         self.caches.last_topology = Some(topology);
 
-        // Only a full recomputation can tell whether address conflicts, port mismatches or a full
-        // node map have been resolved, so flag such problems as possibly outdated.
+        // An incremental update cannot tell whether previously reported address conflicts, port
+        // mismatches or an overflow of the `NODES` map have been resolved. If there are any, note
+        // that the list of problems may be outdated.
         let may_be_solved = |problem: &Problem| {
             matches!(
                 problem,
@@ -215,7 +221,8 @@ impl Mesh {
         })
     }
 
-    /// Returns how much of the map contents an incremental update recomputes for `changes`.
+    /// Returns whether the pending changes affect only the BPF map entries of individual addresses
+    /// and services, or larger parts of the maps.
     fn scope_of(&self, changes: &Changes) -> PassScope {
         let mut services = changes
             .services
@@ -232,8 +239,9 @@ impl Mesh {
         }
     }
 
-    /// Adds the desired and actual service map entries to `difference`. If the changed services
-    /// cannot be updated in isolation, recomputes all services and records that in `changes`.
+    /// Collects the desired and actual BPF map entries of the changed services in `difference`, for
+    /// later comparison. If those services cannot be updated in isolation, recomputes all services
+    /// and sets `changes.all_services`.
     fn compute_services(
         &mut self,
         topology: &Topology,
@@ -255,9 +263,9 @@ impl Mesh {
         difference.actual.sources.clone_from(&actual.sources);
     }
 
-    /// Recomputes the endpoints, policy rules and host firewall entries, and stores their desired
-    /// and actual values for comparison. Also records in `changes` which ipcache entries and host
-    /// ports are outdated as a result.
+    /// Recomputes the BPF map entries for endpoints, policy rules and the host firewall, and
+    /// collects them for comparison with the current entries. Marks the affected ipcache entries
+    /// and host ports as outdated in `changes`.
     fn compute_policies(
         &mut self,
         topology: &Topology,
@@ -276,7 +284,7 @@ impl Mesh {
         actual_part.policy.clone_from(&actual.policy);
         actual_part.ip_blocks.clone_from(&actual.ip_blocks);
 
-        // The host firewall maps are also compared in full.
+        // Compare every desired entry of the host firewall's BPF maps with the actual entries.
         desired.exemptions.clone_from(&self.hosts.exemptions);
         actual_part.exemptions.clone_from(&actual.exemptions);
         desired
@@ -407,7 +415,8 @@ impl Mesh {
                 &mut slow_start,
             );
         if !changes.redefined.is_empty() {
-            // Stop tracking the traffic ramp-up for the backends of deleted services.
+            // For deleted services, drop the slow start state that gradually increases the traffic
+            // to new backends.
             slow_start.retain(|name| self.records.services.contains_key(name));
         }
 

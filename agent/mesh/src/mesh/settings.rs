@@ -15,7 +15,8 @@ pub struct MeshSettings {
     pub limits: MapLimits,
     /// The smallest MTU of the uplinks, in bytes.
     pub link_mtu: u32,
-    /// The node port range and the ports that nodes use themselves.
+    /// The port range of `NodePort` services, and the port and protocol of the tunnel between
+    /// nodes.
     pub ports: PortSettings,
     /// Whether node ports are also served at the loopback addresses.
     pub has_localhost_node_ports: bool,

@@ -37,12 +37,13 @@ pub(crate) struct Ipcache<'a> {
     local: &'a LocalNode,
     topology: &'a Topology,
     numbers: &'a NodeNumbers,
-    /// Whether another CNI connects pods to this node.
+    /// Whether some pods on this node get their networking from a CNI other than Landbridge.
     has_other_cni: bool,
     pub(crate) addresses: BTreeMap<Address, IpcacheEntry>,
     /// The ipcache entries for the IP records that cover a CIDR instead of a single address.
     pub(crate) cidrs: BTreeMap<CidrKey, IpcacheEntry>,
-    /// Whether any record covers a CIDR. Landbridge publishes no such records, but Cilium may.
+    /// Whether any cluster publishes a security identity for a whole CIDR instead of a single IP.
+    /// Landbridge never does that, but Cilium may.
     pub(crate) has_cidr_records: bool,
     pub(crate) problems: Vec<Problem>,
 }
@@ -100,8 +101,8 @@ impl<'a> Ipcache<'a> {
         node_entry.or_else(|| local_ips.contains(&ip.to_canonical()).then_some(HOST))
     }
 
-    /// Returns the ipcache entries for a node's own addresses. If an address appears twice, callers
-    /// use the first entry.
+    /// Returns the ipcache entries for a node's own addresses. The result may list an address
+    /// twice, in which case the first entry takes precedence.
     fn addresses_of(
         &self,
         node: &'a MeshNode,
@@ -139,7 +140,8 @@ impl<'a> Ipcache<'a> {
             self.has_cidr_records |= !is_single(*ip);
             let entry = match self.entry(cluster, *ip, owner) {
                 Ok(Some(entry)) => entry,
-                // Skip the address until the node that hosts it is known.
+                // Leave the address out until the node that hosts it is known, because an ipcache
+                // entry without a node would make packets bypass the tunnel.
                 Ok(None) => continue,
                 Err(()) => {
                     conflicting_ips.push(ip);
@@ -156,8 +158,9 @@ impl<'a> Ipcache<'a> {
                 *self.cidrs.entry(cidr_key(ip.covered())).or_insert(entry)
             };
 
-            // Each cluster allocates identities from its own range. An allocated identity outside
-            // this cluster's range means that another cluster claimed the address first.
+            // Each cluster allocates security identities from its own range. If the address already
+            // has an identity from outside the range of `cluster`, another cluster claimed it
+            // first.
             let belongs_to_other_cluster = existing.identity >= identity::FIRST_ALLOCATED
                 && records.id().is_some_and(|id| {
                     !id.identities()
@@ -177,8 +180,8 @@ impl<'a> Ipcache<'a> {
         }
     }
 
-    /// Returns the ipcache entry for an IP record, or `None` while the node that hosts the address
-    /// is unknown.
+    /// Returns the ipcache entry for an address or CIDR that `cluster` publishes, or `None` while
+    /// the node that hosts it is unknown.
     ///
     /// # Errors
     /// The address belongs to another cluster.
@@ -190,7 +193,8 @@ impl<'a> Ipcache<'a> {
     ) -> Result<Option<IpcacheEntry>, ()> {
         let node_by_range = match self.topology.claim(cluster, Range::prefix(ip.covered())) {
             Claim::Foreign(_) => return Err(()),
-            // A CIDR may span several nodes, so infer the node only for a single address.
+            // A single address is assumed to be on the node whose address range contains it. That
+            // is not assumed for a CIDR, which may span several nodes.
             Claim::Own(node) => is_single(ip).then_some(node),
             Claim::Free => None,
         };

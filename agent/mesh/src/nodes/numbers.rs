@@ -19,8 +19,9 @@ use crate::nodes::topology::MeshNode;
 #[derive(Clone, Debug)]
 pub(crate) struct NodeNumbers {
     used: BTreeMap<NodeRef, NodeNumber>,
-    /// The node numbers that were found in the `NODES` map at startup and are not yet matched to a
-    /// node, because the map stores no node names.
+    /// The entries that the `NODES` BPF map held at startup and that no node has reclaimed yet,
+    /// each with its index. The map stores no node names, so entries are matched to nodes by
+    /// content.
     found: BTreeSet<(NodeEntry, NodeNumber)>,
     /// The free indexes of the `NODES` map below `end`, the index from which the rest of the map is
     /// unused.

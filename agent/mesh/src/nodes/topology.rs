@@ -348,8 +348,9 @@ impl Topology {
         }
 
         let node = Arc::new(node);
-        // A node's address ranges may repeat or nest, and the index skips a range that overlaps an
-        // earlier range. Insert the largest first, so that all addresses are covered.
+        // A node's address ranges may repeat or nest, and `insert_if_free` skips a range that
+        // overlaps an existing one. Insert the largest first, so that every address of the node can
+        // be looked up.
         for range in largest_first(node.ranges().collect()) {
             self.ranges.insert_if_free(range, Arc::clone(&node));
         }
@@ -463,7 +464,8 @@ impl Topology {
     }
 }
 
-/// Sorts ranges by descending size, so that [`Ranges`] skips only ranges nested in a larger range.
+/// Sorts address ranges by descending size. [`Ranges`] skips overlapping insertions, so a small
+/// range that came first would keep out the larger range that contains it.
 fn largest_first(mut ranges: Vec<Range>) -> impl Iterator<Item = Range> {
     ranges.sort_unstable_by_key(|range| Reverse(range.span()));
     ranges.into_iter()

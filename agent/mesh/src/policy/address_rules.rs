@@ -42,8 +42,8 @@ impl IpBlock {
         std::iter::once(self.range).chain(self.except.iter().copied())
     }
 
-    /// Returns the index ranges of the `cidrs` that this block selects. `cidrs` must be sorted and
-    /// include the CIDRs of the block itself.
+    /// Returns the index ranges of the `cidrs` that lie within `self.range` but outside its
+    /// exceptions. `cidrs` must be sorted, and must include `self.range` and the exceptions.
     fn select(&self, cidrs: &[IpPrefix]) -> Vec<Range<usize>> {
         let Range { mut start, end } = within(self.range, cidrs);
         let mut exceptions: Vec<_> = self
@@ -73,13 +73,14 @@ fn within(range: IpPrefix, sorted: &[IpPrefix]) -> Range<usize> {
 /// The ports, verdict and L7 rules of a policy rule, without the CIDRs that it applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Ports {
-    /// One policy key for each protocol and port prefix of the rule, with the peer left unset.
+    /// The rule's keys in the BPF policy map, one for each protocol and port prefix. Their peer
+    /// field is filled in later.
     keys: BTreeSet<PolicyKey>,
     verdict: PolicyVerdict,
     l7_rules: Option<RuleList>,
 }
 
-/// A policy key with its verdict and its L7 rules, if any.
+/// An entry of the policy map: the traffic that it matches, its verdict, and its L7 rules, if any.
 type Rule = (PolicyKey, PolicyVerdict, Option<RuleList>);
 
 impl Ports {
@@ -105,7 +106,8 @@ pub(super) struct NumberedRules {
     pub(super) rules: Vec<Rule>,
 }
 
-/// The rules that apply to one CIDR, as ascending indexes into the keys of [`AddressRules`].
+/// The policy rules that apply to one CIDR. Each rule is identified by its position in
+/// [`AddressRules`], and both lists are sorted.
 #[derive(Clone, Default)]
 struct RuleIndexes {
     /// The indexes of the rules that apply to addresses outside the mesh.
@@ -191,7 +193,7 @@ impl AddressRules {
         let ports: Vec<&Ports> = self.0.keys().collect();
 
         let mut numbered = NumberedRules::default();
-        // Reserve the number 0 for CIDRs to which no policy rule applies.
+        // CIDRs with the same policy rules share a number. Reserve 0 for CIDRs without rules.
         let mut peer_numbers = BTreeMap::from([(Vec::<usize>::new(), 0)]);
         let mut next_number = identity::FIRST_BLOCK;
         for (cidr, rule_indexes) in cidrs.into_iter().zip(rules_per_cidr) {

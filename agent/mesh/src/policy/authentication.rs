@@ -1,5 +1,5 @@
-//! Applies the mTLS requirements of the other end of a connection to local pods, and tracks the CAs
-//! of all clusters.
+//! Makes a local pod use mTLS when the policy of the pod that it talks to requires it, by mirroring
+//! that requirement into the local pod's rules. Also tracks the CAs of all clusters.
 //!
 //! ```text
 //! policy of the server: "clients need mTLS at port 80" ─► rule set of the server: ingress   (`resolution`)
@@ -58,8 +58,7 @@ struct Mirrored<'a> {
     ports: Vec<PolicyKey>,
 }
 
-/// The policy map keys that match those connections of a local pod for which the other pod's policy
-/// requires mTLS.
+/// The policy map keys that make a local pod use mTLS with pods whose own policies require it.
 #[derive(Default)]
 struct MirroredKeys {
     ingress: Vec<PolicyKey>,
@@ -306,7 +305,8 @@ fn add_keys<'a, 'r>(
                 ..*port
             })
         });
-        // The rule belongs to the pod at the other end, whose ingress is the local pod's egress.
+        // The mTLS rule comes from the other pod's policy, so reverse its direction: an ingress
+        // rule there applies to the local pod's egress, and vice versa.
         if rule.is_ingress {
             pod_keys.egress.extend(keys);
         } else {

@@ -22,8 +22,9 @@ pub(crate) struct CidrIdentities {
 
 impl CidrIdentities {
     pub(super) fn new(mut ranges: BTreeSet<IpPrefix>) -> Self {
-        // A rule for `0.0.0.0/0` also matches the `world` identity. Give `::/0` its own identity,
-        // so that this IPv4 rule does not match external IPv6 addresses.
+        // A rule for `0.0.0.0/0` also matches `world`, the default identity of external addresses
+        // in both IP families. Give `::/0` its own identity, so that this IPv4 rule does not match
+        // external IPv6 addresses.
         if ranges.contains(&all_of_family(Ipv4Addr::UNSPECIFIED.into())) {
             ranges.insert(all_of_family(Ipv6Addr::UNSPECIFIED.into()));
         }

@@ -41,7 +41,8 @@ pub struct PolicyExplanation {
     /// The policies that produced the verdict. If no rule matches, this lists all policies that
     /// select the pod in the packet's direction.
     pub policies: Vec<PolicyName>,
-    /// The packet fields that the most specific of the deciding rules matches on.
+    /// Which packet fields, such as the peer or the port, led to the verdict. If several rules
+    /// produced the verdict, this describes the most specific rule.
     pub precision: PolicyMatch,
 }
 
@@ -93,10 +94,11 @@ impl PolicyMatch {
 pub(super) type ActivePolicies = Vec<(NamespacedName, Arc<ResolvedPolicy>)>;
 
 impl Policies {
-    /// Explains the verdict on a packet, as of the last [`Policies::rule_sets_of`].
+    /// Explains why a packet is allowed or denied, using the policies that
+    /// [`Policies::rule_sets_of`] last compiled.
     ///
-    /// `None` if no policy selects the pod in this direction. `shift` is the number of identity
-    /// bits below the cluster ID.
+    /// Returns `None` if no policy selects the pod in the packet's direction. `shift` is the bit
+    /// offset of the cluster ID within a security identity.
     pub(crate) fn explain(
         &self,
         pod: &NamespacedName,
@@ -165,8 +167,8 @@ impl Policies {
 /// Runs the datapath's policy lookup for a packet on the rules of a single policy. Returns the
 /// verdict (`None` if no rule matches) and the most specific match that led to it.
 ///
-/// `is_known` says whether the rules were computed with knowledge of the peer's labels. `shift` is
-/// the number of identity bits below the cluster ID.
+/// `is_known` says whether the labels of the peer's security identity were known when the rules
+/// were compiled. `shift` is the bit offset of the cluster ID within an identity.
 fn evaluate(
     rules: &RuleSet,
     lookup: &PolicyLookup,
@@ -194,7 +196,8 @@ fn evaluate(
         mesh: identity::FIRST_BLOCK,
     };
 
-    // The recorder stands in for the policy map, and remembers which rules have matched.
+    // Run the lookup against an in-memory substitute for the BPF policy map, which records the most
+    // specific allow and deny matches.
     let recorder = MatchRecorder {
         rules: [rules, &address_rules],
         is_known,
@@ -207,8 +210,8 @@ fn evaluate(
         shift,
         protocol,
         port,
-        // Try the port ranges of both rule sets, and skip a combination of peer and port wildcards
-        // only if neither set uses it.
+        // The lookup tries only the port prefix lengths and wildcard combinations that are in use,
+        // so include those of both the policy's CIDR rules and its other rules.
         port_prefixes: rules.port_prefixes() | address_rules.port_prefixes(),
         unused_forms: KeyForms(rules.unused_forms().0 & address_rules.unused_forms().0),
     };
@@ -227,8 +230,8 @@ const ANY_SET: PolicySet = PolicySet(1);
 /// Records the most specific rules that match during a lookup.
 struct MatchRecorder<'a> {
     rules: [&'a RuleSet; 2],
-    /// Whether the policy rules were computed with knowledge of the peer's labels. See
-    /// [`PolicyKey::known`].
+    /// Whether the labels of the peer's security identity were known when the policy rules were
+    /// compiled. See [`PolicyKey::known`].
     is_known: bool,
     allowing: Cell<PolicyMatch>,
     denying: Cell<PolicyMatch>,

@@ -127,8 +127,8 @@ impl Receivers {
             .flatten()
     }
 
-    /// Whether a pod's named ports are already recorded for its identity, so that the pod does not
-    /// change any rule.
+    /// Whether a pod's named ports have the same numbers as those already recorded for its security
+    /// identity. If so, adding the pod does not change any egress rule.
     pub(super) fn knows(
         &self,
         cluster: &ClusterName,
@@ -156,8 +156,8 @@ impl Receivers {
         by_identity.any(|identities| identities.contains_key(&identity))
     }
 
-    /// Returns the number of named ports in a cluster that are tracked per identity instead of per
-    /// pod address.
+    /// Returns how many of a cluster's named ports need only one policy rule per security identity,
+    /// because all pods of that identity use the same port number.
     pub(super) fn count(&self, cluster: &ClusterName) -> usize {
         self.clusters.get(cluster).map_or(0, |ports| ports.count)
     }
@@ -214,7 +214,8 @@ impl PolicyContext<'_> {
                 cluster_ports.has_addresses = true;
             }
 
-            // Count the remaining ports, which need only one rule per identity.
+            // Count the named ports that have the same number on all pods of an identity, and so
+            // need only one policy rule for that identity.
             for identity_ports in ports.values() {
                 if let Ports::Same(shared_ports) = identity_ports {
                     cluster_ports.count += shared_ports.len();
@@ -245,8 +246,8 @@ impl PolicyContext<'_> {
         }
     }
 
-    /// Fills in the pod addresses and ports for identities whose port `name` is tracked per
-    /// address.
+    /// Records the port numbers that the port `name` resolves to at each pod IP, for the identities
+    /// that need a separate policy rule per pod.
     fn add_addresses(
         &self,
         cluster: &ClusterName,

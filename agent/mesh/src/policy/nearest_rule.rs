@@ -33,7 +33,8 @@ pub struct NearestRule {
     pub differences: Vec<String>,
 }
 
-/// A difference between a rule and a connection. The rule with the lowest total weight is nearest.
+/// One reason why a policy rule does not match a connection, weighted by its severity. The rule
+/// with the lowest total weight comes closest to allowing the connection.
 struct Difference {
     weight: u32,
     text: String,
@@ -43,8 +44,8 @@ const CLUSTER_WEIGHT: u32 = 2;
 const PORT_WEIGHT: u32 = 3;
 const LABEL_WEIGHT: u32 = 4;
 const NAMESPACE_WEIGHT: u32 = 5;
-/// The weight of a mismatch in which the rule selects a different kind of peer than the connection
-/// has.
+/// The penalty, when ranking rules by how nearly they match a connection, for a rule that selects
+/// the wrong kind of peer, such as nodes instead of pods.
 const KIND_WEIGHT: u32 = 20;
 
 fn total_weight(differences: &[Difference]) -> u32 {
@@ -97,11 +98,11 @@ impl Policies {
         })
     }
 
-    /// Finds a policy that makes a pod deny traffic by default in this direction, and returns the
-    /// extra conditions under which it also selects other pods with the same identity labels.
+    /// Finds a policy that makes `pod` deny traffic by default in `direction`, and returns the
+    /// selector expressions that another pod with the same security identity must satisfy to be
+    /// selected too.
     ///
-    /// These conditions are the expressions of the policy's pod selector that do not already follow
-    /// from having those labels.
+    /// Expressions that already follow from the identity's labels are left out.
     pub(crate) fn restriction(
         &self,
         pod: &NamespacedName,
@@ -119,8 +120,8 @@ impl Policies {
         };
         let policy = policies.iter().find_map(|(name, _)| restricts(name))?;
 
-        // If an `In` or `Exists` expression tests a label of the pod's security identity, every pod
-        // with the same identity labels satisfies it too, so it is not an extra condition.
+        // Leave out `In` and `Exists` expressions on the labels of the pod's security identity,
+        // because every pod with that identity satisfies them.
         let is_implied = |expression: &LabelExpression| {
             matches!(
                 expression.operator,
@@ -161,7 +162,7 @@ impl Policies {
             .collect()
     }
 
-    /// Returns the record names of the policies that select a pod.
+    /// Returns the policies that select a pod, by the names under which they are kept in the store.
     fn record_names_of(&self, pod: &NamespacedName) -> impl Iterator<Item = &NamespacedName> {
         let policies = self
             .subject(pod)

@@ -27,7 +27,8 @@ pub(super) fn are_needed(policy: &Policy) -> bool {
     rules(policy).any(|rule| !rule.services.is_empty()) || selectors(policy).next().is_some()
 }
 
-/// Whether a rule that selects on non-identity labels may match pods with these identity labels.
+/// Whether pods whose security identity has these `labels` could match one of the policy's
+/// selectors that also test labels outside the identity.
 pub(super) fn may_include(policy: &Policy, labels: &Labels) -> bool {
     selectors(policy).any(|(_, selector)| selector.may_select(labels))
 }
@@ -35,8 +36,9 @@ pub(super) fn may_include(policy: &Policy, labels: &Labels) -> bool {
 /// Whether a policy's rules depend on a pod address in another cluster. `labels` are the labels of
 /// the pod's identity.
 pub(super) fn depend_on(policy: &Policy, labels: &Labels, owner: &IpOwner) -> bool {
-    // A deny rule depends even on pods that it does not match. Until at least one candidate pod in
-    // a cluster has published its labels, the rule denies all candidate pods there.
+    // A deny rule depends even on pods that it does not match. It blocks all of a cluster's pods
+    // whose identity could match, until at least one of them has published the additional labels
+    // that the selector tests.
     selectors(policy).any(|(rule, selector)| {
         selector.may_select(labels)
             && (rule.deny || selector.selects_remote(labels, owner) != Some(false))
@@ -50,8 +52,8 @@ pub(super) fn refer_to(policy: &Policy, service: &NamespacedName) -> bool {
         .any(|name| is_named(service, name))
 }
 
-/// Whether a local pod matches any of the policy's selectors that are resolved to IP addresses.
-/// `labels` are the labels of the pod's security identity.
+/// Whether the policy's rules have to list a local pod by IP address, because it matches a selector
+/// that tests labels outside its security identity. `labels` are the labels of that identity.
 pub(super) fn include(policy: &Policy, labels: &Labels, pod: &LocalPod) -> bool {
     selectors(policy)
         .any(|(_, ByAddress { selector, .. })| selector::selects_pod(selector, labels, &pod.labels))
@@ -79,7 +81,8 @@ pub(super) fn with_addresses(
             let mut kept_peers = Vec::new();
             for peer in peers {
                 let Some(selector) = ByAddress::of(peer, pod_labels) else {
-                    // This peer needs no resolution to pod addresses.
+                    // Keep this rule peer unchanged. Only pod selectors that test labels outside
+                    // the security identity are replaced by IP addresses.
                     kept_peers.push(peer.clone());
                     continue;
                 };
@@ -116,7 +119,8 @@ pub(super) fn with_addresses(
 #[derive(Clone, Copy)]
 struct ByAddress<'a> {
     selector: &'a Selector,
-    /// The keys of the labels that are not part of security identities ([`Policy::pod_labels`]).
+    /// The pod label keys that the policy selects on, but that security identities do not include
+    /// ([`Policy::pod_labels`]).
     left_out: &'a BTreeSet<String>,
 }
 
@@ -253,8 +257,8 @@ impl PolicyContext<'_> {
     /// Returns the addresses of the pods in a remote cluster that a selector matches. `identities`
     /// holds the identities in all clusters that the selector may match.
     ///
-    /// The result is marked as uncertain if it has too many addresses, if a pod cannot be resolved,
-    /// or if no pod with a candidate identity has published its labels.
+    /// The result is marked as possibly incomplete if it has too many addresses, if a pod's address
+    /// or labels are unknown, or if no pod with one of `identities` has published its labels.
     fn remote_addresses_of(
         &self,
         policy: &NamespacedName,
@@ -292,8 +296,9 @@ impl PolicyContext<'_> {
                         addresses.push(address);
                     }
                 }
-                // The selected pod's address is unknown if the IP record covers a whole CIDR.
-                // Whether the pod is selected is unknown if its labels are not published.
+                // The pod cannot be listed by address: either its cluster has published a whole
+                // CIDR instead of a single IP, or it has not published the labels that the selector
+                // tests.
                 Some(true) | None => has_unresolved_pod = true,
             }
         }
@@ -323,9 +328,9 @@ impl PolicyContext<'_> {
         let ips = self.records.ips().iter().filter(|(ip, _)| is_single(**ip));
         let selected = ips.filter(|(_, owner)| {
             let pod = owner.pod().and_then(|pod| self.pods.get(&pod));
-            // Use the security identity in the pod's record, not the possibly outdated copy in its
-            // IP record. A later update of the IP record would not cause the policy rules to be
-            // recomputed.
+            // The pod's security identity is stored both with the pod and with its IP. Use the
+            // former, because the IP's copy may lag behind, and policy rules are not recomputed
+            // when it catches up.
             pod.and_then(|pod| Some((pod, identities.get(&NumericIdentity(pod.identity))?)))
                 .is_some_and(|(pod, labels)| selector::selects_pod(selector, labels, &pod.labels))
         });

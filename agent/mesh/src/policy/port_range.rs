@@ -13,7 +13,8 @@ pub(super) fn prefixes(ports: RangeInclusive<u16>) -> impl Iterator<Item = (u16,
     iter::from_fn(move || {
         let first = u16::try_from(next).ok()?;
         let left = end.checked_sub(next).filter(|left| *left > 0)?;
-        // Take the largest prefix that starts at the next port and stays within the port range.
+        // Take the largest aligned, power-of-two block of ports that starts at the first uncovered
+        // port and stays within the range.
         let wildcard_bits = next.trailing_zeros().min(left.ilog2()).min(u16::BITS);
         next += 1 << wildcard_bits;
         let bits = u8::try_from(u16::BITS - wildcard_bits).ok()?;

@@ -91,7 +91,8 @@ pub struct ProxyRuleSet {
     /// Whether the rule set requires mTLS for any connection.
     #[serde(default)]
     pub(super) needs_certificate: bool,
-    /// Each policy key with its verdict and its indexes into `lists`, sorted by key.
+    /// The policy entries, sorted by the peer and port that they match. Each entry has its verdict
+    /// flags and the indexes of its L7 rules in `lists`.
     pub(super) entries: Vec<(Key, u8, Vec<usize>)>,
     pub(super) blocks: BTreeMap<IpPrefix, [u32; 2]>,
     pub(super) port_prefixes: u16,
@@ -101,7 +102,8 @@ pub struct ProxyRuleSet {
 /// A [`PolicyKey`] without its rule set ID: peer, port, protocol, peer kind and port prefix length.
 pub(super) type Key = (u32, [u8; 2], u8, u8, u8);
 
-/// The L7 requests that a rule allows. Many policy keys share the same list.
+/// The L7 requests that a policy rule allows. The entries for the rule's peers and ports share one
+/// list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RuleList {
     /// The name under which the policy that defines these L7 rules is stored. It is `None` for DNS
@@ -127,8 +129,8 @@ pub struct NameSelector {
     /// The number that stands for this `toFQDNs` selector in the keys of the `POLICY` map, in place
     /// of a peer's security identity.
     pub number: u32,
-    /// A hash of the ports and requests that the `toFQDNs` selector allows. If several selectors
-    /// have the same hash, an IP address needs to be associated with only one of them.
+    /// A hash of the ports and requests that the `toFQDNs` selector allows. Selectors with the same
+    /// hash allow the same traffic, so an IP address learned from DNS needs only one of them.
     pub ports: u32,
 }
 
@@ -156,8 +158,9 @@ impl ProxyRuleSet {
             return None;
         }
 
-        // A CIDR rule for an external address may have been added after the connection was opened.
-        // Replace the `world` identity with a CIDR identity, so that the lookup checks CIDR rules.
+        // The policy lookup skips CIDR rules for the `world` identity, but a CIDR rule for this
+        // destination may have been added since the connection opened. So look up a CIDR identity
+        // instead.
         let is_egress_to_world = lookup.peer == identity::WORLD && direction == Direction::Egress;
         let peer = if is_egress_to_world {
             identity::FIRST_LOCAL
@@ -165,20 +168,22 @@ impl ProxyRuleSet {
             lookup.peer
         };
 
-        // As a side effect of the lookups, `finder` collects the L7 rules of each matching entry.
+        // The policy lookups below return only verdicts, so `finder` records the L7 rules of each
+        // entry that they match.
         let finder = Finder {
             set: self,
             lists: RefCell::default(),
         };
-        // Skip the rules for pods with unknown identities, because the BPF programs check them for
-        // each packet.
+        // Skip the rules that match pods whose labels are not known yet. The proxy need not
+        // evaluate them, because the BPF programs do so for each packet.
         let unused_forms = KeyForms(self.unused_forms | KeyForms::UNKNOWN_PODS.0);
 
-        // Combine the verdict flags for the peer's identity and for each `toFQDNs` selector.
+        // Policy rules can match the peer by its security identity or by a DNS name in `toFQDNs`,
+        // so look up each of these and merge the verdicts.
         let mut verdicts = 0;
         for peer in std::iter::once(&peer).chain(selectors) {
             let mut query = PolicyQuery {
-                // The ID is a placeholder, because `finder` searches only this rule set.
+                // Any rule set ID works here, because this lookup has only one rule set to search.
                 set: PolicySet(1),
                 peer: *peer,
                 shift: identity_bits,

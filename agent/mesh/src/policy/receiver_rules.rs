@@ -1,5 +1,5 @@
-//! Converts egress rules with [port names](super::named_ports) to rules for the pods that have
-//! these ports.
+//! Resolves the [port names](super::named_ports) in egress policy rules to the port numbers that
+//! each destination pod declares for them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -32,7 +32,8 @@ struct Receiver<'a> {
 }
 
 impl Receiver<'_> {
-    /// Adds policy keys to `rule_set` for the ports of these pods that `rule` refers to by name.
+    /// Resolves the port names in `rule` to the port numbers of these destination pods, and adds an
+    /// entry with `verdict` to `rule_set` for each port.
     fn add_rules(
         &self,
         rule: &PolicyRule,
@@ -56,7 +57,8 @@ impl Receiver<'_> {
         }
     }
 
-    /// Returns the policy key that matches `ports` on all pods with the receiver's identity.
+    /// Returns the policy map key that matches traffic to `ports` on every pod that has this
+    /// destination's security identity.
     fn identity_key(&self, ports: PolicyKey) -> PolicyKey {
         PolicyKey {
             peer: self.identity.0,
@@ -102,7 +104,8 @@ impl PolicyContext<'_> {
         }
     }
 
-    /// Finds the first cluster that has too many pods or ports for an egress rule of a policy.
+    /// Reports the first cluster in which the port names of one of the policy's egress rules match
+    /// more pods or ports than a single rule may resolve to.
     pub(super) fn receiver_problem(
         &self,
         name: &NamespacedName,
@@ -135,8 +138,8 @@ impl PolicyContext<'_> {
         })
     }
 
-    /// Returns the pods of a cluster that an egress rule selects and that declare one of its port
-    /// names.
+    /// Returns the destination pods in `cluster` that an egress rule selects and that have a
+    /// container port which the rule refers to by name.
     fn selected<'r>(
         &self,
         rule: &PolicyRule,
@@ -209,8 +212,8 @@ impl PolicyContext<'_> {
     }
 }
 
-/// Looks up the port names of a rule in a cluster. Returns each identity with its labels and ports,
-/// and skips identities whose labels are unknown.
+/// Returns the security identities in `cluster` whose pods declare a port that `rule` refers to by
+/// name, each with its labels and ports. Identities whose labels are unknown are skipped.
 fn with_names_of<'r>(
     rule: &PolicyRule,
     cluster: &ClusterName,

@@ -264,7 +264,8 @@ impl RuleKeys {
         }
     }
 
-    /// Adds the rule's policy keys for one peer to `rule_set`.
+    /// Adds entries to `rule_set` that apply this rule's verdict, on each of its ports, to the
+    /// traffic with one peer, such as a security identity.
     fn add_for_peer(&self, kind: PeerKind, peer: u32, rule_set: &mut RuleSet) {
         let with_peer = |key: &PolicyKey| PolicyKey {
             peer,
@@ -285,7 +286,8 @@ impl RuleKeys {
         }
     }
 
-    /// Adds the rule's policy keys for all CIDRs that `rule` selects to `rule_set`.
+    /// Adds entries to `rule_set` that apply this rule's verdict, on each of its ports, to the
+    /// traffic with the CIDRs that `rule` selects.
     fn add_for_cidrs(&self, rule: &PolicyRule, rule_set: &mut RuleSet) {
         let cidr_rules = &mut rule_set.by_address;
         cidr_rules.add(

@@ -27,7 +27,8 @@ pub(crate) struct RuleMaps {
 /// The L7 rules that the proxy enforces for traffic that matches one entry of the policy map.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Proxied {
-    /// Whether the key also has a rule without L7 restrictions, which allows every request.
+    /// Whether every request is allowed, because the same peer and port also have a rule without L7
+    /// restrictions.
     allows_all: bool,
     lists: BTreeSet<RuleList>,
 }
@@ -40,12 +41,12 @@ pub(super) struct RuleSet {
     /// The CIDR rules that [`RuleSet::number_cidrs`] has not yet converted to BPF map entries.
     pub(super) by_address: AddressRules,
     blocks: BTreeMap<IpPrefix, BlockEntry>,
-    /// The entries of `rules` that send packets to the proxy.
+    /// The L7 rules for each policy map entry whose traffic is redirected to the proxy.
     proxied: BTreeMap<PolicyKey, Proxied>,
-    /// The policy keys whose connections must use mTLS. Such a key need not have an allow or deny
-    /// rule.
+    /// The peers and ports whose connections must use mTLS. This is independent of whether a rule
+    /// allows or denies those connections.
     authenticated: BTreeSet<PolicyKey>,
-    /// The `toFQDNs` selectors that appear as peers in `rules`.
+    /// The DNS name patterns (`toFQDNs`) by which this set's rules select destinations.
     pub(super) selectors: BTreeSet<DnsPattern>,
     port_prefixes: u16,
     unused_forms: KeyForms,
@@ -90,7 +91,8 @@ impl RuleSet {
         self.note_form(key);
     }
 
-    /// Requires mTLS for connections that match a key. This does not by itself allow them.
+    /// Requires mTLS for connections that match the peer and port in `key`. This does not by itself
+    /// allow them.
     pub(super) fn authenticate(&mut self, key: PolicyKey) {
         self.authenticated.insert(key);
         self.note_form(key);
@@ -175,7 +177,8 @@ impl RuleSet {
 
         let lists = self.lists();
 
-        // The proxy needs every rule whose ports overlap a port with L7 or mTLS rules.
+        // Collect the ports that have L7 or mTLS rules. The proxy handles connections on these
+        // ports, so it needs all rules that cover them, including plain allow and deny rules.
         let ports: BTreeSet<_> = self
             .proxied
             .keys()
@@ -214,8 +217,8 @@ impl RuleSet {
         })
     }
 
-    /// Returns the L7 rule lists that apply to a policy map key, as indexes into `lists`, which
-    /// holds all L7 rule lists of this set in sorted order.
+    /// Finds the lists of L7 rules that apply to the peer and port in `key`, and returns their
+    /// positions in `lists`. The caller passes all L7 rule lists of this set in `lists`, sorted.
     fn list_indexes(&self, key: &PolicyKey, lists: &[&RuleList]) -> Vec<usize> {
         self.proxied
             .get(key)
@@ -225,8 +228,9 @@ impl RuleSet {
             .collect()
     }
 
-    /// Returns the ID that represents a `toFQDNs` selector in the policy map, together with a hash
-    /// of the ports and requests that the selector allows.
+    /// Returns the ID that represents a `toFQDNs` selector in the policy map, and a hash of the
+    /// ports and requests that the selector allows. The hash identifies selectors that allow the
+    /// same traffic.
     fn name_selector(&self, pattern: &DnsPattern, lists: &[&RuleList]) -> NameSelector {
         let number = number_of(pattern);
         let first_key = PolicyKey {
@@ -289,7 +293,8 @@ impl RuleSet {
         }
     }
 
-    /// Returns the verdict of the rule with this key.
+    /// Returns the verdict of the rule for exactly the peer, protocol and ports in `key`, if there
+    /// is one.
     pub(super) fn get(&self, key: &PolicyKey) -> Option<PolicyVerdict> {
         self.rules.get(key).copied()
     }
@@ -298,7 +303,7 @@ impl RuleSet {
         self.rules.keys()
     }
 
-    /// Returns the number of rules. A rule that also requires mTLS counts twice.
+    /// Returns the number of allow and deny rules plus the number of mTLS requirements.
     pub(super) fn len(&self) -> usize {
         self.rules.len() + self.authenticated.len()
     }
@@ -338,7 +343,8 @@ impl RuleSet {
         self.blocks.keys().copied()
     }
 
-    /// Returns a bitmap of the port prefix lengths that the rules use, as in
+    /// Returns a bitmap of the port range sizes that the rules use, so that the datapath looks up
+    /// only those sizes. See
     /// [`Endpoint::port_prefixes`](landbridge_bpf_maps::Endpoint::port_prefixes).
     pub(super) const fn port_prefixes(&self) -> u16 {
         self.port_prefixes
@@ -384,8 +390,8 @@ impl RuleSet {
     }
 }
 
-/// Whether a policy key matches any port in `prefixes`, which holds the IP protocol and the first
-/// and last port of each port prefix.
+/// Whether the ports in the policy map key `key` overlap any of the port ranges in `prefixes`. Each
+/// range is given as its IP protocol and its first and last port.
 fn overlaps_any(key: &PolicyKey, prefixes: &BTreeSet<(u8, (u16, u16))>) -> bool {
     let matches_all_protocols = key.protocol == 0;
     if matches_all_protocols {
@@ -406,14 +412,15 @@ fn overlaps_any(key: &PolicyKey, prefixes: &BTreeSet<(u8, (u16, u16))>) -> bool 
         || (0..key.port_prefix_len).any(has_outer_prefix)
 }
 
-/// The rule sets in use, with their IDs.
+/// The distinct sets of policy rules that endpoints use, each with the ID that identifies it in the
+/// BPF maps.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RuleSets {
     ids: BTreeMap<RuleSet, PolicySet>,
 }
 
 impl RuleSets {
-    /// Replaces the rule sets in use.
+    /// Assigns an ID to each of the given sets of policy rules, and forgets all other sets.
     pub(super) fn assign(&mut self, rule_sets: impl Iterator<Item = RuleSet>) {
         self.assign_by(rule_sets, RuleSet::hash);
     }
@@ -459,7 +466,8 @@ impl RuleSets {
             .expect("`assign` was called with all rule sets")
     }
 
-    /// Returns the rules of the sets that need the proxy.
+    /// Returns the rules that the proxy enforces, keyed by rule set ID. Sets without L7 or mTLS
+    /// rules are left out.
     pub(super) fn for_proxy(&self) -> BTreeMap<u32, ProxyRuleSet> {
         self.ids
             .iter()
@@ -542,7 +550,7 @@ pub(super) fn without_room<'a>(
     without_room
 }
 
-/// FNV-1a with 64 bits, folded to 32 bits with XOR (RFC 9923).
+/// Hashes `bytes` with 64-bit FNV-1a, and folds the result to 32 bits with XOR (RFC 9923).
 pub(crate) fn hash(bytes: &[u8]) -> u32 {
     const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0100_0000_01b3;

@@ -38,9 +38,11 @@ pub(super) enum Clusters<'a> {
     Named(&'a [String]),
 }
 
-/// Returns the clusters if the selector matches whole clusters; `None` for any other selector.
+/// Returns the clusters in which a label selector matches every pod, or `None` unless it selects by
+/// cluster alone.
 ///
-/// Every identity has a label with the name of its cluster.
+/// Selectors can match clusters because every security identity has a label with its cluster's
+/// name.
 pub(super) fn clusters(selector: &Selector) -> Option<Clusters<'_>> {
     let expression = match &selector.expressions[..] {
         [] => return Some(Clusters::All),

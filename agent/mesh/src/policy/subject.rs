@@ -1,4 +1,4 @@
-//! Finds the pods that an unreadable policy may select.
+//! Finds the pods to which a network policy may apply if its store record cannot be decoded.
 //!
 //! - If the subject selector of the policy can still be decoded, that selector is used. For
 //!   example, a newer apiserver may have added a field elsewhere in the policy.

@@ -57,7 +57,8 @@ pub(crate) struct Candidates<'a> {
     pub(crate) backends: Vec<Candidate<'a>>,
     /// The clusters in which the service exists, keyed by cluster ID.
     pub(crate) clusters: BTreeMap<u16, Member<'a>>,
-    /// A per-node seed, so that nodes do not all choose the same standby backends.
+    /// A per-node seed, so that nodes do not all fall back to the same standby backends when a
+    /// connection fails.
     pub(crate) seed: usize,
     pub(crate) dsr: DsrBackends,
 }
@@ -73,8 +74,8 @@ pub(crate) struct Member<'a> {
     pub(crate) weight: Option<u32>,
     /// The health of the cluster's IPv4 backends and IPv6 backends, in this order.
     pub(crate) health: [Health; 2],
-    /// How many times the initial SYN retransmission timeout is halved for this cluster. See
-    /// [`ServiceSettings::timeout_shift`].
+    /// The initial SYN retransmission timeout for connections to this cluster, as the number of
+    /// times that one second is halved. See [`ServiceSettings::timeout_shift`].
     pub(crate) timeout_shift: u8,
 }
 
@@ -240,8 +241,8 @@ impl Candidates<'_> {
                 ..settings
             }
         } else {
-            // UDP is not retried, but gets one attempt so that its results are counted. SCTP gets
-            // zero attempts, because it has no outlier detection.
+            // Only TCP is retried on other backends. For UDP, `tries` is 1, which still enables
+            // connection statistics and outlier detection. For SCTP it is 0, which disables both.
             ServiceSettings {
                 tries: (protocol == UDP).into(),
                 ..settings
@@ -266,8 +267,8 @@ impl Candidates<'_> {
         self.dsr.mark(&frontend.key, spec)
     }
 
-    /// Returns how many times the initial SYN timeout is halved for a TCP frontend. The cluster
-    /// that needs the longest timeout decides.
+    /// Returns the initial SYN retransmission timeout of a TCP frontend, as the number of times
+    /// that one second is halved. It is the longest timeout that any backend's cluster needs.
     fn timeout_shift(&self, backends: &[Backend], settings: &ServiceSettings) -> u8 {
         // Do not shorten the SYN timeout for a service with session affinity, so that one lost
         // packet does not move a client to another backend.
@@ -303,7 +304,8 @@ impl Candidates<'_> {
             }
 
             for (cluster, mut destinations) in clusters {
-                // Start at a node-specific offset, so that nodes choose different standby backends.
+                // Rotate the backend list by a node-specific offset, so that nodes do not all retry
+                // failed connections on the same backends.
                 let first = self.seed % destinations.len();
                 destinations.rotate_left(first);
                 let backends = destinations
@@ -401,7 +403,8 @@ impl Candidates<'_> {
         let scope = &frontend.backends;
         let is_ipv4 = frontend.key.address.is_ipv4();
         let is_healthy = *condition == Condition::HEALTHY;
-        // The failover threshold does not apply if only unhealthy backends are left.
+        // A cluster normally loses traffic when too few of its backends are healthy. Disable that
+        // threshold if the service has no healthy backend anywhere.
         let min_healthy = if is_healthy {
             service.balance.failover.min_healthy_percent
         } else {
@@ -440,7 +443,8 @@ impl Candidates<'_> {
 
         let mut backends = with_weights(&groups);
         if service.balance.session_affinity_seconds > 0 && service.global {
-            // Add the unused healthy backends with weight 0, so that they keep their sessions.
+            // Add the healthy backends that get no new clients with weight 0, so that clients with
+            // session affinity can stay on them.
             self.keep_clients(&mut backends, healthy_backends);
         }
         backends
@@ -495,7 +499,8 @@ impl Candidates<'_> {
         Some(cluster.weight? * health.relative_capacity(min_healthy_percent))
     }
 
-    /// Builds a group of backends that together receive the fraction `load` of all connections.
+    /// Builds a group of backends that together receive a share of a service's new connections.
+    /// `load` is the size of that share relative to the other groups.
     fn group(
         &self,
         load: u32,

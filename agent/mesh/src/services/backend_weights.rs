@@ -1,5 +1,6 @@
-//! Computes the weight of each backend from the load of its group, the weight of its cluster, and
-//! any drain or slow start.
+//! Computes the load balancing weight of each backend of a service. The service's connections are
+//! divided among groups of backends, and then among clusters by their weights. Backends that are
+//! draining or in slow start get fewer connections.
 
 use std::collections::BTreeMap;
 

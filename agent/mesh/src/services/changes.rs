@@ -19,7 +19,7 @@ type Frontends = BTreeMap<ServiceKey, ServiceSpec>;
 pub(crate) struct ServicesInMaps {
     ids: BTreeMap<NamespacedName, u32>,
     used_ids: BTreeSet<u32>,
-    /// The number of times that services declare each address as a cluster IP or external address.
+    /// A reference count for each IP that services use as a cluster IP or external address.
     declared: BTreeMap<IpAddr, usize>,
     external: BTreeSet<IpAddr>,
     /// The service that owns all ports of each load balancer address. See [`frontends::holders`].
@@ -95,7 +95,8 @@ impl ServicesInMaps {
     }
 
     /// Whether a backend of `service` has an IP that is also the external address of some service.
-    /// The backend then takes precedence on its ports, see [`frontends::owners`].
+    /// Traffic to the backend's ports at that IP then goes to the backend rather than to that
+    /// service. See [`frontends::owners`].
     pub(crate) fn has_external_backend(&self, service: &LocalService) -> bool {
         service
             .all_backends()
@@ -167,10 +168,12 @@ impl ServicesInMaps {
 }
 
 impl Services<'_> {
-    /// Computes the frontends of the `changed` services. `redefined` holds the previous definition
-    /// of each service that was deleted, or in which more than the backends changed.
+    /// Incrementally recomputes the frontends of the `changed` services. `redefined` holds the
+    /// previous definition of each service that was deleted or had a change other than to its
+    /// backends.
     ///
-    /// Returns `None` if all services have to be computed. `in_maps` is no longer valid then.
+    /// Returns `None` if all services must be recomputed instead. In that case, `in_maps` no longer
+    /// describes the BPF maps correctly.
     pub(crate) fn changed_frontends<'s>(
         &self,
         changed: impl Iterator<Item = (&'s NamespacedName, &'s LocalService)>,
@@ -240,8 +243,8 @@ impl Services<'_> {
         let mut new_specs = Frontends::new();
         for frontend in frontends_of(service) {
             let Some(old_spec) = existing.get(&frontend.key) else {
-                // A frontend is rightly absent from the BPF maps if its address and port belong to
-                // a node, a pod or another service. Otherwise, recompute all services.
+                // This service frontend is not in the BPF maps. That is expected if a node, a pod
+                // or another service owns its address and port. Otherwise, recompute all services.
                 let holder = in_maps.holders.get(&frontend.key.address);
                 if self.reserved.keeps(service, &frontend.key)
                     || holder.is_some_and(|holder| holder != name)

@@ -104,8 +104,8 @@ impl Services<'_> {
                     .backends
                     .iter()
                     .filter_map(|backend| self.place_of(service, backend));
-                // A frontend uses fully drained backends only if it has no others, so stop at the
-                // first backend that is not drained.
+                // A frontend uses fully drained backends only as a last resort. If one of its
+                // backends is not drained, the rest need not be checked.
                 let drained_places = places.take_while(|(cluster, node)| {
                     self.traffic.share(name, cluster, node.as_ref()) == 0
                 });
@@ -172,7 +172,8 @@ impl Services<'_> {
                 continue;
             }
 
-            // If several drains close connections, follow the schedule that ends first.
+            // Several drains may apply to these backends, each with its own schedule for closing
+            // open connections. Follow the schedule that ends first.
             let close_schedule = applicable_drains()
                 .filter_map(|(_, drain)| drain.close)
                 .min_by_key(|schedule| schedule.end);

@@ -18,8 +18,9 @@
 
 use landbridge_kvstore_schema::{ClusterName, LocalService, Ramp};
 
-/// The penalty that is added to the failover priority level of a cluster with stale records, and
-/// added twice for a weight of 0. It outweighs any cluster order that a service configures.
+/// A penalty that moves a cluster behind others in the failover order, regardless of the order that
+/// the service configures. It is added once if the local copy of the cluster's records may be
+/// outdated, and twice if the cluster's traffic weight is 0.
 const TIER: usize = 1 << 20;
 
 /// Returns the failover priority level of a cluster for clients in `local_cluster`. Level 0 is the
@@ -84,8 +85,9 @@ impl Health {
         by_number.max(1).min(self.largest_share)
     }
 
-    /// Returns the fraction of connections that a cluster can take given its unhealthy backends. A
-    /// drain or slow start that affects all backends equally is factored out.
+    /// Returns the fraction of a service's connections that a cluster can take, given that some of
+    /// its backends may be unhealthy. A drain or slow start that throttles all of its backends
+    /// equally does not lower the result.
     pub(crate) fn relative_capacity(&self, min_healthy_percent: u8) -> u32 {
         let capacity = self.capacity(min_healthy_percent) * Ramp::ALL;
         capacity
@@ -115,8 +117,8 @@ impl Health {
     }
 }
 
-/// Distributes the load over the failover priority levels according to their capacities. Only the
-/// ratios between the results matter.
+/// Splits a service's connections among its failover priority levels, filling each level up to its
+/// capacity before using the next. Returns a relative weight for each level.
 pub(crate) fn loads(capacities: &[u32]) -> Vec<u32> {
     let mut remaining_load = Ramp::ALL;
     let load = |capacity: &u32| {

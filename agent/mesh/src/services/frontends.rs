@@ -229,8 +229,9 @@ fn backend_keys(
     })
 }
 
-/// Returns the holder of each announced or load-balancer-assigned address. The holder owns all
-/// ports of the address, including the ports that it does not use. Node IPs have no holder.
+/// Maps each load balancer IP to its holder, the service that owns all ports of the IP, even unused
+/// ports. This covers IPs that this cluster announces or that another load balancer has assigned,
+/// except for node IPs.
 ///
 /// If two services have the same address, the first service by name is the holder.
 pub(crate) fn holders<'a>(
@@ -282,7 +283,7 @@ pub(crate) fn owners<'a>(
         }
     }
 
-    // The holder of a load balancer IP is the service that has a claim on all of its ports.
+    // For each load balancer IP, find the service that has a claim on all of its ports.
     let holders = holders(services, reserved);
     let mut external_ip_claims = Vec::new();
     for (name, service) in services.iter().filter(|(name, _)| is_served(name)) {
@@ -302,13 +303,15 @@ pub(crate) fn owners<'a>(
             } else if assigned.contains(&address) || key.is_node_port() {
                 owners.entry(key).or_insert(name);
             } else {
-                // Defer addresses from `externalIPs`, because they have the lowest precedence.
+                // Handle `externalIPs` last, because they have the lowest precedence when several
+                // services claim the same address and port.
                 external_ip_claims.push((key, holder, name));
             }
         }
     }
 
-    // Assign backend ports first, so that no service can capture their traffic with `externalIPs`.
+    // Reserve each backend's IP and port for its own service first, so that another service cannot
+    // capture the backend's traffic by listing that IP in `externalIPs`.
     let unheld_addresses: BTreeSet<IpAddr> = external_ip_claims
         .iter()
         .filter(|(_, holder, _)| holder.is_none())

@@ -117,7 +117,8 @@ impl PortMapping<'_> {
             &[ServiceKey::INTERNAL, ServiceKey::EXTERNAL]
         };
         for key in scopes.iter().copied().map(key_for) {
-            // An existing frontend or a `NodePort` with the same number takes precedence.
+            // Skip the host port if the service map already has its address and port, or if a
+            // service uses the same number as a `NodePort`.
             if services.contains_key(&key) || services.contains_key(&key.as_node_port()) {
                 continue;
             }

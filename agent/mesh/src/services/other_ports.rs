@@ -42,7 +42,8 @@ fn port_mismatch(
         .map(|(name, port)| ((name, protocol_numbers(port.protocol)), port))
         .collect();
 
-    // A local port matches a remote port if their names correspond and they share a protocol.
+    // Match the service's ports in this cluster with its ports in the remote cluster, by port name
+    // and protocol.
     let mut matched_local_names = BTreeSet::new();
     let mut unmatched_remote_port = None;
     for ((port_name, protocols), port) in remote_ports {
@@ -62,7 +63,8 @@ fn port_mismatch(
         matched_local_names.extend(matching_ports.map(|local_port| &local_port.name));
     }
 
-    // Extra ports on one side are fine. Report only if both clusters have an unmatched port.
+    // A service may have extra ports in one of the two clusters. Report a problem only if each
+    // cluster has a port that the other cluster lacks.
     let (remote_name, remote_port) = unmatched_remote_port?;
     let unmatched_local_port = service
         .ports

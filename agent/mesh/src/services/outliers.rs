@@ -44,11 +44,12 @@ const MAX_REPORTED: usize = 8;
 /// The maximum number of allowances (map entries that limit new connections to a backend) for
 /// individual external clients. The limit leaves space for the allowances of pods.
 const MAX_EXTERNAL_ALLOWANCES: usize = BACKEND_KEYS_LEN as usize / 4;
-/// The maximum number of queries per interval that ask a backend's node why traffic went
-/// unanswered.
+/// When a backend does not respond, its node is asked why. This is the maximum number of such
+/// queries per measurement interval.
 const MAX_INQUIRIES: usize = 128;
-/// How long to remember which Gateway a client used. This must exceed the three measurement
-/// intervals that it takes to decide whether the client's unanswered packets are failures.
+/// How long to remember the Gateway through which a client called an unresponsive backend. This
+/// must exceed the three measurement intervals that it takes to decide whether the backend has
+/// failed.
 const GATEWAY_MEMORY: Duration = Duration::from_secs(5);
 
 /// One port of a backend. A TCP port and a UDP port with the same number are different backends.
@@ -62,7 +63,7 @@ pub struct BackendId {
 }
 
 impl BackendId {
-    /// Returns the backend that a map key refers to.
+    /// Extracts the backend from a key of the BPF maps that hold connection results and limits.
     #[must_use]
     pub const fn of(key: &BackendKey) -> Self {
         Self {
@@ -72,7 +73,8 @@ impl BackendId {
         }
     }
 
-    /// Returns the map key of this backend for a client and a service ID.
+    /// Returns the key under which the BPF maps hold this backend's connection results and limits
+    /// for a client and a service ID.
     #[must_use]
     pub const fn key(self, client: Address, service: u32) -> BackendKey {
         BackendKey::new(client, service, self.address, self.port).with_udp(self.is_udp)
@@ -136,8 +138,9 @@ impl std::ops::AddAssign for BackendResults {
 /// Identifies an ejection: a failing backend, and the client whose new connections avoid it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EjectionKey {
-    /// The client for which the backend is ejected: a pod, an external client, [`BackendKey::NODE`]
-    /// or [`BackendKey::OUTSIDE`].
+    /// The client whose new connections avoid the backend: the IP of a pod or an external client,
+    /// [`BackendKey::NODE`] for the node itself, or [`BackendKey::OUTSIDE`] for all external
+    /// clients.
     pub client: IpAddr,
     pub backend: SocketAddr,
     pub is_udp: bool,
@@ -164,8 +167,9 @@ pub struct Outliers {
     /// The number of open TCP connections to each backend when they were last counted.
     open: BTreeMap<Destination, u32>,
     recent_datagrams: RecentDatagrams,
-    /// The Gateway through which each client recently got no answer from a backend, with the time
-    /// of the last report.
+    /// The Gateway through which a client called a backend that did not answer, and when that was
+    /// last reported. The backend's node sees only the Gateway's address, so queries to that node
+    /// must use it.
     gateways: BTreeMap<Pair, (IpAddr, Instant)>,
     /// The number of measurement intervals that have been processed.
     intervals: usize,
@@ -175,8 +179,8 @@ pub struct Outliers {
 enum Client {
     /// A client on this node: either a pod, or the node itself ([`BackendKey::NODE`]).
     Internal(Address),
-    /// All external clients together. Connection results are attributed to this client if the
-    /// datapath had no room to track the client's address.
+    /// A placeholder for all external clients together. It also receives the connection results of
+    /// external clients that the BPF maps had no room to track individually.
     AllExternal,
     External(Address),
 }
@@ -205,7 +209,8 @@ impl Client {
         !matches!(self, Self::Internal(_))
     }
 
-    /// Maps every external client to [`Client::AllExternal`], and leaves local clients unchanged.
+    /// Maps every external client to [`Client::AllExternal`], so that their failures can be tracked
+    /// jointly. Local clients are unchanged.
     const fn group(self) -> Self {
         match self {
             Self::Internal(_) => self,
@@ -234,8 +239,8 @@ struct Pair {
 }
 
 impl Pair {
-    /// Returns this client and backend with any external client replaced by
-    /// [`Client::AllExternal`].
+    /// Returns the client-backend pair under which failures are tracked jointly: an external client
+    /// becomes [`Client::AllExternal`], and a local client is unchanged.
     const fn group(self) -> Self {
         self.with_client(self.client.group())
     }
@@ -273,8 +278,8 @@ impl Outliers {
         self.pods.get(address).copied()
     }
 
-    /// Whether a map key refers to an unknown service or backend. If so, [`Outliers::set_services`]
-    /// must be called before the key's connection results are processed.
+    /// Whether the connection results under `key` belong to a service or backend that outlier
+    /// detection does not know yet. If so, call [`Outliers::set_services`] before processing them.
     pub fn is_unknown(&self, key: &BackendKey) -> bool {
         if key.service == BackendKey::UNKNOWN_SERVICE {
             return false;
@@ -405,8 +410,9 @@ impl Outliers {
             add(key.service, Pair { client, backend }, *counts);
         }
 
-        // When the proxy fails a connection that the datapath has already counted as accepted, it
-        // does not know the service. Find the service by the client and the backend.
+        // The proxy reports some connections as failed after the datapath has counted them as
+        // accepted. These reports name no service, so attribute them to each service that the
+        // client calls and that has this backend.
         for (key, counts) in results {
             if key.service != BackendKey::UNKNOWN_SERVICE {
                 continue;
@@ -416,8 +422,8 @@ impl Outliers {
                 backend: BackendId::of(key),
             };
 
-            // Subtract the failed connections to cancel the datapath's earlier count of them as
-            // accepted.
+            // The datapath counted these connections as accepted before the proxy reported them as
+            // failed, so subtract them from the accepted count.
             let mut counts = *counts;
             let accepted = counts.get(ConnectResult::Accepted) - counts.get(ConnectResult::Failed);
             counts.connects = counts.connects.with(ConnectResult::Accepted, accepted);
@@ -433,8 +439,9 @@ impl Outliers {
         by_service
     }
 
-    /// Returns the queries that ask the nodes of backends why traffic went unanswered. They are
-    /// sent after each measurement interval, and a reply counts only if it arrives within a second.
+    /// Returns the queries to send to the nodes that host unresponsive backends, to learn for
+    /// example whether a policy dropped the traffic. They are sent after each measurement interval,
+    /// and a reply counts only if it arrives within a second.
     pub fn inquiries(&self, now: Instant) -> BTreeSet<Inquiry> {
         // Take queries from the services in rotation, so that a service with many unresponsive
         // backends cannot use up the query limit.
@@ -521,15 +528,16 @@ impl Outliers {
                 let free_connections =
                     limit.saturating_sub(open_connections.copied().unwrap_or_default());
 
-                // If several services share a backend, the highest limit applies.
+                // If several services share a backend, the highest of their connection limits
+                // applies.
                 let key = BackendKey::limit(backend.address, backend.port);
                 let highest_limit: &mut u32 = limits.entry(key).or_default();
                 *highest_limit = free_connections.max(*highest_limit);
             }
         }
 
-        // The BPF map has a fixed size, so the entries for individual external clients are dropped
-        // first.
+        // The BPF map may be too small for all ejections and connection limits. List the ejections
+        // for individual external clients last, so that they are the first to be left out.
         external_ejections.truncate(MAX_EXTERNAL_ALLOWANCES);
         limits
             .into_iter()
@@ -539,8 +547,9 @@ impl Outliers {
             .collect()
     }
 
-    /// Whether the proxy has to enforce the cap on new connections that is stored under `key`. The
-    /// proxy enforces ejections, while only the datapath enforces limits on open connections.
+    /// Whether the proxy must be told about the backend restriction stored under `key`. This is
+    /// true for an ejection, and false for a limit on open connections, which only the datapath
+    /// enforces.
     pub fn is_for_proxy(&self, key: &BackendKey) -> bool {
         self.services.contains_key(&key.service)
     }
@@ -588,8 +597,9 @@ impl Outliers {
                     is_fault_of_client: !backend_faults.contains(&pair),
                 };
 
-                // If services share a backend, prefer an ejection that is blamed on the backend, so
-                // that an ejection blamed on the client cannot hide it.
+                // Several services may eject the same backend for a client, but only one ejection
+                // is returned. Prefer one whose failures the backend caused, so that failures
+                // caused by the client cannot hide a faulty backend.
                 if !details.is_fault_of_client || !ejections.contains_key(&key) {
                     ejections.insert(key, details);
                 }

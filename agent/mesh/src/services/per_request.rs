@@ -19,8 +19,9 @@ use super::slow_start::SlowStart;
 use super::{Services, settings_of};
 use crate::{MapContents, ServiceSpec};
 
-/// The maximum number of deleted backends to remember. The proxy reads the list ten times per
-/// second, and far fewer pods are deleted between two reads.
+/// The maximum length of the list of deleted backend pods, to which the proxy closes its
+/// connections. The proxy reads the list ten times per second, and far fewer pods are deleted
+/// between two reads.
 const MAX_DELETED_BACKENDS: usize = 512;
 
 /// The services with L7 load balancing, and the services that are backends of routes.
@@ -37,11 +38,11 @@ pub struct BalancedServices {
     /// compatibility with older proxies.
     #[serde(rename = "consumers")]
     pub pod_namespaces: BTreeMap<IpAddr, ObjectName>,
-    /// The `NODES` map indexes of the nodes that do not reply to probes. Requests that can be
-    /// retried do not wait for these nodes.
+    /// The `NODES` map indexes of the nodes that do not reply to health probes. The proxy stops
+    /// waiting for a backend on such a node if it can retry the request elsewhere.
     pub unreachable: BTreeSet<u32>,
-    /// The `NODES` map indexes of the nodes that have not replied to probes for a long time. No
-    /// request waits for these nodes.
+    /// The `NODES` map indexes of the nodes that have not replied to health probes for a long time.
+    /// The proxy aborts requests to backends on these nodes, even if it cannot retry them.
     pub lost: BTreeSet<u32>,
     /// The current identities of pods that are no longer backends, but may still have open
     /// connections.
@@ -116,8 +117,8 @@ impl BalancedServices {
             .map(|backend| backend.address.ip())
             .collect();
 
-        // Collect the pods that were backends earlier. Unlike external backends, pods have a
-        // security identity that was allocated in the mesh.
+        // Collect the pods that were backends earlier, to check whether they still exist. A backend
+        // is a pod, and not an external server, if its security identity was allocated in the mesh.
         let previous_pods = previous
             .all_backends()
             .filter(|backend| is_allocated(backend.identity));
@@ -125,9 +126,9 @@ impl BalancedServices {
             previous_pods.map(|backend| backend.address.ip()).collect();
         known_pods.extend(previous.former_backends.keys());
 
-        // Use the ipcache to detect deleted pods, because a pod's IP record can disappear before or
-        // after the pod leaves its service. An address that has an identity again is no longer
-        // deleted.
+        // A pod counts as deleted once its IP is missing from the ipcache, which can happen before
+        // or after the pod leaves its service. If the IP reappears, take it off the list of deleted
+        // backends.
         let identity_of = |address: IpAddr| Some(maps.ipcache.get(&address.into())?.identity);
         self.deleted_backends.clone_from(&previous.deleted_backends);
         self.deleted_backends
@@ -253,8 +254,8 @@ impl Services<'_> {
     /// Returns the backends and L7 load balancing settings of the service port that a route
     /// forwards to.
     ///
-    /// Returns `None` if the service lacks the port or the IP family, or if the BPF maps do not
-    /// hold the frontend under the service's `id`.
+    /// Returns `None` if the service lacks the port or the IP family, or if the BPF maps have no
+    /// entry for its address and port that carries the service ID `id`.
     pub(crate) fn route_backends(
         &self,
         target: &RouteTarget,
@@ -291,7 +292,8 @@ impl Services<'_> {
             .unwrap_or_default();
 
         if service.addresses.is_empty() {
-            // A headless service has no entries in the maps, so its backends are selected here.
+            // A headless service has no backend list in the BPF maps that could be reused, so
+            // compute one.
             let unspecified_address = if target.is_ipv4 {
                 IpAddr::from([0_u8; 4])
             } else {

@@ -11,7 +11,7 @@ use landbridge_kvstore_schema::{LocalService, NodePortRange, TunnelProtocol};
 
 use crate::nodes::topology::Topology;
 
-/// The configurable ports of a node.
+/// The tunnel port, tunnel protocol and `NodePort` range that are configured on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PortSettings {
     /// The UDP port for tunnel traffic. No service may have a backend on this port, because an
@@ -96,8 +96,9 @@ impl ReservedPorts<'_> {
             || frontend.protocol == TCP && self.store.contains(&SocketAddr::new(address, port))
     }
 
-    /// Whether this address and port may be a tunnel endpoint. Every address other than a pod's
-    /// counts, because nodes can have addresses that are not in their records.
+    /// Whether traffic to this address and port could reach a node's overlay tunnel. Any address
+    /// that is not a pod's is assumed to be a node's, because nodes can have addresses that they do
+    /// not publish.
     pub(crate) fn is_tunnel(self, address: IpAddr, protocol: u8, port: u16) -> bool {
         (protocol, port) == (UDP, self.ports.tunnel) && !self.is_pod(address)
     }

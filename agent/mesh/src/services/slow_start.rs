@@ -116,7 +116,8 @@ impl SlowStart {
                 // unless they were in slow start before the agent restarted.
                 None => *restored.get(address)?,
             };
-            // Clamp the start time, in case the clock was set back.
+            // If the clock was set back, keep the backend's slow start from beginning in the
+            // future.
             let start = start.min(current_step_start);
             (ramp(start).end > now).then_some(start)
         };

@@ -8,9 +8,10 @@
 //! | accepts none, and its address has got another identity | stays | is closed |
 //! | is a deleted pod | is closed | is closed |
 //!
-//! A TCP connection would otherwise hang for minutes until it times out. A connected UDP socket
-//! would send to the old address forever, even after a pod of another tenant has got that address.
-//! The UDP sockets of pods stay open, because the datapath moves them.
+//! If it were not closed, a TCP connection would hang for minutes until it times out. A connected
+//! UDP socket would send to the old address forever, even after a pod of another tenant has got
+//! that address. The UDP sockets of pods stay open, because the datapath redirects their datagrams
+//! to another backend.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +32,8 @@ pub struct BackendEvents {
 }
 
 impl MapContents {
-    /// Whether a connection from `service` to the backend at `address` and `port` has to be closed.
+    /// Whether a client's connection to `service` has to be closed, because its backend at
+    /// `address` and `port` is no longer usable.
     ///
     /// `port` is in network byte order. `is_in_mesh` says whether an address is a node IP or in a
     /// pod CIDR.
@@ -67,8 +69,9 @@ impl MapContents {
         }
     }
 
-    /// Returns whether applying `write` to these maps can make connections stale by changing
-    /// their backends. [`Self::relabelled_by`] detects the other cause, a changed identity.
+    /// Returns whether a BPF map update changes service backends in a way that may require closing
+    /// existing connections. Changes to a backend's security identity are detected separately, by
+    /// [`Self::relabelled_by`].
     ///
     /// Adding a backend matters only if the service had none, because connections to former
     /// backends are kept while there is no alternative.

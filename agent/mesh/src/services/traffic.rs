@@ -1,4 +1,5 @@
-//! Computes the fraction of new connections that each cluster, node and service currently receives.
+//! Evaluates drains and traffic shifts to find how much of their normal traffic the backends of
+//! each cluster, node and service currently receive.
 //!
 //! | decided by | record | applies to |
 //! |---|---|---|
@@ -108,8 +109,8 @@ impl Traffic {
         self.records.removes(service, cluster, node, self.now)
     }
 
-    /// Returns a cluster in which a drain has forcibly removed backends of `service`, if there is
-    /// one.
+    /// Returns a cluster in which a forced drain keeps clients from using backends of `service`,
+    /// even as a last resort. Returns `None` if there is no such cluster.
     pub(crate) fn removed_in(&self, service: &NamespacedName) -> Option<&ClusterName> {
         let removes = |drains: &Drains| {
             let mut nodes = drains.forced_on_nodes.keys().map(Some).chain([None]);

@@ -68,8 +68,9 @@ pub struct ChangedVerdict {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Preview {
     pub changes: Vec<ChangedVerdict>,
-    /// Whether the change adds the node's first host firewall rules for a direction. The node has
-    /// recorded few of its own connections in that direction, so the preview is incomplete.
+    /// Whether the preview may miss connections of the node itself. This happens if the change
+    /// turns on the host firewall for ingress or egress, because few such connections are recorded
+    /// while the firewall is off.
     pub misses_host_flows: bool,
 }
 
@@ -206,7 +207,8 @@ impl Evaluation<'_> {
             };
         };
 
-        // A `toFQDNs` rule also needs a DNS rule, through which the node learns the addresses.
+        // A `toFQDNs` rule works only if the pod also has a rule for DNS queries, because the node
+        // learns a name's addresses from the DNS traffic that such a rule sends through the proxy.
         let has_dns_rules = policies.allows_query(egress_set, name).is_some();
         match self.policies_allowing_name(policies.matching_selectors(egress_set, name)) {
             Some(names) if has_dns_rules => (Effect::Allowed, names),
@@ -323,8 +325,8 @@ impl Mesh {
         let old_verdict = self.verdict(old_version, seen, ends);
         let new_verdict = self.verdict(new_version, seen, ends);
 
-        // If the old policies' verdict depends on an unknown DNS name, go by whether the node
-        // actually denied the connection.
+        // A `toFQDNs` rule cannot be evaluated if the server's DNS name is unknown. For the old
+        // policies, use the verdict that the node actually gave the connection instead.
         let old_effect = match old_verdict.effect {
             Effect::DependsOnName if seen.was_denied => Effect::Dropped,
             Effect::DependsOnName => Effect::Allowed,
@@ -352,8 +354,9 @@ impl Mesh {
         })
     }
 
-    /// Returns the name under which policies are evaluated for one end of a connection, if that end
-    /// is this node or one of its pods. For a terminated pod, a placeholder is added to `pods`.
+    /// Returns the name of the local pod at `address`, or a reserved name for this node itself, so
+    /// that its policies can be looked up. Returns `None` for anything else. For a terminated pod,
+    /// a placeholder is added to `pods`.
     fn subject_at(
         &self,
         address: IpAddr,
@@ -448,7 +451,8 @@ impl Mesh {
         let peer = evaluation.lookup.peer;
         let explanation = evaluation.explain(peer);
 
-        // A rule that requires mTLS drops peers whose cluster has no known trust domain.
+        // If a rule requires mTLS but the trust domain of the other end's cluster is unknown, that
+        // end cannot be authenticated and the connection is dropped.
         if evaluation.requires_mtls() && self.caches.proxy_rules.trust_domain(peer).is_none() {
             let policies = explanation.map(|explanation| explanation.policies);
             return (Effect::Dropped, policies.unwrap_or_default());
@@ -498,9 +502,9 @@ impl Mesh {
             Direction::Egress => (seen.client, seen.server),
         };
 
-        // Evaluate a peer outside the mesh by its address, because the new rules may have a
-        // matching CIDR. Skip this if a node has masqueraded the peer, which hides its real
-        // address.
+        // If the other end is outside the mesh, evaluate it by its IP instead of its recorded
+        // identity, because the new rules may have a matching CIDR. That is impossible if a node
+        // has hidden the real IP by masquerading.
         let is_peer_external = peer_end.identity >= identity::FIRST_LOCAL
             || peer_end.identity == identity::WORLD && !self.is_in_mesh()(peer_end.address);
         let peer = if is_peer_external {

@@ -85,9 +85,9 @@ pub struct Departure {
     pub ways: Vec<Way>,
     /// The number of service backends that were not traced, because a trace covers only a sample.
     pub omitted: usize,
-    /// The backends to which L7 routes forward the traffic. Traffic to a Gateway first takes the
-    /// traced paths to the Gateway. If the routes apply at the sender, these hops replace the
-    /// traced paths.
+    /// The backends to which L7 routes forward the traced connection. For a connection to a
+    /// Gateway, they continue the trace after the Gateway. If the routes apply at the sender, they
+    /// replace the paths to the original destination.
     pub next_hops: Vec<NextHop>,
 }
 

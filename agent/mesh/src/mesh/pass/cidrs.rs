@@ -1,5 +1,6 @@
-//! Computes the `CIDRS` and `ROUTERS` maps. Most entries belong to nodes, and an incremental update
-//! recomputes only the entries of the affected nodes.
+//! Computes the BPF maps `CIDRS`, which maps a CIDR to its identity and node, and `ROUTERS`, which
+//! maps a pod gateway address to its node IP. Most entries belong to nodes, and an incremental
+//! update recomputes only the entries of the affected nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,8 +32,8 @@ impl Mesh {
         );
         self.policies.cidr_identities.add_to(&mut cidrs);
         ipcache::add_service_cidrs(&mut cidrs, self.served_cidrs());
-        // Mark announced load balancer addresses as unused, so that the datapath refuses packets to
-        // them unless they match a service port.
+        // Mark the load balancer addresses that this node announces as belonging to no host, so
+        // that the datapath refuses packets to them unless they match a service port.
         cidrs.extend(self.announced_keys().map(|key| (key, ipcache::UNUSED)));
         (
             cidrs,
@@ -93,8 +94,9 @@ impl Mesh {
         let nodes_owning_keys = keys
             .iter()
             .filter_map(|key| topology.node_with(key.address.into()));
-        // Also recompute the nodes inside an added or removed policy CIDR. They may gain or lose
-        // the `ROUTERS` entries that make CIDR rules treat their pod gateway like their node IP.
+        // Recompute the entries of the nodes inside a CIDR that policies have started or stopped
+        // using. A rule for that CIDR must also match each such node's pod gateway address, which
+        // requires an entry in `ROUTERS`.
         let nodes_in_changed_ranges = old_cidrs
             .symmetric_difference(&new_cidrs)
             .flat_map(|range| topology.nodes_in(Range::prefix(*range)));
@@ -105,8 +107,9 @@ impl Mesh {
         keys.extend(nodes.values().copied().flat_map(keys_of));
         (desired.cidrs, desired.routers) = self.cidrs_and_routers(nodes.into_values());
 
-        // Estimate how full the maps can get during the update. The CIDR limit applies both to
-        // `cidrs` and to `ip_blocks`, which holds the CIDRs of policy rules.
+        // Estimate the peak number of BPF map entries during the update. The same size limit
+        // applies to the `cidrs` map and to the `ip_blocks` map, which holds the CIDRs of policy
+        // rules.
         let new_blocks = desired
             .ip_blocks
             .keys()
@@ -114,7 +117,8 @@ impl Mesh {
             .count();
         let peak_len = (actual.cidrs.len() + keys.len()).max(actual.ip_blocks.len() + new_blocks);
         if peak_len <= self.settings.limits.cidrs {
-            // Everything fits, so compare only the entries that were recomputed.
+            // The BPF maps cannot overflow, so only the recomputed entries need to be compared with
+            // the current map contents.
             actual_to_compare.cidrs = keys
                 .iter()
                 .filter_map(|key| Some((*key, *actual.cidrs.get(key)?)))
@@ -127,8 +131,8 @@ impl Mesh {
                 .filter_map(|host| Some((host, *actual.routers.get(&host)?)))
                 .collect();
         } else {
-            // The BPF maps may overflow during this update. Fall back to comparing their full
-            // contents, because the order of the writes depends on how much space is free.
+            // The BPF maps may overflow during this update. Compare all of their desired and
+            // current entries, because the order of the writes depends on how much space is free.
             (desired.cidrs, desired.routers) = self.cidrs_and_routers(topology.nodes());
             actual_to_compare.cidrs.clone_from(&actual.cidrs);
             actual_to_compare.routers.clone_from(&actual.routers);

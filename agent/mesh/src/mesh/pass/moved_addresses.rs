@@ -13,8 +13,9 @@ use crate::nodes::topology::Topology;
 use crate::records::Records;
 use crate::{MapContents, Mesh};
 
-/// The lowest limit on how many addresses are updated incrementally before a full recomputation is
-/// used instead. It is enough for all pods of a full node.
+/// Up to this many changed addresses are never a reason to recompute all BPF maps instead of
+/// updating them incrementally. The number covers all pods of a full node, and larger clusters get
+/// a higher limit.
 const MIN_ADDRESS_LIMIT: usize = 512;
 
 impl Mesh {
@@ -34,7 +35,8 @@ impl Mesh {
         let mut cidrs = self.changed_cluster_ips(changes);
 
         if !changes.nodes.is_empty() || !cidrs.is_empty() {
-            // IP records that cover a whole CIDR cannot be updated incrementally.
+            // Fall back to recomputing all maps if a cluster publishes a security identity for a
+            // whole CIDR, because the incremental update only handles single addresses.
             if self.caches.last_pass.has_cidr_records {
                 return None;
             }
@@ -133,7 +135,7 @@ impl Mesh {
             .collect()
     }
 
-    /// The addresses in `cidr` that have a record in any cluster.
+    /// Returns the addresses in `cidr` for which any cluster publishes a security identity.
     fn addresses_within(&self, cidr: IpPrefix) -> impl Iterator<Item = IpAddr> {
         let peers = self
             .caches
@@ -197,7 +199,8 @@ impl Mesh {
                 .map(|(number, node)| (number, self.node_entry(node))),
         );
 
-        // Assign `NODES` indexes to the local cluster's nodes first, as a full recomputation does.
+        // Give the local cluster's nodes their indexes in the `NODES` map before the nodes of other
+        // clusters, to match the order that is used when all maps are recomputed.
         let (local_nodes, peer_nodes): (Vec<_>, Vec<_>) =
             new_nodes().partition(|node| node.name.cluster == self.local.cluster);
         for node in local_nodes.into_iter().chain(peer_nodes) {
@@ -209,12 +212,14 @@ impl Mesh {
             .encrypted
             .extend(self.encrypted_entries(new_nodes()));
 
-        // Release the indexes of removed nodes last, so that this update does not reuse them.
+        // Free the `NODES` map indexes of removed nodes last, so that a node added in the same
+        // update does not get one of them.
         for removed_node in nodes.iter().filter(|change| change.after.is_none()) {
             self.numbers.release(&removed_node.name);
         }
 
-        // Only the addresses of the local cluster's nodes have service entries for node ports.
+        // The service map enables node ports only at the addresses of the local cluster's nodes, so
+        // changes to the nodes of other clusters do not affect those entries.
         let has_local_change = nodes
             .iter()
             .any(|change| change.name.cluster == self.local.cluster);
@@ -242,7 +247,8 @@ impl Mesh {
             cidrs.extend(node.underlay_addresses().map(IpPrefix::host));
         }
 
-        // Also include the pods on the changed nodes whose addresses lie outside the pod CIDRs.
+        // A pod's IP may lie outside its node's pod CIDRs. Add such IPs individually, so that the
+        // map entries of all pods on the changed nodes are recomputed.
         let node_ranges = ranges_of(&cidrs);
         for (cluster, node_ips) in node_ips_by_cluster {
             let pods = self.records_of(cluster).into_iter().flat_map(Records::ips);
@@ -254,8 +260,8 @@ impl Mesh {
             );
         }
 
-        // Some ports are reserved at node addresses, so recompute all services if any service uses
-        // an address of a changed node.
+        // Services may not use certain ports on a node's IP. So if any service uses an address of a
+        // changed node, its allowed ports may have changed, and all services are recomputed.
         let ranges = ranges_of(&cidrs);
         changes.all_services |= self
             .caches
@@ -292,7 +298,7 @@ impl Mesh {
 }
 
 fn ranges_of(cidrs: &BTreeSet<IpPrefix>) -> Ranges<()> {
-    // `Ranges` skips overlapping ranges. That loses no address here, because a CIDR sorts before the
-    // CIDRs that it contains.
+    // Collecting into `Ranges` drops any CIDR that overlaps an earlier one. All addresses remain
+    // covered, because a CIDR sorts before the smaller CIDRs that it contains.
     cidrs.iter().copied().map(Range::prefix).collect()
 }

@@ -116,7 +116,8 @@ impl Mesh {
         problems.extend(self.node_port_range_problem(&services));
         services.extend(self.node_marks(topology.local_nodes(), &services));
 
-        // Add host ports last, because they use the map space that services leave.
+        // Add the pods' host ports last, so that services take priority if the `SERVICES` map
+        // cannot hold both.
         let node = host_ports::ThisNode {
             addresses: self.host_port_addresses(topology).collect(),
             reserved: parts.reserved,
@@ -160,8 +161,8 @@ impl Mesh {
             .flat_map(MeshNode::underlay_addresses)
             .chain(self.observed.node_addresses.iter().copied());
 
-        // Exclude cluster IPs, which programs such as kube-proxy in IPVS mode assign to an
-        // interface of the node.
+        // Do not mistake the cluster IPs of services for node addresses. Programs such as
+        // kube-proxy in IPVS mode assign them to an interface of the node.
         node_ips.filter(move |ip| {
             !self
                 .records
@@ -228,8 +229,9 @@ impl Mesh {
                 .into_iter()
                 .flat_map(RemoteService::backends);
             for (address, _) in backends {
-                // Accept only backend addresses that the remote cluster may own. It could otherwise
-                // make a policy allow traffic to any address.
+                // Ignore backend addresses whose owner is outside the remote cluster. Otherwise
+                // that cluster could list any address as a backend, and policies that allow traffic
+                // to the service would allow that address too.
                 if topology.may_have(cluster, *address) {
                     addresses.insert(*address);
                 }

@@ -91,7 +91,8 @@ fn unescaped(path: &str) -> Option<String> {
     Some(plain)
 }
 
-/// Removes dot segments and then empty segments, in the same order as Envoy.
+/// Resolves the `.` and `..` segments of a URL path and then merges repeated slashes, in the same
+/// order as Envoy.
 fn without_dots(path: &str) -> String {
     let mut segments = Vec::new();
     for segment in path.split('/').skip(1) {

@@ -46,8 +46,8 @@ const STALE_AFTER: Duration = Duration::from_secs(5);
 const FAILURES_PER_HOST: u64 = 2;
 /// How many external hosts must see a backend fail before it is ejected for all of them.
 const MIN_HOSTS: usize = 3;
-/// How many external hosts must see a backend fail during the trial period after an ejection. The
-/// threshold is lower, because such a backend gets only a few connections.
+/// How many external hosts must see a recently ejected backend fail before it is ejected again for
+/// all of them. This is lower than `MIN_HOSTS`, because such a backend gets only a few connections.
 const MIN_HOSTS_ON_TRIAL: usize = 2;
 /// The maximum number of external hosts whose failures count towards ejecting a backend for all
 /// external clients. Failures of further hosts are ignored.
@@ -66,7 +66,8 @@ pub(super) struct Ejections {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EjectedBackend {
     pub(super) pair: Pair,
-    /// How many new connections the backend may get in an interval.
+    /// How many new connections the backend may get per measurement interval. It is 0 while the
+    /// backend is ejected.
     pub(super) allowance: u32,
     pub(super) cause: EjectionCause,
     pub(super) last_failure: Instant,
@@ -96,8 +97,8 @@ struct Streak {
     failures: u64,
     successes: u64,
     has_refusals: bool,
-    /// The number of failures counted for each external host. It is used only in the state that all
-    /// external clients share.
+    /// How many failures each external host has contributed towards ejecting the backend for all
+    /// external clients. It is empty in the failure history of an individual client.
     hosts: BTreeMap<Client, u64>,
 }
 
@@ -133,8 +134,9 @@ impl Ejections {
 
         let mut outliers = Vec::new();
         for (pair, evidence) in collect_evidence(outcomes) {
-            // Never eject a pod for its own connections. That would have no effect, because
-            // socket-level load balancing selects the pod before any BPF program knows the client.
+            // If a pod calls its own service, never eject that pod as a backend for those calls.
+            // The ejection would have no effect, because socket-level load balancing selects the
+            // backend before any BPF program knows the client.
             let is_own_pod = pair.backend.address == pair.client.address();
             if is_own_pod || !can_eject(service, pair.backend) {
                 continue;
@@ -177,9 +179,9 @@ impl Ejections {
     /// Ejects a backend for a client if the `max-ejected` limit allows it, or if an ejection
     /// without recent failures can be ended to make room.
     fn eject(&mut self, now: Instant, service: &CalledService, pair: Pair) {
-        // A backend that fails in the trial period after its ejection is ejected again without
-        // ending another ejection, if it may exceed `max-ejected`. Otherwise two dead backends
-        // would keep putting each other back into service.
+        // At the `max-ejected` limit, a new ejection normally ends an older ejection. Skip that
+        // step if the backend is on trial after an ejection and may be ejected beyond the limit.
+        // Otherwise two dead backends would keep putting each other back into service.
         let may_exceed_limit = self.may_exceed_limit(now, service, pair);
         let is_on_trial = self
             .suspects
@@ -369,8 +371,9 @@ fn collect_evidence(outcomes: &BTreeMap<Pair, Outcome>) -> BTreeMap<Pair, Eviden
         let mut client_errors = outcome.errors;
 
         if pair.client.is_external() {
-            // A client cannot make a backend refuse connections, so count refusals towards ejecting
-            // the backend for all external clients instead of just this client.
+            // A malicious client cannot make a healthy backend refuse connections. Refusals are
+            // therefore reliable enough to count towards ejecting the backend for all external
+            // clients.
             client_errors.refused = 0;
             let shared_evidence = evidence
                 .entry(pair.with_client(Client::AllExternal))
@@ -379,8 +382,9 @@ fn collect_evidence(outcomes: &BTreeMap<Pair, Outcome>) -> BTreeMap<Pair, Eviden
             shared_evidence.is_served |= outcome.is_served;
             shared_evidence.errors.refused += outcome.errors.refused;
 
-            // A client can provoke errors other than refusals. List them per host, so that a single
-            // host cannot get the backend ejected for everyone.
+            // A client can deliberately cause any error except a refused connection. Track these
+            // errors per client host, so that a single host cannot get the backend ejected for
+            // everyone.
             let has_address = pair.client != Client::AllExternal;
             if has_address && !outcome.is_denied && count_failures(&client_errors) > 0 {
                 let host = pair.client.host();
@@ -439,8 +443,8 @@ impl Suspect {
     /// The streak resets once successes catch up with failures. Returns whether there were new
     /// failures.
     fn add(&mut self, now: Instant, evidence: Evidence) -> bool {
-        // Ignore results during an ejection, because they belong to connections opened before it
-        // began.
+        // An ejected backend gets no new connections, so ignore its successes and errors. They come
+        // from connections that were opened before the ejection.
         let is_ejected = self.allowance(now) == Some(0);
         if is_ejected {
             return false;
@@ -449,8 +453,8 @@ impl Suspect {
             self.streak = Streak::default();
         }
 
-        // After stalls, an accepted connection does not prove recovery, because the kernel of a
-        // hanging backend still accepts connections.
+        // If the backend was ejected for leaving connections unanswered, only a response proves its
+        // recovery, because the kernel still accepts connections for a hanging process.
         let accepts_again = self.cause != EjectionCause::Stalled && evidence.successes > 0;
         self.has_recovered |= evidence.is_served || accepts_again;
 
@@ -468,8 +472,9 @@ impl Suspect {
             self.is_denied = evidence.is_denied;
         }
 
-        // Do not let successes outweigh stalls just after an ejection, because a hanging backend
-        // accepts more and more connections before the first stalls are detected.
+        // Reset the failure count once successes catch up, unless a recently ejected backend leaves
+        // connections unanswered. Such connections first count as successes and are detected late,
+        // so a hanging backend would look healthy while its traffic ramps up.
         let stalls_on_probation = self.is_on_probation(now) && errors.stalled > 0;
         if self.streak.successes >= self.streak.failures && !stalls_on_probation {
             self.streak = Streak::default();
@@ -477,8 +482,9 @@ impl Suspect {
         count_failures(&errors) > 0
     }
 
-    /// Whether a single failure ejects the backend again. That holds until the trial period after
-    /// an ejection ends, and for a while longer if no connection has proven the backend's recovery.
+    /// Whether the backend was ejected so recently that a single failure ejects it again. This is
+    /// the case while its traffic is still limited, and for a while longer if no connection has
+    /// proven its recovery.
     fn is_on_probation(&self, now: Instant) -> bool {
         let has_just_returned = self
             .returns_at
@@ -543,8 +549,9 @@ impl Suspect {
 }
 
 impl Streak {
-    /// Counts the successes and failures of one interval, capping the failures of each external
-    /// host. Returns the sum of all errors without that cap.
+    /// Adds one measurement interval's connection results to the backend's success and failure
+    /// counts. Each external host may contribute only a limited number of failures. Returns all
+    /// errors of the interval, including those beyond that limit.
     fn add(
         &mut self,
         successes: i64,

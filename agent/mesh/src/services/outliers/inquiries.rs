@@ -40,7 +40,7 @@ pub enum InquiryClient {
     /// A client whose packets keep their source IP: a pod, or an external client with direct server
     /// return.
     Direct(IpAddr),
-    /// The unanswered traffic came from the querying node itself.
+    /// The client that got no reply from the backend is the node that sends this query.
     Node,
     /// An external client whose traffic the querying node forwards. A backend on another node sees
     /// the querying node's address as the source.

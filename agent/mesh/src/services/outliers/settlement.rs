@@ -27,9 +27,10 @@ use super::{BackendResults, CalledService, Client, MEMORY, Pair};
 /// How many measurement intervals to wait for a late reply before an unanswered SYN or datagram can
 /// count as a failure.
 const PENDING_INTERVALS: u64 = 2;
-/// For how many measurement intervals a backend's reply keeps unanswered packets from counting as
-/// failures. Two intervals cover the requests sent before the reply, and two cover the second in
-/// which the datapath's flow cache may hide further replies.
+/// For how many measurement intervals after a reply a backend counts as alive, so that unanswered
+/// packets are not held against it. Packets sent before the reply take two intervals to time out.
+/// Two more are added because later replies may take the datapath's fast path for a second, where
+/// they are not counted.
 const COVERED_INTERVALS: u64 = PENDING_INTERVALS + 2;
 /// In how many measurement intervals a UDP backend must reply, without unanswered datagrams in
 /// between, before replies are expected on its port. The handshake of an otherwise one-way
@@ -71,22 +72,24 @@ pub(super) struct Settlement {
     /// report for one external client applies to all external clients, unless one of them is known
     /// to be allowed.
     denials: BTreeMap<Pair, Instant>,
-    /// The expiry time of each report that network policies allow a client to reach a backend, with
-    /// all external clients treated as one.
+    /// The client and backend pairs whose traffic is allowed by network policies, according to the
+    /// backend's node, and when that information expires. All external clients count as one client.
     allowed: BTreeMap<Pair, Instant>,
 }
 
-/// A group of clients that are all assumed to expect responses from a service once one of them has
-/// received a response.
+/// A group of clients for which the agent learns whether the service sends responses at all, which
+/// one-way protocols do not. Once one of the clients gets a response, responses are expected for
+/// the whole group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Audience {
     /// A single local pod, or the node itself, that calls the service over TCP.
     Client(Client),
-    /// The TCP connections of all external clients to a backend port. They are grouped by port
-    /// because many external clients connect only once.
+    /// All external TCP clients of a backend port. They form one group because many of them connect
+    /// only once, which is too little to learn whether the service normally responds.
     ExternalTcp([u8; 2]),
-    /// All UDP clients of a backend port. They form one group because a long-lived socket only ever
-    /// talks to one backend, so it cannot show whether other backends reply.
+    /// All UDP clients of a backend port. They form one group because a long-lived socket talks to
+    /// only one backend, so a single client cannot tell a broken backend from a service that never
+    /// replies.
     Udp([u8; 2]),
 }
 
@@ -102,7 +105,8 @@ impl Audience {
     }
 }
 
-/// Tracks when a group of clients ([`Audience`]) has received responses from the service.
+/// When a group of clients ([`Audience`]) first and last got a response from the service. This is
+/// the evidence that the service's protocol is not one-way.
 #[derive(Clone, Copy, Debug)]
 struct Responses {
     first_interval: u64,
@@ -124,9 +128,9 @@ struct Unsettled {
 }
 
 impl Unsettled {
-    /// Adds the `new` failures of a measurement interval, and cancels `taken_back` pending
-    /// failures, for example because of late replies. Returns the number of failures that have been
-    /// pending for two intervals and are now final.
+    /// Advances the pending failure counts by one measurement interval. `new` is the number of new
+    /// suspected failures, and `taken_back` is the number that were disproved, for example by late
+    /// replies. Returns the number of failures that are now final after two intervals.
     fn advance(&mut self, new: i64, taken_back: i64) -> u64 {
         let mut to_take = taken_back.max(0);
         let mut deduct = |count: i64| {
@@ -235,8 +239,9 @@ impl Settlement {
         outcome
     }
 
-    /// Returns the clients and backends for which the backend's node should be asked why traffic
-    /// went unanswered, before that traffic counts as a failure.
+    /// Returns the client and backend pairs with unanswered traffic that the backend's node should
+    /// be asked about. A network policy there may have dropped the traffic, which would not be a
+    /// failure of the backend.
     ///
     /// For each backend, a single external client represents all external clients: the client with
     /// the most unanswered packets, preferring clients that are not known to be denied.
@@ -321,7 +326,8 @@ impl Settlement {
     fn record_answers(&mut self, now: Instant, group: Pair, counts: &BackendResults) {
         let is_udp = group.backend.is_udp;
         let responses = counts.get(Responded);
-        // With TCP, a single response shows that the protocol is not one-way.
+        // A single TCP response proves that the service normally sends responses, so a missing
+        // response can count as a failure from now on.
         if !is_udp && responses > 0 {
             self.mark_responses_expected(now, group);
         }
@@ -352,9 +358,10 @@ impl Settlement {
             answers.refused_in = Some(self.interval);
         }
 
-        // Expect replies on a UDP port only after several intervals with replies. For external
-        // clients, at least half of the datagrams must get a reply, or the handshakes of new
-        // clients would make a one-way protocol look like a request-response protocol.
+        // Some UDP services never reply, so treat missing replies as failures only after the
+        // backend has replied in several measurement intervals. For external clients, an interval
+        // counts only if at least half of the datagrams got a reply, because even a one-way
+        // protocol may answer the handshake of each new client.
         let is_mostly_one_way =
             group.client.is_external() && responses * 2 < counts.get(Unanswered);
         if is_udp && responses > 0 && !is_mostly_one_way {
@@ -379,7 +386,8 @@ impl Settlement {
         let mut unanswered = pending
             .unanswered
             .advance(counts.get(Unanswered), counts.get(Late));
-        // A negative `Failed` counter cancels failures that were counted in earlier intervals.
+        // The datapath decrements `Failed` when a backend replies late, so a negative value cancels
+        // failures that were counted in earlier intervals.
         let mut failed = pending
             .failed
             .advance(counts.get(Failed), counts.get(Failed).saturating_neg());
@@ -406,9 +414,9 @@ impl Settlement {
     /// Datagrams count as errors only if the backend has not replied recently, and either refuses
     /// traffic or is expected to reply. `has_dsr` says whether replies bypass this node.
     fn settle_datagrams(&mut self, pair: Pair, counts: &BackendResults, has_dsr: bool) -> Outcome {
-        // The datapath counts every sampled datagram to a backend as `Unanswered`, even if a reply
-        // follows. Judge only the datagrams whose reply is due by now, leaving out those that an
-        // ICMP error has refused.
+        // For UDP, the `Unanswered` counter holds all sampled datagrams to the backend, whether or
+        // not a reply followed. Find how many are old enough that a reply should have arrived,
+        // excluding those that an ICMP error has refused.
         let pending = self.pending.entry(pair).or_default();
         let due_requests = pending
             .unanswered
@@ -419,8 +427,8 @@ impl Settlement {
             refused: non_negative(counts.get(Refused)),
             ..ConnectErrors::default()
         };
-        // With direct server return, only a report from the backend's node shows that replies are
-        // missing.
+        // With direct server return, replies bypass this node. It can therefore tell that they are
+        // missing only if the backend's node has recently reported on the backend's traffic.
         let can_detect_missing_replies =
             !has_dsr || self.is_recent(pair, |answers| answers.reported_in);
 
@@ -439,7 +447,8 @@ impl Settlement {
                 errors.unanswered = due_requests;
             }
 
-            // The backend's streak of intervals with replies has ended.
+            // The backend has left datagrams unanswered, so restart the count of measurement
+            // intervals in which it has replied.
             if let Some(answers) = self.answers.get_mut(&pair.group()) {
                 answers.replying_intervals = 0;
             }
@@ -459,9 +468,9 @@ impl Settlement {
         self.responses.contains_key(&Audience::of(pair))
     }
 
-    /// Whether a UDP port was already expected to reply [`PENDING_INTERVALS`] ago, when the
-    /// datagrams that are now timing out were sent. If not, the backend's node was never asked
-    /// whether a policy dropped these datagrams, so they must not count as failures.
+    /// Whether the UDP service was already known to send replies [`PENDING_INTERVALS`] ago, when
+    /// the datagrams that are now timing out were sent. The agent checks for policy drops only once
+    /// it expects replies, so earlier datagrams must not count as backend failures.
     fn was_reply_expected(&self, pair: Pair) -> bool {
         let responses = self.responses.get(&Audience::of(pair));
         responses

@@ -20,8 +20,8 @@ use super::{BackendId, CalledService, Client, MEMORY, Pair};
 
 /// The length of the sliding window over which a service's connections and errors are reported.
 const WINDOW: Duration = Duration::from_secs(10);
-/// The minimum number of errors at which a service can be reported as having too many. If the
-/// service accepted no connection at all, a single failed connection is enough.
+/// The minimum number of errors before a service is reported as exceeding its `max-errors`
+/// threshold. If the service accepted no connection at all, a single failed connection is enough.
 const MIN_ERRORS: u64 = 3;
 /// The number of clients whose errors are tracked individually in each interval, in order to find
 /// the client with the most errors.
@@ -49,8 +49,8 @@ pub(super) struct Statistics {
     /// The last two client hosts that each backend has served, most recent first. The key
     /// `BackendId::default()` tracks the service as a whole.
     served: BTreeMap<BackendId, [Option<Served>; 2]>,
-    /// The client hosts for which a backend was ejected although it works for other hosts, each
-    /// with the cause and the last time that this was observed.
+    /// The client hosts whose requests have probably caused a healthy backend to be ejected, each
+    /// with the kind of error and the last time that this was observed.
     troublemakers: BTreeMap<Client, (EjectionCause, Instant)>,
     totals: ConnectTotals,
 }
@@ -71,7 +71,8 @@ struct Served {
 }
 
 impl Statistics {
-    /// Adds the final connection results of an interval to the service's statistics.
+    /// Adds the accepted connections and the errors of one measurement interval to the service's
+    /// statistics.
     pub(super) fn observe(
         &mut self,
         now: Instant,
@@ -137,9 +138,10 @@ impl Statistics {
             }
             all_errors += errors;
 
-            // Count the errors per client host and backend. Unless the client has another way to
-            // provoke failures, attribute at most one failed connection to it per unanswered
-            // connection attempt.
+            // Count the errors that each client host may have provoked at each backend. Unless the
+            // client may have hit a request limit or triggered server errors, it can only make a
+            // connection fail through an unanswered attempt, so count at most one failure per such
+            // attempt.
             let pair = pair.with_client(pair.client.host());
             if errors.failed > errors.unanswered && !self.can_cause_failures(pair) {
                 errors.failed = errors.unanswered;
@@ -171,8 +173,9 @@ impl Statistics {
             return matches!(pair.client, Client::External(_));
         }
 
-        // A server error that reaches the client is counted as a failed request one second later,
-        // so look for the server error in the earlier measurement intervals.
+        // Check whether this client has received server errors from the backend. Search the earlier
+        // measurement intervals, because a request is counted as failed one second after its server
+        // error was counted.
         self.recent
             .iter()
             .flat_map(|interval| &interval.by_client)
@@ -311,8 +314,8 @@ impl Statistics {
                     provoked.server_errors += errors.server_errors;
                 }
 
-                // The counter of failed connections does not say why they failed. If it exceeds the
-                // number of unanswered connection attempts at a backend, assume that server errors
+                // The cause of a failed connection is not recorded. If more connections to a
+                // backend failed than unanswered attempts can explain, assume that server errors
                 // were the cause.
                 let has_backend = !pair.backend.address.is_none();
                 let cause_of_failures = if has_backend && errors.failed > errors.unanswered {

@@ -143,8 +143,9 @@ impl Mesh {
         way
     }
 
-    /// Returns how a packet leaves this node. Packets from pods to encrypted nodes always use the
-    /// tunnel, and packets that would reach an encrypted pod CIDR in plain text are dropped.
+    /// Returns the route by which a traced packet leaves this node. Pod traffic to a node that
+    /// requires encryption always uses the tunnel. A packet is dropped if it would travel in plain
+    /// text to a pod CIDR that requires encryption.
     fn route_with_encryption(
         &self,
         maps: &impl LiveMaps,
@@ -224,7 +225,8 @@ impl Mesh {
         };
     }
 
-    /// Adds the steps for the sending pod's DNS policies, egress policies and proxy to `way`.
+    /// Extends the connection trace `way` with steps that show how the sending pod's DNS policies,
+    /// its egress policies and the proxy treat the packet.
     fn add_egress_steps(
         &self,
         maps: &impl LiveMaps,

@@ -89,7 +89,7 @@ impl Mesh {
         fail(None, text, format!("clusterctl connect {local} {cluster}"))
     }
 
-    /// Returns an address of a pod, IPv4 first.
+    /// Returns a pod's IP, preferring IPv4 if the pod is dual-stack.
     pub(super) fn pod_address(
         &self,
         cluster: &ClusterName,
@@ -144,7 +144,8 @@ impl Mesh {
         } else {
             &[]
         };
-        // List the standby backends first, because a trace covers only a limited number of backends.
+        // Standby backends take over from ejected backends. List them first so that they are not
+        // cut off, because a trace covers only a limited number of backends.
         let backends: Vec<&Backend> = standby
             .iter()
             .chain(&service.backends)
@@ -225,8 +226,8 @@ impl Mesh {
         };
         let (steps, targets) = self.at_address(maps, &question, *address, cluster);
         if steps.is_empty() {
-            // The lookup returns no trace steps if the address is not a service frontend. So the
-            // service declares this port, but the BPF maps lack it.
+            // An empty trace means that the BPF service map has no entry for this address and port,
+            // even though the service declares them.
             return self.missing_from_maps(name);
         }
         (steps, targets)
@@ -301,7 +302,8 @@ impl Mesh {
         Some(records.id()?.get())
     }
 
-    /// Returns the name of the cluster with an ID, or the ID if it is unknown.
+    /// Returns the name of the cluster with the given ID, or the text `with ID <id>` if no such
+    /// cluster is known.
     pub fn cluster_name(&self, id: u32) -> String {
         let mut clusters = self.clusters();
         let cluster = clusters.find(|(_, records)| {

@@ -61,8 +61,8 @@ pub(super) enum Route {
     Outside,
 }
 
-/// A view of the maps in which the connection has no conntrack entry yet, and creating the entry
-/// always succeeds.
+/// A view of the BPF maps for simulating a new connection: conntrack lookups find no entry, and
+/// creating an entry always succeeds.
 struct ForNewConnection<'a, M>(&'a M);
 
 impl<M: LiveMaps> Rules for ForNewConnection<'_, M> {
@@ -139,8 +139,8 @@ impl FirstPacket {
             destination,
             origin: source,
             destination_port: if is_icmp { [0; 2] } else { port },
-            // Use a source port of the proxy, because the client's proxy opens the connection if a
-            // rule requires mTLS.
+            // Simulate TCP connections with a source port from the proxy's range. If a policy
+            // requires mTLS, the proxy on the client's node opens the real connection.
             source_port: if protocol == protocol::TCP {
                 Proxy::FIRST_PORT.to_be_bytes()
             } else {
@@ -232,7 +232,8 @@ impl FirstPacket {
         }
 
         match entry {
-            // This identity marks a service CIDR, so the packet is for an unused service IP.
+            // The ipcache maps service CIDRs to the `UNKNOWN` identity, so the packet is for a
+            // service IP that is not in use.
             IpcacheEntry {
                 identity: identity::UNKNOWN,
                 ..
@@ -273,7 +274,8 @@ impl FirstPacket {
             }
             Arrival::Underlay => Ok(match identity_of(maps, &self.source) {
                 identity::HOST => return Err(Reason::INVALID_SOURCE),
-                // Treat a sender whose address lies in a service CIDR as an external host.
+                // The ipcache maps service CIDRs to the `UNKNOWN` identity. Treat a sender with
+                // such an address as an external host.
                 identity::UNKNOWN => identity::WORLD,
                 known_identity => known_identity,
             }),
@@ -311,8 +313,8 @@ pub(super) fn service_at(
         Some(_) if key.is_node_port() => None,
         Some(service) => Some(service),
         None if ports.node_ports.contains(port) => {
-            // A node port is served at this node's addresses, and at addresses that the service map
-            // lists as node addresses.
+            // The destination port is in the node port range. It only leads to a service if the
+            // destination IP belongs to this node, or the service map lists it as a node's IP.
             let service = maps.service(&key.as_node_port())?;
             let is_for_this_node = service.settings.is_for_this_node;
             let node_entry = maps.service(&ServiceKey::node_address(address));

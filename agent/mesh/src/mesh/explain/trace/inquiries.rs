@@ -18,8 +18,8 @@ pub enum PolicyFinding {
     Allowed,
     /// The backend runs on the given remote node, so only that node can check its policies.
     Elsewhere(NodeRef),
-    /// The result is unknown, because the backend is outside the mesh or the requesting node is not
-    /// allowed to ask about this client.
+    /// This node cannot say whether a policy blocks the client, because the backend is outside the
+    /// mesh or the requesting node is not allowed to ask about this client.
     Unknown,
 }
 
@@ -62,8 +62,9 @@ impl Mesh {
 
         match (inquiry.client, asker) {
             (InquiryClient::Direct(client), Some(asker)) => {
-                // Refuse to answer for another cluster's clients. A cluster may learn only what its
-                // own pods could find out by connecting.
+                // Refuse to answer if the client is not in the requesting node's cluster. A cluster
+                // may learn only as much about this node's policies as its own pods could find out
+                // by connecting.
                 let node = topology.node_with(client);
                 let is_foreign = node.is_some_and(|node| node.name.cluster != asker.cluster);
                 (!is_foreign).then_some(client)
@@ -95,7 +96,8 @@ impl Mesh {
             return PolicyFinding::Unknown;
         };
 
-        // External traffic that another node forwards through the tunnel has the world identity.
+        // If another node forwards an external client's traffic through the tunnel, policies see
+        // the client as `world`, the security identity of hosts outside the mesh.
         let is_forwarded = matches!(inquiry.client, InquiryClient::Forwarded(_)) && asker.is_some();
         let client_identity = if is_forwarded && !is_direct {
             identity::WORLD

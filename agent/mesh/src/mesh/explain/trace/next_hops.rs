@@ -18,8 +18,8 @@ const MAX_HOPS: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NextHop {
     pub step: Step,
-    /// The pod that represents the Gateway on this node, or `None` if the route is attached to a
-    /// service instead of a Gateway.
+    /// The name of the pod that stands for the route's Gateway on this node, or `None` if the
+    /// route's parent is a Service.
     pub gateway: Option<NamespacedName>,
     /// The service port that the route forwards to, or `None` if the traffic ends at the route.
     pub backend: Option<BackendPort>,
@@ -89,8 +89,9 @@ impl Mesh {
             (None, Sender::Node) => return Vec::new(),
         };
 
-        // An HTTP request selects one rule per table, and is matched as if it had no headers.
-        // Without a request, any rule may apply.
+        // If the user traces a specific HTTP request, take the rule that it matches in each routing
+        // table, assuming that it has no headers. Otherwise take all rules, because any of them may
+        // apply.
         let entries: Vec<_> = match request {
             Some(request) => routes
                 .iter()

@@ -20,9 +20,10 @@ pub struct MissingRule {
     pub direction: Direction,
     pub cluster: String,
     pub namespace: String,
-    /// Labels of the pods that the rule applies to.
+    /// The labels of the pods that the suggested policy rule applies to.
     pub labels: BTreeMap<String, String>,
-    /// Additional label expressions that the pods must match.
+    /// The label expressions that a pod must match, in addition to `labels`, for the suggested
+    /// policy rule to apply to it.
     pub expressions: Vec<LabelExpression>,
     pub peer: MissingPeer,
     /// IP protocol number: TCP or UDP.
@@ -42,8 +43,8 @@ pub enum MissingPeer {
 }
 
 impl Mesh {
-    /// Returns a failed trace step if the connection is blocked by a fence, which isolates a pod
-    /// from nodes that may still attribute its address to an earlier pod.
+    /// Returns a failed trace step if the connection is blocked because the pod has a reused IP,
+    /// which the node at the other end may still attribute to an earlier pod.
     fn fence_step(
         &self,
         pod: &NamespacedName,
@@ -175,7 +176,8 @@ impl Mesh {
         name: &str,
         peer: u32,
     ) -> Option<u32> {
-        // The policy check returns `Ok(true)` if the packet passes only because of audit mode.
+        // Evaluate the egress policies for a destination identity. `Ok(false)` means that they
+        // allow the packet, and `Ok(true)` that it passes only because of audit mode.
         let check = |peer| {
             packet.check(
                 maps,
@@ -198,8 +200,9 @@ impl Mesh {
             .find(|selector| check(*selector) == Ok(false))
     }
 
-    /// Checks a pod's DNS policies for `name`. Also returns the peer to use in the egress check: a
-    /// `toFQDNs` selector if the connection is only allowed by name, and otherwise `peer`.
+    /// Checks whether a pod's DNS policies let it resolve `name`. Also returns the destination
+    /// identity for the egress policy check: that of a `toFQDNs` selector if the connection is only
+    /// allowed by name, and otherwise the given identity `peer`.
     pub(super) fn name_step(
         &self,
         maps: &impl LiveMaps,
@@ -241,7 +244,8 @@ impl Mesh {
     }
 
     /// Explains why policies deny a traced connection. Returns the message for the user, and the
-    /// responsible policies with advice. Special causes are checked before a missing allow rule.
+    /// responsible policies with advice. A missing allow rule is reported only if there is no other
+    /// cause, such as a deny rule or an invalid policy.
     fn denial(
         &self,
         pod: &NamespacedName,

@@ -7,7 +7,7 @@ use landbridge_kvstore_schema::{Layer7Rules, SpiffeId};
 use super::{FirstPacket, Obstacle, Step, StepKind};
 use crate::{Allowed, Mesh, PolicyLookup, ProxyRuleSet, Request, RequestTarget, RuleList};
 
-/// The maximum number of rules that the text of a step lists.
+/// The maximum number of L7 rules that one message of a connection trace lists.
 const MAX_LISTED: usize = 5;
 
 impl Mesh {
