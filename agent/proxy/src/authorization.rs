@@ -16,12 +16,14 @@ pub(crate) use self::http::{
 };
 use crate::rules::Access;
 
-/// The kind of traffic that a client wants to send and that the policies have to allow.
+/// What the proxy checks against the network policies, such as a whole connection or a single
+/// request.
 #[derive(Clone, Debug)]
 pub(crate) enum Traffic {
-    /// A connection whose requests are authorized one by one.
+    /// A connection that needs no matching L7 rule itself, because each of its requests is
+    /// authorized separately.
     Connection,
-    /// Traffic in a protocol that L7 rules cannot inspect.
+    /// Traffic in a protocol that the proxy does not parse, so that no L7 rule can match it.
     Opaque,
     /// A TLS connection that is forwarded without decryption. The server name (SNI) is in lower
     /// case.
@@ -42,10 +44,11 @@ pub(crate) enum Security {
 
 #[derive(Debug)]
 pub(crate) enum Decision<'a> {
-    /// The traffic is allowed by these rules. The list may be empty if the whole port is open to
-    /// the peer.
+    /// The traffic is allowed. The list holds the L7 rules that matched, and may be empty if the
+    /// policy allows the peer all traffic on the port.
     Allow(Vec<MatchedRule<'a>>),
-    /// No rule allows the traffic, but the pod is in audit mode.
+    /// No rule allows the traffic, but it is only reported and not denied, because the pod is in
+    /// policy audit mode.
     Audit,
     Deny(Denial),
 }
@@ -78,8 +81,8 @@ pub(crate) fn authorize<'a>(
     security: Security,
     traffic: &'a Traffic,
 ) -> Decision<'a> {
-    // Deny plaintext if mTLS is required. Policy audit mode was already taken into account when
-    // that requirement was computed.
+    // Deny plaintext if mTLS is required. Policy audit mode needs no exception here, because the
+    // rule lookup has already waived mTLS for the peers that audit mode exempts.
     if access.is_authenticated && security == Security::Plain {
         return Decision::Deny(Denial::MtlsRequired);
     }
@@ -92,8 +95,8 @@ pub(crate) fn authorize<'a>(
         } => rules_for_server_name(access, name),
         Traffic::Request(head) => head.matching_rules(access),
         Traffic::Upgraded(head) => {
-            // A tunnel stays allowed only while the rules allow both the request that opened it and
-            // the new protocol.
+            // After a protocol upgrade, such as to WebSocket, the connection stays allowed only
+            // while the rules allow both the upgrade request and the new protocol.
             let rules = head.matching_rules(access);
             if head.may_upgrade(UpgradePolicy::of_rules(&rules)) {
                 rules

@@ -79,7 +79,8 @@ struct Frontends {
     callers: HashMap<(Source, Target), Arc<Caller>>,
 }
 
-/// The pod or Gateway that owns a [`Caller`] and its backend connections.
+/// A pod or Gateway that calls a service. Each has its own load balancing state ([`Caller`]) and
+/// backend connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Source {
     /// A pod. Its endpoint tag distinguishes it from an earlier pod with the same address, so that
@@ -125,8 +126,8 @@ impl Directory {
         self.backend_relabelled.subscribe()
     }
 
-    /// Returns the load balancing state with which a pod, identified by its IP and endpoint tag,
-    /// calls the service at `frontend`.
+    /// Returns the backends and connection settings that the pod at `address` uses for the service
+    /// address `frontend`. `tag` distinguishes the pod from earlier pods with the same IP.
     pub(crate) fn service_at(&self, frontend: SocketAddr, address: IpAddr, tag: u32) -> Service {
         Service {
             caller: self.caller(Source::Pod { address, tag }, Target::Frontend(frontend)),
@@ -135,8 +136,9 @@ impl Directory {
         }
     }
 
-    /// Returns the backends and connection settings that a pod uses for the service to which a
-    /// route forwards. `tag` distinguishes the pod from earlier pods with the same IP.
+    /// Returns the backends and connection settings to use when an L7 route forwards a pod's
+    /// request to the service port `port`. `tag` distinguishes the pod from earlier pods with the
+    /// same IP.
     pub(crate) fn service_for_pod(&self, port: &BackendPort, address: IpAddr, tag: u32) -> Service {
         Service {
             caller: self.caller(Source::Pod { address, tag }, route_target(port, address)),
@@ -145,7 +147,8 @@ impl Directory {
         }
     }
 
-    /// Returns the backend of a Gateway's route, or `None` if it or its TLS settings are invalid.
+    /// Returns the service to which a Gateway's route forwards, with the settings for connecting to
+    /// it. Returns `None` if the route's backend reference or its TLS settings are invalid.
     ///
     /// `may_encrypt` is false for traffic that the Gateway passes on without decrypting it.
     pub(crate) fn service_for_gateway(
@@ -273,7 +276,8 @@ impl Directory {
         counts
     }
 
-    /// Replaces all limits on the number of requests that ejected backends may receive.
+    /// Replaces the limits on how many trial requests each client may send to backends that outlier
+    /// detection has ejected.
     pub(crate) fn set_allowances(&self, allowances: &[Allowance]) {
         let mut by_service: HashMap<(u32, bool), Vec<&Allowance>> = HashMap::new();
         for allowance in allowances {
@@ -332,7 +336,8 @@ impl Balancer {
     pub(crate) fn follow_files(&mut self) {
         const ADVICE: &str = "use the same version for agent and proxy";
 
-        // The services are read first, so that the routes are never older than the services.
+        // The agent may replace both files between these two reads. Read the services first, so
+        // that the proxy never combines new services with older routes.
         let services = self.services_file.changed(|| self.folder.services());
         let routing = self.routing_file.changed(|| self.folder.routing());
 

@@ -39,7 +39,7 @@ pub(crate) struct RequestBody {
 #[derive(Clone, Default)]
 pub(crate) struct ContinueSignal(Arc<Notify>);
 
-/// Stops a request or a tunnel that the policies no longer allow.
+/// A signal that aborts a proxied request or tunnel when network policies no longer allow it.
 #[derive(Debug, Default)]
 pub(crate) struct Revocation {
     is_revoked: AtomicBool,

@@ -80,8 +80,8 @@ pub(crate) struct Grant {
     pub(crate) revocation: Arc<Revocation>,
 }
 
-/// The inputs for authorizing a request or tunnel ([`Grant`]): the client and server, what the
-/// rules allow, and whether mTLS is used.
+/// The inputs for [authorizing](Grant) a request or tunnel: the client and server, the traffic that
+/// policies allow between them, and whether mTLS is used.
 pub(crate) struct Rights {
     pub(crate) ends: Intercepted,
     pub(crate) access: Arc<Access>,
@@ -193,13 +193,13 @@ impl Connection {
         lock(&self.state).standing.ends()
     }
 
-    /// Returns what the current rules allow on the connection.
+    /// Returns which traffic the current policy rules allow on this connection.
     pub(crate) fn access(&self) -> Arc<Access> {
         self.current_state().standing.access()
     }
 
-    /// Updates the security identity of the peer. The next request is authorized with the new
-    /// identity.
+    /// Updates the security identity of the peer that the local pod communicates with. The next
+    /// request is authorized with the new identity.
     pub(crate) fn set_peer(&self, identity: u32) {
         let mut state = lock(&self.state);
         if state.standing.set_peer(identity) {
@@ -208,9 +208,9 @@ impl Connection {
         }
     }
 
-    /// Prompts the client to send a packet, so that the proxy learns the current security identity
-    /// of the local pod's peer. The datapath attaches that identity to the client's packets,
-    /// whether the peer is the client (ingress) or the server (egress).
+    /// Prompts the client to send a packet, so that the proxy notices a changed security identity.
+    /// The datapath tags each of the client's packets with the identity that policies check: the
+    /// client's for ingress, and the server's for egress.
     pub(crate) fn probe_client(&self) {
         self.client_probe.fire();
     }
@@ -250,8 +250,8 @@ impl Connection {
         self.grant(traffic, request.backend.clone())
     }
 
-    /// Revokes requests and tunnels that are no longer allowed. Returns when the whole connection
-    /// has to end.
+    /// Watches for policy and identity changes, and aborts the requests and tunnels that are no
+    /// longer allowed. Returns only once the whole connection must be closed.
     pub(crate) async fn supervise(&self) -> Cutoff {
         let mut rule_changes = self.context.rules.subscribe();
         let mut backend_changes = self.context.directory.backend_relabellings();
@@ -344,8 +344,8 @@ impl Connection {
             return Ok(dialed.transport);
         }
 
-        // The server's rejection of the client certificate only shows on the first read, so
-        // watch that read for outlier detection.
+        // If the server rejects the client certificate, the error only appears on the first read
+        // after the handshake. Observe that read, so that outlier detection learns of the failure.
         let observer = RejectionObserver {
             directory: Arc::clone(&self.context.directory),
             ends: hop.ends,
@@ -359,8 +359,8 @@ impl Connection {
     pub(crate) fn selection(&self, service: &Service, attempt: &Attempt) -> Selection {
         let ends = attempt.ends(SocketAddr::new(service.source, self.client.port()));
 
-        // Use mTLS only when connecting on behalf of a pod. If a Gateway's connection to a backend
-        // needs mTLS, the datapath redirects that connection to the proxy again.
+        // Use mTLS here only when connecting on behalf of a pod. If a Gateway's connection to a
+        // backend needs mTLS, the datapath redirects it back to the proxy, which adds mTLS then.
         let needs_mtls = service.method.origin() == Origin::Client
             && self.context.dialer.authenticator.is_required(&ends);
         let method = if needs_mtls {
@@ -417,8 +417,8 @@ impl Connection {
         state.standing.cutoff().map_or(Ok(()), Err)
     }
 
-    /// Locks the connection state, and applies any change of the rules or of the backend's
-    /// identity.
+    /// Locks and returns the connection state. First reevaluates what the connection may do if the
+    /// policy rules or the backend's security identity have changed.
     fn current_state(&self) -> MutexGuard<'_, State> {
         let mut state = lock(&self.state);
 

@@ -61,7 +61,7 @@ pub(crate) struct Dialed {
 pub(crate) enum DialError {
     Refused,
     Unanswered,
-    /// The TLS handshake has failed for this reason.
+    /// The TLS handshake with the server has failed. The string describes the cause.
     Handshake(String),
     /// The pod on this node has no valid certificate for mTLS, for this reason.
     NoCertificate(String),
@@ -120,9 +120,9 @@ impl Dialer {
 
     /// Opens the TCP connection to the server in `hop`, without starting TLS.
     pub(crate) async fn open(&self, hop: &Hop) -> Result<Transport, DialError> {
-        // Fail early if a Gateway cannot use mTLS. The handshake happens later, when the datapath
-        // redirects this connection back to the proxy, and a failure there would look like a reset
-        // by the backend.
+        // Check that a Gateway is ready for mTLS before connecting. The datapath redirects the
+        // Gateway's connection through the proxy a second time to add mTLS, and a failure at that
+        // stage would be mistaken for a reset by the backend.
         if hop.method.origin() == Origin::Gateway && self.authenticator.is_required(&hop.ends) {
             Box::pin(self.authenticator.ready(&hop.ends)).await?;
         }

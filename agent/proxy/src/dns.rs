@@ -43,14 +43,15 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
 /// The minimum interval between saves of the DNS names that pods have resolved. A new proxy
 /// restores the names after a crash.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between saves of the learned DNS names is at least this many times the duration
-/// of the last save.
+/// Limits the share of time spent on saving resolved DNS names to their file: the interval between
+/// saves is at least this many times the duration of the last save.
 const PAUSE_RATIO: u32 = 200;
 /// Maximum number of events buffered between two polls. The agent polls ten times a second.
 const MAX_EVENTS: usize = 1000;
 /// The maximum number of resolved IP addresses that a DNS event reports.
 const MAX_EVENT_RECORDS: usize = 64;
-/// The proxy stops recording events if the agent has not polled for this long.
+/// The proxy stops recording DNS queries and answers if the agent has not polled for these events
+/// for this long.
 const EVENTS_LEASE: Duration = Duration::from_secs(5);
 
 /// What the proxy does with a DNS query or answer.
@@ -72,7 +73,8 @@ pub(crate) struct DnsProxy {
 struct State {
     maps: ProxyMaps,
     rules: Arc<Rules>,
-    /// The `toFQDNs` selectors, keyed by rule set ID.
+    /// The `toFQDNs` selectors in each set of policy rules, keyed by the ID with which pods refer
+    /// to the set.
     selectors: BTreeMap<u32, RuleSet>,
     rules_file: FollowedFile,
     names: Names,
@@ -113,8 +115,9 @@ impl DnsProxy {
         }
     }
 
-    /// Saves the learned names, reloads the rules, removes expired addresses, and tells the BPF
-    /// programs that the proxy is alive.
+    /// Runs the periodic maintenance: saves the DNS names that pods have resolved, reloads the
+    /// policy rules, removes the addresses of expired DNS answers, and tells the BPF programs that
+    /// the proxy is alive.
     pub(crate) fn maintain(&self) -> Result<(), MapError> {
         let started_at = Instant::now();
         if self.state.borrow().is_unsaved && started_at >= self.state.borrow().next_save {
@@ -190,8 +193,9 @@ impl DnsProxy {
         Arc::clone(&state.rules)
     }
 
-    /// Returns the pseudo-identities of the `toFQDNs` selectors that match a DNS name which the
-    /// client has resolved to the packet's destination.
+    /// Returns the `toFQDNs` selectors that match a DNS name which the client has resolved to the
+    /// packet's destination. Each selector is returned as the number that stands in for a security
+    /// identity in policy lookups.
     pub(crate) fn selectors(&self, packet: &Intercepted) -> Vec<u32> {
         let is_external = matches!(packet.peer, identity::WORLD | identity::FIRST_LOCAL);
         if packet.is_ingress || !is_external {
@@ -264,7 +268,8 @@ impl DnsProxy {
             .egress_of(packet.client.ip())
             .and_then(|(pod, _)| Some((pod, state.selectors.get(&pod.egress)?)));
 
-        // A pod without egress rules needs no addresses in the BPF map.
+        // Allow the pod to connect to the resolved addresses by adding them to the BPF map. This is
+        // unnecessary for a pod without egress rules.
         let addresses_fit = pod.is_none_or(|(pod, selectors)| {
             let expires_at = ProxyMaps::now() + ProxyMaps::time(answer.ttl) + NameEntry::GRACE;
             state.names.learn(
@@ -296,7 +301,8 @@ impl DnsProxy {
 }
 
 impl State {
-    /// Removes learned addresses that have expired, or whose pod no longer has egress rules.
+    /// Removes the addresses learned from DNS answers that have expired, or that were resolved by a
+    /// pod that no longer has egress rules.
     fn remove_expired_addresses(&mut self) -> Result<(), MapError> {
         let map_entries = self.maps.addresses()?;
         let pods = self.rules.settings.rules.pods.values();
@@ -314,7 +320,8 @@ impl State {
         Ok(())
     }
 
-    /// Reloads the rules if their file has changed, and applies them to the learned addresses.
+    /// Reloads the policy rules if their file has changed, and re-evaluates which of the addresses
+    /// from earlier DNS answers each pod may connect to.
     fn follow_rules(&mut self, folder: &Folder) {
         let Some(settings) = self.rules_file.changed(|| folder.rules()) else {
             return;

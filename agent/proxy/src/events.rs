@@ -24,8 +24,8 @@ const MAX_EVENTS_OF_POD: usize = 50;
 /// The maximum number of requests, across all pods, for which flow events are recorded between
 /// two polls by the agent.
 const MAX_EVENTS: usize = 500;
-/// Maximum number of distinct counters per pod. Further counters omit the peer IP and the Kafka
-/// topic. At twice this number, no more counters are created.
+/// Limits the number of request metric series per pod. Above this limit, new series omit the peer
+/// IP and Kafka topic labels. At twice the limit, no more series are created.
 const MAX_COUNTS: usize = 1024;
 /// How often the request counts for metrics are sent to the agent.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ struct PodRecords {
     counts: HashMap<CountKey, Vec<(u32, u64)>>,
 }
 
-/// The labels under which a request is counted.
+/// The label values that identify one series of the request metrics.
 #[derive(PartialEq, Eq, Hash)]
 struct CountKey {
     connection: Intercepted,
@@ -105,8 +105,9 @@ impl Recorder {
         self.begin_with(packet, decision.verdict(), access, allowing_rule, details)
     }
 
-    /// Records the start of a request, and returns the value to pass to [`Recorder::end`].
-    /// `allowing_rule` is the rule that allows the request, with the rule list that contains it.
+    /// Records the start of a request for the flow log and metrics, and returns the value to pass
+    /// to [`Recorder::end`]. `allowing_rule` is the L7 policy rule that allows the request, with
+    /// the rule list that contains it.
     ///
     /// If the event buffer is full, `details` is not called and the request only counts towards
     /// metrics.
@@ -128,8 +129,8 @@ impl Recorder {
             return pending;
         }
 
-        // Name the policy that allows the request. For a denied or audited request, name all
-        // policies that have L7 rules for the connection.
+        // The flow event names the policy that allows the request. If the request is denied, or
+        // passes only in audit mode, it names all policies that have L7 rules for the connection.
         let policies = match allowing_rule {
             Some((list, _)) => Vec::from_iter(list.record.clone()),
             None if verdict == Verdict::Allowed => Vec::new(),
@@ -241,7 +242,8 @@ impl Records {
             pod.requests += 1;
             self.requests += 1;
         } else {
-            // Count two lost events: one for the request and one for its response.
+            // The flow event buffer has no room, so two events are lost: one for the request and
+            // one for its response.
             self.lost += 2;
         }
         has_room

@@ -49,16 +49,16 @@ const MAX_FRAME_BYTES: usize = 66 << 10;
 /// How long an established server connection is kept while the client has not completed its TCP
 /// handshake. It covers two lost SYN-ACKs.
 const SERVER_LIFETIME: Duration = Duration::from_secs(4);
-/// How long the identity of a connection that was not accepted yet is remembered. Linux gives up on
-/// a half-open connection after 63 s.
+/// How long the proxy remembers the peer's security identity for a half-open connection. It exceeds
+/// the 63 s after which Linux gives up on the handshake.
 const ENTRY_LIFETIME: Duration = Duration::from_secs(70);
-/// The per-client limit on server connections that are opened before the client's SYN is
-/// answered. Beyond it, the proxy accepts first and connects afterwards, so that a SYN flood
-/// costs a server only a few connections.
+/// The maximum number of connections per client for which the proxy connects to the server before
+/// accepting the client. Beyond it, the client must complete its handshake first, so that a SYN
+/// flood costs a server only a few connections.
 const MAX_EARLY_DIALS_OF_CLIENT: usize = 256;
 const MAX_EARLY_DIALS_OF_POD: usize = 1024;
-/// Limits the server connections that the proxy opens ahead of accepting their clients to a
-/// fraction (one in this many) of the free file descriptors.
+/// The number of free file descriptors, divided by this value, limits how many server connections
+/// the proxy opens for clients that it has not accepted yet.
 const DESCRIPTOR_FRACTION: usize = 8;
 /// The maximum number of half-open connections that are tracked per client. Beyond it, the
 /// packets of the client's new connections are dropped.
@@ -87,12 +87,12 @@ pub(crate) struct HeldPacket {
     link: LinkAddr,
 }
 
-/// The peer identity and the server connection that the proxy has obtained before accepting a
-/// client's connection.
+/// What the proxy has obtained during a client's TCP handshake: the security identity to check
+/// against the policy, and a connection to the server.
 #[derive(Default)]
 pub(crate) struct Prepared {
-    /// The latest security identity of the peer. It may be newer than the identity in the accepted
-    /// socket's `SO_MARK`.
+    /// The latest security identity of the client (for ingress) or the server (for egress). It may
+    /// be newer than the identity in the accepted socket's `SO_MARK`.
     pub(crate) peer: Option<u32>,
     pub(crate) server: Option<TcpStream>,
 }
@@ -172,9 +172,10 @@ impl Gate {
         }
     }
 
-    /// Releases or drops a packet that the datapath holds back, or keeps a SYN while connecting to
-    /// the server. `is_open` means that the packet belongs to an accepted connection, whose peer
-    /// identity the caller has already updated.
+    /// Decides whether a packet that the datapath holds back for the proxy continues or is dropped.
+    /// A SYN may instead wait while the proxy connects to the server. `is_open` means that the
+    /// proxy has already accepted the connection, and the caller has updated its peer's security
+    /// identity.
     pub(crate) fn handle(&mut self, packet: HeldPacket, is_open: bool) {
         let is_syn = packet.is_syn();
         if is_open && !is_syn {
@@ -184,8 +185,9 @@ impl Gate {
         let ends = *packet.ends();
         let may_dial = is_syn && self.may_dial_early(&ends);
 
-        // Release the packet without tracking it if the peer is not a pod. Only pod identities
-        // have to be remembered, so a flood from spoofed addresses uses no memory.
+        // Let the packet continue without tracking its connection if the peer is not a pod. Only
+        // the security identities of pods have to be remembered, and tracking other peers would let
+        // a flood from spoofed addresses use up memory.
         let is_known = self.entries.contains_key(&ConnectionId::of(&ends));
         if !may_dial && !is_known && !is_allocated(ends.peer) {
             return self.release(&packet);
@@ -227,8 +229,8 @@ impl Gate {
         }
     }
 
-    /// Switches to another packet socket. SYNs that are already waiting for their server are still
-    /// answered.
+    /// Replaces the socket that receives the packets held back by the datapath. Clients for which
+    /// the proxy is already connecting to a server still get an answer to their SYN.
     pub(crate) fn replace_socket(&mut self, socket: OwnedFd) -> io::Result<()> {
         self.socket = register(socket)?;
         Ok(())
@@ -275,8 +277,8 @@ impl Gate {
         }
     }
 
-    /// Returns the state of a connection that is not accepted yet, with the peer identity from
-    /// `ends`. Returns `None` if too many such connections are tracked.
+    /// Finds or creates the state of a half-open connection, and updates its peer's security
+    /// identity. Returns `None` if there is no room to track another connection.
     fn entry(&mut self, ends: Intercepted) -> Option<&mut Unaccepted> {
         let client = ends.client.ip();
         let has_room = self.entries.len() < MAX_ENTRIES

@@ -37,8 +37,8 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason why the datapath has redirected a connection to the proxy.
 pub(crate) enum Mode {
-    /// L7 policies or mTLS apply to the connection. `server` is the server connection, if the proxy
-    /// opened it before accepting the client.
+    /// The connection was redirected to enforce L7 policies or mTLS. `server` is the upstream
+    /// connection, if the proxy already opened it before accepting the client.
     Direct {
         server: Option<Transport>,
     },

@@ -59,7 +59,7 @@ pub(crate) struct Authenticator {
 pub(crate) struct Peer {
     identity: u32,
     certificate: CertificateDer<'static>,
-    /// The CAs that the certificate was last checked against.
+    /// The trusted CAs against which the peer's certificate was last verified.
     domain: Arc<TrustDomain>,
     verified_at: UnixTime,
 }

@@ -61,11 +61,11 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// How long a replaced proxy waits for the answers to pending DNS queries. It matches the
 /// timeout of resolvers.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a proxy without a successor waits for open DNS queries. The wait is short, because the
-/// next proxy may be unable to start until this proxy has exited.
+/// How long a stopping proxy waits for pending DNS queries if no new proxy has taken over. The wait
+/// is short, because the next proxy may be unable to start until this proxy has exited.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a draining proxy keeps its connections while its successor is down. The datapath drops
-/// their packets meanwhile, which TCP survives.
+/// How long a replaced proxy keeps its remaining connections open while the new proxy is down. The
+/// datapath drops their packets during that time, but TCP retransmits them.
 const SUCCESSOR_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause after a failed `accept`, for example because no file descriptor is free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
@@ -125,14 +125,15 @@ pub struct Args {
 struct Proxy {
     folder: Folder,
     /// The file descriptors to pass to a new proxy during an upgrade, including the TCP listener
-    /// and the packet socket. The UDP sockets are added only while they are being sent.
+    /// and the packet socket. The UDP sockets are stored elsewhere, and are added only for the
+    /// transfer.
     handover: Handover,
     context: Arc<Context>,
     workers: Workers,
     gate: Gate,
-    /// A second packet socket, opened when a new proxy asks to take over. It queues the packets
-    /// that reveal a peer's new security identity, which this proxy would otherwise miss once the
-    /// new proxy reads from the shared socket.
+    /// A second packet socket, opened when a new proxy asks to take over the first one. It lets
+    /// this proxy keep noticing when the remote end of an open connection gets a new security
+    /// identity.
     drain_socket: Option<DrainSocket>,
     dns: Rc<DnsProxy>,
     balancer: Balancer,
@@ -147,8 +148,8 @@ struct Proxy {
     tasks: JoinSet<()>,
 }
 
-/// The packet socket from which a replaced proxy learns that the peer of one of its remaining
-/// connections has a new security identity.
+/// The packet socket that a replaced proxy reads while it drains its connections, to notice when
+/// the remote end of a connection gets a new security identity.
 struct DrainSocket {
     socket: OwnedFd,
     opened_at: Instant,
@@ -213,7 +214,8 @@ fn default_threads() -> NonZeroUsize {
     NonZeroUsize::new(cpus.min(MAX_THREADS)).unwrap_or(NonZeroUsize::MIN)
 }
 
-/// Asks the running proxy for its sockets, or else the agent, until one of them answers.
+/// Obtains the sockets that this proxy needs from the proxy that it replaces or, failing that, from
+/// the agent. Retries until one of them answers.
 fn wait_for_handover(folder: &Folder) -> Handover {
     let mut is_first_attempt = true;
 
@@ -425,8 +427,9 @@ impl Proxy {
         self.datagram_routes.pin_sessions();
         self.context.draining.cancel();
 
-        // Leave the shared packet socket to the new proxy. Read copies of its packets from a
-        // separate socket, to keep learning when a peer's security identity changes.
+        // The new proxy now reads the shared packet socket. Switch to a separate socket that
+        // receives the same packets, to keep noticing when the remote end of a connection gets a
+        // new security identity.
         let own_socket = match self.drain_socket.take() {
             Some(DrainSocket { socket, .. }) => Ok(socket),
             None => listen_for_held_packets(),
@@ -452,8 +455,8 @@ impl Proxy {
         while self.count_connections() > 0 && start.elapsed() < drain_timeout {
             if self.dns.is_alive() {
                 last_seen_alive = Instant::now();
-                // After `QUERY_TIMEOUT`, this proxy's last heartbeat has expired, so a live heartbeat
-                // must come from a new proxy.
+                // This proxy sends no heartbeats while it drains, and its last one expires within
+                // `QUERY_TIMEOUT`. A valid heartbeat after that proves that a new proxy is running.
                 has_successor |= start.elapsed() > QUERY_TIMEOUT;
             } else if !has_successor || last_seen_alive.elapsed() > SUCCESSOR_RESTART_TIMEOUT {
                 break;
@@ -476,8 +479,9 @@ impl Proxy {
         self.workers.clean_up() + self.datagram_routes.open_sessions()
     }
 
-    /// For the given duration, watches the packet socket for peers whose security identity has
-    /// changed, and updates their open connections. Releasing the packets is left to the new proxy.
+    /// Reads the packets that the datapath holds for the proxy's approval, until `duration` has
+    /// passed, and updates the peer's security identity on their open connections. The new proxy
+    /// that has replaced this one approves the packets.
     async fn observe_for(&mut self, duration: Duration) {
         let observe = async {
             loop {
@@ -529,8 +533,8 @@ impl Proxy {
             "the agent has removed the interface of this proxy: start it again"
         );
 
-        // Close the packet socket that was opened for draining if a new proxy began a takeover but
-        // never completed it.
+        // A second packet socket is opened when a new proxy asks to take over. Close it if the
+        // takeover has not completed in time.
         self.drain_socket
             .take_if(|socket| socket.opened_at.elapsed() > SUCCESSOR_RESTART_TIMEOUT);
 
@@ -595,8 +599,9 @@ impl Proxy {
     fn handle_held_packet(&mut self, packet: HeldPacket) {
         let is_open = self.follow_peer(packet.ends());
 
-        // Refuse the SYN if the server has exhausted its connection quota, so that the client's
-        // node can retry with another backend. A reset after the handshake cannot be retried.
+        // Refuse the SYN if the destination server has used up its quota of proxied connections.
+        // The client's node can retry a refused SYN with another backend, but not a connection that
+        // is reset after the handshake.
         if !is_open && packet.is_syn() && self.workers.is_server_full(packet.ends()) {
             self.context
                 .recorder
@@ -607,11 +612,12 @@ impl Proxy {
         }
     }
 
-    /// Applies the peer's security identity from an intercepted packet to the open connection that
-    /// the packet belongs to. Returns false if there is no such connection.
+    /// Updates an open connection with the current security identity of its remote end, as seen in
+    /// an intercepted packet. Returns false if the packet belongs to no open connection.
     fn follow_peer(&self, ends: &Intercepted) -> bool {
-        // Reload the rules first. The agent writes the rules for a new identity before the
-        // datapath admits its packets.
+        // Reload the policy rules first, in case the peer's security identity is new. They are up
+        // to date, because the agent writes an identity's rules before the datapath admits its
+        // packets.
         self.context.set_rules(&self.dns.rules());
         self.workers.follow_peer(ends)
     }
@@ -625,9 +631,9 @@ impl Proxy {
 
         let mut server = None;
         if arrival == Arrival::WithRules {
-            // While the client's SYN was delayed, the proxy may already have connected to the
-            // server or seen a newer security identity for the peer. Reuse that connection and
-            // identity.
+            // The proxy holds back a client's SYN until the server has answered. Reuse any server
+            // connection that was opened during that wait, and any newer security identity that was
+            // seen for the peer.
             let prepared = self.gate.take(&ends);
             ends.peer = prepared.peer.unwrap_or(ends.peer);
             server = prepared.server;
@@ -658,8 +664,9 @@ impl Proxy {
         }
     }
 
-    /// Answers a request from the agent or a successor. Write errors are ignored, because a caller
-    /// that has disconnected either asks again or no longer needs the answer.
+    /// Answers a control request from the agent, or from a new proxy that is taking over. Write
+    /// errors are ignored, because a caller that has disconnected either asks again or no longer
+    /// needs the answer.
     async fn answer(&mut self, mut stream: UnixStream) {
         let reply = match Request::read(&mut stream).await {
             Some(Request::Handover) => return self.hand_over(&stream),

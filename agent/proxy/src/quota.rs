@@ -27,8 +27,8 @@ use crate::sockets::client_network;
 
 /// A server's resource quota is this many times as large as a client's quota.
 const CLIENTS_PER_SERVER: usize = 4;
-/// A namespace's quota is this many times as large as a server's quota, so that one overloaded pod
-/// leaves room for the other pods of its namespace.
+/// The ratio of a namespace's proxy resource quota to that of a single server pod. It is above 1,
+/// so that one overloaded pod leaves room for the other pods of its namespace.
 const SERVERS_PER_NAMESPACE: usize = 2;
 /// The maximum number of quotas that a connection counts against: client, server and namespace.
 const MAX_OWNERS: usize = 3;
@@ -38,22 +38,24 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Resource {
     Connections,
-    /// HTTP requests in flight.
+    /// The number of HTTP requests that the proxy is handling concurrently.
     Requests,
-    /// Bytes of Kafka requests in memory.
+    /// The number of bytes of Kafka requests that the proxy holds in memory.
     RequestBytes,
-    /// Bytes of Kafka responses in memory. They have their own limit, because a broker reads the next request only after it has
-    /// sent its response.
+    /// The number of bytes of Kafka responses that the proxy holds in memory. Sharing a quota with
+    /// requests could deadlock, because a broker reads the next request only after it has sent its
+    /// response.
     ResponseBytes,
     /// The number of HTTP/2 connections that get large flow control windows. Connections beyond
     /// this quota still work, but are slower on paths with a high latency.
     LargeWindows,
 }
 
-/// Whose quota a connection counts against.
+/// A client, server or namespace that has its own quota of proxy resources.
 ///
-/// Ingress and egress have separate quotas. A request between two pods of this node passes the proxy twice, and its second pass must
-/// not wait for bytes that its first pass holds.
+/// Ingress and egress have separate quotas. A request between two pods of this node passes the
+/// proxy once in each direction, so with a shared quota it could wait at ingress for memory that it
+/// holds at egress.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Owner {
     /// A local pod whose outgoing connections pass the proxy because of its egress rules.
@@ -69,9 +71,9 @@ enum Owner {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum ClientKind {
     Single,
-    /// A Gateway on this node whose backend connection needs mTLS or L7 rules. Its quota is as
-    /// large as a server's, so that one client of the Gateway cannot exhaust the quota for all the
-    /// others.
+    /// The client is a Gateway on this node, whose connection to a backend needs mTLS or L7 rules.
+    /// A Gateway acts for many clients, so it gets the larger quota of a server, which a single one
+    /// of them cannot exhaust.
     Gateway,
 }
 

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The number of keep-alive probes after a pod is relabelled. One is not enough, because the pod's
-/// own node may get the new identity later than this node.
+/// How many TCP keep-alive probes are sent to a relabelled pod, to learn its new security identity
+/// from the replies. One is not enough, because the pod's own node may get the new identity later
+/// than this node.
 const PROBES: u32 = 4;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 

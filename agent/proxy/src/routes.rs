@@ -49,7 +49,8 @@ struct Compiled {
 /// sessions of clients.
 #[derive(Default)]
 struct Keys {
-    /// The routing configuration that the TLS configurations are built from, with routes removed.
+    /// The settings that the cached TLS configurations are built from. Routes are left out, so that
+    /// a route change does not invalidate the cache.
     source: Routing,
     /// TLS server configurations, keyed by Gateway and listener name.
     servers: Built<(NamespacedName, String), ServerConfig>,
@@ -57,7 +58,8 @@ struct Keys {
     clients: Built<(NamespacedName, schema::BackendTls, bool), BackendTls>,
 }
 
-/// A cache of TLS configurations, in which `None` marks an invalid configuration.
+/// A cache of TLS configurations. A value of `None` records that the configuration could not be
+/// built because its settings are invalid.
 type Built<K, V> = Mutex<HashMap<K, Option<Arc<V>>>>;
 
 impl GatewayPort {

@@ -17,7 +17,8 @@ use landbridge_proxy_contract::control::Settings;
 #[derive(Debug, Default)]
 pub(crate) struct Rules {
     pub(crate) settings: Settings,
-    /// The L7 rule lists of each rule set, keyed by rule set ID.
+    /// The lists of L7 rules, keyed by the ID of their rule set. A rule set holds the rules for one
+    /// traffic direction of a pod.
     lists: BTreeMap<u32, Vec<Arc<List>>>,
     /// The previous version of the rules. The proxy receives new rules before the BPF maps do, and
     /// until then the BPF programs redirect packets according to the previous version.
@@ -127,8 +128,9 @@ impl Rules {
         self.find(packet, selectors).or_else(without_rules)
     }
 
-    /// Returns which requests the L7 policy allows a pod to send to a backend that the proxy has
-    /// selected. The BPF programs check only the backend's address and port.
+    /// Returns which requests the L7 policy allows a pod to send to a service backend that the
+    /// proxy has selected. The proxy has to enforce this, because the BPF programs check only the
+    /// backend's address and port.
     pub(crate) fn for_backend(&self, packet: &Intercepted) -> Access {
         let access = self
             .find(packet, &[])
@@ -142,9 +144,9 @@ impl Rules {
         }
     }
 
-    /// For a connection that was intercepted at the server's ingress, returns whether the client is
-    /// a local pod whose L7 egress rules are enforced on it too. Uses the version of the rules that
-    /// is in the BPF maps.
+    /// Returns whether a connection that was intercepted at the server's ingress is also subject to
+    /// the L7 egress rules of a client pod on this node. Uses the version of the rules that is in
+    /// the BPF maps.
     pub(crate) fn has_client_rules(&self, packet: &Intercepted) -> bool {
         let rules_in_maps = self.previous_in_maps().unwrap_or(self);
         let Some(server) = rules_in_maps.settings.rules.pods.get(&packet.server.ip()) else {
@@ -161,8 +163,8 @@ impl Rules {
             .is_some_and(|access| access.is_enforced())
     }
 
-    /// Returns the previous L7 rules if the BPF maps have not been updated to the current rules
-    /// yet.
+    /// Returns the previous version of the L7 rules while the BPF maps still reflect that version.
+    /// Returns `None` once the maps have been updated.
     fn previous_in_maps(&self) -> Option<&Self> {
         if self.settings.are_in_maps {
             None
@@ -195,7 +197,8 @@ impl Rules {
         let rule_set = rules.rule_sets.get(&rule_set_id)?;
         let allowed = rule_set.find(&lookup, selectors, rules.identity_bits)?;
 
-        // The lookup returns the applicable L7 rule lists as indexes into the rule set.
+        // The policy lookup identifies the applicable lists of L7 rules only by index, so fetch the
+        // lists themselves.
         let all_lists = self.lists.get(&rule_set_id)?;
         let lists = allowed
             .lists
@@ -238,7 +241,7 @@ impl Access {
         !self.allows_all && !self.is_audited
     }
 
-    /// Returns whether these access rights allow all traffic that `other` allows.
+    /// Returns whether `self` allows every request that `other` allows.
     pub(crate) fn includes(&self, other: &Self) -> bool {
         let has_list = |other_list: &Arc<List>| {
             self.lists
@@ -277,7 +280,7 @@ impl List {
         self.pattern(names, name)
     }
 
-    /// Returns the pattern that allows the name of a TLS server.
+    /// Returns the policy pattern that matches the TLS server name (SNI) `name`, if there is one.
     pub(crate) fn server_pattern<'a>(&'a self, name: &'a str) -> Option<&'a DnsPattern> {
         let Layer7Rules::ServerNames(names) = &*self.source.rules else {
             return None;

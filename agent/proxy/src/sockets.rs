@@ -29,8 +29,9 @@ const GATEWAY_KEEPALIVE_PROBES: u32 = 15;
 const CLIENT_PREFIX_BITS: u32 = 64;
 /// Timeout for connecting to a server. It is long enough to cover three SYNs.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Source ports for forwarding a connection that came from another proxy. The ephemeral ports that
-/// Linux selects for pods are higher.
+/// The source ports of upstream connections for traffic that has already passed through the proxy
+/// on the client's side. They lie below Linux's ephemeral range, so they do not collide with the
+/// ports that the client pod uses.
 const SECOND_HOP_PORTS: Range<u16> = 10_000..32_768;
 /// How many random source ports are tried before an upstream connection fails. A client has at most
 /// 4,096 connections, so the chance that a port is already in use is at most 20%.
@@ -77,8 +78,8 @@ pub(crate) fn is_refusal(error: &io::Error) -> bool {
     )
 }
 
-/// Returns the address under which the limits of an external client are counted. A client with a
-/// global IPv6 address can choose any address of its network, so all of those count as one.
+/// Returns the address that identifies an external client for per-client limits. For a global IPv6
+/// address this is the network prefix, because the client can choose any address in its network.
 pub(crate) fn client_network(client: IpAddr) -> IpAddr {
     match client {
         IpAddr::V6(address) if address.segments()[0] & 0xe000 == 0x2000 => {
@@ -193,8 +194,9 @@ pub(crate) async fn connect(ends: Intercepted, origin: Origin) -> io::Result<Tcp
         return connect_from((source, 0).into(), ends.server, mark).await;
     }
 
-    // Pick a source port outside the range that the client's proxy uses. Otherwise both connections
-    // could get the same port, and would share a connection tracking entry.
+    // Pick a source port outside the range that the proxy on the client's side uses. Otherwise the
+    // incoming connection and this upstream connection could have the same addresses and ports, and
+    // would share a connection tracking entry.
     for _ in 0..PORT_ATTEMPTS {
         let port = fastrand::u16(SECOND_HOP_PORTS);
         match connect_from((source, port).into(), ends.server, mark).await {
@@ -232,8 +234,9 @@ async fn connect_from(source: SocketAddr, server: SocketAddr, mark: u32) -> io::
 pub(crate) fn listen_as_gateway(address: SocketAddr, interface: &str) -> io::Result<UdpSocket> {
     let socket = transparent(address, Type::DGRAM)?;
     socket.set_reuse_address(true)?;
-    // Bind to the Gateway's interface to exclude queries that are intercepted for DNS policies,
-    // which have the same destination but arrive on another interface.
+    // Bind to the Gateway's interface, so that this socket does not receive the DNS queries that
+    // are redirected to the proxy for policy checks. Those can have the same destination, but
+    // arrive on another interface.
     socket.bind_device(Some(interface.as_bytes()))?;
     if address.is_ipv4() {
         setsockopt(&socket, Ipv4RecvTtl, &true)?;
@@ -332,8 +335,8 @@ pub(crate) struct DatagramListener {
 
 impl DatagramListener {
     pub(crate) fn new(socket: Socket, port: u16) -> io::Result<Self> {
-        // Set `SO_REUSEADDR`, because Gateways may listen on the same port and a socket inherited
-        // from an older proxy version lacks the option.
+        // Set `SO_REUSEADDR`, so that Gateways can listen on the same port as this socket. The
+        // option may be missing if an older proxy version handed the socket over.
         socket.set_reuse_address(true)?;
         Ok(Self {
             socket: UdpSocket::from_std(socket.into())?,

@@ -71,8 +71,9 @@ pub(crate) fn encrypted(stream: impl Into<TlsStream<Transport>>) -> Transport {
 
 impl Stream for Tcp {
     fn send_probe(&self) {
-        // Setting the keep-alive idle time restarts the kernel's timer, but keeps the probe
-        // interval. An error is ignored, because the next regular probe has the same effect.
+        // Trigger an early keep-alive probe by lowering the idle time, which restarts the kernel's
+        // timer but keeps the probe interval. An error is ignored, because the next regular probe
+        // also detects a dead peer.
         let keepalive = TcpKeepalive::new().with_time(Duration::from_secs(1));
         let _ = SockRef::from(&self.0).set_tcp_keepalive(&keepalive);
     }

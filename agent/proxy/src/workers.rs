@@ -63,7 +63,7 @@ impl Workers {
     }
 
     /// Registers a new connection. Returns `None` if its client, server or namespace has too many
-    /// connections, or if it would take too large a part of the `free_descriptors`.
+    /// connections, or would take too large a share of the proxy's free file descriptors.
     pub(crate) fn admit(
         &mut self,
         ends: Intercepted,
@@ -149,8 +149,9 @@ impl Workers {
         self.threads[self.next_worker].runtime.spawn(task);
     }
 
-    /// Updates the security identity of an open connection's peer to the identity in `ends`.
-    /// Returns false if there is no such connection.
+    /// Updates the security identity recorded for the remote end of a local pod's connection, using
+    /// the metadata of an intercepted packet (`ends`). Returns false if the packet belongs to no
+    /// open connection.
     pub(crate) fn follow_peer(&self, ends: &Intercepted) -> bool {
         let Some(connection) = self
             .connections
@@ -163,8 +164,9 @@ impl Workers {
         true
     }
 
-    /// Sends TCP keep-alive probes on the connections with these peers, so that the replies reveal
-    /// the peers' current security identities.
+    /// Refreshes the security identities of relabelled pods, whose IPs are `peers`, by sending TCP
+    /// keep-alive probes on their connections. The datapath attaches the current identity to each
+    /// reply.
     pub(crate) fn probe_peers(&self, peers: &HashSet<IpAddr>) {
         for (id, connection) in &self.connections {
             if peers.contains(&id.peer())

@@ -50,7 +50,8 @@ struct NormalTarget {
     decoded: Option<String>,
 }
 
-/// The part of a request that servers may read in different ways.
+/// Identifies which part of an HTTP request is invalid or ambiguous, so that the server might
+/// interpret it differently than the proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Defect {
     Path,
@@ -78,8 +79,9 @@ impl Defect {
 }
 
 impl UpgradePolicy {
-    /// Returns the protocol upgrades that the matching rules permit. An upgrade could bypass a
-    /// rule's conditions, so only WebSocket is permitted unless some rule has no conditions.
+    /// Returns the protocols to which a request may upgrade, given the policy rules that it
+    /// matches. Traffic after an upgrade could bypass the HTTP restrictions, so only WebSocket is
+    /// permitted unless one of the rules allows every request.
     pub(super) fn of_rules(rules: &[MatchedRule<'_>]) -> Self {
         let has_no_conditions = |rule: &HttpRule| *rule == HttpRule::default();
         if http_rules(rules).any(has_no_conditions) {
@@ -151,8 +153,8 @@ impl Head {
         }
     }
 
-    /// Reads a request for policies. It keeps a copy of the headers, because the rules may change
-    /// while the request is open.
+    /// Extracts the parts of a request that network policies check. The headers are copied, so that
+    /// the request can be checked again if the policies change while it is open.
     pub(crate) fn with_headers(request: &Parts, has_two_lengths: bool) -> Self {
         let mut headers = request.headers.clone();
         remove_connection_tokens(&mut headers);
@@ -173,8 +175,8 @@ impl Head {
         self.normal_target.as_ref().map(|normal| &normal.target)
     }
 
-    /// Returns whether the host or the body length is invalid or ambiguous, and which of the two.
-    /// Such a request is unsafe to forward, whatever its path.
+    /// Returns the faulty part if the request's host or body length is invalid or ambiguous. Such a
+    /// request is unsafe to forward, whatever its path.
     pub(crate) const fn framing_defect(&self) -> Option<Defect> {
         self.framing_defect
     }
@@ -324,9 +326,9 @@ fn ignores_path(matched: &MatchedRule<'_>) -> bool {
     matched.http().is_some_and(|rule| rule.path.is_none())
 }
 
-/// Whether any rule applies header actions only to certain paths. Paths must then be normalized
-/// even if another rule allows all paths, or a client could avoid the actions by spelling a path
-/// differently.
+/// Whether any policy rule logs or modifies mismatching headers only for certain paths. Paths must
+/// then be normalized even if another rule allows all paths, or a client could evade the rule by
+/// spelling a path differently.
 fn has_actions_for_paths(access: &Access) -> bool {
     let lists = access.lists.iter().filter_map(|list| list.http());
     lists.flat_map(|(rules, _)| rules).any(|rule| {

@@ -189,8 +189,8 @@ impl Attempt {
             can_retry()
         };
 
-        // A client without a timeout never gives up, so report a hanging backend while the
-        // request is still waiting. This future never completes.
+        // Report a hanging backend to outlier detection without waiting for the request to end,
+        // because a client without a timeout would wait forever. This future never completes.
         let report_hang = async {
             while !self.has_counted_stall {
                 sleep(HANG_CHECK_INTERVAL).await;
@@ -267,8 +267,8 @@ impl Attempt {
     /// Reports to outlier detection that a failed attempt is not retried, so the client sees the
     /// error.
     pub(crate) fn count_failure(&self, fault: &Fault) {
-        // Skip backend timeouts, which already count as failures, and reset streams, which were
-        // cancelled on purpose.
+        // Do not report backend timeouts, which outlier detection has already counted, or HTTP/2
+        // stream resets, which are deliberate cancellations.
         if self.is_waiting_for_certificate || !matches!(fault, Fault::Timeout | Fault::Reset(_)) {
             self.count_error_for_client();
         }

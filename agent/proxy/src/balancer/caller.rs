@@ -26,8 +26,8 @@ use super::results::{ALL_EXTERNAL_CLIENTS, Results};
 use crate::sockets::client_network;
 use crate::sync::lock;
 
-/// How long a connection waits for the backends of a new service. The wait is needed because the
-/// BPF maps get the service before the proxy does.
+/// How long a connection waits for the proxy to learn the backends of a new service. The agent
+/// updates the BPF maps first, so connections can arrive before the proxy knows the service.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The latency above which a response counts as slow. The datapath uses the same limit for stalled
 /// connections.
@@ -55,9 +55,10 @@ pub(crate) struct Caller {
 }
 
 struct KnownFrontend {
-    /// The latest version of the service frontend that the agent has sent.
+    /// The most recent backends and settings that the agent has sent for this service address.
     latest: Arc<Frontend>,
-    /// Whether the agent's current services file lists this service frontend.
+    /// Whether the service is in the agent's latest configuration. This is false if the service was
+    /// removed or has not arrived yet.
     is_listed: bool,
 }
 
@@ -80,10 +81,11 @@ pub(super) struct State {
     open_requests: HashMap<IpAddr, u32>,
     /// The total number of responses, from any backend, that arrived within [`SLOW_RESPONSE`].
     quick_responses: u64,
-    /// How many requests an ejected backend may still get, keyed by client and backend.
+    /// How many more trial requests a client may send to a backend that outlier detection has
+    /// ejected, keyed by client IP and backend address.
     allowances: HashMap<(IpAddr, SocketAddr), u32>,
-    /// The client and backend pairs for which the agent has allowed no requests at all. Other
-    /// ejected backends get trial requests.
+    /// The client and backend pairs for which outlier detection blocks all requests, including the
+    /// trial requests that test whether the backend has recovered.
     ejections: HashSet<(IpAddr, SocketAddr)>,
     allowances_expire_at: Instant,
 }
@@ -171,7 +173,8 @@ impl Caller {
     /// Admits a request through the circuit breaker. Returns `None` if the client already has
     /// `limit` open requests.
     ///
-    /// Requests at hanging backends do not count, so that healthy backends keep getting requests.
+    /// Requests that are stuck at unresponsive backends do not count towards the limit, so that
+    /// they cannot block requests to healthy backends.
     pub(crate) fn admit(self: &Arc<Self>, client: IpAddr, limit: u32) -> Option<OpenRequest> {
         let limit_key = client_network(client);
         let mut state = self.state();
@@ -225,7 +228,8 @@ impl Caller {
             state.turn = state.turn.wrapping_add(1);
         }
 
-        // If the backend is ejected, this attempt uses up one of its trial requests.
+        // An ejected backend gets only a limited number of requests to test whether it has
+        // recovered. Count this attempt against that limit.
         state.use_allowances(client, selected.address);
 
         let backend = state.backend_entry(selected, now);
@@ -258,7 +262,8 @@ impl Caller {
                 known.latest = Arc::clone(new);
             }
 
-            // Waiting connections only need to wake up when the service appears or disappears.
+            // The subscribers of this channel only wait for the service to be added or removed, so
+            // do not wake them for other changes.
             let was_listed = std::mem::replace(&mut known.is_listed, new.is_some());
             was_listed != known.is_listed
         });
@@ -272,8 +277,9 @@ impl Caller {
         let has_backends = !frontend.source.backends.is_empty();
 
         for backend in self.state().backends.values() {
-            // A backend that the service still lists is normally not treated as deleted. A removed
-            // service is the exception, because its backend list is no longer updated.
+            // A backend whose IP is reported as deleted stays usable as long as the service still
+            // lists it. This does not apply if the service itself was removed, because its backend
+            // list is then no longer updated.
             let is_in_use = frontend.uses(&backend.source);
             let is_deleted = (is_removed || !is_in_use)
                 && services
@@ -379,7 +385,7 @@ impl BackendIdentity {
 }
 
 impl State {
-    /// Notes that a request has started to wait for a backend.
+    /// Counts a request as waiting for a backend's response, in order to detect backends that hang.
     pub(super) fn begin_wait(&mut self, address: SocketAddr, now: Instant) {
         if let Some(backend) = self.backends.get_mut(&address) {
             let silence = backend.silence.get_or_insert(Silence {
@@ -391,7 +397,8 @@ impl State {
         }
     }
 
-    /// Records that a request has stopped waiting for a backend without receiving a response.
+    /// Stops counting a request as evidence that its backend hangs, because the request was
+    /// abandoned before a response arrived.
     pub(super) fn abandon_wait(&mut self, address: SocketAddr, sent_at: Instant) {
         let Some(backend) = self.backends.get_mut(&address) else {
             return;
@@ -419,7 +426,8 @@ impl State {
         }
     }
 
-    /// Whether a backend has sent no response since the given time.
+    /// Whether the proxy has received no response from the backend at `address` since the given
+    /// time.
     pub(super) fn is_silent_since(&self, address: SocketAddr, since: Instant) -> bool {
         let backend = self.backends.get(&address);
         backend.is_some_and(|backend| backend.last_response < Some(since))
@@ -506,8 +514,8 @@ impl State {
         // Replace the connection pool if the backend's node was unreachable, or if the backend
         // address may now belong to another pod.
         if backend.pool.unreachable.is_cancelled() || backend.source.identity != selected.identity {
-            // Carry over the old pool's cancellation token, so that the streams still open in the
-            // old pool are also cancelled if the backend's node is later declared lost.
+            // Share the `lost` cancellation token between the old and the new pool, so that the
+            // streams in both are aborted if the backend's node stays unreachable for too long.
             let lost = if backend.pool.lost.is_cancelled() {
                 CancellationToken::new()
             } else {

@@ -9,8 +9,9 @@ pub(crate) struct Frontend {
     pub(crate) source: BalancedFrontend,
     /// The cumulative weights: for each backend, its weight plus the weights of earlier backends.
     cumulative_weights: Vec<u64>,
-    /// The stride of weighted round robin through the range from 0 to the total weight. It hits
-    /// each value once per round, and spreads a backend's requests evenly across the round.
+    /// How far weighted round robin advances per request. Each backend owns one slot per unit of
+    /// weight. This stride visits every slot once per round, and spreads a backend's requests
+    /// evenly across the round.
     step: u64,
 }
 
@@ -23,8 +24,8 @@ pub(super) struct Load {
 
 /// The inputs for selecting a backend for a request or for one of its retries.
 pub(super) struct SelectionInput<'a> {
-    /// The round-robin counter: the number of attempts of the calling pod or Gateway, excluding
-    /// retries.
+    /// The round-robin counter: the number of requests that the calling pod or Gateway has sent,
+    /// excluding retries.
     pub(super) turn: u32,
     pub(super) random: [u64; 2],
     /// The backends that earlier attempts of the same request have already tried.
@@ -41,9 +42,9 @@ impl Frontend {
             cumulative_weights.push(total_weight);
         }
 
-        // A round-robin stride near the golden ratio of the total weight interleaves the
-        // backends evenly. It must be coprime with the total weight, or some weight would be
-        // skipped.
+        // Round robin steps through one slot per unit of backend weight. A stride of about 0.618
+        // times the slot count (the golden ratio) interleaves the backends evenly. It must be
+        // coprime with the slot count, or some slots would never be visited.
         let step = (total_weight * 618 / 1000..total_weight)
             .find(|step| common_divisor(*step, total_weight) == 1)
             .unwrap_or(1);
@@ -71,7 +72,8 @@ impl Frontend {
         self.find(backend).is_some_and(|current| current.weight > 0)
     }
 
-    /// Selects the backend for an attempt. Returns `None` if the service has no backend.
+    /// Selects the backend for a request or its retry. Returns `None` if the service has no
+    /// backend.
     pub(super) fn select(
         &self,
         input: &SelectionInput<'_>,
@@ -93,8 +95,9 @@ impl Frontend {
             return Some(first);
         }
 
-        // Least request compares two random backends by their open requests per unit of weight.
-        // Both are in the same cluster, which preserves the traffic split between clusters.
+        // The least-request algorithm picks two random backends, and uses the one with fewer open
+        // requests per unit of weight. Picking both from one cluster preserves the traffic split
+        // between clusters.
         let second = self.random_backend_in_cluster(first.cluster.into(), input.random[1]);
         let is_second_less_loaded = load(second).open * u64::from(first.weight)
             < load(first).open * u64::from(second.weight);
@@ -126,7 +129,8 @@ impl Frontend {
             .map_or(0, |last| self.cumulative_weights[last])
     }
 
-    /// Returns the backend whose range of the cumulative weights contains `position`.
+    /// Maps a number below the total weight to a backend. Each backend covers as many consecutive
+    /// numbers as its weight.
     fn backend_at(&self, position: u64) -> &BalancedBackend {
         let index = self
             .cumulative_weights
@@ -134,14 +138,16 @@ impl Frontend {
         &self.source.backends[index.min(self.cumulative_weights.len() - 1)]
     }
 
-    /// Selects a backend for a retry or in place of an ejected backend, by weight among the
-    /// best-ranked backends. As in the datapath, the last attempt prefers an untried cluster.
+    /// Selects a backend for a retry, or to replace one that outlier detection has ejected. Healthy
+    /// backends that the request has not tried are preferred. As in the BPF programs, the last
+    /// retry also prefers an untried cluster.
     fn substitute(
         &self,
         input: &SelectionInput<'_>,
         load: impl Fn(&BalancedBackend) -> Load,
     ) -> Option<&BalancedBackend> {
-        // Rank each backend by its drawbacks, most serious first. The lowest rank is the best.
+        // Rank the backends so that the most suitable sort first. Having been tried for this
+        // request counts most against a backend, and having a weight of zero counts least.
         let rank = |backend: &BalancedBackend| {
             let was_tried = input
                 .tried
@@ -168,7 +174,7 @@ impl Frontend {
             .filter(|backend| rank(backend) == best_rank);
         let mut candidates = candidates.map(|backend| (backend, u64::from(backend.weight.max(1))));
 
-        // Pick one of the best-ranked backends at random, in proportion to its weight.
+        // Pick one of the equally suitable backends at random, in proportion to its weight.
         let total_weight: u64 = candidates.clone().map(|(_, weight)| weight).sum();
         let position = input.random[1] % total_weight;
         let mut end = 0;

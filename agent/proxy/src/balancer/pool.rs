@@ -103,7 +103,8 @@ impl Fault {
         }
     }
 
-    /// Classifies the error of a request that was at least partly sent.
+    /// Classifies the HTTP error of a request that was at least partly sent to a backend. The
+    /// result determines whether the request may be retried.
     pub(crate) fn of(error: hyper::Error) -> Self {
         if let Some(rejection) = DialError::behind(&error) {
             return Self::Dial(rejection);

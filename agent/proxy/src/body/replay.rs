@@ -21,8 +21,8 @@ const COPY: u32 = u32::MAX;
 pub(crate) struct Replay<B = RequestBody> {
     /// The recorded body that all attempts share, or `None` if the body is empty.
     shared: Option<Arc<Mutex<Recording<B>>>>,
-    /// The sequence number of this reader of the body. Only the reader with the highest number gets
-    /// data.
+    /// The sequence number of this reader. Each attempt to send the request reads the body with a
+    /// higher number, and readers from earlier attempts get no more data.
     number: u32,
     /// The number of request body bytes that this reader has returned so far.
     position: usize,
@@ -41,8 +41,8 @@ struct Recording<B> {
 }
 
 impl<B> Recording<B> {
-    /// Whether a reader may still read the request body: it belongs to the latest attempt, or is an
-    /// independent copy.
+    /// Whether a reader may still read the request body. A retry invalidates the readers of earlier
+    /// attempts, except for copies that only replay a fully buffered body.
     const fn is_readable_by(&self, reader_number: u32) -> bool {
         reader_number == self.reader || reader_number == COPY
     }
@@ -113,8 +113,9 @@ impl<B: Body> Replay<B> {
             .then(copy)
     }
 
-    /// Returns a new reader and stops the current reader. Without [`Replay::rewind`], the new
-    /// reader may get only the rest of the body.
+    /// Returns a reader of the request body for the next attempt, and stops the current reader.
+    /// Unless [`Replay::rewind`] has succeeded first, the new reader may miss data that was already
+    /// sent.
     pub(crate) fn again(&self) -> Self {
         let number = self.shared.as_ref().map_or(0, |shared| {
             let recording = &mut *lock(shared);

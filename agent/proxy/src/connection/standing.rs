@@ -22,7 +22,8 @@ pub(super) struct Standing {
     /// Whether the client is a local pod that had no egress rules when it connected, so that the
     /// connection is checked only against the server's ingress rules.
     has_unchecked_client: bool,
-    /// The interface index of the pod on this node. `None` until the agent has listed the pod.
+    /// The interface index of the connection's local pod, used to detect that another pod has taken
+    /// over its IP. `None` until the agent has told the proxy about the pod.
     pod_interface: Option<u32>,
     cutoff: Option<Cutoff>,
 }
@@ -32,9 +33,9 @@ pub(super) enum Link {
     Plain,
     Authenticated {
         peer: Box<Peer>,
-        /// The traffic that policies allowed for the security identity in the other pod's
-        /// certificate. It is set when that pod's identity changes, as an upper bound for the new
-        /// identity's permissions.
+        /// The traffic that policies allowed for the security identity in the remote pod's
+        /// certificate. It is recorded if that pod's identity changes, because the new identity is
+        /// not authenticated and must not gain more access on this connection.
         proven_access: Option<Arc<Access>>,
     },
 }
@@ -87,7 +88,8 @@ impl Standing {
         }
     }
 
-    /// Returns the authorization state of a connection to a backend that the proxy has selected.
+    /// Starts tracking which traffic the policies allow on a connection from the proxy to a service
+    /// backend that the proxy has selected.
     pub(super) fn for_backend(rules: &Rules, ends: Intercepted) -> Self {
         Self {
             access: Arc::new(rules.for_backend(&ends)),
@@ -120,8 +122,9 @@ impl Standing {
     }
 
     pub(super) fn set_link(&mut self, mut link: Link, rules: &Rules) {
-        // If the peer's identity changed during the handshake, remember what the identity in
-        // its certificate allows. The new identity must not exceed those permissions.
+        // If the remote pod's security identity changed during the TLS handshake, its certificate
+        // proves only the old identity. Remember what policies allow for the old identity, because
+        // the new one must not gain more access.
         if let Link::Authenticated {
             peer,
             proven_access,
@@ -139,8 +142,8 @@ impl Standing {
         self.check(rules);
     }
 
-    /// Sets the identity of the peer, and returns whether it has changed. Call [`Standing::review`]
-    /// in that case.
+    /// Sets the security identity of the connection's remote end, and returns whether it has
+    /// changed. If so, the caller must call [`Standing::review`] to re-evaluate the policies.
     pub(super) fn set_peer(&mut self, identity: u32) -> bool {
         if identity == self.ends.peer {
             return false;
@@ -234,9 +237,10 @@ impl Standing {
         let is_same_cluster =
             cluster_of(peer.identity(), identity_bits) == cluster_of(self.ends.peer, identity_bits);
 
-        // Refresh the permissions of the identity in the certificate only if that keeps the
-        // connection open. Policy rules for an identity disappear with its last pod, which must not
-        // close the connection.
+        // The connection may stay open only if it has no more access than was recorded for the
+        // identity in the remote pod's certificate. Update that record from the current policies
+        // only if this keeps the connection open, because the old identity's rules disappear with
+        // its last pod.
         let proven_ends = Intercepted {
             peer: peer.identity(),
             ..self.ends

@@ -16,13 +16,15 @@ use super::rules::RuleSet;
 
 /// The memory quota for the DNS results of one pod, in bytes. It holds about 4,000 addresses.
 const QUOTA: usize = 1 << 20;
-/// The estimated memory per learned address in bytes, excluding the text of its DNS names.
+/// The estimated number of bytes needed to remember one IP address from a DNS response, excluding
+/// the text of its names.
 const ADDRESS_BYTES: usize = 224;
 /// The maximum number of DNS names remembered per IP address. The `toFQDNs` selectors that
 /// matched older names stay in the BPF map.
 const MAX_NAMES: usize = 4;
 
-/// The `NAMED_ADDRESSES` BPF map. `set` and `remove` return whether they changed the map.
+/// Access to the `NAMED_ADDRESSES` BPF map, which holds the resolved IP addresses that `toFQDNs`
+/// rules allow each pod to reach. `set` and `remove` return whether they changed the map.
 pub(super) trait AddressMap {
     fn get(&self, key: &NameKey) -> Option<NameEntry>;
     fn set(&mut self, key: &NameKey, entry: &NameEntry) -> bool;
@@ -32,14 +34,15 @@ pub(super) trait AddressMap {
 #[derive(Debug, Default)]
 pub(super) struct Names {
     pods: BTreeMap<u16, PodNames>,
-    /// The tags that identify the pods that had egress rules at the last cleanup. A pod's addresses
+    /// The numeric IDs of the pods that had egress rules at the last cleanup. A pod's DNS results
     /// are forgotten once it has had no rules at two cleanups in a row.
     known_tags: BTreeSet<u16>,
 }
 
 #[derive(Debug, Default)]
 struct PodNames {
-    /// The learned addresses, keyed by a sequence number so that the oldest address comes first.
+    /// The IP addresses that the pod has resolved, keyed by a sequence number so that the oldest
+    /// comes first.
     addresses: BTreeMap<u64, LearnedAddress>,
     positions: BTreeMap<IpAddr, u64>,
     bytes: usize,
@@ -181,14 +184,15 @@ impl Names {
                     .iter()
                     .flat_map(|name| rules.selectors(name))
                     .collect();
-                // Ignore a full BPF map here. The next DNS answer evicts an address to make room.
+                // Ignore a failure to add the address because the BPF map is full. The next DNS
+                // response for the address adds it again, and evicts another address to make room.
                 allow(map, &learned.key(), rules, &selectors, expires_at);
             }
         }
     }
 
-    /// Removes expired addresses, and the addresses of pods that had no rules in both this cleanup
-    /// and the previous cleanup.
+    /// Removes expired DNS results, and all DNS results of pods that had no egress rules at both
+    /// this call and the previous call.
     pub(super) fn clean_up(
         &mut self,
         map: &mut impl AddressMap,
@@ -248,9 +252,9 @@ fn allow(
             continue;
         }
 
-        // Insert the selector at the front. To make room, drop the last element that the current
-        // rules do not use, or else the oldest selector. Keep other outdated selectors, because the
-        // BPF policy maps may still refer to them.
+        // A map entry holds a fixed number of `toFQDNs` selectors, newest first. To make room for
+        // the new selector, drop the oldest one that no current rule uses, or else the oldest of
+        // all. Keep other unused selectors, because the BPF policy maps may still refer to them.
         let unused_index = entry
             .selectors
             .iter()

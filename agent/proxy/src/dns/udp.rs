@@ -28,8 +28,8 @@ use crate::sockets::DatagramListener;
 
 /// How long an upstream socket is used for new queries before it is replaced.
 const SOCKET_LIFETIME: Duration = Duration::from_secs(10);
-/// Maximum number of pending queries per socket. At the limit, queries older than
-/// [`SHORT_TIMEOUT`] are dropped to make room.
+/// The maximum number of unanswered DNS queries per upstream socket. At the limit, queries older
+/// than [`SHORT_TIMEOUT`] are dropped to make room.
 const MAX_PENDING: usize = 1024;
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_DATAGRAM: usize = 1 << 16;

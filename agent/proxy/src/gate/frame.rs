@@ -1,5 +1,5 @@
-//! Parses the Ethernet frames that the datapath holds back for the proxy, and builds the frames
-//! that release or refuse them.
+//! Parses the TCP segments that the datapath holds back until the proxy approves them, and builds
+//! the Ethernet frames that let a segment through or reset its connection.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,7 +12,8 @@ use landbridge_proxy_contract::Intercepted;
 
 const HOP_LIMIT: u8 = 64;
 
-/// The header of a TCP segment that the datapath holds back until the proxy releases it.
+/// The header of a TCP segment that the datapath holds back until the proxy approves it: a SYN, or
+/// the first segment after the sender's security identity has changed.
 ///
 /// The payload is discarded, because it may exceed the MTU and its checksum may be incomplete. This
 /// costs the sender one retransmission each time its security identity changes.
@@ -58,12 +59,13 @@ impl Segment {
         self.header.syn && !self.header.ack
     }
 
-    /// Builds the frame that tells the datapath to deliver this held TCP segment to the proxy's
-    /// socket, along with all later segments that carry the same security identity.
+    /// Builds the frame that approves this TCP segment. The datapath then delivers the segment to
+    /// the proxy's socket, and lets later segments pass until the sender's security identity
+    /// changes.
     pub(super) fn release(&self) -> Option<Vec<u8>> {
         let mut header = self.header.clone();
-        // Clear the FIN flag: the segment is released without its payload, so a FIN would end
-        // the stream too early.
+        // Clear the FIN flag. Only the segment's header is passed on, so a FIN would end the stream
+        // before the sender has retransmitted the payload.
         header.fin = false;
 
         let source_mac = Proxy::mac_with_mark(self.mark);

@@ -82,8 +82,8 @@ struct Relay {
     session_counter: Weak<()>,
 }
 
-/// A client's datagram that arrived on the connected socket that keeps its session in this process
-/// during an upgrade.
+/// A client's datagram that arrived during a proxy upgrade. It was read from the session's own
+/// socket, because the new proxy has taken over the listening port.
 struct PinnedDatagram {
     received: Received,
     payload: Vec<u8>,
@@ -107,7 +107,8 @@ struct BackendPath {
     socket: UdpSocket,
     attempt: Attempt,
     times: Mutex<Times>,
-    /// Wakes the reply task when the UDP session starts waiting for a reply from its backend.
+    /// Notified when the UDP session starts waiting for a reply from its backend, so that the task
+    /// that forwards replies can start a timeout.
     started_waiting: Notify,
 }
 
@@ -289,7 +290,8 @@ impl Relay {
             _ => self.open_session(listener, client)?,
         };
 
-        // After an error the session ends, so that the next datagram may get another backend.
+        // If sending fails, drop the UDP session, so that the client's next datagram may get
+        // another backend.
         session.send(datagram, ttl)?;
         self.sessions.insert(client, session);
         Ok(())
@@ -495,7 +497,8 @@ impl BackendPath {
     }
 
     async fn pass_reply(&self, listener: &UdpSocket, client: SocketAddr) {
-        // The buffer is allocated only now, so that an idle session needs none.
+        // Allocate the receive buffer only once a reply has arrived, so that idle UDP sessions hold
+        // no buffer.
         let mut datagram = Vec::with_capacity(MAX_DATAGRAM_BYTES);
         if let Err(error) = self.socket.try_recv_buf(&mut datagram) {
             return self.count_error(&error);

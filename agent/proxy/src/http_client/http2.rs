@@ -23,13 +23,14 @@ use crate::transport::{Tap, Transport, cut_when, tapped};
 
 /// The client's connection preface, followed by an empty SETTINGS frame (RFC 9113, section 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-/// How long a server may stay silent after a client's ping before the proxy probes it.
+/// How long the proxy waits for data from the server after a client has sent an HTTP/2 ping. It
+/// then opens a second connection to test whether the server is alive.
 const PROBE_DELAY: Duration = Duration::from_secs(2);
 /// A server that accepts a connection but sends no SETTINGS within this time counts as frozen.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a new connection waits for the server's SETTINGS frame, which is the same as in gRPC
-/// clients. It must exceed [`PROBE_TIMEOUT`], so that another proxy that checks the server's
-/// liveness through this proxy reaches its own timeout first.
+/// How long a new connection waits for the server's SETTINGS frame. gRPC clients use the same
+/// timeout. It must exceed [`PROBE_TIMEOUT`]: if another proxy probes a frozen server through this
+/// proxy, the probe must time out before this proxy gives up on the connection.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug)]
@@ -72,12 +73,13 @@ pub(crate) struct Http2Status {
     open_streams: AtomicUsize,
     /// The server's limit of concurrent streams.
     server_max_streams: AtomicUsize,
-    /// The number of reads that have returned data from the server.
+    /// The number of socket reads that have returned data. An increase shows that the server is
+    /// alive.
     reads: AtomicU64,
     closed: CancellationToken,
     /// Set if the server has rejected the client's certificate.
     rejection: OnceLock<DialError>,
-    /// Notified when data arrives or the connection closes.
+    /// Wakes waiting tasks when data arrives from the server or the connection closes.
     progress: Notify,
     client_ping: Notify,
     frozen: CancellationToken,

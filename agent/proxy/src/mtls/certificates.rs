@@ -61,7 +61,7 @@ impl Certificates {
             if let Some(certificate) = Certificate::parse(svid, provider) {
                 certificates.insert(*identity, certificate);
             } else {
-                // The error is not logged, because it may quote the private key.
+                // Leave the parse error out of the warning, because it may quote the private key.
                 warn!(identity, "invalid certificate or key for mTLS");
             }
         }

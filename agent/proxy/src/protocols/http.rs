@@ -66,8 +66,9 @@ const SMALL_WINDOWS: Http2Limits = Http2Limits {
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the proxy checks whether the client of an open HTTP/1 request is still there.
 const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// After a FIN, the client counts as gone if no data moves for this many checks. Some clients close
-/// their sending direction and still wait for the response.
+/// The number of periodic checks without any traffic after which a client that has sent a FIN
+/// counts as gone. The FIN alone is not enough, because some clients half-close the connection and
+/// still wait for the response.
 const QUIET_CHECKS: u32 = 3;
 /// The first bytes of the common request methods, and of the HTTP/2 preface.
 const REQUEST_BEGINNINGS: [&[u8]; 9] = [
@@ -100,7 +101,8 @@ struct Session {
     /// The tunnel to run after the last HTTP response, if the server has accepted a protocol
     /// upgrade.
     tunnel: Mutex<Option<PendingTunnel>>,
-    /// The HTTP/2 connections that have carried requests of this client, by their address in memory.
+    /// The HTTP/2 server connections that have carried this client's requests, keyed by pointer
+    /// address. They are checked for liveness when the client sends a PING frame.
     http2_servers: Mutex<HashMap<usize, Weak<Http2Status>>>,
 }
 
@@ -124,8 +126,9 @@ struct ClientRequest {
 struct PendingTunnel {
     client: OnUpgrade,
     server: OnUpgrade,
-    /// The policy decision that allowed the upgraded connection, which a policy change can revoke.
-    /// It is `None` for a Gateway, whose policies the datapath enforces.
+    /// The policy decision that allowed the HTTP upgrade, kept so that a policy change can revoke
+    /// it. It is `None` for connections to a Gateway, where the datapath enforces policies instead
+    /// of the proxy.
     grant: Option<Arc<Grant>>,
     /// Held so that the load balancer keeps tracking the backend, and closes the upgraded
     /// connection if the backend's node is lost.
@@ -155,7 +158,8 @@ pub(crate) async fn serve(
 ) -> io::Result<()> {
     let is_http2 = client.unread.starts_with(b"PRI ");
 
-    // Large HTTP/2 flow control windows cost memory, so they are subject to a quota.
+    // Large HTTP/2 flow control windows cost memory, so a quota limits how many connections get
+    // them. Further connections get small windows.
     let window_permit = if is_http2 {
         connection.share.try_take(Resource::LargeWindows)
     } else {
@@ -432,8 +436,8 @@ impl Session {
         }
     }
 
-    /// Triggers a liveness check of the client's HTTP/2 servers whenever the client sends a PING
-    /// frame. Never returns.
+    /// Whenever the client sends a PING frame, triggers a liveness check of the HTTP/2 servers that
+    /// have received its requests. Never returns.
     async fn relay_pings(&self) -> io::Result<()> {
         loop {
             self.signals.ping.notified().await;

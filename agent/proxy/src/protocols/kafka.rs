@@ -39,13 +39,14 @@ const MAX_FRAME_BYTES: u32 = 100 << 20;
 const FRAME_TIMEOUT: Duration = Duration::from_mins(2);
 /// Maximum number of in-flight requests per connection. Further requests have to wait.
 const MAX_IN_FLIGHT: usize = 64;
-/// Maximum number of topics per request in flows and metrics. Denied topics take precedence.
+/// The maximum number of topics of one Kafka request that are reported in flow logs and metrics.
+/// Topics that a policy denies are reported first.
 const MAX_REPORTED: usize = 64;
 const MAX_NAME_BYTES: usize = 255;
 /// The size of the length prefix of a Kafka frame.
 const LENGTH_BYTES: usize = 4;
 const CORRELATION_ID_BYTES: usize = 4;
-/// Buffer size for the first read of a frame.
+/// The initial size of the buffer into which a Kafka request or response is read.
 const FIRST_READ_BYTES: usize = 4 << 10;
 /// Buffer size for streaming the rest of a response.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -53,7 +54,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// A Kafka request that is queued until all earlier requests have been answered.
 struct InFlightRequest {
     header: Header,
-    /// The rules that applied when the request was checked.
+    /// The Kafka policy rules that were in effect when the proxy checked this request.
     access: Arc<Access>,
     reply: Reply,
     topics: Vec<ReportedTopic>,

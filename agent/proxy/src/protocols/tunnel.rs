@@ -14,7 +14,8 @@ use crate::transport::{PeerState, SharedTransport, Stream as _};
 
 /// The size of the copy buffer for each direction of a tunnelled connection.
 const BUFFER_BYTES: usize = 16 << 10;
-/// How often a half-closed tunnel checks whether the side that has closed is gone.
+/// How often the proxy checks whether a client or server that has sent a FIN has since reset its
+/// connection.
 const HALF_CLOSED_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Forwards a connection whose protocol the L7 rules cannot inspect, if the policy allows that.

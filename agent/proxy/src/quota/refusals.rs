@@ -20,7 +20,8 @@ pub(super) const RETENTION: Duration = Duration::from_secs(15);
 pub(super) struct Refusals(Mutex<BTreeMap<ExhaustedQuota, Instant>>);
 
 impl Refusals {
-    /// Records that the quota of `owner` had no unit of `resource` left for a pod in `namespace`.
+    /// Records that a connection or request for a pod in `namespace` was refused, because `owner`
+    /// has used up its quota of `resource`.
     pub(super) fn record(&self, owner: &Owner, namespace: Option<&ObjectName>, resource: Resource) {
         let Some(namespace) = namespace else {
             return;

@@ -32,8 +32,8 @@ type Store = BTreeMap<String, Arc<Certificates>>;
 pub(crate) struct BackendTls {
     connector: TlsConnector,
     name: ServerName<'static>,
-    /// A hash of the policy and its certificates, so that no request reuses a connection that was
-    /// opened with an older configuration.
+    /// A hash of the `BackendTLSPolicy` and its certificates. It keeps requests from reusing a
+    /// backend connection that was opened with an older TLS configuration.
     pub(crate) id: u64,
 }
 
@@ -56,7 +56,7 @@ struct BackendVerifier {
 #[derive(Debug)]
 struct ClientVerifier {
     chains: Arc<dyn ClientCertVerifier>,
-    /// The certificates of the listener's CAs. A client may present one of them as its own.
+    /// The CA certificates that the listener trusts. They are also accepted as client certificates.
     trusted: Vec<CertificateDer<'static>>,
     /// Clients are asked for a certificate, but may present any certificate or none.
     accepts_any_client: bool,
@@ -143,8 +143,8 @@ impl BackendTls {
             config.alpn_protocols.push(b"h2".to_vec());
         }
 
-        // The ID changes with the policy or its certificates, so that old connections are not
-        // reused.
+        // Hash the TLS policy and its certificates, so that existing backend connections are not
+        // reused after either has changed.
         let certificate_names = policy.cas.iter().chain(client_certificate);
         let certificates: Vec<_> = certificate_names.map(|name| store.get(name)).collect();
         let mut hasher = DefaultHasher::new();

@@ -18,7 +18,7 @@ struct PipeEnd {
     peer_state: Arc<Mutex<PeerState>>,
 }
 
-/// Returns the two ends of a connection.
+/// Creates an in-memory connection, and returns its two ends.
 pub(crate) fn pipe() -> (Transport, Transport) {
     let (first_stream, second_stream) = duplex(BUFFER_BYTES);
     let first_state = Arc::new(Mutex::new(PeerState::Open));

@@ -1,4 +1,5 @@
-//! Observes a transport, or ends it from outside, while another part of the proxy owns it.
+//! Wraps a connection, so that code that does not own the connection can observe its I/O or abort
+//! it.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -45,15 +46,15 @@ enum Cut {
     Done { reason: &'static str },
 }
 
-/// A hook that aborts a connection once a future has completed, unless the peer has already sent
-/// all its data.
+/// A hook that aborts a connection once a given future has completed, unless the remote end has
+/// already closed its sending side.
 struct CutUnlessFinished(Cut);
 
 pub(crate) fn tapped(inner: Transport, tap: impl Tap) -> Transport {
     Box::new(Tapped { inner, tap })
 }
 
-/// Returns a transport whose reads and writes fail as soon as `reason` completes.
+/// Wraps a connection so that its reads and writes fail as soon as the future `reason` completes.
 pub(crate) fn cut_when(
     inner: Transport,
     reason: impl Future<Output = &'static str> + Send + 'static,
@@ -61,8 +62,9 @@ pub(crate) fn cut_when(
     tapped(inner, Cut::Waiting(Box::pin(when_woken(reason))))
 }
 
-/// Returns a transport whose reads and writes fail as soon as `reason` completes, unless the peer
-/// has closed its side by then. A slow client can thus still read what the peer has sent.
+/// Wraps a connection so that its reads and writes fail as soon as the future `reason` completes.
+/// If the remote end has already finished sending, the connection stays usable, so that its
+/// remaining data can still reach a slow client.
 pub(crate) fn cut_unless_finished(
     inner: Transport,
     reason: impl Future<Output = &'static str> + Send + 'static,

@@ -160,8 +160,8 @@ impl Call<'_> {
             return Next::Respond(Ok(exchange.refuse(&refusal)));
         }
 
-        // The client's `Connection` options do not apply to a pooled backend connection, except
-        // for a protocol upgrade.
+        // The `Connection` header describes only the client's own connection, so do not forward its
+        // options on a pooled backend connection, unless a protocol upgrade needs them.
         let asks_for_tunnel = wants_tunnel(&request.parts);
         if !asks_for_tunnel {
             remove_connection_options(&mut request.parts.headers);
@@ -176,7 +176,8 @@ impl Call<'_> {
                 self.handle_response(exchange, attempt, response, asks_for_tunnel)
             }
             Some(Err(fault)) => {
-                // Report the fault to outlier detection, even if a retry hides it from the client.
+                // Tell outlier detection that this attempt got no response, even if a retry hides
+                // the error from the client.
                 attempt.count_fault(&fault);
                 if self.may_retry_after(&attempt, &fault) {
                     // Record the status of the failed attempt for the flow log.
@@ -184,12 +185,14 @@ impl Call<'_> {
                     return Next::Retry;
                 }
 
-                // No retry follows, so also report that the client sees the error.
+                // The request is not retried, so tell outlier detection that the error reaches the
+                // client.
                 attempt.count_failure(&fault);
                 self.request.kind.discard(self.body.again()).await;
                 Next::Respond(exchange.fail(failure_for(fault)))
             }
-            // A policy change has revoked the request while it waited for the response.
+            // The policies changed while the request was waiting for its response, and now deny the
+            // request.
             None => Next::Respond(Ok(exchange.refuse(&Refusal::Denied))),
         }
     }
@@ -347,8 +350,8 @@ async fn send_mirror(
     let hop = selection.hop.clone();
     let (mut parts, body) = request.into_parts();
 
-    // A pod's L7 policies also apply to mirrored requests. The datapath enforces a
-    // Gateway's policies.
+    // If the client is a pod, check the mirrored request against its L7 policies. A Gateway needs
+    // no check here, because the datapath enforces its policies.
     if service.method.origin() == Origin::Client {
         let has_two_lengths = false;
         let head = Head::with_headers(&parts, has_two_lengths);

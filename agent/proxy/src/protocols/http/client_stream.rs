@@ -125,8 +125,8 @@ impl ClientStream {
                     .has_two_lengths
                     .store(has_two_lengths(bytes), Relaxed);
 
-                // Never percent-encode bytes of a request body, even if they look like a request
-                // line.
+                // Percent-encode a URL query only at the start of a request. A request body must
+                // stay unchanged, even if it looks like a request line.
                 if !self.signals.is_between_requests.load(Relaxed) {
                     return None;
                 }

@@ -89,7 +89,8 @@ impl Session {
             // A policy change has revoked the request while it waited for the response.
             None => return Ok(exchange.refuse(&Refusal::Denied)),
         };
-        // Keep the HTTP/2 stream reserved until the response has ended.
+        // The request occupies one of the HTTP/2 connection's concurrent streams until the response
+        // has ended, so keep its reservation until then.
         exchange.stream_slot = stream_slot;
 
         if !Exchange::opens_tunnel(&method, response.status()) {

@@ -211,7 +211,7 @@ impl Exchange {
         }
     }
 
-    /// Returns a refusal if the client's quota has no room for this request.
+    /// Returns an overload error if this request exceeds the client's quota of concurrent requests.
     pub(super) fn overload(&self) -> Option<Refusal> {
         self.permit.is_none().then_some(Refusal::Overloaded)
     }
@@ -401,7 +401,8 @@ impl Reply {
     /// response body has ended.
     ///
     /// If a request to a Gateway upgrades the protocol, it stays counted until the upgraded
-    /// connection closes, because all clients share the Gateway's source ports.
+    /// connection closes. Otherwise, one client could use up the Gateway's source ports, which all
+    /// clients share.
     pub(super) fn hold(&mut self, open_request: Option<OpenRequest>) {
         let session = &self.exchange.session;
 
@@ -505,8 +506,8 @@ fn flow_details(
         target.path()
     };
 
-    // If no policy rule has matched the request, let the flow log show whether its path, host or
-    // body length was ambiguous.
+    // An ambiguous path, host or body length can explain why no policy rule has matched the
+    // request, so include it in the flow log in that case.
     let defect = if decision.matched_rules().is_empty() {
         head.defect()
     } else {

@@ -195,8 +195,8 @@ impl Session {
                 .await);
         };
 
-        // Ignore a timeout while waiting for the agent's backend list. The request is then
-        // treated as one to a service without backends.
+        // If the service is new, wait briefly for the agent to send its backends. After a timeout,
+        // continue as if the service had no backends.
         let _ = service.caller.wait_for_service().await;
         let timeout_millis = route.entry.rule().timeout_millis;
         let response = self
@@ -247,8 +247,8 @@ impl Session {
             Forwarding::Direct(_) => return None,
         };
 
-        // Send the request body right away, because hyper does not report an HTTP/2 server's
-        // `100 Continue`.
+        // Send the body of an `Expect: 100-continue` request without waiting for the server's
+        // `100 Continue`, because hyper does not report that response over HTTP/2.
         if version == Version::HTTP_2
             && let Some(signal) = request.extensions.get::<ContinueSignal>()
         {
@@ -336,8 +336,8 @@ fn match_target<'t, 'h>(
         return Ok((find_rule(original).ok_or(Refusal::NoRoute)?, original));
     }
 
-    // If routing neither matches on the path nor rewrites it, even an ambiguous path is
-    // safe.
+    // If routing neither matches on the path nor rewrites it, skip normalization. It then does not
+    // matter whether the backend interprets the path differently from the proxy.
     if !table.looks_at_paths(host) {
         let entry = find_rule(original).ok_or(Refusal::NoRoute)?;
         if !changes_path(entry) {
@@ -370,8 +370,8 @@ fn changes_path(entry: &RouteEntry) -> bool {
         .into_iter()
         .chain(backend_filters)
         .any(|filters| {
-            // Treat every redirect as a path change, because a leading `//` or `/\` changes the
-            // meaning of a `Location` header.
+            // A redirect counts as building a new path, because it can copy the request path into a
+            // `Location` header, where a leading `//` or `/\` has a special meaning.
             filters.rewrite.path.is_some() || filters.redirect.is_some()
         })
 }

@@ -26,9 +26,11 @@ pub(super) struct Field(pub(super) Kind, pub(super) i16, pub(super) i16);
 
 #[derive(Clone, Copy)]
 pub(super) enum Kind {
-    /// A field of this many bytes, which is zero in messages that the proxy generates.
+    /// A fixed-size field with the given length in bytes. The proxy sets it to zero in the Kafka
+    /// messages that it generates.
     Fixed(usize),
-    /// A field of this many bytes, which is -1 in messages that the proxy generates.
+    /// A fixed-size field with the given length in bytes. The proxy sets it to -1 in the Kafka
+    /// messages that it generates.
     Unset(usize),
     Text,
     Bytes,

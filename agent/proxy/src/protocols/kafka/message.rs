@@ -132,8 +132,9 @@ impl Format {
         }
     }
 
-    /// Removes the topics that `is_kept` rejects from a message, and adds topics that carry
-    /// `error_code`. Returns the new message in pieces.
+    /// Rewrites the topic lists of a Kafka message: removes the topics for which `is_kept` is
+    /// false, and adds entries that report `error_code` for the topics in `added`. Returns the new
+    /// message as byte chunks to concatenate.
     ///
     /// `added` holds the topics to add to each list. An unchanged list keeps its original bytes, so
     /// that a null array stays null.
@@ -167,7 +168,8 @@ impl Format {
                 self.put_error(&mut list_start, list.fields, topic, 0, error_code);
             }
 
-            // Reuse the bytes before the topic list, and the kept topics, without copying them.
+            // Avoid copying: the bytes before the topic list and the topics that remain in it are
+            // slices of the original message.
             pieces.extend([message.slice(offset..list.span.start), list_start.into()]);
             pieces.extend(
                 kept_topics
@@ -326,7 +328,7 @@ impl<'a> Reader<'a> {
                 }
             }
 
-            // Record the values that apply to the whole message.
+            // Record the Kafka fields that belong to the whole message and not to one topic.
             Kind::Acks => parsed_fields.acks = Some(self.i16()?),
             Kind::MaxWait => parsed_fields.max_wait_millis = self.i32()?,
             Kind::Session => {

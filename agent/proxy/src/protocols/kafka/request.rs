@@ -28,11 +28,11 @@ const METADATA: KafkaApi = KafkaApi(3);
 const INIT_PRODUCER_ID: KafkaApi = KafkaApi(22);
 const ADD_OFFSETS_TO_TXN: KafkaApi = KafkaApi(25);
 const END_TXN: KafkaApi = KafkaApi(26);
-/// The longest time by which the proxy delays its response to a request whose topics are all
-/// denied.
+/// The maximum delay of the response to a Kafka request whose topics are all denied. The delay
+/// keeps the client from retrying in a tight loop.
 const MAX_DELAY: Duration = Duration::from_secs(5);
 
-/// A network policy rule that allows Kafka requests, together with the list that contains it.
+/// A network policy rule that allows Kafka requests, paired with the list of L7 rules it came from.
 type Rule<'a> = (&'a RuleList, &'a KafkaRule);
 
 /// The header of a Kafka request.
@@ -50,7 +50,7 @@ pub(super) struct Checked<'a> {
     /// Each requested topic with the rule that allows it, if any. A request without topics has a
     /// single element without a topic name.
     pub(super) verdicts: Vec<(Option<Bytes>, Option<Rule<'a>>)>,
-    /// The pieces of the request to send to the broker. Empty if nothing is forwarded.
+    /// The byte chunks that make up the request for the broker. Empty if nothing is forwarded.
     pub(super) forwarded: Vec<Bytes>,
     pub(super) reply: Reply,
 }
@@ -145,7 +145,8 @@ fn topic_verdicts<'a>(
     verdicts
 }
 
-/// Returns the denied topics of each topic list in a Kafka request.
+/// Returns the topics of a Kafka request that policy denies. A request can contain several lists of
+/// topics, and the result has one element for each list.
 fn denied_topics(fields: &Fields, is_allowed: impl Fn(&Topic) -> bool) -> Vec<Vec<Topic>> {
     fields
         .lists
@@ -231,7 +232,8 @@ fn rules(access: &Access) -> impl Iterator<Item = Rule<'_>> {
         .flat_map(|list| list.kafka().iter().map(|rule| (&list.source, rule)))
 }
 
-/// Returns a copy of a topic that does not keep the buffer of the whole Kafka message alive.
+/// Clones a topic and copies its name into a new allocation, so that the clone does not keep the
+/// buffer of the whole Kafka message alive.
 fn detached(topic: &Topic) -> Topic {
     let mut topic = topic.clone();
     topic.name = topic.name.map(|name| Bytes::copy_from_slice(&name));
