@@ -1,4 +1,5 @@
-//! `landbridge-agent cleanup`: removes everything that the agent keeps on a node when it stops.
+//! `landbridge-agent cleanup`: removes the datapath and the files that a stopped agent leaves
+//! behind on a node.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! The command line of the agent. Each part declares its own flags, and this module combines them.
+//! The command line of the agent. Each component of the agent declares its own flags, and this
+//! module combines them.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -260,8 +261,8 @@ fn host_firewall(
     for (host, port) in servers.filter_map(|url| host_and_port(url)) {
         match host.parse::<IpAddr>() {
             Ok(address) => exemptions.push(Exemption::to(address.into(), port)),
-            // A hostname needs a DNS lookup and may resolve to any IP, so allow DNS and the server
-            // port to all destinations.
+            // The server's hostname needs a DNS lookup and may resolve to any IP. So the host
+            // firewall must allow the DNS port and the server's port for all destinations.
             Err(_) => exemptions.extend([port, DNS_PORT].map(Exemption::to_any)),
         }
     }

@@ -1,6 +1,8 @@
-//! External traffic: the settings, the prefilter task, and the probes for direct server return.
+//! Sets up the handling of traffic from outside the mesh: its settings, the prefilter that drops
+//! packets by source address, and the probes for direct server return.
 //!
-//! The [writer](crate::datapath::writer) sets up XDP and pacing, because they belong to interfaces.
+//! XDP and packet pacing are configured per network interface, so the datapath's
+//! [writer](crate::datapath::writer) sets them up.
 
 pub(crate) mod prefilter;
 pub(crate) mod return_path;

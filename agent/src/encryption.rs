@@ -140,7 +140,8 @@ pub(crate) struct Encryptor {
     routes: TunnelRoutes,
     peers: Peers,
     checks: KeyChecks,
-    /// The key rotation in progress. It is set while the node's next public key is published.
+    /// The progress of switching to a new WireGuard key, or `None` unless the node's next public
+    /// key is in the store.
     rotation: Option<Rotation>,
     /// The reachability of other nodes at the previous check, kept to detect newly unreachable
     /// nodes.
@@ -149,7 +150,8 @@ pub(crate) struct Encryptor {
     /// When the routes into the WireGuard device are next re-read from the kernel.
     next_audit: Instant,
     failure: Option<Failure>,
-    /// True if no WireGuard state is left in the kernel.
+    /// Whether the WireGuard device and its routes are known to be gone, so that they need not be
+    /// removed again.
     is_clean: bool,
     report: watch::Sender<EncryptionReport>,
 }
@@ -213,7 +215,8 @@ impl Encryptor {
                         self.step(&plan).await;
                         plan
                     }
-                    // The store has not been read yet, so the kernel state is left unchanged.
+                    // The desired WireGuard configuration is unknown until the store has been read,
+                    // so leave the device and its routes unchanged.
                     None => Arc::default(),
                 };
 
@@ -286,9 +289,9 @@ impl Encryptor {
                         continue;
                     }
 
-                    // Update WireGuard at once if an interface or routing rule has changed, since
-                    // every update checks those. Changed routes have to wait for the scheduled
-                    // repair, which re-reads them.
+                    // Every WireGuard update checks the interfaces and routing rules, so update at
+                    // once if one of them has changed. After a route change, wait for the scheduled
+                    // repair, because an ordinary update does not re-read the routes.
                     let repair_time = self.repairs.request(Instant::now());
                     due = if change == NetworkChange::Setting { now } else { due.min(repair_time) };
                 }
@@ -301,8 +304,9 @@ impl Encryptor {
         }
     }
 
-    /// Confirms another node's next public key, or records that another node has confirmed ours.
-    /// Returns `false` if the message was ignored.
+    /// Handles a key rotation message, in which another node either asks whether this node has
+    /// installed its next public key, or confirms that it has installed ours. Returns `false` if
+    /// the message was ignored.
     fn handle_key_check(
         &mut self,
         plan: &EncryptionPlan,
@@ -348,7 +352,8 @@ impl Encryptor {
                 .is_subset(&previous.unreachable)
     }
 
-    /// Performs one WireGuard update: advances key rotation, applies `plan` and reports the result.
+    /// Performs one WireGuard update: advances key rotation, brings the device to the desired state
+    /// in `plan`, and reports the result.
     async fn step(&mut self, plan: &EncryptionPlan) {
         // The device is updated even if key rotation fails, so that a key that cannot be saved does
         // not stop traffic.
@@ -416,7 +421,8 @@ impl Encryptor {
             block_in_place(|| self.keys.create_next())?;
         }
 
-        // Other nodes can only confirm the next key after it has been published in the store.
+        // Wait until this node's next public key is in the store, because other nodes cannot
+        // install it before then.
         let public_keys = self.keys.public();
         let next = match public_keys.next {
             Some(next) if plan.published == Some(public_keys) => next,
@@ -426,8 +432,8 @@ impl Encryptor {
             }
         };
 
-        // Only reachable nodes have to confirm the next key before it is used. A forced rotation
-        // needs no confirmations.
+        // Before this node switches to its next key, all reachable nodes must confirm that they
+        // have installed it. A forced rotation does not wait for them.
         let reachability = Arc::clone(&self.inputs.health.borrow().reachability);
         let is_forced = plan.retired.forced.contains(&current);
         let required_nodes = plan.required().filter(|(name, node)| {
@@ -530,7 +536,8 @@ impl Encryptor {
             reply,
         };
 
-        // A send error is ignored, because the reconciler only stops when the agent shuts down.
+        // Ignore a failure to queue the request. It means that the reconciler has stopped, which
+        // only happens when the agent shuts down.
         let _ = self.inputs.reconciler.send(request).await;
         attached.await??;
         Ok(device)

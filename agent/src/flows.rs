@@ -140,7 +140,8 @@ pub(crate) fn start(
     node.tasks
         .add_on_own_thread("monitor", async move { monitor.run().await });
 
-    // Report which audit mode is on, and how many packets policies would have dropped.
+    // In audit mode, policy violations are recorded instead of dropped. Report which policies are
+    // audited, and how many packets they would have dropped.
     if has_audit_mode {
         let audits_pods = node.settings.policies.policy_audit_mode;
         node.report.add(move |report| {

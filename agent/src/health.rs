@@ -112,7 +112,8 @@ pub(crate) struct Health {
     pub(crate) settled: bool,
 }
 
-/// Probes that are due within this time are sent together.
+/// The minimum time between two batches of health probes. Probes that become due in between are
+/// sent together.
 const TICK: Duration = Duration::from_millis(10);
 /// How often the prober wakes up while it has no nodes to probe.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -230,8 +231,8 @@ impl HealthProber {
     /// If the socket fails.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> io::Result<()> {
         let mut next_tick = Instant::now();
-        // True if the loop woke up before `next_tick`, and so had to postpone sending probes and
-        // publishing results until then.
+        // Whether sending probes and publishing results had to be postponed to `next_tick`, because
+        // the loop woke up before the minimum interval between two batches had passed.
         let mut has_deferred_work = false;
 
         loop {
@@ -279,7 +280,8 @@ impl HealthProber {
         let probed = self.probed.get_or_insert_default();
         let changes = changes(probed, &self.targets.borrow_and_update());
 
-        // Remove all old addresses first, because a node may take over another node's addresses.
+        // Remove the old addresses of all changed nodes from the index before adding new addresses.
+        // Otherwise, an address that has moved between nodes could be added and then removed.
         for TargetAddresses { health, router, .. } in
             changes.keys().filter_map(|node| probed.remove(node))
         {
@@ -381,8 +383,9 @@ impl HealthProber {
         Ok(())
     }
 
-    /// Publishes the probe results if a node's reachability has changed, or if the results have become
-    /// complete or incomplete. Otherwise, publishes once per `PATHS_INTERVAL` to refresh round-trip times.
+    /// Publishes the probe results if a node's reachability has changed, or if the prober has
+    /// started or finished waiting for the first results of new nodes. Otherwise, publishes once
+    /// per `PATHS_INTERVAL` to refresh round-trip times.
     fn publish(&mut self) {
         let settled = self.probed.is_some() && self.prober.is_settled();
         let is_due = self

@@ -178,7 +178,8 @@ impl GrpcServer {
         };
 
         let view = datapath.view.clone();
-        // With CNI chaining, the local pod addresses change, so they are looked up on each use.
+        // Look up the addresses of local pods on each use, because they are not limited to fixed
+        // CIDRs when another CNI plugin assigns them.
         let local_pod_prefixes = Box::new(move || {
             pods.prefixes()
                 .chain(view.status().chained_pods.iter().copied())
@@ -248,7 +249,8 @@ impl GrpcServer {
         });
         let remote_server = server().layer(authorization).add_routes(remote_routes);
 
-        // Connections go from the TLS acceptor through the revocation check to the gRPC server.
+        // Wrap the accepted TLS connections before the gRPC server gets them, so that a client is
+        // disconnected when its key is revoked.
         let (sender, connections) = mpsc::channel(1);
         let revoked = watch::Sender::new(BTreeSet::new());
         let connections = mutual_tls::until_revoked(

@@ -111,8 +111,8 @@ pub struct Handover {
     pub proxy_map: OwnedFd,
     /// The `NAMED_ADDRESSES` map, to which the proxy adds the addresses that DNS rules allow.
     pub addresses_map: OwnedFd,
-    /// The proxy's listening sockets: one for TCP, one for packets that the datapath holds until
-    /// the proxy releases them, and the sockets for each UDP port.
+    /// The proxy's listening sockets: one for TCP, the sockets for each UDP port, and one that
+    /// receives packets, such as SYNs, that may not continue until the proxy releases them.
     pub listeners: Vec<OwnedFd>,
 }
 
@@ -121,7 +121,8 @@ pub struct Handover {
 #[serde(rename_all = "camelCase", default)]
 pub struct Sender {
     pub version: String,
-    /// Whether Kubernetes or systemd started the process and is responsible for upgrading it.
+    /// Whether Kubernetes or systemd started the process that passes its sockets, and is therefore
+    /// responsible for upgrading it.
     pub is_supervised: bool,
     /// Whether the process can release the packets, such as SYNs, that the datapath holds back for
     /// the proxy. An older proxy without this feature would get no connections, so the agent
@@ -130,8 +131,8 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// Returns the version and capabilities of the current process, to send along with a
-    /// [`Handover`].
+    /// Returns the version and capabilities of the current process, which a new proxy receives
+    /// together with the sockets in a [`Handover`].
     pub fn this_version(is_supervised: bool) -> Self {
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -142,21 +143,22 @@ impl Sender {
 }
 
 impl Folder {
-    /// Returns the path of the JSON file with the [`Settings`]. The agent replaces the file before
-    /// the BPF maps depend on the new settings.
+    /// Returns the path of the JSON file with the proxy's policy rules and options ([`Settings`]).
+    /// The agent replaces the file before it makes BPF map changes that rely on the new rules.
     pub fn rules(&self) -> PathBuf {
         self.0.join("rules.json")
     }
 
-    /// Returns the path of the JSON file with the
-    /// [`BalancedServices`](landbridge_agent_mesh::BalancedServices). The agent replaces the file
-    /// after it has updated the BPF maps.
+    /// Returns the path of the JSON file with the [services that the proxy load
+    /// balances](landbridge_agent_mesh::BalancedServices). The agent replaces the file after it has
+    /// updated the BPF maps.
     pub fn services(&self) -> PathBuf {
         self.0.join("services.json")
     }
 
-    /// Returns the path of the JSON file with the [`Routing`](landbridge_agent_mesh::Routing),
-    /// which includes private keys. The agent replaces this file before the services file.
+    /// Returns the path of the JSON file with the [Gateways, routes and
+    /// certificates](landbridge_agent_mesh::Routing), including private keys. The agent replaces
+    /// this file before `services.json`.
     pub fn routing(&self) -> PathBuf {
         self.0.join("routing.json")
     }
@@ -167,9 +169,10 @@ impl Folder {
         self.0.join("certificates.json")
     }
 
-    /// Returns the path of the JSON file that lists the IPs of pods whose identity has just
-    /// changed. The agent replaces the file after it has updated the BPF maps. The list is only a
-    /// hint, because the proxy takes identities from packets.
+    /// Returns the path of the JSON file that lists the IPs of pods whose security identity has
+    /// just changed. The agent replaces the file after it has updated the BPF maps. The list only
+    /// tells the proxy which connections to check; the proxy learns the new identities from
+    /// packets.
     pub fn relabelled_pods(&self) -> PathBuf {
         self.0.join("relabelled-pods.json")
     }
@@ -212,8 +215,8 @@ impl Folder {
     }
 }
 
-/// Returns the name of a Gateway's interface in the namespace of the proxy, by the ID of its
-/// endpoint.
+/// Returns the name of the interface, in the proxy's network namespace, of the Gateway with the
+/// given endpoint ID.
 pub fn gateway_interface(endpoint: u16) -> String {
     format!("gateway{endpoint}")
 }
@@ -286,8 +289,8 @@ impl Handover {
         let fds = [&self.namespace, &self.proxy_map, &self.addresses_map]
             .into_iter()
             .chain(&self.listeners);
-        // One message carries at most `MAX_FDS` descriptors. That limit leaves room for the sockets
-        // of both IP families of each UDP port that is passed.
+        // One message carries at most `MAX_FDS` descriptors, so any further listeners are left out.
+        // The cut never separates the IPv4 and IPv6 sockets of a UDP port.
         let fds: Vec<BorrowedFd<'_>> = fds.map(AsFd::as_fd).take(MAX_FDS).collect();
 
         fd_passing::send(stream, &serde_json::to_vec(&self.sender)?, &fds)

@@ -82,7 +82,8 @@ impl Question {
 }
 
 impl LearnedAddress {
-    /// Returns the key of this address in the `NAMED_ADDRESSES` map.
+    /// Returns the key of this address in the `NAMED_ADDRESSES` map, which holds the addresses that
+    /// DNS policies allow each pod to reach.
     pub fn key(&self) -> NameKey {
         NameKey {
             address: self.address.into(),

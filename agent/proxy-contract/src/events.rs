@@ -92,15 +92,17 @@ pub enum Details {
 pub struct HttpDetails {
     pub method: String,
     pub host: String,
-    /// The path, and the query unless it is redacted.
+    /// The path of the request URL, followed by the query string unless the query is redacted.
     pub target: String,
     /// The HTTP version, such as `HTTP/1.1`.
     pub protocol: Cow<'static, str>,
     /// The header names, each with its value unless the value is redacted.
     pub headers: Vec<(String, Option<String>)>,
-    /// The headers whose values differ from what a rule with a `mismatch` action expects.
+    /// The request headers that do not have the value that an HTTP policy rule expects, if that
+    /// rule specifies an action to take on a mismatch.
     pub mismatches: Vec<String>,
-    /// Why no rule could allow the request, such as an ambiguous path.
+    /// A flaw in the HTTP request, such as an ambiguous path, that keeps any policy rule from
+    /// allowing it.
     pub defect: Option<Cow<'static, str>>,
 }
 
@@ -143,7 +145,8 @@ pub struct RequestCount {
 }
 
 impl Outcome {
-    /// Whether the server has failed. Errors of the client do not count, as in OpenTelemetry.
+    /// Whether the request ended in a server error, such as HTTP 5xx. As in OpenTelemetry, client
+    /// errors do not count.
     pub const fn is_failure(&self) -> bool {
         match self {
             // The gRPC codes that count as server failures are `UNKNOWN` (2), `DEADLINE_EXCEEDED`

@@ -40,7 +40,8 @@ sockopt_impl!(
     bool
 );
 
-/// Returns the socket that accepts all connections, with IPv6 if the kernel has it.
+/// Opens the listener for all TCP connections that are redirected to the proxy. It is dual-stack if
+/// the kernel supports IPv6.
 ///
 /// # Errors
 /// If the port is in use, or the thread lacks `CAP_NET_RAW`.
@@ -65,7 +66,8 @@ pub fn listen_for_connections() -> io::Result<OwnedFd> {
     Ok(socket.into())
 }
 
-/// Returns the sockets that receive the datagrams of pods to a port, with IPv6 if the kernel has it.
+/// Opens the sockets on which the proxy receives the UDP datagrams that pods send to `port`: one
+/// for IPv4, and one for IPv6 if the kernel supports it.
 ///
 /// # Errors
 /// If the port is in use, or the thread lacks `CAP_NET_RAW`.
@@ -93,8 +95,8 @@ pub fn listen_for_datagrams(port: u16) -> io::Result<Vec<OwnedFd>> {
             setsockopt(&udp, Ipv6RecvPacketInfo, &true)?;
         }
 
-        // Only the agent may exceed the system's receive buffer limit, so fall back to a size
-        // that the kernel caps.
+        // Exceeding the system's receive buffer limit takes privileges that the agent has but the
+        // proxy lacks. Without them, let the kernel cap the size.
         if setsockopt(&udp, RcvBufForce, &QUEUE_BYTES).is_err() {
             udp.set_recv_buffer_size(QUEUE_BYTES)?;
         }
@@ -116,8 +118,8 @@ pub fn listen_for_held_packets() -> io::Result<OwnedFd> {
         Some(ether_type.into()),
     )?;
 
-    // Only the agent may exceed the system's receive buffer limit, so fall back to a size
-    // that the kernel caps.
+    // Exceeding the system's receive buffer limit takes privileges that the agent has but the proxy
+    // lacks. Without them, let the kernel cap the size.
     if setsockopt(&socket, RcvBufForce, &QUEUE_BYTES).is_err() {
         socket.set_recv_buffer_size(QUEUE_BYTES)?;
     }
@@ -154,7 +156,8 @@ pub fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Like [`bind`], but the socket is not bound yet. `address` only selects the IP family.
+/// Creates a non-blocking socket that may use non-local addresses. Unlike [`bind`], it leaves the
+/// socket unbound, and `address` only selects the IP family.
 ///
 /// # Errors
 /// If the thread lacks `CAP_NET_RAW`.
@@ -173,10 +176,10 @@ pub fn transparent(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Sets the options of a TCP socket. Accepted sockets inherit them from the listener.
+/// Configures a TCP socket for proxying. Accepted sockets inherit these options from the listener.
 ///
-/// The proxy's kernel answers the keep-alive probes of both sides, so the proxy has to send its own
-/// to notice that a side is gone.
+/// The keep-alive probes of the client and the server end at the proxy and never reach the other
+/// side. The proxy therefore sends its own probes to notice when either is gone.
 ///
 /// # Errors
 /// If the socket is not a TCP socket.

@@ -27,7 +27,8 @@ pub struct ResultCounts {
     pub server_errors: u64,
 }
 
-/// How many requests of a client an ejected backend may get until the agent's next message.
+/// A limit on the requests that a client may send to a backend that outlier detection has ejected.
+/// It applies until the agent sends the proxy new limits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Allowance {

@@ -48,8 +48,8 @@ pub(super) async fn join_cluster(
         }
     };
 
-    // Keep the apiserver addresses up to date, because apiservers may start or move during the
-    // wait.
+    // Keep the apiserver addresses up to date, because apiservers may start or move while this node
+    // waits to join the cluster.
     tokio::select! {
         pods = joining => pods,
         never = apiservers::follow(config.store.apiservers_file.as_deref(), store) => never,
@@ -93,8 +93,8 @@ async fn pod_cidr(
 
     let keyspace = Keyspace::state(local.cluster.clone());
     let key = keyspace.key(&RecordName::Node(local.node.clone()));
-    // Agents write a `NodeEpochs` record, so its presence shows that an agent has run under this
-    // node name before.
+    // Each agent writes this store key for its node, so if the key exists, an agent has run under
+    // this node name before.
     let epochs_key = NodeEpochs::key(&local.node).to_string();
     let origin = Origin {
         keyspace,
@@ -110,8 +110,9 @@ async fn pod_cidr(
                 let v4 = node.ipv4_pod_cidrs.first().copied();
                 match PodCidr::new(v4, node.ipv6_pod_cidrs.first().copied())? {
                     Some(cidr) => {
-                        // If the node had an agent before, it was reinstalled or has a new pod
-                        // CIDR. Record that any pod IP may have been in use.
+                        // An agent ran here before, but no pod CIDR is saved, so the node was
+                        // reinstalled or has a new CIDR. Record that any pod IP may have belonged
+                        // to an earlier pod.
                         if earlier_agent_record.is_some() {
                             state.save_address_history(&AddressHistory::lost())?;
                         }

@@ -23,7 +23,7 @@ pub(super) enum Code {
     TryAgainLater = 11,
     /// The reply to the CNI STATUS command if the plugin cannot currently add pods.
     NotAvailable = 50,
-    /// A network request to the kernel failed.
+    /// A kernel networking operation failed, such as entering the pod's network namespace.
     Network = 100,
     /// The agent refused a request.
     Refused = 101,

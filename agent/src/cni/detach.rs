@@ -54,8 +54,8 @@ pub(super) async fn gc(config: &NetworkConfig) -> Result<Answer, CniError> {
         .endpoints;
 
     let mut outcome = Ok(Answer::Done);
-    // Skip the endpoints of other CNI networks, because the runtime's list covers only this
-    // network.
+    // The container runtime lists the attachments in use only for this CNI network. Skip the
+    // endpoints of other networks, which would otherwise appear unused and be removed.
     let network_endpoints = endpoints
         .into_iter()
         .filter(|endpoint| endpoint.network == config.name);

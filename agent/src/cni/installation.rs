@@ -208,9 +208,11 @@ impl CniDirs {
         Ok(!is_installed)
     }
 
-    /// Returns a configuration that the container runtime would use instead of ours, unless ours is installed already.
+    /// Returns the name of another CNI's configuration file that the container runtime would prefer
+    /// to Landbridge's. Returns `None` if Landbridge's file is already installed.
     ///
-    /// Multus is allowed: it calls the plugin of the next configuration.
+    /// A Multus file does not count, because Multus delegates to the plugin in the next
+    /// configuration file.
     pub(crate) fn obstacle(&self) -> Option<String> {
         let first = self.first_configuration().ok()??;
         let is_installed = self.configuration.join(CONFIGURATION).exists();

@@ -160,7 +160,7 @@ impl NetworkConfig {
     }
 }
 
-/// Parses container ID and interface name.
+/// Reads and validates the container ID and the interface name from the CNI environment variables.
 pub(super) fn attachment(
     environment: impl Fn(&str) -> Option<String>,
 ) -> Result<Attachment, CniError> {

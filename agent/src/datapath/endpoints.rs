@@ -61,7 +61,7 @@ pub(crate) struct Endpoints {
 enum PendingRequest {
     /// An IP allocation request that waits until the pod has a security identity.
     Allocate(NewEndpoint, Reply<Allocation>),
-    /// An activation request that waits until the BPF maps contain the endpoint.
+    /// A request to enable a pod's traffic, which waits until the BPF maps contain the endpoint.
     Activate {
         attachment: Attachment,
         reply: Reply<()>,
@@ -148,13 +148,15 @@ impl Endpoints {
         epochs.collect()
     }
 
-    /// Returns the version that this cluster's state must reach before other nodes can confirm that
-    /// they have forgotten the IPs of all pods that were deleted on this node.
+    /// Returns the epoch by which this cluster has stopped publishing the IPs of this node's
+    /// deleted pods. The cluster's epoch counter must reach this value before other nodes can
+    /// confirm that they have forgotten those IPs.
     pub(crate) fn wanted_epoch(&self) -> u64 {
         self.table.history().wanted_epoch()
     }
 
-    /// Returns the network namespaces of the activated pods. Gateways have none of their own.
+    /// Returns the network namespace path of each pod whose interface is set up, by interface
+    /// index. Gateway endpoints are left out, because they have no namespace of their own.
     pub(crate) fn namespace_paths(&self) -> NamespacePaths {
         let paths = self.iter().filter_map(|record| {
             let interface = *self.interfaces.get(&record.attachment)?;
@@ -164,7 +166,8 @@ impl Endpoints {
         paths.collect()
     }
 
-    /// Returns the activated endpoints by address, if they changed since the last call.
+    /// Returns all endpoints whose interface is set up, by IP address. Returns `None` if they have
+    /// not changed since the last call.
     pub(crate) fn take_changes(&mut self) -> Option<BTreeMap<IpAddr, LocalEndpoint>> {
         std::mem::take(&mut self.is_changed).then(|| self.activated())
     }
@@ -237,8 +240,8 @@ impl Endpoints {
                 PendingRequest::Allocate(_, reply) if reply.is_closed() => {}
                 PendingRequest::Activate { reply, .. } if reply.is_closed() => {}
                 PendingRequest::Allocate(new_endpoint, reply) => {
-                    // Allocate only after the whole store has been read, because the pod CIDR and
-                    // the policies may have changed.
+                    // Allocate an IP only after the agent has read the whole store, because its pod
+                    // CIDR and policies may be outdated until then.
                     let published_pod = if has_read_store && mesh.is_complete() {
                         mesh.pod(&new_endpoint.pod)
                             .filter(|pod| has_uid(pod, &new_endpoint.uid))
@@ -357,7 +360,8 @@ impl Endpoints {
         let pod = record.pod();
         let interface = self.netlink.existing(&name).await?;
 
-        // Attach the programs first. They drop every packet until the endpoint is in the maps.
+        // Attach the BPF programs before marking the endpoint as active, so that no packet passes
+        // unchecked. They drop every packet until the endpoint is in the BPF maps.
         datapath.attach_endpoint(record)?;
         block_in_place(|| self.table.activate(attachment, activation))?;
         self.interfaces.insert(attachment.clone(), interface.index);
@@ -508,8 +512,8 @@ impl Endpoints {
             };
             let addresses: Vec<_> = cidr.of_each_family(record.address).collect();
 
-            // Counting neighbour entries is enough to detect damage, because an interface loses
-            // them when it is set down or its MAC address changes.
+            // An interface loses its neighbour entries when it is set down or its MAC address
+            // changes. If it still has an entry for each pod IP, it needs no repair.
             let is_intact = neighbour_counts
                 .get(index)
                 .is_some_and(|count| *count >= addresses.len());

@@ -29,7 +29,7 @@ pub(crate) use self::delay::{DELAY_INTERFACE, DelayLine};
 /// Capacity of the reconciler's request queue. When the queue is full, callers wait.
 const QUEUE_LEN: usize = 16;
 
-/// Why this node does not enforce a fault.
+/// Why a fault injection request has failed on this node.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FaultError {
     #[error("the agent is starting or stopping; try again in a moment")]
@@ -99,7 +99,8 @@ impl FaultClient {
         (Self { requests }, queue)
     }
 
-    /// Injects a fault, or extends its lease.
+    /// Injects a network fault for the duration `lease`, or extends the fault if it is already
+    /// active.
     pub(crate) async fn inject(
         &self,
         fault: WantedFault,
@@ -114,7 +115,7 @@ impl FaultClient {
         .await?
     }
 
-    /// Ends a fault. Returns whether it existed.
+    /// Stops injecting the fault with this ID. Returns whether the fault existed.
     pub(crate) async fn remove(&self, id: String) -> Result<bool, FaultError> {
         self.send(|reply| FaultRequest::Remove { id, reply }).await
     }
@@ -195,7 +196,7 @@ impl Faults {
         self.0.remove(id).is_some()
     }
 
-    /// Removes the faults whose lease has ended. Returns whether there were any.
+    /// Removes the injected faults whose deadline has passed. Returns whether there were any.
     pub(crate) fn remove_expired(&mut self, now: Duration) -> bool {
         let previous_len = self.0.len();
         self.0.retain(|_, fault| now < fault.deadline);

@@ -28,7 +28,7 @@ use crate::host::netlink::Netlink;
 use crate::host::proxy_namespace::{self, PROXY_INTERFACE};
 use crate::host::sysctl;
 
-/// How often the proxy is checked while pods need it.
+/// How often the agent checks the L7 proxy's heartbeat while any pod needs the proxy.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum time between two attempts to start the proxy.
 const START_INTERVAL: Duration = Duration::from_secs(5);
@@ -109,8 +109,8 @@ impl ProxyKeeper {
         let is_supervised = false;
         let this_version = Sender::this_version(is_supervised);
 
-        // The datapath holds packets such as SYNs until the proxy releases them, which older
-        // proxies never do.
+        // This version's datapath holds back packets such as SYNs until the proxy releases them. An
+        // older proxy that never releases them is incompatible, because its connections would hang.
         let is_incompatible = running
             .as_ref()
             .is_some_and(|running| !running.sender.releases_held_packets);
@@ -121,8 +121,9 @@ impl ProxyKeeper {
 
         let is_namespace_new = running.is_none();
         let (namespace, listeners) = if let Some(mut running) = running {
-            // Keep only the listening sockets that every proxy needs. Holding the other sockets
-            // would keep their ports open after the last L7 rule for them is removed.
+            // Of the sockets received from the running proxy, keep only those that are needed
+            // whatever the L7 rules are. Holding the others would keep their ports open after the
+            // last rule for them is removed.
             running.listeners.retain(is_permanent_socket);
             (running.namespace, running.listeners)
         } else {
@@ -179,8 +180,8 @@ impl ProxyKeeper {
         Ok((keeper, HandoverServer { listener, handover }))
     }
 
-    /// Publishes new rules and pods to the proxy. Call this before writing them to the BPF maps.
-    /// Returns false if the write failed and must be retried.
+    /// Writes changed L7 rules and local pod addresses to the proxy's rules file. Call this before
+    /// writing them to the BPF maps. Returns false if the write failed and must be retried.
     pub(crate) fn publish(&mut self, mesh: &Mesh) -> bool {
         let rules = mesh.proxy_rules();
         let has_same_rules = self
@@ -207,8 +208,9 @@ impl ProxyKeeper {
         true
     }
 
-    /// Tells the proxy which pods have a new security identity. If the write fails, the proxy
-    /// learns the identity from its next TCP keep-alive probe.
+    /// Tells the proxy through a file which pods have a new security identity. If the file cannot
+    /// be written, the proxy still learns a pod's new identity when it next sends a TCP keep-alive
+    /// probe on a connection with that pod.
     pub(crate) fn publish_relabelled_pods(&mut self, addresses: &[IpAddr]) {
         if addresses.is_empty() || !self.has_pod_rules() {
             return;
@@ -234,8 +236,9 @@ impl ProxyKeeper {
         self.is_namespace_new
     }
 
-    /// Publishes the routes to the proxy, followed by the backends that are in the BPF maps.
-    /// Returns false if a write failed and must be retried.
+    /// Writes the proxy's files for L7 load balancing: first the routes, and then the services with
+    /// the backends that the BPF maps currently list. Returns false if a write failed and must be
+    /// retried.
     pub(crate) fn publish_services(&mut self, mesh: &Mesh, maps: &MapContents) -> bool {
         let services = match &self.services {
             Some(previous) => mesh.balanced_services(maps, previous),
@@ -443,7 +446,8 @@ async fn find_reusable_proxy(
         return Ok(None);
     };
 
-    // Do not reuse a namespace without a socket on `LISTENER_PORT`: it is from an older version.
+    // If the running proxy has no socket on `LISTENER_PORT`, an older version set up its network
+    // namespace, which therefore cannot be reused.
     let is_reusable = is_interface_unchanged
         && handover
             .listeners
@@ -495,7 +499,8 @@ async fn connect_namespace(
     Ok(())
 }
 
-/// Returns whether the proxy needs a socket regardless of which ports the L7 rules use.
+/// Returns whether `socket` is one that the proxy always needs, rather than one that was opened for
+/// the port of a particular L7 rule.
 fn is_permanent_socket(socket: &OwnedFd) -> bool {
     has_port(socket, dns::PORT)
         || has_port(socket, LISTENER_PORT)
@@ -529,8 +534,8 @@ pub(crate) fn proxy_state(keeper: Option<&ProxyKeeper>, rules: &ProxyRules) -> P
 }
 
 impl HandoverServer {
-    /// Sends the network namespace and sockets to each proxy that asks, until the future is
-    /// dropped.
+    /// Passes the proxy's network namespace and listening sockets to each new proxy process that
+    /// requests them. Runs until the future is dropped.
     pub(crate) async fn run(self) -> io::Result<()> {
         loop {
             let (mut stream, _) = self.listener.accept().await?;

@@ -72,8 +72,8 @@ use crate::store::feeds::{PREFIXES, StoreEvent};
 const BATCH_LEN: usize = 4096;
 /// The longest pause between two reconciliations while store events keep arriving.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
-/// After a large reconciliation, the reconciler pauses for this many times its duration (at most
-/// [`BATCH_PAUSE`]), so that further changes are batched.
+/// The duration of a large reconciliation is multiplied by this factor to get the pause that
+/// follows it, up to [`BATCH_PAUSE`]. Changes that arrive during the pause are applied together.
 const BATCH_FACTOR: u32 = 9;
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of problems in a node report.
@@ -108,13 +108,14 @@ pub(crate) struct Reconciler {
     problems: BTreeSet<MeshProblem>,
     /// The mesh problems to include in the node's status report, truncated to [`MAX_REPORTED`].
     reported: Arc<[Problem]>,
-    /// The services that have failed over, for the node's status report.
+    /// The services whose traffic has failed over from their preferred clusters to other clusters.
+    /// They are listed in the node's status report.
     failovers: Arc<BTreeMap<NamespacedName, FailoverReport>>,
     /// The services without backends, for the metrics.
     without_backends: Arc<BTreeSet<NamespacedName>>,
     /// Whether any input of the reconciler has changed since the last reconciliation.
     is_dirty: bool,
-    /// The time at which the pause after the last reconciliation ends.
+    /// The earliest time at which the next reconciliation may start, unless it is urgent.
     next_pass: Instant,
     /// Whether pod sockets must be checked for stale backends, because a backend, an address or a
     /// node has gone away since the last check.
@@ -130,7 +131,8 @@ pub(crate) struct AddressStatus {
     /// The load balancer IPs that this node announces, or `None` until they are read from the
     /// kernel.
     pub(crate) held: Option<BTreeSet<IpAddr>>,
-    /// The load balancer IPs that this node announces as the standby for another node.
+    /// The load balancer IPs that this node has taken over from the node that normally announces
+    /// them.
     pub(crate) taken_over: BTreeSet<IpAddr>,
     /// Addresses that this node should announce, but that another machine already uses.
     pub(crate) conflicts: BTreeMap<IpAddr, MacAddress>,
@@ -161,7 +163,8 @@ pub(crate) struct Inputs {
 /// agent.
 pub(crate) struct Outputs {
     pub(crate) status: watch::Sender<SyncStatus>,
-    /// Triggers a search for pod sockets that are connected to a stale service backend.
+    /// Triggers a search for pod sockets that are still connected to a service backend that they
+    /// should no longer use.
     pub(crate) socket_checks: watch::Sender<()>,
     pub(crate) pass_duration: Histogram,
 }
@@ -307,13 +310,14 @@ impl Reconciler {
         let conflicts = self.inputs.announced.borrow_and_update().conflicts.clone();
         self.mesh.set_address_conflicts(conflicts);
 
-        // Force a full recomputation, so that the announced load balancer IPs get their routes.
+        // Recompute the whole desired state, so that routes are added for the load balancer IPs
+        // that this node now announces.
         self.mesh.recompute();
         self.is_dirty = true;
     }
 
-    /// Reconciles if an input has changed and the pause after the last reconciliation is over. An
-    /// urgent event or a finished BPF map resize skips the pause.
+    /// Reconciles if an input has changed and enough time has passed since the last reconciliation.
+    /// There is no delay if the event is urgent or a BPF map resize has just finished.
     async fn reconcile_if_due(&mut self, is_event_urgent: bool) {
         let have_maps_grown = self.datapath.use_larger_maps();
         let is_urgent = have_maps_grown || is_event_urgent;
@@ -325,8 +329,8 @@ impl Reconciler {
         if self.is_dirty && (is_urgent || Instant::now() >= self.next_pass) {
             self.pass().await;
         } else if is_urgent {
-            // Answer queued CNI requests anyway, because the BPF maps may already contain the
-            // change that they are waiting for.
+            // No reconciliation is needed, but queued CNI requests may be waiting for a change that
+            // the BPF maps already contain. Answer them now.
             self.answer_endpoint_requests();
         }
     }
@@ -377,8 +381,9 @@ impl Reconciler {
         next.unwrap_or_else(|| Instant::now() + AUDIT_INTERVAL)
     }
 
-    /// Returns the time until the next scheduled change in the distribution of service traffic, by
-    /// this node's clock. Returns `None` if there is none, or if the agent is still starting.
+    /// Returns the time, by this node's clock, until a gradual traffic shift or a slow start next
+    /// changes how traffic is spread over service backends. Returns `None` if no change is
+    /// scheduled, or if the agent is still starting.
     fn until_traffic_change(&self) -> Option<Duration> {
         if !self.progress.is_running() {
             return None;
@@ -428,8 +433,8 @@ impl Reconciler {
 
         if self.progress.connected(feed) {
             info!("store connected again");
-            // The node does not acknowledge removed pod IPs while any store watch is disconnected,
-            // so reconcile now to catch up.
+            // While a store watch was disconnected, the node could not report which pod IP removals
+            // it has applied. Reconcile now to bring that report up to date.
             self.is_dirty = true;
         }
 
@@ -461,22 +466,22 @@ impl Reconciler {
 
     fn first_read_completed(&mut self) {
         self.mesh.set_complete(true);
-        // Apply the measured path quality again, because only with all store records does the mesh
-        // know which peers carried traffic before this agent started.
+        // Clusters that were in use before the agent restarted need not pass the health probes
+        // first. Identifying them takes all store records, so apply the probe results again now.
         self.mesh
             .set_path_quality(&self.inputs.health.borrow().quality);
         if self.progress.needs_probes() {
             // Publish the WireGuard configuration early: health probes need the device, which may
             // have to be recreated.
             self.publish_encryption_plan();
-            // Send the probe targets even if there are none, or the prober would never report that
-            // its first results are complete.
+            // Send the list of nodes to probe even if it is empty. Startup waits for the first
+            // round of health probes, which cannot finish without the list.
             self.plan.probe_targets.send_replace(self.probe_targets());
         }
     }
 
-    /// Refuses new pods while the node's published pod CIDR differs from the pod CIDR in use.
-    /// Returns the published pod CIDR in that case.
+    /// Refuses new pods while the store assigns this node a pod CIDR other than the CIDR in use.
+    /// Returns the newly assigned CIDR in that case.
     fn notice_pod_cidr(&mut self) -> Option<IpPrefix> {
         let current = self.endpoints.network().cidr()?;
         let are_records_current = self.mesh.is_complete() && self.progress.has_read_store();
@@ -629,8 +634,8 @@ impl Reconciler {
 
         let duration = begin.elapsed();
         self.outputs.pass_duration.observe(duration.as_secs_f64());
-        // Pause for the maximum time after a failed BPF map write, because an immediate retry would
-        // fail.
+        // After a failed BPF map write, delay the next reconciliation by `MAX_PAUSE`, because an
+        // immediate retry would fail again.
         let pause = if self.datapath.has_failed_writes() {
             MAX_PAUSE
         } else {
@@ -715,8 +720,9 @@ impl Reconciler {
         pass
     }
 
-    /// Notes whether pending BPF map writes can leave pod sockets connected to a stale backend.
-    /// Returns the IPs of the pods whose security identity the writes change.
+    /// Schedules a check of the pods' sockets if pending BPF map writes may invalidate connections,
+    /// for example by removing a backend. Returns the IPs of the pods whose security identity the
+    /// writes change.
     fn note_stale_backends(&mut self, pass: &Pass) -> Vec<IpAddr> {
         let relabelled_pods: Vec<IpAddr> = pass
             .writes
@@ -726,8 +732,8 @@ impl Reconciler {
             .collect();
         self.datapath.remember_relabelled(&relabelled_pods);
 
-        // Finding stale sockets means listing the sockets of all pods, so request it only if
-        // needed.
+        // Finding sockets that are connected to an outdated backend means listing the sockets of
+        // all pods, so request that scan only if a map write can affect a connection.
         self.are_sockets_stale |= !relabelled_pods.is_empty();
         self.are_sockets_stale |= pass
             .writes
@@ -786,11 +792,12 @@ impl Reconciler {
     }
 
     /// Reports each cluster's epoch, a counter that marks how far this node has applied that
-    /// cluster's changes to its BPF maps. This acknowledges the pod IPs that were removed up to
-    /// that point.
+    /// cluster's changes to its BPF maps. The report tells other nodes that this node has forgotten
+    /// the pod IPs that were removed up to that point.
     fn report_epochs(&self) {
-        // Acknowledge changes only while all store watches are connected. The acknowledged counter
-        // arrives on one watch, but covers the records of all watches.
+        // Report progress only while all store watches are connected. The progress counter arrives
+        // on one watch, but reporting it claims that the changes from all watches have been
+        // applied.
         if !self.progress.follows_store() {
             return;
         }
@@ -825,7 +832,7 @@ impl Reconciler {
             .await;
     }
 
-    /// Writes the routes to the changed nodes, and all routes that do not lead to a node.
+    /// Updates the kernel's routing table, but skips the routes to nodes that have not changed.
     async fn write_changed_routes(&mut self, nodes: &[NodeChange]) {
         let present: Vec<MeshNode> = nodes.iter().filter_map(|node| node.after.clone()).collect();
         let cidrs: BTreeSet<_> = nodes

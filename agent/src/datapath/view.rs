@@ -73,11 +73,14 @@ pub(crate) struct SyncStatus {
     /// Whether a failure drill is currently injecting a fault, such as packet loss, on this node.
     pub(crate) has_faults: bool,
     pub(crate) proxy: ProxyState,
-    /// The problems that the last reconciliation found, truncated for the node's status report.
+    /// The problems that the last reconciliation of the BPF maps found. The list is truncated to
+    /// keep the node's status report small.
     pub(crate) problems: Arc<[Problem]>,
-    /// The services that have failed over, truncated for the node's status report.
+    /// The services that have failed over from their preferred clusters. Their number is capped to
+    /// keep the node's status report small.
     pub(crate) failovers: Arc<BTreeMap<NamespacedName, FailoverReport>>,
-    /// The services that have no backends, truncated to limit the size of the metrics.
+    /// The services that have no backends. Their number is capped to limit the size of the exported
+    /// metrics.
     pub(crate) without_backends: Arc<BTreeSet<NamespacedName>>,
 }
 
@@ -109,7 +112,7 @@ pub(crate) enum QueryError {
     Datapath(#[from] DatapathError),
 }
 
-/// An endpoint with its current identity.
+/// A local endpoint, such as a pod's interface, with its IPs and its current security identity.
 #[derive(Clone, Debug)]
 pub(crate) struct EndpointStatus {
     pub(crate) record: EndpointRecord,
@@ -390,8 +393,8 @@ impl NodeView {
         .await
     }
 
-    /// Checks for each inquiry, which names a client and an unresponsive backend, whether a policy
-    /// on this node drops the client's packets.
+    /// Finds out whether this node's policies are the reason why backends do not respond. For each
+    /// given client and backend, checks whether a policy drops the client's packets.
     pub(crate) async fn check_inquiries(
         &self,
         inquiries: Vec<(Inquiry, Option<NodeRef>)>,
@@ -406,8 +409,8 @@ impl NodeView {
         self.send(|reply| Query::MapEntries { query, reply }).await
     }
 
-    /// Returns the connections whose verdict would change if the proposed policy changes in
-    /// `records` were applied.
+    /// Previews the policy changes in `records` without applying them. Returns those of the given
+    /// connections that would become allowed or denied.
     pub(crate) async fn preview(
         &self,
         records: PolicyRecords,
@@ -431,8 +434,8 @@ impl NodeView {
             .await
     }
 
-    /// Returns the backend drains of each cluster that the BPF maps already reflect, or `None`
-    /// while a reconciliation is pending.
+    /// Returns, for each cluster, the requests to drain backends that have taken effect in this
+    /// node's BPF maps. Returns `None` while a reconciliation is pending.
     pub(crate) async fn applied_drains(
         &self,
     ) -> Result<Option<BTreeMap<ClusterName, AppliedDrains>>, QueryError> {

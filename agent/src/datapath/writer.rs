@@ -79,7 +79,8 @@ pub(crate) struct DatapathStats {
     pub(crate) edge: EdgeReport,
 }
 
-/// The network of the node has changed, so that the BPF programs no longer fit. The agent sets everything up again.
+/// A change to the node's network that invalidates the configuration of the loaded BPF programs.
+/// The agent reacts by repeating its setup.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NetworkChanged {
     #[error("interface {OVERLAY_INTERFACE} is gone")]
@@ -197,13 +198,14 @@ impl DatapathWriter {
     ///
     /// Once all writes have succeeded, the BPF programs of an older agent version are replaced.
     pub(crate) fn write_maps(&mut self, writes: &[MapWrite]) -> bool {
-        // First block plaintext to nodes that require encryption. If that fails, write nothing
-        // else.
+        // First block unencrypted packets to nodes that require encryption. If that fails, skip the
+        // other map writes, which could let such packets out.
         let guarded = block_in_place(|| self.maps.guard(writes));
         self.is_guarded = guarded.is_ok();
         let maps::Outcome { failed, error, .. } = match guarded {
             Ok(()) => block_in_place(|| self.maps.write(writes)),
-            // Count at least one failure, so that even an empty batch is retried.
+            // Count at least one failed write even if there was nothing to write, so that the next
+            // reconciliation tries again to block unencrypted packets.
             Err(error) => maps::Outcome::of_error(writes.len().max(1), &error),
         };
 
@@ -311,7 +313,8 @@ impl DatapathWriter {
     /// running. Returns the index of the TAP interface on which the task receives the packets.
     async fn start_delay(&mut self) -> Result<u32, FaultError> {
         if self.delay.as_ref().is_none_or(|delay| !delay.is_running()) {
-            // The TAP interface disappears when its task ends, so configure it for every new task.
+            // Each latency injection task creates its own TAP interface, which has to be configured
+            // anew.
             self.delay = Some(DelayLine::start().map_err(FaultError::Delay)?);
             set_ipv6(DELAY_INTERFACE, false)?;
             let interface = self.netlink.existing(DELAY_INTERFACE).await?;
@@ -374,7 +377,8 @@ impl DatapathWriter {
         Ok(())
     }
 
-    /// Restores the kernel parameters and the overlay interface, if another program has changed them.
+    /// Restores the kernel parameters and the settings of the overlay interface, if another program
+    /// has changed them. If the interface was deleted, the agent must repeat its setup instead.
     ///
     /// # Errors
     /// [`NetworkChanged::Overlay`]: only a new setup creates that interface again.
@@ -394,7 +398,9 @@ impl DatapathWriter {
         Ok(())
     }
 
-    /// Sets the interface to the proxy up, if another program has set it down. Call it only if the node has a proxy.
+    /// Brings the network interface that leads to the proxy back up, if another program has taken
+    /// it down. If the interface was deleted, the agent must repeat its setup instead. Call this
+    /// only if the node has a proxy.
     ///
     /// # Errors
     /// [`NetworkChanged::Proxy`]: only a new setup creates that interface again.

@@ -1,5 +1,6 @@
-//! Writes the prefilter map. This is a separate task because writing a million CIDRs takes seconds
-//! and must not delay other changes.
+//! Writes the BPF map of the prefilter, which drops packets from blocked source CIDRs in XDP. This
+//! is a separate task because writing a million CIDRs takes seconds and must not delay other
+//! changes.
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of prefilter problems in the node report. All problems are logged.
 const MAX_REPORTED_PROBLEMS: usize = 5;
 
-/// The prefilter's section of the node report.
+/// The status of source CIDR blocking, as shown in the node report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct PrefilterState {
     /// The number of blocked source CIDRs in the prefilter's BPF map.
@@ -40,7 +41,7 @@ struct PrefilterWriter {
     actual: Option<Vec<PrefilterKey>>,
 }
 
-/// Adds the task that keeps the prefilter map up to date.
+/// Adds the task that keeps the BPF map of blocked source CIDRs up to date.
 pub(super) fn start(node: &mut NodeContext<'_>, map: PrefilterMap) {
     let writer = PrefilterWriter {
         map,
@@ -91,8 +92,8 @@ impl PrefilterWriter {
         }
     }
 
-    /// Updates the map. Stale CIDRs are removed first, because they may block a new node and
-    /// because the map may be full.
+    /// Updates the BPF map of blocked CIDRs. Stale CIDRs are removed first, because they may cover
+    /// the IP of a new node, and because the map may be full.
     async fn write(&mut self, desired: Vec<PrefilterKey>) -> Result<(), MapError> {
         let actual = self
             .actual

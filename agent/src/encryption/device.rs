@@ -29,7 +29,8 @@ use crate::host::{sysctl, tun};
 const UNUSED_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 76, 66);
 /// How long to wait for `landbridge-wireguard` to start.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// The socket buffer size. It holds 10 ms of traffic at a few Gbit/s while the process waits for a CPU.
+/// The buffer size of the UDP socket for userspace WireGuard. It holds 10 ms of traffic at a few
+/// Gbit/s while `landbridge-wireguard` waits for a CPU.
 const SOCKET_BYTES: usize = 4 << 20;
 
 /// What may run WireGuard.
@@ -60,7 +61,8 @@ pub(super) struct Device {
 
 enum Backend {
     Kernel(KernelWireGuard),
-    /// `landbridge-wireguard`, with the directory through which the agent controls it.
+    /// WireGuard runs in the userspace process `landbridge-wireguard`. The path is the directory
+    /// through which the agent controls that process.
     UserSpace(PathBuf),
 }
 
@@ -135,9 +137,9 @@ fn send_or_kill(request: &Request, folder: &Path) -> io::Result<Reply> {
     block_in_place(|| {
         let reply = request.send(folder, &[]);
 
-        // Treat the process as hung only if reading its state times out, because updating many
-        // peers can be slow. A hang during an update is still detected, because the next update
-        // starts by reading the state.
+        // Treat `landbridge-wireguard` as hung only if a read request times out, because a request
+        // that updates many peers can be slow. A hang during an update is still detected, because
+        // the next update starts with a read.
         if matches!(request, Request::Read) {
             let crash_log = CrashLog::new(folder);
             match &reply {
@@ -300,9 +302,9 @@ impl DeviceOpener {
             Ok(reply) => Ok(Some(reply)
                 .filter(|reply| reply.is_supervised || reply.version == env!("CARGO_PKG_VERSION"))),
             Err(error) if is_timeout(&error) => {
-                // Kill all `landbridge-wireguard` processes that this agent has started. A hung
-                // process is normally found through its crash log, but that only works once it has
-                // received its TUN device.
+                // `landbridge-wireguard` does not reply, so kill every instance that this agent has
+                // started. The crash log, which normally identifies the hung process, cannot
+                // identify one that has not received its TUN device yet.
                 self.helper.kill_all()?;
                 Err(error).context(NO_REPLY)
             }

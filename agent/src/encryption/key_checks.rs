@@ -15,7 +15,8 @@ use tokio::net::UdpSocket;
 use super::device::udp_socket;
 use crate::host::node_network::OVERLAY_INTERFACE;
 
-/// The length of a datagram: one byte for the kind of message, and a 32-byte public key.
+/// The length of a UDP message between agents: one byte that marks it as a question or an answer,
+/// and a 32-byte WireGuard public key.
 const DATAGRAM_LEN: usize = 33;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,8 +43,8 @@ impl KeyChecks {
         Ok(())
     }
 
-    /// Sends a key check to another agent and ignores errors. Loss is harmless, because the node that
-    /// rotates its key repeats unanswered questions.
+    /// Asks another agent whether it has installed a WireGuard key, or answers such a question.
+    /// Errors are ignored, because the node that rotates its key repeats unanswered questions.
     pub(super) fn send(&self, to: IpAddr, message: Message) {
         let (kind, PublicKey(key)) = match message {
             Message::Question(key) => (b'?', key),
@@ -55,7 +56,8 @@ impl KeyChecks {
         }
     }
 
-    /// Waits for a key check from another agent, and returns it with the sender's IP. Cancel safe.
+    /// Waits for another agent to ask or confirm that a WireGuard key is installed. Returns the
+    /// sender's IP and the message. This method is cancel safe.
     pub(super) async fn receive(&self) -> (IpAddr, Message) {
         let Some(socket) = &self.0 else {
             return pending().await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
-/// The maximum number of concurrent streams.
+/// The maximum number of gRPC streams that all clients of the flow APIs may have open at once.
 pub(crate) const MAX_CLIENTS: usize = 100;
 
 #[derive(Clone, Debug)]

@@ -106,7 +106,7 @@ pub(crate) struct PacketDetails {
     pub(crate) is_encrypted: bool,
     /// Length of the frame in bytes.
     pub(crate) length: u16,
-    /// Index of the interface with the program that reported the packet.
+    /// The index of the network interface whose BPF program reported the packet.
     pub(crate) interface: u32,
     /// The policies that allowed or denied the packet. It is only set if the current policies still
     /// produce the same verdict.
@@ -135,7 +135,8 @@ pub(crate) struct FlowEndpoint {
     pub(crate) labels: Option<Labels>,
 }
 
-/// The resolved names, identities and policies for a batch of events.
+/// The names, security identities and policies that were looked up to turn a batch of datapath
+/// events into flows.
 #[derive(Debug, Default)]
 struct FlowNames {
     addresses: BTreeMap<IpAddr, Arc<AddressName>>,
@@ -166,7 +167,7 @@ impl From<landbridge_proxy_contract::Verdict> for Verdict {
     }
 }
 
-/// Returns Hubble's name of an observation point.
+/// Returns Hubble's name for the point in the datapath at which a packet was observed.
 pub(crate) const fn trace_point_name(point: TracePoint) -> &'static str {
     match point {
         TracePoint::ToEndpoint => "to-endpoint",
@@ -448,7 +449,8 @@ impl Flow {
             .into_iter()
             .find(|kind| *kind as u8 == event.kind)?;
 
-        // The subtype is the observation point in a trace event, and the drop reason in other events.
+        // In a trace event, `sub_type` says where in the datapath the packet was observed. In other
+        // events, it says why the packet was dropped.
         let is_trace = kind == EventKind::Trace;
         let reason = Reason(event.sub_type);
         let drop_reason = (!is_trace && reason != Reason::FORWARDED).then_some(reason);
@@ -470,7 +472,8 @@ impl Flow {
             event.destination_identity,
         );
         if is_refused_call(event) {
-            // The packet was dropped before service translation, so it may still address a node port.
+            // The packet was dropped before its destination was rewritten to a backend. If the
+            // destination is a node port, show the name of that port's service.
             destination = destination.with_node_port_name(event.protocol, names);
         }
 
@@ -521,8 +524,8 @@ impl Flow {
             point if point == SocketPoint::AfterReverse as u8 => SocketPoint::AfterReverse,
             _ => SocketPoint::BeforeForward,
         };
-        // The datapath emits an event before service translation only if the service has no
-        // backend.
+        // `BeforeForward` means that the service address was not translated to a backend. The
+        // datapath reports this only if the service has no backend.
         let has_backend = point != SocketPoint::BeforeForward;
 
         let packet_client = if event.client.is_none() {

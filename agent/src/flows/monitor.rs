@@ -35,7 +35,7 @@ const READ_INTERVAL: Duration = Duration::from_millis(100);
 const LEASE: Duration = Duration::from_secs(5);
 /// How often the agent renews the lease that lets the BPF programs write events.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum number of events whose names are resolved in one query.
+/// The maximum number of datapath events for which pod and service names are looked up at once.
 const BATCH_LEN: usize = 4096;
 /// The maximum number of event batches per read interval, so that a flood of events does not occupy
 /// the thread.
@@ -87,8 +87,9 @@ impl LiveFlows {
         }
     }
 
-    /// Subscribes to a buffer that receives all new flows until the receiver is dropped. With `arrivals`,
-    /// the buffer also receives traces of arriving packets.
+    /// Subscribes to a buffer that receives all new flows until the receiver is dropped. If
+    /// `arrivals` is set, packets are additionally reported at the point where they enter the
+    /// datapath.
     pub(crate) fn follow(&self, arrivals: bool) -> watch::Receiver<FlowRing> {
         if arrivals {
             self.with_arrivals.subscribe()
@@ -193,8 +194,9 @@ impl Monitor {
             let mut audited = count_audited_packets(&events);
 
             if self.needs_flows() {
-                // The proxy is asked after reading the BPF events, so that the DNS responses that
-                // led to those packets are known.
+                // Fetch the proxy's flows after reading the BPF events. That way, the DNS lookups
+                // that preceded the events' packets are known, and their addresses can be given
+                // names.
                 let proxy_flows = self.resolver.flows_of_proxy().await;
                 lost_in_proxy += proxy_flows.lost_events;
                 if let Some(recorder) = &mut self.recorder
@@ -293,7 +295,8 @@ impl Monitor {
             Some(_) => {}
         }
 
-        // A lease of zero ends the subscription.
+        // The BPF programs write events only for the duration of the lease, so zero turns events
+        // off.
         let lease = if kinds.is_empty() {
             Duration::ZERO
         } else {

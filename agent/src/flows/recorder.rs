@@ -34,7 +34,8 @@ const FIRST_CLIENT_PORT: u16 = 32_768;
 const DNS_TYPES: [&str; 12] = [
     "A", "AAAA", "ANY", "CNAME", "HTTPS", "MX", "NS", "PTR", "SOA", "SRV", "SVCB", "TXT",
 ];
-/// The largest value of the label `ips_returned`. Larger DNS responses are counted with this value.
+/// The cap on the `ips_returned` metric label, which is the number of IPs in a DNS response.
+/// Responses with more IPs are counted under this value.
 const MAX_ADDRESSES: usize = 16;
 
 /// The labels of a metric, as pairs of name and value.
@@ -61,8 +62,8 @@ struct Counters {
 }
 
 impl FlowRecorder {
-    /// Creates a flow recorder with a buffer of `buffer_bytes`, and registers the Hubble metrics. Also
-    /// returns a handle for reading the buffer.
+    /// Creates a recorder that keeps up to `buffer_bytes` of recent flows, and registers the Hubble
+    /// metrics. Returns the recorder and a handle for reading the flows.
     pub(crate) fn new(
         buffer_bytes: usize,
         registry: &mut Registry,

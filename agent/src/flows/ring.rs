@@ -46,7 +46,7 @@ pub(crate) enum Entry {
     Requests(Arc<RequestCounts>),
 }
 
-/// Events that the datapath reported faster than the agent could read them.
+/// A notice that datapath events were lost because the agent could not read them fast enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LostEvents {
     pub(crate) time: SystemTime,
@@ -64,7 +64,8 @@ pub(crate) struct FlowRing {
     seen: u64,
     /// Number of flows that were overwritten, by the minute in which they happened.
     overwritten: BTreeMap<u64, u64>,
-    /// Time of the last flow by cluster and namespace.
+    /// When each namespace of each cluster last appeared in a flow, for listing the active
+    /// namespaces.
     namespaces: BTreeMap<ClusterName, BTreeMap<ObjectName, SystemTime>>,
     /// Counts the flows that were overwritten before a client could read them, summed over all clients.
     pub(crate) missed: Counter,
@@ -205,8 +206,9 @@ impl FlowRing {
     /// the buffer no longer holds a full minute of flows.
     pub(crate) fn rate(&self, now: SystemTime) -> f64 {
         let begin = now.checked_sub(MINUTE).unwrap_or(SystemTime::UNIX_EPOCH);
-        // Use a binary search although flows are only nearly sorted by time, because a linear scan
-        // would block the buffer's writer.
+        // Find the first flow of the last minute by binary search. The result is approximate
+        // because flows are only nearly sorted by time, but a linear scan would block new flows
+        // from being written.
         let older = self.entries.partition_point(|entry| entry.time() < begin);
         let begin = match self.entries.front() {
             Some(oldest) if older == 0 && self.first > 0 => oldest.time(),

@@ -70,7 +70,8 @@ pub(crate) struct TrafficReader {
     pods: LocalPods,
     subscribers: mpsc::Receiver<Subscriber>,
     responses: broadcast::Sender<Arc<WatchResponse>>,
-    /// The traffic counters of the current reporting interval, or `None` while there are no clients.
+    /// The traffic counters of the current reporting interval, or `None` while counting is paused
+    /// because no client subscribes to the statistics.
     current: Option<CurrentInterval>,
 }
 
@@ -120,7 +121,8 @@ impl TrafficReader {
         )
     }
 
-    /// Admits clients and counts flows until the future is dropped.
+    /// Accepts subscriptions to the traffic statistics, and periodically adds new flows to the
+    /// statistics. Runs until the future is dropped.
     pub(crate) async fn run(mut self) -> ! {
         let mut ticks = interval(READ_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -166,9 +168,9 @@ impl TrafficReader {
 
     /// Starts counting traffic, beginning with up to `MAX_HISTORY` of flows that are already buffered.
     async fn start(&mut self, now: SystemTime) {
-        // Flows reach the buffer with a delay, so the newest reporting interval may be incomplete.
-        // Start counting earlier by that delay, so that complete intervals cover all of
-        // `MAX_HISTORY`.
+        // Flows take up to `DELAY` to reach the flow buffer, so the most recent traffic cannot be
+        // reported yet. Start that much earlier, so that a full `MAX_HISTORY` of statistics is
+        // available.
         let begin = start_of_interval(
             now.checked_sub(MAX_HISTORY + DELAY)
                 .unwrap_or(SystemTime::UNIX_EPOCH),
@@ -311,7 +313,8 @@ impl Traffic for TrafficService {
         let Subscription { first, next } =
             subscription.ok_or_else(|| Status::unavailable("the agent is stopping"))?;
 
-        // Lag errors are ignored, so a slow client skips reporting intervals but stays connected.
+        // Ignore the broadcast channel's overflow errors, so that a client that reads too slowly
+        // misses some traffic reports but stays connected.
         let next = BroadcastStream::new(next).filter_map(|response| ready(response.ok()));
         let responses = stream::iter([first]).chain(next).map(move |response| {
             // The stream owns the permit, so the client counts toward the limit until the stream ends.

@@ -55,8 +55,8 @@ pub(crate) fn workload_in(endpoint: &FlowEndpoint, cluster: &str) -> Workload {
     };
     let world = |name: &str| workload("", "", name, Kind::World);
 
-    // An external packet may carry the address of the node that forwarded it. So for an endpoint
-    // outside the mesh, trust only a CIDR or a host name.
+    // An external packet may carry the address of the node that forwarded it. So name an endpoint
+    // outside the mesh only after a CIDR or a host name, and never after a node, pod or service.
     let is_reliable = |name: &&AddressName| {
         matches!(name, AddressName::Range(_) | AddressName::Host(_)) || !is_outside(endpoint)
     };

@@ -30,14 +30,14 @@ const ECHO_LEN: usize = SECRET.end;
 /// The ICMP receive buffer size in bytes. It fits the longest health notice from another agent.
 /// Longer packets are truncated.
 const PACKET_LEN: usize = 512;
-/// The ICMP header of a notice, by which an agent tells other agents about a change. The notice's
-/// text follows, zero-padded to an even length.
+/// Marks an echo request as a notice, which asks another agent to probe a node or cluster
+/// immediately. The name of that node or cluster follows, zero-padded to an even length.
 const NOTICE: Echo = Echo {
     identifier: 0,
     secret: u64::from_be_bytes(*b"lbnotice"),
 };
-/// The ICMP header of an inquiry (a question from outlier detection to a backend's node) or its
-/// answer. JSON follows, zero-padded to an even length. Older agents ignore these packets.
+/// Marks an echo request as a query to another agent about a backend's health, or as the answer.
+/// The message follows as JSON, zero-padded to an even length. Older agents ignore these packets.
 const INQUIRY: Echo = Echo {
     identifier: 0,
     secret: u64::from_be_bytes(*b"lbinquir"),
@@ -59,7 +59,8 @@ pub(crate) struct Echo {
 }
 
 impl Echo {
-    /// Encodes an ICMP or ICMPv6 echo request whose payload is the secret, followed by `data`.
+    /// Encodes an ICMP or ICMPv6 echo request. The payload is the eight-byte `secret` by which the
+    /// packet and its reply are recognized, followed by `data`.
     fn request(self, sequence: u16, data: &[u8], is_ipv6: bool) -> Vec<u8> {
         let mut packet = [&[0; ECHO_LEN], data].concat();
         packet.resize(packet.len().next_multiple_of(2), 0);
@@ -153,7 +154,7 @@ impl EchoSocket {
         })
     }
 
-    /// Whether the socket can send to `address`.
+    /// Whether `address` has the same IP family as this socket.
     pub(crate) fn has_family_of(&self, address: IpAddr) -> bool {
         self.is_ipv6 == address.is_ipv6()
     }
@@ -180,7 +181,8 @@ impl EchoSocket {
             .map(drop)
     }
 
-    /// Notifies the agent on another node about a health change. `address` is that node's router address.
+    /// Tells the agent on another node that a node or cluster has stopped or resumed answering
+    /// probes. `address` is the gateway IP of the receiving node's pods.
     pub(crate) fn send_notice(&self, address: IpAddr, notice: &Notice) -> io::Result<()> {
         let request = NOTICE.request(0, notice.to_string().as_bytes(), self.is_ipv6);
         self.socket

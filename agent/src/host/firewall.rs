@@ -12,7 +12,8 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketType, recv, sendto, socket};
 use tracing::{debug, info, warn};
 
-/// The receive timeout. The kernel normally replies immediately, or not at all.
+/// How long to wait for the reply to a netlink request. The kernel normally replies immediately, or
+/// not at all.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The receive buffer size in bytes. It exceeds the largest packet of a netlink dump.
 const BUFFER_LEN: usize = 1 << 16;

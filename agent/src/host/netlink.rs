@@ -215,7 +215,8 @@ impl Netlink {
         mtu: u32,
     ) -> Result<(), NetlinkError> {
         let message = match protocol {
-            // VNI 0 accepts all VNIs, because the VNI carries the sender's identity.
+            // The interface must accept every VXLAN network identifier (VNI), because that field
+            // carries the sender's security identity. Configuring VNI 0 achieves this.
             TunnelProtocol::Vxlan => LinkVxlan::new(name, 0)
                 .collect_metadata(true)
                 .learning(false)
@@ -325,7 +326,8 @@ impl Netlink {
             .await
             .map_err(failed("list addresses"))?;
 
-        // On a point-to-point link, `Address` is the peer's IPv4 address, so `Local` is used.
+        // Read an interface's IPv4 address from the netlink attribute `Local`, because on a
+        // point-to-point link the attribute `Address` holds the remote end's address.
         let address = |attributes: &[AddressAttribute]| {
             attributes.iter().find_map(|attribute| match attribute {
                 AddressAttribute::Local(address @ IpAddr::V4(_))

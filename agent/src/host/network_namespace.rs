@@ -35,7 +35,8 @@ pub(crate) struct Cookies {
 pub(crate) fn cookies(paths: &[PathBuf]) -> Cookies {
     let cookie = |path: &PathBuf| enter(path).and_then(|()| namespace_cookie()).ok();
     let read = || Cookies {
-        // The node's cookie must be read before the thread enters another namespace.
+        // Read the cookie of the node's network namespace before the thread enters a pod's
+        // namespace.
         node: namespace_cookie().ok(),
         pods: paths.iter().map(cookie).collect(),
     };

@@ -271,8 +271,8 @@ async fn set_addresses(
     overlay: u32,
     pods: PodNetwork,
 ) -> Result<(), NetlinkError> {
-    // With CNI chaining, the overlay interface gets no addresses, because the router and health
-    // addresses belong to the uplink.
+    // The overlay interface holds the IPs that the node uses to reach pods and to receive health
+    // probes. With CNI chaining it gets none, because the uplink's IPs serve both purposes.
     let mut desired_addresses = Vec::new();
     if pods.cidr().is_some() {
         for address in pods.routers().into_iter().chain(pods.health()) {

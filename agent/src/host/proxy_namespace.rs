@@ -26,11 +26,14 @@ pub(crate) const PROXY_INTERFACE: &str = "lb_proxy";
 const LOCAL_TABLE: u32 = 9;
 /// The routing table for proxy sockets whose connections are subject to ingress policy rules.
 const INGRESS_TABLE: u32 = 10;
-/// A Gateway's routing table has this number plus the ID of the Gateway's endpoint.
+/// The base number of the per-Gateway routing tables. Adding a Gateway's endpoint ID gives the
+/// number of its table.
 const FIRST_GATEWAY_TABLE: u32 = 1_000;
-/// The last byte of the next hop address that resolves to the node's end of a veth pair.
+/// The last byte of the placeholder next hop IP through which the proxy's default routes send
+/// packets to the node's end of a veth pair.
 const HOST_NEXT_HOP: u8 = 1;
-/// The last byte of the next hop address for proxy sockets that have the ingress firewall mark.
+/// The last byte of a second placeholder next hop IP, for proxied connections that are subject to
+/// ingress rules. It resolves to a MAC address by which the datapath recognizes them.
 const INGRESS_NEXT_HOP: u8 = 2;
 /// The firewall marks by which routing rules recognize a Gateway's sockets.
 const GATEWAY_MARKS: [MarkMatch; 2] = [
@@ -178,8 +181,8 @@ impl GatewayInterface<'_> {
         sysctl::set_ipv6(name, has_ipv6)?;
         netlink.set_up(veth.index, None).await?;
 
-        // Route packets from the Gateway's IPs through its own veth pair, and deliver everything
-        // that arrives there to local sockets.
+        // Send packets with one of the Gateway's source IPs out through the Gateway's veth pair,
+        // and deliver all packets that arrive on that pair to the proxy's sockets.
         let table = self.routing_table();
         for &address in self.addresses {
             let [ipv4_hop, ipv6_hop] = next_hops(HOST_NEXT_HOP);
@@ -206,8 +209,8 @@ impl GatewayInterface<'_> {
         Ok(veth.mac)
     }
 
-    /// Removes the proxy's end of the veth pair and its routing rules, if they exist. This call
-    /// blocks.
+    /// Removes a Gateway's veth interface and routing rules from the proxy's network namespace, if
+    /// they exist. This call blocks.
     ///
     /// # Errors
     /// If the kernel rejects one of the configuration steps.
@@ -257,8 +260,8 @@ async fn configure(netlink: &Netlink, has_ipv6: bool) -> anyhow::Result<()> {
             .add_default_route(veth, next_hop, RouteHeader::RT_TABLE_MAIN.into())
             .await?;
 
-        // Sockets with the ingress firewall mark use another destination MAC address, so that the
-        // datapath can tell their packets apart.
+        // Send the packets of connections that are proxied for ingress rules to a special MAC
+        // address, so that the datapath can tell them from the proxy's other packets.
         netlink
             .set_neighbour(veth, ingress_next_hop, Proxy::INGRESS_MAC)
             .await?;

@@ -50,7 +50,7 @@ pub(crate) type RouteTable = BTreeMap<IpPrefix, Route>;
 pub(crate) enum RouteChange {
     /// Adds a route. Fails if another program has a route to the same destination.
     Add(IpPrefix, Route),
-    /// Replaces this agent's route to the same destination.
+    /// Overwrites the route that this agent previously installed for a prefix.
     Replace(IpPrefix, Route),
     Remove(IpPrefix, Route),
 }

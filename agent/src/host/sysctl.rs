@@ -80,9 +80,10 @@ pub(crate) fn accept_router_advertisements(interface: &str) -> Result<(), Sysctl
     Ok(())
 }
 
-/// Accept router advertisements unless forwarding is enabled (Linux `ip-sysctl`, `accept_ra`).
+/// The `accept_ra` value that accepts router advertisements unless forwarding is enabled (Linux
+/// `ip-sysctl`).
 const ACCEPT: u8 = 1;
-/// Accept router advertisements even if forwarding is enabled.
+/// The `accept_ra` value that accepts router advertisements even if forwarding is enabled.
 const ACCEPT_ALWAYS: u8 = 2;
 
 /// Enables or disables IPv6 on an interface.

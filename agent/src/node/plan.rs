@@ -56,9 +56,9 @@ pub(crate) struct TargetAddresses {
     pub(crate) is_cilium: bool,
 }
 
-/// The versions (epochs) of each cluster's records that this node has applied or requests. Other
-/// nodes block traffic between this node and a pod with a reused IP until this node reports a
-/// version in which the IP's previous pod is gone.
+/// Reports which version (epoch) of each cluster's records this node has applied, and which version
+/// it needs its own cluster to reach. When a pod reuses an IP, other nodes block traffic between
+/// that pod and this node until this node reports a version without the IP's previous pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EpochReport {
     /// The store record that reports how far this node has applied each cluster's changes. It is

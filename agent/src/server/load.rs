@@ -310,7 +310,8 @@ impl Run {
             return;
         }
 
-        // Ignore a failed cluster lookup. It is retried after the next call to these backends.
+        // Look up which cluster each backend IP belongs to. A failure is ignored, because the
+        // lookup is repeated when the load test next reaches these backends.
         let names = self
             .view
             .names(NameQuery {

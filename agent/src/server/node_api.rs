@@ -70,8 +70,9 @@ impl NodeService {
             .await
     }
 
-    /// Builds the error for a node API call that timed out. The message ends with `advice`, unless
-    /// the initial sync with the store is incomplete, in which case it points to the store.
+    /// Builds the error for a node API call that timed out. The message ends with the
+    /// troubleshooting hint `advice`. If the initial sync with the store is incomplete, it tells
+    /// the user to look for store errors instead.
     fn timed_out(&self, what: &str, waited: Duration, advice: &str) -> Status {
         let synced = self.view.status().synced_feeds;
         let total = PREFIXES.len();

@@ -149,8 +149,9 @@ impl NodePolicies for PreviewService {
 impl PreviewService {
     /// Groups the connections whose policy verdict would change into the rows of the preview.
     ///
-    /// `seen` describes each evaluated group of connections, and `similar` holds the group's
-    /// endpoints and client ports at the same index. Each verdict refers to a group by that index.
+    /// Connections that differ only in the client port were evaluated together. Each verdict has an
+    /// index into two parallel slices: `seen` holds the connection that was evaluated, and
+    /// `similar` holds the endpoints and client ports that it represents.
     fn group_changes(
         &self,
         verdicts: Vec<ChangedVerdict>,

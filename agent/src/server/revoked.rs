@@ -16,7 +16,8 @@ pub(super) async fn follow(store: KvClient, revoked: watch::Sender<BTreeSet<Clie
             Some(FeedEvent::Upsert(record)) => {
                 revoked.send_modify(|keys| keys.extend(ClientKey::from_key(&prefix, &record.key)));
             }
-            // Ignore deletions from the store, because the revocation of a key is permanent.
+            // A client certificate's key stays revoked even if its revocation record is deleted
+            // from the store.
             Some(_) => {}
             None => std::future::pending().await,
         }

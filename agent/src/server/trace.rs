@@ -73,7 +73,8 @@ impl TraceService {
             let address = entry.address.parse().ok()?;
             let name = match &question.destination {
                 Destination::Host(name, _) => entry.names.iter().find(|known| *known == name),
-                // Attach a DNS name to the traced IP only if a `toFQDNs` selector matches the name.
+                // The user is tracing a connection to an IP. Treat it as a connection to a DNS name
+                // that resolved to this IP only if a policy's `toFQDNs` selector matches the name.
                 Destination::Address(destination)
                     if *destination == address && !entry.selectors.is_empty() =>
                 {
@@ -114,7 +115,8 @@ impl Trace for TraceService {
 
         let mut departure = self.depart_in_view(question.clone()).await?;
         let is_ejected = |way: &Way| ejection_of(&way.packet).is_some();
-        // If every backend is ejected, trace again with the service's standby backends.
+        // If outlier detection has ejected all regular backends, clients fall back to the service's
+        // standby backends, so trace the connection to those instead.
         if !departure.ways.is_empty() && departure.ways.iter().all(is_ejected) {
             question.uses_standby = true;
             departure = self.depart_in_view(question).await?;

@@ -177,8 +177,9 @@ impl AddressAnnouncer {
                     }
 
                     if let Err(error) = self.repair(&claims.held()).await {
-                        // Debug level is enough: the next periodic check of each address hits the
-                        // same error and logs a warning.
+                        // Log the failed repair of the proxy neighbours at debug level only. The
+                        // next periodic check of each load balancer address hits the same error and
+                        // logs a warning.
                         debug!(error = chain(&*error), "proxy neighbours not repaired");
                     }
                 }
@@ -302,7 +303,8 @@ impl AddressAnnouncer {
         for action in actions {
             for link in links {
                 if let Err(error) = self.execute_at(link, action).await {
-                    // Only log the error, because the next periodic check of the address retries.
+                    // Only log a failure to announce a load balancer address, because the
+                    // announcement is retried periodically.
                     warn!(
                         ?action,
                         error = chain(&*error),

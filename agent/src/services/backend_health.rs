@@ -39,7 +39,7 @@ const PAUSE_RATIO: u32 = 200;
 /// The longest pause between scans of the connection table, however slow the last scan was.
 const MAX_COUNT_INTERVAL: Duration = Duration::from_secs(10);
 /// How long backend ejections and connection limits stay in effect if the agent stops refreshing
-/// them. Connection retries keep working after that.
+/// them. Their expiry does not stop the datapath from retrying failed connections.
 const ALLOWANCE_LIFETIME: Duration = Duration::from_secs(10);
 /// The timeout for requests to the proxy, so that a slow proxy does not hold up outlier detection.
 const PROXY_TIMEOUT: Duration = Duration::from_millis(250);
@@ -114,8 +114,9 @@ impl OutlierDetector {
                 }
             }
 
-            // On a busy node the timer may always be due, and starve the messages from other nodes.
-            // Apply their pending answers about backends before deciding on ejections.
+            // On a busy node the timer above may always fire first, leaving messages from other
+            // nodes unread. Handle them before deciding on ejections, because they may explain why
+            // a backend did not respond.
             if let Some(messages) = self.inquirer.receive().now_or_never() {
                 self.inquirer.handle(&mut self.outliers, messages).await;
             }
@@ -141,7 +142,8 @@ impl OutlierDetector {
         let proxy_results = self.take_proxy_results().await;
         let now = Instant::now();
 
-        // Reloading services and counting open connections have their own, slower schedule.
+        // Services are reloaded and open connections are counted less often than outlier detection
+        // runs, so check whether they are due in this round.
         let is_count_due = self.next_count.is_none_or(|next| next <= now);
         let internal_keys = || results.keys().chain(proxy_results.keys());
         let all_keys = || internal_keys().chain(external_results.keys());
@@ -180,7 +182,7 @@ impl OutlierDetector {
         }
         self.apply_decisions(now).await?;
 
-        // Send the pending questions about backends to the nodes that host them.
+        // Ask the nodes that host unresponsive backends why the traffic went unanswered.
         self.inquirer.ask(&mut self.outliers).await;
         Ok(())
     }
@@ -248,8 +250,8 @@ impl OutlierDetector {
     /// that outlier detection already tracks and the service IDs in `called`.
     async fn refresh_services(&mut self, mut called: BTreeSet<u32>) -> Result<(), QueryError> {
         called.extend(self.outliers.services());
-        // Load all services the first time, because any of them may have connections from before
-        // the agent started.
+        // On the first call, load all services rather than only those with new connections, because
+        // any service may have connections from before the agent started.
         let ids = self.next_count.is_some().then_some(called);
 
         let reply = self.view.called_services(ids).await?;
@@ -266,8 +268,8 @@ impl OutlierDetector {
         if !self.has_allowances && allowances.is_empty() {
             return Ok(());
         }
-        // Treat the BPF map as non-empty until the write succeeds, because a failed write may leave
-        // some ejections in it.
+        // A failed write may leave some backend ejections in the BPF map. Mark the map as non-empty
+        // first, so that the next call does not skip clearing it.
         self.has_allowances = true;
         self.maps.set_allowances(allowances, ALLOWANCE_LIFETIME)?;
         self.has_allowances = !allowances.is_empty();
@@ -277,7 +279,8 @@ impl OutlierDetector {
             .filter(|(key, _)| self.outliers.is_for_proxy(key))
             .map(|(key, requests)| Allowance::new(key, *requests))
             .collect();
-        // The error is ignored, because `status` already reports a proxy that does not run.
+        // Ignore a failure to reach the proxy, because the node's status already reports a proxy
+        // that is not running.
         let _ = self
             .view
             .tell_proxy(Request::Allowances, &for_proxy, PROXY_TIMEOUT)

@@ -50,7 +50,8 @@ pub(crate) async fn run(mut checks: watch::Receiver<HealthChecks>) -> ! {
         }
 
         tokio::select! {
-            // If the reconciler has ended, the health check ports stay open until the agent exits.
+            // Wait for the health checks to change. If the channel is closed, the current ports
+            // stay open until the agent exits.
             Ok(()) = checks.changed() => {}
             // Remove the finished listener task of a closed health check port from the task set.
             Some(_) = tasks.join_next() => {}

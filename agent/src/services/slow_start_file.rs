@@ -26,7 +26,8 @@ pub(crate) struct SlowStartFile {
 }
 
 impl SlowStartFile {
-    /// Loads the saved slow start times into `channel`. [`Self::run`] saves later changes.
+    /// Loads into `channel` when each backend became healthy, so that its traffic keeps ramping up
+    /// after an agent restart. [`Self::run`] saves later changes.
     ///
     /// If the file cannot be read, all backends get their full share of traffic.
     pub(crate) fn open(state_dir: &Path, channel: &watch::Sender<SlowStarts>) -> Self {

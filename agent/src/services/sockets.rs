@@ -83,7 +83,8 @@ impl SocketTerminator {
         self.terminated.subscribe()
     }
 
-    /// Closes the sockets with a stale backend each time a check is requested. Never returns.
+    /// Each time a check is requested, closes the sockets whose service backend is no longer
+    /// usable, so that applications reconnect. Never returns.
     pub(crate) async fn run(mut self) -> ! {
         while self.checks.changed().await.is_ok() {
             if let Err(error) = self.check().await {
@@ -91,7 +92,8 @@ impl SocketTerminator {
             }
             sleep(PAUSE).await;
         }
-        // The reconciler has ended. Wait forever, so that the agent reports the reconciler's error.
+        // The reconciler, which requests the checks, has ended. Wait forever, so that the agent
+        // reports the reconciler's error and not the end of this task.
         pending().await
     }
 
@@ -106,8 +108,8 @@ impl SocketTerminator {
             return Ok(true);
         };
 
-        // When the datapath retries a connection, the socket may end up at a different backend than
-        // the recorded one. Check whether those backends are stale too.
+        // When the datapath retries a connection, a socket may end up at a different backend than
+        // the one recorded at `connect`. Add these replacement backends to the backends to check.
         let moves: BTreeSet<_> = redirected
             .iter()
             .map(|([_, original_backend], current_backend)| (*original_backend, *current_backend))
@@ -135,8 +137,9 @@ impl SocketTerminator {
         &self,
         connections: Vec<ServiceConnection>,
     ) -> Result<Vec<bool>, QueryError> {
-        // When outlier detection ejects a backend, only the node's own UDP sockets are closed.
-        // Ejections are recorded per client, so look up those whose client is the node.
+        // When outlier detection ejects a backend, only the node's own UDP sockets are closed. A
+        // backend is ejected separately for each client, so look up the ejections with the node as
+        // the client.
         let health = self.view.service_health();
         let is_ejected = |connection: &ServiceConnection| {
             let SocketTranslation {
@@ -160,8 +163,9 @@ impl SocketTerminator {
             .collect())
     }
 
-    /// Finds the sockets of the node and its pods whose service backend is stale, and closes them.
-    /// The check is skipped if the redirected connections cannot be read from the BPF maps.
+    /// Closes the sockets of the node and its pods whose service backend is no longer usable. Does
+    /// nothing if it cannot read from the BPF maps which connections were retried on another
+    /// backend.
     async fn check(&self) -> Result<(), QueryError> {
         let connected = Arc::clone(&self.connected);
         let Ok(Ok(redirected)) = spawn_blocking(move || connected.redirected()).await else {
@@ -207,9 +211,9 @@ impl SocketTerminator {
 /// A backend's IP, and its port in network byte order.
 type BackendAddress = (Address, [u8; 2]);
 
-/// Returns the other backends at which a socket may have ended up after a connection retry, each as
-/// a copy of `translation` with the backend replaced. `moves` holds the original and the current
-/// backend of all retried connections.
+/// Returns a copy of a socket's service-to-backend `translation` for each other backend to which a
+/// connection retry may have moved the socket. `moves` holds the original and the current backend
+/// of all retried connections.
 fn after_retries(
     translation: SocketTranslation,
     moves: &BTreeSet<(BackendAddress, BackendAddress)>,
@@ -244,7 +248,8 @@ impl TranslatedSocket {
         })
     }
 
-    /// Updates the backend if a connection retry has redirected the socket.
+    /// Updates the backend recorded for this socket if the datapath has retried the connection on
+    /// another backend.
     fn follow(&mut self, redirected: &Redirected) {
         if self.socket.protocol != TCP {
             return;
@@ -309,7 +314,8 @@ fn open_socket_sources(paths: &[PathBuf]) -> Vec<SocketSource> {
 /// Lists the sockets that are connected to service backends, in the node's network namespace and
 /// in the pod namespaces at `paths`.
 fn list(paths: &[PathBuf], connected: &ConnectedSockets) -> Vec<Namespace> {
-    // Use a separate thread, because a thread cannot return to the node's network namespace.
+    // Enter the pods' network namespaces on a temporary thread, because the thread that enters them
+    // cannot return to the node's namespace.
     let open_all = || open_socket_sources(paths);
     let sources = thread::scope(|scope| scope.spawn(open_all).join().unwrap_or_default());
 

@@ -38,8 +38,8 @@ impl HelperCrashes {
                         by_program.insert((*program).to_owned(), crashes);
                     }
                 }
-                // Debug level is enough, because the helper process itself warns if its crash log
-                // directory is unusable.
+                // Log an unreadable crash log only at debug level, because the proxy or WireGuard
+                // process itself warns if the log's directory is unusable.
                 Err(error) => debug!(program, %error, "cannot read the crash log"),
             }
         }

@@ -235,7 +235,7 @@ fn encode_ejected_backends(
     )
 }
 
-/// Encodes all metrics that are derived from the node report.
+/// Encodes the metrics that come from the agent's latest status report about its node.
 fn encode_report(
     encoder: &mut DescriptorEncoder<'_>,
     report: &NodeReport,

@@ -41,7 +41,7 @@ const MAX_MEASUREMENT_RATE: u32 = 200;
 const MAX_CLUSTER_MEASUREMENT_RATE: u32 = 1_000;
 /// How long the node report remains in the store after the agent has crashed.
 const LEASE_TTL: Duration = Duration::from_secs(10);
-/// The timeout for queries to the reconciler.
+/// How long to wait for the reconciler task to supply the datapath state for a node report.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the agent waits at shutdown for the store to revoke the node report's lease.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -148,8 +148,8 @@ impl Reporter {
             .into_iter()
             .filter_map(|active| Some(active.fault?.id))
             .collect();
-        // The reconciler cannot tell which drains are in effect while it has pending changes. In
-        // that case, keep reporting the last known drains.
+        // While changes to the BPF maps are pending, it is unknown which backend drains are in
+        // effect on this node. Keep reporting the last known drains in that case.
         if let Some(drains) = drains {
             self.drains = drains;
         }
@@ -165,8 +165,8 @@ impl Reporter {
 
     /// Trims the node report and writes it to the store, unless it is unchanged or rate limited.
     async fn write_if_due(&mut self, mut report: NodeReport) {
-        // The rate limit depends on the cluster size, so count this node and the nodes of the same
-        // cluster that it probes.
+        // Nodes in larger clusters write their reports less often. Estimate the cluster size as
+        // this node plus the nodes of its cluster to which it sends health probes.
         let cluster_size = 1 + report.paths.get(&self.cluster).map_or(0, BTreeMap::len);
         report.limit_paths();
         report.limit_services();
@@ -281,8 +281,9 @@ fn without_measurements(report: &NodeReport) -> NodeReport {
         .values_mut()
         .for_each(|paths| paths.oldest_handshake_seconds = 0);
 
-    // Keep the fact that a service has failed or stalled connections. Clients notice even a few of
-    // these, so their start and end must be reported without delay.
+    // Reduce each service's counts of failed and stalled connections to 0 or 1 instead of clearing
+    // them. Clients notice even a few such errors, so a report must be written as soon as they
+    // start or stop.
     state.services.retain(|_, service| {
         service.is_suffering() || service.errors.failed > 0 || service.errors.stalled > 0
     });

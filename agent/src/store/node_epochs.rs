@@ -1,5 +1,6 @@
-//! Confirms in the store that this node has seen the withdrawal of old pod IPs. The confirmations
-//! are counters, called epochs.
+//! Reports to the store how far this node has applied each cluster's changes to its BPF maps.
+//! Progress is measured by a per-cluster counter, the epoch. From these reports, a node that has
+//! released a pod IP learns that the other nodes have seen the release.
 
 use std::future::pending;
 use std::time::Duration;
@@ -13,12 +14,12 @@ use tracing::debug;
 
 use crate::node::plan::EpochReport;
 
-/// How often the agent checks that the store still has the node's confirmations of withdrawn pod
-/// IPs, in case the store has lost its data.
+/// How often the agent checks that its report of the changes applied to the BPF maps is still in
+/// the store, in case the store has lost its data.
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
-/// Keeps the node's confirmations of withdrawn pod IPs up to date in the store, until the future is
-/// dropped.
+/// Keeps the store informed of how far this node has applied each cluster's changes, until the
+/// future is dropped.
 pub(crate) async fn publish(
     store: KvClient,
     node: ObjectName,

@@ -14,8 +14,9 @@ use tracing::{debug, warn};
 /// How often the agent checks that the store still has the node's Gateway addresses, in case the
 /// store has lost its data.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long after this agent dies another node prepares to take over its Gateway addresses. The
-/// lease can be short, because expiring too early only causes extra ARP requests.
+/// The TTL of the lease that shows this agent to be alive. When it expires, another node prepares
+/// to take over this node's Gateway addresses. It can be short, because expiring too early only
+/// causes extra ARP requests.
 const LEASE_TTL: Duration = Duration::from_secs(4);
 
 /// Publishes the addresses of the node's Gateways to the store, until the future is dropped.
@@ -52,14 +53,15 @@ pub(crate) async fn publish(
             Duration::MAX
         };
         if let Ok(Err(_)) = timeout(wait_time, gateways.changed()).await {
-            // The reconciler has ended. Wait forever, so that the agent reports the reconciler's
-            // error.
+            // The channel has closed because the reconciler task has ended. Wait forever instead of
+            // failing, so that the agent reports the reconciler's error.
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// Keeps the node's [`GatewayLease`] in the store while the node serves Gateways. Runs until the future is dropped.
+/// While the node serves Gateways, keeps a [leased key](GatewayLease) in the store that tells other
+/// nodes that this agent is alive. Runs until the future is dropped.
 pub(crate) async fn keep_lease(
     store: KvClient,
     node: ObjectName,
@@ -80,10 +82,12 @@ pub(crate) async fn keep_lease(
         tokio::select! {
             held = hold_lease(&store, &key) => match held {
                 Ok(()) => backoff = Backoff::default(),
-                // Debug level is enough: `publish` already warns about an unavailable store.
+                // Log at debug level, because the task that publishes the Gateway addresses already
+                // warns about an unavailable store.
                 Err(error) => debug!(error = chain(&error), "Gateway lease not written, retrying"),
             },
-            // When the node stops serving Gateways, the lease is left to expire.
+            // When the node stops serving Gateways, stop renewing its store lease, and let the
+            // lease expire rather than revoking it.
             () = async { drop(gateways.wait_for(|record| !is_ready(record)).await) } => continue,
         }
         sleep(backoff.failed()).await;

@@ -146,8 +146,8 @@ impl StoreArgs {
     fn tls_files(&self, state_dir: &Path) -> Option<TlsFiles> {
         let ca = self.tls_ca.clone()?;
 
-        // With a service account token, the agent obtains its certificate from an apiserver, so use
-        // files in the state directory.
+        // An agent with a service account token obtains its own client certificate from an
+        // apiserver, and keeps the certificate and key in its state directory.
         if self.token.is_some() {
             return Some(TlsFiles {
                 ca,

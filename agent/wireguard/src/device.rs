@@ -35,8 +35,8 @@ impl Device {
             inner: builder.build().await.map_err(io::Error::other)?,
         };
 
-        // The key is set after the build, because a device that is built with a key but no peers
-        // never opens its socket, even when peers are added later.
+        // Set the private key only after creating the WireGuard device. A device that is created
+        // with a key but no peers never opens its socket, even when peers are added later.
         device.set_key(key).await?;
         Ok(device)
     }
@@ -90,12 +90,14 @@ impl Device {
         Ok(())
     }
 
-    /// Starts the WireGuard handshakes that `changes` request, without waiting for the responses.
+    /// Starts a WireGuard handshake with each peer for which `changes` requests a handshake. Does
+    /// not wait for the responses.
     async fn start_handshakes(&self, changes: &[PeerChange]) {
         for change in changes {
             if let PeerChange::Handshake(key) = change {
-                // `force_handshake` also waits for the response, which the zero timeout skips. If
-                // nothing was sent, the keepalive starts a handshake a moment later.
+                // Use a zero timeout to start the handshake without waiting for the response. If
+                // that cancels the call before it sends anything, WireGuard's keepalive starts a
+                // handshake a moment later.
                 let key = x25519::PublicKey::from(key.0);
                 let started = tokio::task::unconstrained(self.inner.force_handshake(&key));
                 let _ = timeout(Duration::ZERO, started).await;

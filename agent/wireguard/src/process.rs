@@ -132,7 +132,8 @@ async fn serve(args: &Args) -> anyhow::Result<()> {
                 if !args.supervised {
                     break;
                 }
-                // Listen again if another process took over the control socket and then exited.
+                // Recreate the control socket if nothing listens on it. This happens when another
+                // process has replaced the socket file and then exited.
                 if UnixStream::connect(&path).is_err() {
                     listener = listen()?;
                 }

@@ -19,20 +19,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::pod_cidr::PodCidr;
 
-/// Maximum number of withdrawn addresses that are tracked individually. Without a limit, the
-/// history of an IPv6 pod CIDR would grow forever.
+/// The maximum number of previously used pod IPs that are tracked individually. Without a limit,
+/// the history of an IPv6 pod CIDR would grow forever.
 const MAX_RELEASES: usize = 1024;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct AddressHistory {
-    /// The withdrawal epoch that other nodes must confirm before they may reach a pod IP with no
-    /// history entry. Such an IP may have belonged to an earlier node with the same pod CIDR.
+    /// The value of the cluster's epoch counter that other nodes must have caught up to before they
+    /// may reach a pod IP that has no entry in this history. Such an IP may have belonged to an
+    /// earlier node with the same pod CIDR.
     base_epoch: u64,
     /// Whether the node had pods that are missing from this history. If so, every pod IP has to be
     /// treated as recently released.
     has_gap: bool,
-    /// The release history of each pod IP, oldest first. IPs that are in use are included.
+    /// One entry for each pod IP that is or was in use, with the least recently released IP first.
     releases: VecDeque<Release>,
 }
 
@@ -43,8 +44,8 @@ struct Release {
     /// The pod that released this IP, as long as the store may still list that pod as the IP's
     /// owner.
     published_for: Option<NamespacedName>,
-    /// A node that has confirmed this epoch has seen all completed withdrawals of this IP from the
-    /// store.
+    /// A value of the cluster's epoch counter. A node that has caught up to it has seen every
+    /// deletion of this IP's store record so far.
     epoch: u64,
 }
 
@@ -93,8 +94,8 @@ impl AddressHistory {
 
     /// Records that an IP address has been assigned to a pod.
     pub(super) fn allocate(&mut self, address: IpAddr, pod: &NamespacedName) {
-        // Give the IP its own history entry. Otherwise, raising the epoch that nodes must confirm
-        // for untracked IPs would later block this pod's traffic.
+        // Give the IP its own history entry. IPs without one share `base_epoch`, and raising that
+        // later would cut this pod off from other nodes until they have caught up.
         if self.entry(address).is_none() {
             self.releases.push_back(Release {
                 address,
@@ -110,11 +111,11 @@ impl AddressHistory {
         }
     }
 
-    /// Notes that a pod no longer has an address.
+    /// Records that a pod has released its IP, although the store may still list it as the owner.
     pub(super) fn release(&mut self, address: IpAddr, pod: NamespacedName) {
-        // If the store still lists an earlier pod as the IP's owner, keep that entry. Overwriting
-        // it would let this pod reclaim the IP and talk to nodes that still mistake it for the
-        // earlier pod.
+        // If the store still lists an earlier pod as the IP's owner, keep that pod in the history.
+        // Otherwise, the departing pod could be recreated with this IP and talk to nodes that still
+        // mistake it for the earlier pod.
         if self.required_epoch(address) != NOT_WITHDRAWN {
             self.note_published(address, pod);
         }
@@ -138,9 +139,9 @@ impl AddressHistory {
         true
     }
 
-    /// Requires other nodes to have seen the latest node removal before they may reach this node's
-    /// pods, because the removed node may have had the same pod CIDR. Does nothing once a pod has
-    /// been given an IP. Returns whether the history changed.
+    /// Blocks other nodes from reaching this node's pods until they have seen the cluster's latest
+    /// node removal, because this node may have inherited the removed node's pod CIDR. Does nothing
+    /// once a pod has been given an IP. Returns whether the IP history changed.
     pub(super) fn follow_node_removals(&mut self, epoch: Epoch) -> bool {
         let is_new = self.releases.is_empty() && self.base_epoch < epoch.after_node_removal;
         if is_new {
@@ -149,9 +150,10 @@ impl AddressHistory {
         is_new
     }
 
-    /// Recovers from a [lost](Self::lost) history by treating every pod IP as just withdrawn from
-    /// the store, so that other nodes must confirm the next epoch to reach it. Returns whether the
-    /// history changed.
+    /// Recovers from a [lost](Self::lost) history of pod IPs by assuming that every IP's record was
+    /// just deleted from the store. Other nodes must then catch up to the next value of the
+    /// cluster's epoch counter before they may reach these IPs. Returns whether the history
+    /// changed.
     ///
     /// This covers forgotten pods whose records are deleted during the current `epoch`. IPs that
     /// the store still lists get their own history entries.
@@ -167,9 +169,9 @@ impl AddressHistory {
         true
     }
 
-    /// Marks released IPs as withdrawn once the store no longer lists their former pods as owners.
-    /// Other nodes acknowledge this by confirming the next epoch. Returns whether any IP was
-    /// marked.
+    /// Finds the released IPs for which the store no longer lists the former pod, and notes that
+    /// other nodes will have seen this once they catch up to the next value of the cluster's epoch
+    /// counter. Returns whether there were such IPs.
     pub(super) fn follow_withdrawals(
         &mut self,
         epoch: Epoch,
@@ -201,8 +203,9 @@ impl AddressHistory {
         }
     }
 
-    /// Returns the epoch that another node must confirm, as proof that it knows the IP's previous
-    /// pods are gone, before it may exchange packets with the pod at `address`.
+    /// Returns the value of the cluster's epoch counter that another node must have caught up to
+    /// before it may exchange packets with the pod at `address`. This proves that the node no
+    /// longer associates the IP with an earlier pod.
     pub(super) fn required_epoch(&self, address: IpAddr) -> u64 {
         match self.entry(address) {
             Some(release) if release.published_for.is_some() => NOT_WITHDRAWN,
@@ -211,8 +214,8 @@ impl AddressHistory {
         }
     }
 
-    /// Returns the value that the cluster's epoch counter must reach, so that other nodes can
-    /// confirm that they have seen all withdrawals of this node's pod IPs.
+    /// Returns the value that the cluster's epoch counter must advance to. By acknowledging that
+    /// value, other nodes prove that they have seen the records of this node's former pods deleted.
     pub(super) fn wanted_epoch(&self) -> u64 {
         let epochs = self.releases.iter().map(|release| release.epoch);
         epochs.fold(self.base_epoch, u64::max)

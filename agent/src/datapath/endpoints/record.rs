@@ -19,7 +19,7 @@ pub(crate) struct Attachment {
     pub(crate) interface: String,
 }
 
-/// An endpoint, as stored on disk.
+/// The description of a pod's network interface (an endpoint) that the agent stores on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct EndpointRecord {
@@ -46,7 +46,7 @@ pub(crate) struct EndpointRecord {
     pub(crate) activation: Option<Activation>,
 }
 
-/// An interface that another CNI has created.
+/// A pod interface that another CNI plugin has created, when Landbridge is chained after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ChainedInterface {
     pub(crate) host_interface: String,
@@ -54,7 +54,7 @@ pub(crate) struct ChainedInterface {
     pub(crate) addresses: Vec<IpAddr>,
 }
 
-/// An interface that the CNI plugin has created.
+/// The details of a pod's veth pair that are known once the CNI plugin has created it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Activation {
@@ -64,15 +64,16 @@ pub(crate) struct Activation {
     pub(crate) host_mac: Mac,
     /// File on which the pod's network namespace is mounted.
     pub(crate) network_namespace: String,
-    /// Whether the host's end of the veth pair limits the rate of traffic to the pod.
+    /// Whether traffic to the pod is rate-limited. The host's end of the veth pair enforces the
+    /// limit.
     #[serde(default)]
     pub(crate) is_rate_limited: bool,
-    /// Name of the CNI network.
+    /// The network name from the CNI configuration.
     #[serde(default)]
     pub(crate) network: String,
 }
 
-/// Prefix of the host interfaces of all pods.
+/// The name prefix for the host's end of each pod's veth pair.
 const HOST_INTERFACE_PREFIX: &str = "lb";
 
 impl Attachment {

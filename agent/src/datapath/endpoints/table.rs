@@ -65,8 +65,8 @@ impl EndpointTable {
         let mut records = state.endpoints()?;
         records.sort_by_key(|record| record.id);
 
-        // An IP allocation is saved only in the endpoint's file, so add it to the pod IP history
-        // again.
+        // Add the existing endpoints to the history of which pods have used each IP. The saved
+        // history may lack them, because a new allocation is saved only in the endpoint's file.
         let mut history = state.address_history()?;
         for record in &records {
             history.allocate(record.address, &record.pod());
@@ -239,8 +239,8 @@ impl EndpointTable {
         &self.history
     }
 
-    /// Updates the pod IP history from the IPs that the cluster currently publishes. Call this only
-    /// when `mesh` contains all store records.
+    /// Updates the history of which pods have used each IP, based on the pod IPs that are published
+    /// in the store. Call this only when `mesh` contains all store records.
     pub(super) fn follow_store(&mut self, mesh: &Mesh) {
         let mut has_changed = self.history.follow_node_removals(mesh.epoch());
         has_changed |= self.history.close_gap(mesh.epoch());

@@ -21,13 +21,16 @@ use tracing::warn;
 
 use crate::host::tun;
 
-/// The name of the TAP interface that receives the packets to delay.
+/// The name of the TAP interface to which packets are diverted to inject latency.
 pub(crate) const DELAY_INTERFACE: &str = "lb_delay";
-/// Maximum frame size in bytes. The kernel segments larger packets.
+/// The size in bytes of the largest frame that can be read from the TAP interface. The kernel
+/// segments larger packets.
 const MAX_FRAME: usize = 1 << 16;
-/// The memory limit for delayed packets, enough for one second of traffic at 500 Mbit/s.
+/// The memory limit for packets that are queued to inject latency, enough for one second of traffic
+/// at 500 Mbit/s.
 const MAX_BYTES: usize = 64 << 20;
-/// Maximum number of frames to read before the frames that are due are sent.
+/// The maximum number of frames to read in a row, so that reading cannot hold up the queued frames
+/// whose injected delay is over.
 const BATCH_LEN: usize = 64;
 /// The length of the interface's transmit queue in frames, which is the Linux default.
 const INTERFACE_QUEUE_LEN: usize = 1000;
@@ -59,15 +62,16 @@ impl DelayLine {
         })
     }
 
-    /// Releases all delayed packets immediately, and removes the TAP interface. Call this only when
-    /// no injected fault sends packets to that interface.
+    /// Stops injecting latency: sends all queued packets immediately, and removes the TAP
+    /// interface. Call this only when no fault diverts packets to that interface any more.
     pub(crate) async fn stop(mut self) {
         drop(self.stop.take());
-        // The result is ignored, because the task has already logged any error.
+        // Wait for the background task to send its queued packets. It logs its own errors, so its
+        // result is ignored.
         let _ = (&mut self.task).await;
     }
 
-    /// Returns whether the task that delays packets is still running.
+    /// Returns whether the latency injection task is still running.
     pub(crate) fn is_running(&self) -> bool {
         !self.task.is_finished()
     }
@@ -135,7 +139,7 @@ fn release_all(tap: &File, mut queue: DelayQueue, buffer: &mut [u8]) {
     }
 }
 
-/// Delayed frames, ordered by their release time.
+/// The frames that are held back to inject latency, ordered by when they are due to be sent.
 struct DelayQueue {
     frames: BTreeMap<(Instant, u64), Vec<u8>>,
     /// A sequence number that keeps frames with the same release time in order.
@@ -169,7 +173,7 @@ impl DelayQueue {
         self.frames.insert((time, self.count), frame.to_owned());
     }
 
-    /// Returns the release time of the next frame.
+    /// Returns the earliest time at which a queued frame is due to be sent.
     fn next(&self) -> Option<Instant> {
         self.frames.first_key_value().map(|((time, _), _)| *time)
     }

@@ -11,7 +11,8 @@ use crate::datapath::faults::{FaultError, FaultRequest, WantedFault, boot_time};
 
 impl Reconciler {
     pub(super) async fn handle_fault_request(&mut self, request: FaultRequest) {
-        // Errors from sending a reply are ignored, because they only mean that the caller has gone.
+        // Errors from sending a reply are ignored, because they only mean that the requester has
+        // stopped waiting.
         match request {
             FaultRequest::Inject {
                 fault,

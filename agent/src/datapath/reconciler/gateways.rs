@@ -21,7 +21,8 @@ const RESET_PERIOD: Duration = Duration::from_secs(2);
 pub(super) struct GatewayTimers {
     /// The earliest time at which a failed update of the Gateway endpoints is retried.
     retry_at: Instant,
-    /// When the endpoint of each deleted Gateway may be removed.
+    /// The earliest time at which the network endpoint of each deleted Gateway may be removed from
+    /// this node. The delay lets the proxy reset the Gateway's connections.
     removals: BTreeMap<NamespacedName, Instant>,
 }
 

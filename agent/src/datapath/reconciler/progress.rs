@@ -18,7 +18,8 @@ use tokio::time::Instant;
 
 use crate::store::feeds::PREFIXES;
 
-/// Longest wait for the first probe results. An unreachable node is detected after 1.65 s.
+/// How long the first reconciliation waits at most for the health probes of other nodes. The probes
+/// need 1.65 s to detect an unreachable node.
 const PROBING_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
@@ -91,8 +92,8 @@ impl StoreProgress {
     /// Records that a store watch has listed all its records. Returns true if this completes the
     /// initial read of all watches.
     pub(super) fn synced(&mut self, feed: usize, revision: i64, now: Instant) -> bool {
-        // Overwrite the revision even with a lower value: the store may have been restored from a
-        // backup.
+        // Accept the revision of a new listing even if this watch had reached a higher one, because
+        // the store may have been restored from a backup.
         self.feeds[feed] = Some(Position {
             revision,
             updated_at: now,

@@ -8,8 +8,9 @@ use tracing::warn;
 use super::Reconciler;
 
 impl Reconciler {
-    /// Writes the BPF maps that are always recomputed in full. Call this before the incremental
-    /// writes in `pass`. Returns false if a write failed and must be retried.
+    /// Writes the BPF maps that are always recomputed in full. Each reconciliation must call this
+    /// before it updates the other maps incrementally. Returns false if a write failed and must be
+    /// retried.
     pub(super) fn write_small_maps(&mut self, pass: &Pass) -> bool {
         let written = self.try_write_small_maps(pass);
         if let Err(error) = &written {
@@ -24,16 +25,18 @@ impl Reconciler {
     fn try_write_small_maps(&mut self, pass: &Pass) -> Result<(), MapError> {
         let maps = self.datapath.small_maps();
 
-        // Isolate pods with a reused IP from nodes that may still associate the IP with an old pod.
+        // When a pod reuses an IP, block its traffic with the nodes that may still attribute that
+        // IP to the previous pod.
         let fences = self.mesh.fences();
         maps.set_stale_nodes(fences.stale_nodes)?;
         maps.set_fences(fences.pods)?;
 
         maps.set_route_consumers(&self.mesh.route_consumers())?;
         if let Some(netns_by_interface) = latest(&self.inputs.pod_namespaces) {
-            // A pod bypasses socket load balancing if it redirects its own connections, or if its
-            // namespace defines routes for another namespace's service (a route consumer). Only
-            // packets that still have the service IP are redirected to a proxy.
+            // Socket load balancing replaces the service IP, but only packets that still have that
+            // IP are redirected to a proxy. So turn it off for pods that redirect their own
+            // connections, and for pods whose namespace defines routes for another namespace's
+            // service.
             let consumers = self.mesh.consumer_pods();
             let bypass_netns_cookies = netns_by_interface
                 .iter()

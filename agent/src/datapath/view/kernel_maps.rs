@@ -1,4 +1,5 @@
-//! The BPF maps of this node, as the programs see them now.
+//! Reads this node's BPF maps from the kernel, so that lookups in the agent see the same data as
+//! the BPF programs.
 
 use std::cell::Cell;
 

@@ -263,7 +263,8 @@ impl NodeState<'_> {
         })
     }
 
-    /// Lists up to `limit` rules of one policy rule set, with one row for each peer of a rule.
+    /// Lists up to `limit` rules of one policy rule set, with one row for each source or
+    /// destination that a rule matches.
     fn rules_of_set(
         self,
         set: PolicySet,
@@ -320,7 +321,8 @@ impl NodeState<'_> {
         let names = Names::of(self.mesh, listing.entries.iter().copied());
 
         let mut ranges = Limited::new(limit - listing.entries.len());
-        // CIDRs that come from policies are listed with the policy rules instead.
+        // Leave out the CIDRs that are in the map only because a network policy names them. The
+        // listing of policy rules shows those.
         let mesh_cidrs = maps
             .cidrs
             .iter()

@@ -17,7 +17,8 @@ use crate::host::node_network::Routing;
 #[derive(Clone, Debug)]
 pub(crate) struct Reception {
     pub(crate) steps: Vec<Step>,
-    /// The receiver, if it is a pod of this node, with its network namespace.
+    /// The name and network namespace path of the pod that receives the traced connection, or
+    /// `None` if the destination is not a pod on this node.
     pub(crate) pod: Option<(NamespacedName, PathBuf)>,
     /// The number of established connections whose packets the current policies deny.
     pub(crate) blocked_connections: u32,
@@ -32,9 +33,9 @@ impl NodeState<'_> {
         Ok(departure)
     }
 
-    /// Checks whether backends fail to respond because a policy on this node drops their clients'
-    /// packets. Each inquiry names a client and a backend, and is paired with the client's node if
-    /// the client is remote.
+    /// Checks whether backends appear unresponsive because a policy on this node drops their
+    /// clients' packets. `inquiries` lists the client and backend pairs to check, each with the
+    /// client's node if the client is remote.
     pub(crate) fn check_inquiries(
         self,
         inquiries: &[(Inquiry, Option<NodeRef>)],

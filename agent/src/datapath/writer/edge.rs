@@ -1,5 +1,5 @@
-//! Manages the queueing disciplines for pacing, and reports the XDP and pacing state of the
-//! uplinks.
+//! Manages the `fq` qdiscs that enforce the egress bandwidth limits of pods, and reports the state
+//! of these qdiscs and of XDP on the node's uplinks.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::host::node_network::WIREGUARD_INTERFACE;
 
 /// The state of the `fq` qdiscs that enforce the egress bandwidth limits of pods (pacing).
 pub(super) struct Queues {
-    /// Whether the egress bandwidth limits of new pods should be enforced by pacing.
+    /// Whether `fq` qdiscs should enforce the egress bandwidth limits of new pods.
     is_enabled: bool,
     /// The result of installing the `fq` qdisc on each interface, or `None` before the first check.
     interfaces: Option<BTreeMap<String, Result<(), FairQueueError>>>,
@@ -51,8 +51,8 @@ impl DatapathWriter {
             return;
         }
 
-        // Also try the removal on the first run, because a previous agent process may have left
-        // `fq` qdiscs behind.
+        // Remove the `fq` qdiscs if any may be installed. Assume so on the first call after
+        // startup, because a previous agent process may have left some behind.
         let may_be_installed = previous_states.is_none_or(|states| !states.is_empty());
         if may_be_installed && let Err(error) = self.netlink.remove_fair_queues().await {
             warn!(
@@ -68,12 +68,14 @@ impl DatapathWriter {
         &mut self,
         previous_states: &BTreeMap<String, Result<(), FairQueueError>>,
     ) {
-        // Do not retry if the kernel lacks `fq`, because every attempt would flush the queues.
+        // Do not try to install the `fq` qdisc again if the kernel lacks it, because every attempt
+        // would discard the packets that are queued on the interface.
         let is_unsupported = previous_states
             .values()
             .any(|state| matches!(state, Err(FairQueueError::Unsupported)));
 
-        // WireGuard clears the departure time of a packet, so its interface needs its own `fq`.
+        // The `fq` qdisc limits bandwidth by holding each packet until its departure timestamp.
+        // WireGuard clears that timestamp, so its interface needs its own `fq`.
         let wireguard = self
             .netlink
             .interface(WIREGUARD_INTERFACE)

@@ -32,7 +32,8 @@ impl FilterDamage {
 }
 
 impl DatapathWriter {
-    /// Records the interfaces whose tc filters the next repair must restore after a network change.
+    /// Records which interfaces may have lost their tc filters in a network change, so that the BPF
+    /// programs are later attached to them again.
     pub(crate) fn suspect_filters(&mut self, change: NetworkChange) {
         if let NetworkChange::Filter(interface) = change {
             self.filter_damage.suspects.insert(interface);
@@ -40,7 +41,8 @@ impl DatapathWriter {
         self.filter_damage.has_missed_notifications |= change == NetworkChange::Unknown;
     }
 
-    /// Returns a problem for each interface whose filters could not be restored.
+    /// Returns the problems for the node report, one for each interface whose tc filters could not
+    /// be restored.
     pub(crate) fn filter_problems(&self) -> impl Iterator<Item = &Problem> {
         self.filter_damage.problems.values()
     }

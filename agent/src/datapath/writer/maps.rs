@@ -51,7 +51,8 @@ struct Growth {
 impl Drop for Maps {
     fn drop(&mut self) {
         if let Some(growth) = self.growth.take() {
-            // The larger maps are no longer needed, so the result is discarded.
+            // Wait for the thread that creates larger BPF maps, but discard its result, because
+            // nothing will use those maps now.
             let _ = growth.thread.join();
         }
     }
@@ -115,8 +116,8 @@ impl Maps {
         &self.actual
     }
 
-    /// Blocks plaintext packets to the nodes in `writes` that require encryption. This must happen
-    /// before any other write.
+    /// Executes only those `writes` that mark a destination as requiring encryption, and starts to
+    /// block plaintext to such destinations. This must happen before any other BPF map write.
     pub(super) fn guard(&mut self, writes: &[MapWrite]) -> Result<(), DatapathError> {
         for write in writes
             .iter()
@@ -156,8 +157,9 @@ impl Maps {
         outcome
     }
 
-    /// Executes only the writes that update existing frontends, while the maps are too small.
-    /// All other writes count as failed, so that a later reconciliation retries them.
+    /// Keeps failover working while the BPF maps are too small, by executing only the writes that
+    /// update existing service frontends. All other writes count as failed, so that a later
+    /// reconciliation retries them.
     fn write_failovers_only(&mut self, writes: &[MapWrite]) -> Outcome {
         let owner = |spec: &ServiceSpec| (spec.settings.service, spec.settings.is_restricted);
 
@@ -215,7 +217,8 @@ impl Maps {
             services: len(services).saturating_mul(2),
             backends: needed_backends.saturating_mul(2),
             tables: needed_maglev_tables.saturating_mul(2),
-            // The affinity map grows straight to its limit once any service uses it.
+            // Request the maximum size for the session affinity map as soon as any service uses
+            // session affinity.
             affinity: if self.has_affinity { u32::MAX } else { 0 },
             ..*self.datapath.reserved()
         });
@@ -237,7 +240,8 @@ impl Maps {
     pub(super) fn make_room_for_sockets(&mut self) {
         let reserved = *self.datapath.reserved();
         if reserved.sockets < self.datapath.sizes().sockets {
-            // If the entries of the socket map cannot be counted, grow it to its maximum size.
+            // If the load-balanced sockets cannot be counted, grow the BPF map that tracks them to
+            // its maximum size.
             let used = self.datapath.used_by_sockets().unwrap_or(u32::MAX);
             self.grow(&MapSizes {
                 sockets: used.saturating_mul(ROOM_FOR_SOCKETS),
@@ -319,8 +323,9 @@ impl Maps {
             datapath, actual, ..
         } = self;
 
-        // Avoid invalidating the flow cache if only services change. The exception is a UDP service
-        // that loses a backend, because flows to that backend may still be cached.
+        // Map writes normally invalidate the BPF programs' cache of known flows. Avoid that if only
+        // services change, unless a UDP service loses a backend to which cached flows may still
+        // lead.
         let moves_sockets = |write: &MapWrite| {
             matches!(write, MapWrite::SetService(key, _) | MapWrite::RemoveService(key) if key.protocol == UDP)
                 && actual.can_make_stale(write)
@@ -459,7 +464,8 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
         UpsertIpcache, UpsertNodeAddress, UpsertPolicy, UpsertRouter,
     };
 
-    /// Iterates over the keys, or the key-value pairs, of all writes of a `MapWrite` variant.
+    /// Iterates over the keys or key-value pairs of all writes of one kind, so that they can be
+    /// sent to the kernel as a batch.
     macro_rules! all {
         ($kind:ident($($field:ident),+)) => {
             writes.iter().filter_map(|write| match write {
@@ -515,14 +521,15 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
             let services = services
                 .iter()
                 .map(|(key, settings, backends)| (*key, (*settings, &**backends)));
-            // The error does not say how many services were written, so report zero. Writing a
-            // service twice is harmless.
+            // A failed batch does not say how many services were written, so report zero to make
+            // the caller retry them all. Writing a service twice is harmless.
             tables
                 .services()
                 .load(&services.collect())
                 .map_err(|error| (0, error))
         }
-        // A reconciliation produces only a few map writes of these kinds, so they are not batched.
+        // The remaining kinds of map write are too rare to be worth batching. Report zero completed
+        // writes, so that the caller executes them one by one.
         InsertExemption(_)
         | MapWrite::UpsertEncrypted(..)
         | MapWrite::DeleteEncrypted(_)

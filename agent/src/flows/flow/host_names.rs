@@ -23,7 +23,8 @@ pub(super) struct HostNames {
 }
 
 impl HostNames {
-    /// Records the addresses in a DNS response. `addresses_of` maps a pod IP to all IPs of the pod.
+    /// Remembers the name that a pod has resolved to the addresses in a DNS response, so that its
+    /// later flows can show the name. `addresses_of` maps a pod IP to all IPs of the pod.
     pub(super) fn learn<I: Iterator<Item = IpAddr>>(
         &mut self,
         event: &DnsEvent,

@@ -87,7 +87,8 @@ impl FlowResolver {
                     [event.source, event.destination]
                 }
                 DatapathEvent::Socket(event) => {
-                    // Socket events carry no identities, so these are looked up by address.
+                    // Socket events carry no security identities, so look up the identities of the
+                    // client and the backend by IP address.
                     if !event.client.is_none() {
                         query.unidentified.insert(IpAddr::from(event.client));
                         query.addresses.insert(IpAddr::from(event.client));
@@ -111,7 +112,8 @@ impl FlowResolver {
         let owners = self.socket_owners(events).await;
         let query = self.name_query(events, &owners);
 
-        // The query only fails while the agent is stopping, so flows without names are acceptable.
+        // Looking up the pod and service names fails only while the agent is stopping. In that
+        // case, report the flows without names.
         let names = self.view.names(query).await.unwrap_or_default();
         let names = self.share(names);
 
@@ -133,7 +135,8 @@ impl FlowResolver {
     /// Fetches the proxy's new DNS events, L7 events and request counts, and adds pod and service names.
     /// Also remembers the DNS responses, so that later flows show host names.
     pub(crate) async fn flows_of_proxy(&mut self) -> ProxyFlows {
-        // Errors are ignored here, because the node status reports a proxy that is not running.
+        // Treat a failure to fetch the proxy's events as an empty batch, because the node status
+        // already reports a proxy that is not running.
         let Events {
             dns: DnsEvents {
                 events: dns_events,
@@ -178,7 +181,8 @@ impl FlowResolver {
         let names = self.view.names(query).await.unwrap_or_default();
         let names = self.share(names);
 
-        // Learn the host names first, so that requests in the same batch already show them.
+        // Process the DNS responses first, so that L7 requests in the same batch of events can be
+        // labelled with the host names that were just resolved.
         let endpoints = self.view.endpoints().await.unwrap_or_default();
         self.learn_host_names(&dns_events, &endpoints);
 

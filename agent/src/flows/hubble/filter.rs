@@ -120,8 +120,8 @@ impl Filters {
                 .push(conditions(filter, node, node_labels)?);
         }
 
-        // Unlike the whitelist, the blacklist may name only event types that are never recorded,
-        // because excluding them is harmless.
+        // Unlike a whitelist filter, a blacklist filter is accepted even if none of its event types
+        // is ever recorded, because excluding such events is harmless.
         for encoded_filter in blacklist {
             let filter = decode(encoded_filter)?;
             filters
@@ -138,7 +138,7 @@ impl Filters {
     }
 }
 
-/// Whether an encoded filter needs the labels of this node.
+/// Returns whether a protobuf-encoded flow filter selects flows by node labels.
 pub(super) fn needs_node_labels(filter: &[u8]) -> bool {
     FlowFilter::decode(filter).is_ok_and(|filter| !filter.node_labels.is_empty())
 }

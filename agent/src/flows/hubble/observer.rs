@@ -57,7 +57,8 @@ impl Observer for ObserverService {
             false,
         )
         .await?;
-        // The stream owns the permit, so the client counts toward the limit until the stream ends.
+        // Move the client's permit into the stream, so that it counts toward the limit on
+        // concurrent clients until the stream ends.
         Ok(Response::new(Box::pin(flows.inspect(move |_| {
             let _client = &client;
         }))))
@@ -126,8 +127,9 @@ impl Observer for ObserverService {
     }
 }
 
-/// Streams the buffered flows that match a Hubble `GetFlows` request. `has_arrivals` says whether
-/// `ring` also contains traces of arriving packets, so that filters may ask for them.
+/// Streams the buffered flows that match a Hubble `GetFlows` request. The request may filter for
+/// trace events of arriving packets only if `has_arrivals` says that the buffer records such
+/// events.
 ///
 /// # Errors
 /// If the request is invalid, or the agent is stopping.

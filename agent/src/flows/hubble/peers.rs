@@ -34,7 +34,8 @@ pub(crate) struct PeerService {
 /// The Hubble peer notification for each node of the cluster, by node name.
 type Peers = BTreeMap<String, ChangeNotification>;
 
-/// The peers that a client knows about, and the notifications that it has yet to receive.
+/// The state of one Hubble client's node watch: the nodes that the client knows about, and the
+/// changes that it has yet to receive.
 struct Subscription {
     view: NodeView,
     port: u16,

@@ -41,8 +41,8 @@ pub(super) enum Item {
     Missed(u64),
 }
 
-/// A client's read cursor in the ring buffer of recent flows. It needs little memory, whatever the
-/// client does.
+/// A client's read cursor in the ring buffer of recent flows. Its memory use stays small, even if
+/// the client reads slowly or requests many flows.
 #[derive(Debug)]
 pub(super) struct FlowReader {
     ring: watch::Receiver<FlowRing>,
@@ -173,7 +173,8 @@ impl FlowReader {
 
         self.position = position;
         if selected_flows == number {
-            // All requested flows are still buffered, so older overwritten flows are not reported as missed.
+            // The ring buffer still holds as many flows as the client requested, so do not tell the
+            // client about older flows that were overwritten.
             self.missed = 0;
         }
     }

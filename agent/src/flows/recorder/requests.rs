@@ -17,7 +17,8 @@ use crate::flows::workload::workload_in;
 const BUCKETS: [f64; 13] = [
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
-/// The maximum number of counters per namespace. Beyond it, high-cardinality labels become `other`.
+/// The maximum number of request counter time series per namespace. Requests that would add another
+/// series are counted with their high-cardinality labels set to `other`.
 const MAX_SERIES: usize = 1000;
 
 type Labels = Vec<(&'static str, String)>;

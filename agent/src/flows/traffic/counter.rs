@@ -116,9 +116,10 @@ struct Client {
 /// A connection that is waiting for its first reply.
 struct Opening {
     key: PairKey,
-    /// The first packet of the first connection attempt.
+    /// The packet that opened the connection, before any retry with another backend.
     first: Arc<Flow>,
-    /// The first packet of the current connection attempt.
+    /// The packet that opened the connection to the latest backend. It differs from `first` only
+    /// after a retry.
     flow: Arc<Flow>,
     call: Option<Arc<Flow>>,
     /// Whether the datapath has chosen another backend for this connection, so that the client's
@@ -218,8 +219,9 @@ impl TrafficCounter {
             return;
         }
 
-        // A connection retry is not a new connection. It keeps the original first packet and service,
-        // and its count moves from the failed backend to the new backend.
+        // If the datapath retries a connection with another backend, do not count the connection
+        // twice. Move it from the failed backend's counter to the new backend's counter, and keep
+        // its original first packet and service.
         let client = Client::new(source, flow.protocol);
         let (first_packet, service_flow, added_connections) = match self.opening.remove(&client) {
             Some(opening) if opening.is_retried => (
@@ -257,9 +259,9 @@ impl TrafficCounter {
         }
     }
 
-    /// Subtracts a connection from an address pair, so that it can be counted for another pair.
-    /// Returns the number subtracted, which is 0 if an earlier interval has already reported the
-    /// connection.
+    /// Decrements the connection count between a client and a backend, because the connection was
+    /// retried with another backend. Returns the number subtracted, which is 0 if the connection
+    /// was already reported in an earlier interval.
     fn subtract_connection(&mut self, key: PairKey) -> u64 {
         let Entry::Occupied(mut pair) = self.pairs.entry(key) else {
             return 0;
@@ -281,8 +283,9 @@ impl TrafficCounter {
     ) -> Option<Arc<Flow>> {
         let call = Call::new(source, destination, flow.protocol);
         let call = self.calls.get(&call)?;
-        // A backend is chosen anew for each TCP connection, so an old choice must belong to another
-        // connection. A UDP socket keeps its backend, so the age does not matter.
+        // The datapath chooses a service backend just before each TCP connection opens, so an old
+        // record of such a choice belongs to another connection. A UDP socket keeps its backend, so
+        // its record stays valid.
         let is_recent = flow.protocol != TCP || age(call, flow.time) < TCP_CALL_LIFETIME;
         is_recent.then(|| Arc::clone(call))
     }
@@ -362,7 +365,7 @@ impl TrafficCounter {
         }
     }
 
-    /// Forgets the older half of the service translations.
+    /// Frees space by forgetting the older half of the recorded service-to-backend translations.
     fn forget_old_calls(&mut self) {
         let mut times: Vec<_> = self.calls.values().map(|call| call.time).collect();
         let middle = times.len() / 2;
@@ -466,7 +469,8 @@ impl Client {
 }
 
 impl Opening {
-    /// Returns whether the first or the current connection attempt went to this service or backend.
+    /// Returns whether `server` is the service that this connection called, or the first or latest
+    /// backend that it tried.
     fn has_tried(&self, server: &FlowEndpoint) -> bool {
         let mut backends = [&self.first, &self.flow]
             .into_iter()

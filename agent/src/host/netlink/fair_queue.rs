@@ -121,7 +121,8 @@ fn missing(present: &[Qdisc]) -> Result<Vec<Qdisc>, FairQueueError> {
     }
 
     match root.handle {
-        // Replace a default root first, because child qdiscs need a parent with a handle.
+        // Replace the kernel's default root qdisc first. It has no handle, so child qdiscs cannot
+        // name it as their parent.
         TcHandle::UNSPEC => {
             let root_kind = if is_multiqueue { "mq" } else { "fq" };
             Ok(vec![new(TcHandle::ROOT, HANDLE, root_kind)])

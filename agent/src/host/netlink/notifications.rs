@@ -54,7 +54,7 @@ pub(crate) enum NetworkChange {
     /// An IP address was added or removed. When an address is removed, the kernel silently deletes the
     /// IPv4 routes that use it as their source.
     Address,
-    /// A route of this agent or a default route has changed.
+    /// A default route, or a route that this agent installed, has changed.
     Route,
     /// A neighbour entry of the interface with this index is gone.
     Neighbour(u32),

@@ -13,7 +13,7 @@ use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
 
 use super::{Netlink, NetlinkError};
 
-/// Attributes of `tbf` (`linux/pkt_sched.h`).
+/// The netlink attribute types that configure the `tbf` qdisc (`linux/pkt_sched.h`).
 const TCA_TBF_PARMS: u16 = 1;
 const TCA_TBF_RATE64: u16 = 4;
 const TCA_TBF_BURST: u16 = 6;

@@ -50,7 +50,9 @@ impl Netlink {
         }
     }
 
-    /// Assigns a link-scoped placeholder IPv4 address to an interface, unless it is already assigned.
+    /// Assigns a link-scoped placeholder IPv4 address to an interface, unless it is already
+    /// assigned. Without any address, reverse path filtering would drop the packets that arrive on
+    /// the interface.
     pub(crate) async fn add_unused_address(
         &self,
         index: u32,

@@ -247,7 +247,7 @@ struct ChosenLink<'a> {
     preferred_addresses: Vec<IpAddr>,
 }
 
-/// The result of resolving the values of `--uplink`.
+/// The network interfaces and source addresses that the `--uplink` flag selects.
 struct Selection<'a> {
     chosen: Vec<ChosenLink<'a>>,
     /// The addresses in `--uplink` that belong to a loopback or dummy interface. Any uplink may use
@@ -299,8 +299,8 @@ fn resolve_selectors<'a>(
                     }
                 }
             }
-            // Not every node has every listed interface, so the error is only returned if no
-            // interface is found at all.
+            // Not every node has every interface that `--uplink` lists, so a missing interface is
+            // an error only if none of the listed interfaces is found.
             Err(error) => last_error = Some(error),
         }
     }
@@ -415,8 +415,9 @@ fn with_external_traffic<'a>(
             return false;
         }
 
-        // A default route outside the main table also counts, because a second public interface often
-        // has its own table. Node-local veth pairs with such a route, like `cilium_host`, are excluded.
+        // An interface with a default route carries external traffic. Search all routing tables,
+        // because a second public interface often has its own table. For node-local veth pairs,
+        // like `cilium_host`, only the main table counts.
         if default_routes(link, routes).any(|route| is_default(route) || !is_local_pair(link)) {
             return true;
         }

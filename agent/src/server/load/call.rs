@@ -53,7 +53,7 @@ pub(super) struct CallResult {
     pub(super) outcome: Outcome,
     /// The HTTP status code, or 0 if no HTTP response was received.
     pub(super) status: u16,
-    /// The backend that the kernel has selected.
+    /// The service backend that the BPF load balancer selected for this call, if known.
     pub(super) backend: Option<SocketAddr>,
 }
 

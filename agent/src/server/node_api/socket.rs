@@ -54,7 +54,8 @@ impl NodeSocket {
         }
         let listener = UnixListener::bind(&temporary_path).map_err(failed)?;
 
-        // The permissions are set before the rename, so other users can never connect at `path`.
+        // Restrict the socket to its owner before moving it to its final path, so that other users
+        // can never connect to it there.
         fs::set_permissions(&temporary_path, Permissions::from_mode(0o600)).map_err(failed)?;
         fs::rename(&temporary_path, path).map_err(failed)?;
 

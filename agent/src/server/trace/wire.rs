@@ -164,8 +164,9 @@ fn next_hop(hop: &NextHop) -> api::NextHop {
     }
 }
 
-/// Converts the traced path to one possible receiver into its API message. If the packet reaches a
-/// node, the message describes the packet, so that the trace can continue on that node.
+/// Converts the trace for one destination, such as a service backend, into its API message. If the
+/// traced packet would reach a node, the message describes the packet, so that the trace can
+/// continue on that node.
 fn way(way: &Way) -> api::Way {
     let text = |address: Address| IpAddr::from(address).to_string();
     let FirstPacket {

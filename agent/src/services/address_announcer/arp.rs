@@ -36,8 +36,9 @@ impl ArpSocket {
     /// If the process lacks `CAP_NET_RAW`, or if the interface no longer exists.
     pub(super) fn open(interface: u32, mac: MacAddress, source: Ipv4Addr) -> io::Result<Self> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        // Without a protocol, the socket receives nothing until it is bound to the uplink.
-        // Otherwise it could receive forged packets from pods.
+        // Create the socket with protocol 0, so that it receives nothing until it is bound to the
+        // uplink. Otherwise it would briefly listen on all interfaces, and could receive forged ARP
+        // packets from pods.
         let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)?;
         bind(&socket, &PacketAddress::new(interface)?)?;
         Ok(Self {

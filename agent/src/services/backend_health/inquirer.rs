@@ -26,8 +26,8 @@ const MAX_ANSWERS: usize = 2048;
 pub(super) struct Inquirer {
     channel: InquiryChannel,
     view: NodeView,
-    /// The unanswered questions about backends from this outlier detection interval, each with the
-    /// node that may answer.
+    /// The pending queries about unresponsive backends that were sent in this outlier detection
+    /// interval, each with the node that was asked.
     open: BTreeMap<Inquiry, NodeRef>,
     /// The unanswered questions about backends from the previous outlier detection interval.
     /// Answers to them are still accepted.
@@ -76,7 +76,8 @@ impl Inquirer {
             .await
             == 0
         {
-            // The channel closes only when the health prober ends, so wait for the agent to stop.
+            // The health prober, which delivers these messages, has ended. Wait forever, because
+            // the agent is about to stop.
             return pending().await;
         }
         messages

@@ -32,9 +32,9 @@ const PAUSE_RATIO: u32 = 10;
 pub(crate) struct DrainedSockets {
     view: NodeView,
     connections: watch::Sender<Option<DrainedConnections>>,
-    /// The drains that have finished closing connections, identified by their end time in Unix
-    /// milliseconds. Later connections to a drained backend stay open, because their clients have
-    /// no other backend.
+    /// The end times, in Unix milliseconds, of the drains that have finished closing connections.
+    /// Connections opened after that are left alone, because a client only picks a drained backend
+    /// if it has no alternative.
     finished_schedules: BTreeSet<i64>,
 }
 
@@ -55,8 +55,8 @@ impl DrainedSockets {
     pub(crate) async fn run(mut self) -> ! {
         loop {
             let begin = Instant::now();
-            // Counting connections only fails if the reconciler has ended. Wait forever in that
-            // case, so that the agent reports the reconciler's error.
+            // An error means that the reconciler task, which lists the drained backends, has ended.
+            // Wait forever, so that the agent reports that task's error.
             let Ok(counted) = self.count().await else {
                 pending().await
             };
@@ -65,9 +65,9 @@ impl DrainedSockets {
         }
     }
 
-    /// Closes the connections of drained backends that are due, and counts the remaining
-    /// connections by service. Returns `None` if the reconciler has no drain to report, or if the
-    /// sockets cannot be listed.
+    /// Closes the connections to drained backends whose scheduled closing time has passed, and
+    /// counts the remaining connections by service. Returns `None` if the cluster has no drains, or
+    /// if the sockets cannot be listed.
     async fn count(&mut self) -> Result<Option<DrainedConnections>, QueryError> {
         let Some(DrainedBackends {
             generation,
@@ -80,8 +80,8 @@ impl DrainedSockets {
         let paths = namespace_paths(&self.view.endpoints().await?);
 
         let now = unix_millis(SystemTime::now());
-        // A drain closes connections on a schedule. Schedules that have ended are only recorded as
-        // finished after this scan has closed their last connections.
+        // Find the drains whose period for closing connections has ended. They are recorded as
+        // finished only after the socket scan below has closed their last connections.
         let finished_schedules = backends
             .iter()
             .filter_map(|backend| Some(backend.close?.end))
@@ -101,9 +101,9 @@ impl DrainedSockets {
                 .push(backend);
         }
 
-        // Scan on a throwaway thread, because it cannot return to the host's network namespace
-        // after entering a pod's. Host-network backends sort first, so they are scanned before
-        // that.
+        // Scan the sockets on a temporary thread, because the thread cannot return to the host's
+        // network namespace after entering a pod's. The host's namespace sorts first, so it is
+        // scanned before the thread leaves it.
         let scan_sockets = move || {
             thread::spawn(move || close_and_count(&namespaces, now))
                 .join()

@@ -39,7 +39,8 @@ pub(crate) fn listening(path: &Path, protocol: u8, port: u16) -> Option<Listenin
         network_namespace::enter(path)?;
         Diagnosis::open()?.listening_sockets(protocol)
     };
-    // Use a separate thread, because a thread cannot return to the node's network namespace.
+    // List the sockets on a temporary thread, because a thread that has entered the pod's network
+    // namespace cannot return to the node's.
     let listing = thread::scope(|scope| scope.spawn(list).join());
     let listing = listing.unwrap_or_else(|_| Err(io::ErrorKind::Other.into()));
     let sockets = listing

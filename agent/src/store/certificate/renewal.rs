@@ -25,10 +25,12 @@ const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 const ANSWER_INTERVAL: Duration = Duration::from_secs(10);
 /// How many polls for a renewed certificate may go unanswered before a warning (five minutes).
 const ANSWERS_BEFORE_WARNING: u32 = 30;
-/// How many unanswered polls for a renewed certificate lie between two warnings (one day).
+/// While a certificate renewal stays unanswered, the warning is repeated after this many polls (one
+/// day).
 const ANSWERS_PER_WARNING: u32 = 8_640;
 
-/// The task that renews a manually issued client certificate through the store.
+/// The task that renews the agent's manually issued client certificate. It exchanges the signing
+/// request and the new certificate with the apiserver through the store.
 pub(crate) struct CertificateRenewal {
     client: KvClient,
     answer_key: String,

@@ -58,7 +58,7 @@ pub(crate) struct WorkloadCertificateKeeper {
     /// The certificates that this node needs, or `None` until the agent has read the store.
     wanted: watch::Receiver<Option<WantedCertificates>>,
     state: watch::Sender<WorkloadState>,
-    /// The certificates and keys that are saved in the proxy's file.
+    /// The current contents of the file from which the proxy reads its mTLS certificates and keys.
     held: Svids,
 }
 
@@ -159,7 +159,8 @@ impl WorkloadCertificateKeeper {
             }
         }
 
-        // Save even if the request failed, to remove the certificates that are no longer needed.
+        // Update the proxy's certificate file even if the signing request failed, to remove the
+        // certificates that are no longer needed.
         self.save(svids)?;
         self.ensure_none_due(wanted, answers)
     }

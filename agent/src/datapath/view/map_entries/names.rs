@@ -80,8 +80,8 @@ pub(super) fn labels(mesh: &Mesh, number: u32) -> String {
 /// may be several, because CIDRs with the same rules share one entry.
 pub(super) fn peers(mesh: &Mesh, ranges: &CidrNames, key: &PolicyKey) -> Vec<String> {
     match key.peer {
-        // Do not list the entry that matches all CIDR identities. It only accompanies a rule for
-        // the `world` identity, which is already listed.
+        // Hide the wildcard entry for all security identities that stand for CIDRs. It always comes
+        // with an entry for external traffic (`world`), which is already shown.
         identity::FIRST_LOCAL => Vec::new(),
         identity::FIRST_BLOCK..identity::FIRST_UNKNOWN_POD => ranges
             .0
@@ -135,7 +135,7 @@ fn pods(mesh: &Mesh, number: u32) -> String {
             .unwrap_or_default()
     };
 
-    // Skip the labels that describe the namespace and the service account.
+    // Show only the pod's own labels, not those derived from its namespace or service account.
     let pod_labels = labels.iter().filter(|label| {
         !label.key().starts_with("io.cilium.k8s.") && label.key() != NAMESPACE_LABEL
     });
