@@ -46,8 +46,8 @@ impl Fault {
             None => Err(
                 "the fault has no target; name a cluster, or the leader of the store".to_owned(),
             ),
-            // A fault that targets the store leader supports only one effect, which is total loss.
-            // Direction 0 is the protobuf value of `BOTH`.
+            // The only fault that can be injected for the store leader is the loss of all requests.
+            // Direction 0 is the protobuf value for both directions.
             Some(Target::StoreLeader(_)) => match &self.effect {
                 None
                 | Some(Effect {

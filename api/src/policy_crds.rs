@@ -60,7 +60,8 @@ fn served_schema<'a>(crd: &'a Value, version_name: &str) -> Option<&'a Value> {
     Some(&version["schema"]["openAPIV3Schema"])
 }
 
-/// Recursively collects the paths of the fields that our schema defines and the other schema lacks.
+/// Recursively collects the paths of the fields that Landbridge's CRD schema defines and the
+/// installed schema, `other`, lacks.
 fn compare(ours: &Value, other: &Value, path: &str, missing: &mut Vec<String>) {
     if ours["items"].is_object() && other["items"].is_object() {
         compare(

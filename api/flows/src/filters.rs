@@ -141,8 +141,8 @@ impl Filters {
 impl Sides {
     /// Adds the condition of one flag to this flow filter.
     ///
-    /// A flag that matches either side of a flow restricts the source in the primary message and
-    /// the destination in the mirrored message. Other flags restrict both messages in the same way.
+    /// A flag that matches either side of a flow needs two `FlowFilter` messages: one restricts the
+    /// source, and the other the destination. Other flags restrict both messages in the same way.
     /// Namespace flags are only collected here, and take effect in [`Self::apply_namespaces`].
     fn apply(&mut self, condition: &Condition, flag_side: FlagSide, value: &str) -> Outcome {
         match (condition, flag_side) {
@@ -161,8 +161,8 @@ impl Sides {
                 source(&mut self.primary, value)?;
                 destination(mirrored, value)
             }
-            // The flag applies to the whole flow or to one fixed side. `set` is the function that
-            // writes its value into a message.
+            // The filter flag applies to the whole flow, only to its source, or only to its
+            // destination. `set` writes the flag's value into a `FlowFilter` message.
             (
                 Condition::Flow(set) | Condition::Side { source: set, .. },
                 FlagSide::Either | FlagSide::Source,

@@ -43,7 +43,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the merge waits for a server's next flow, which may be older than the flows of other
 /// servers, when the client is not in follow mode.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long the merge waits for a server's next flow in follow mode.
+/// When streaming live flows, how long to wait for a server's next flow before sending the flows of
+/// other servers, which may be newer.
 const FOLLOW_PATIENCE: Duration = Duration::from_millis(500);
 /// In follow mode, the minimum time to wait for the next flow of a server that is still replaying
 /// past flows. HTTP/2 flow control may have paused that server.
@@ -99,12 +100,12 @@ struct MergedFlows {
     metadata: MetadataMap,
     started_at: SystemTime,
     known: BTreeMap<Server, ServerState>,
-    /// The stream opens and reads that are in progress. A server is not read while one of its flows is
-    /// waiting to be sorted in `order`.
+    /// The pending operations that open or read the servers' streams. A stream is not read again
+    /// until its previous flow has left the sorting queue, `order`.
     events: FuturesUnordered<BoxFuture<'static, Event>>,
     order: TimeOrder<Head>,
-    /// The most recent flows received so far, buffered while the servers send flows that predate
-    /// the request.
+    /// If the client requested the last N flows, the newest flows received so far. They are held
+    /// back until the servers have sent all their past flows.
     newest: Option<Newest<GetFlowsResponse>>,
     peer_limits: PeerLimits,
     ready: VecDeque<Result<GetFlowsResponse, Status>>,
@@ -126,7 +127,8 @@ struct ServerState {
     check: Option<ResponseCheck>,
 }
 
-/// The next flow of a server, which is waiting to be sorted, and the stream that it came from.
+/// A flow that is waiting for its turn in the time-ordered output, together with the server stream
+/// that it was read from.
 struct Head {
     flow: GetFlowsResponse,
     stream: Streaming<GetFlowsResponse>,
@@ -216,7 +218,8 @@ impl MergedFlows {
                     continue;
                 }
                 Next::Wait(until) => until.min(self.retry_at),
-                // No more flows are expected for now, so the selection of the last N flows is final.
+                // The servers have no more flows for now, so send the buffered flows to a client
+                // that requested the last N flows.
                 Next::Idle if self.newest.is_some() => {
                     self.send_newest();
                     continue;
@@ -309,14 +312,14 @@ impl MergedFlows {
 
         let expected = self.order.expect(server, until);
         match stream.message().now_or_never() {
-            // The server's next response was already waiting in the stream, so treat it as having
-            // arrived together with the previous flow.
+            // The server's next response was already buffered, so its real arrival time is unknown.
+            // Reuse the arrival time of the server's previous flow.
             Some(received) => self.handle(Event::Received(expected, stream, received), arrived_at),
             None => self.read(expected, stream),
         }
 
-        // Poll the other servers too, so that a server whose buffer is never empty cannot starve
-        // them.
+        // Handle a pending event from any server, so that one server that always has a flow ready
+        // cannot starve the other servers.
         if let Some(Some(event)) = self.events.next().now_or_never() {
             self.handle(event, Instant::now());
         }
@@ -398,7 +401,8 @@ impl MergedFlows {
             let time = time(&response);
             state.last = Some(time.min(now));
 
-            // A peer could backdate its flows to crowd out local flows, so limit its timestamps.
+            // A connected cluster could backdate its flows so that they sort ahead of local flows
+            // and crowd them out. Limit how early its flows may sort.
             let sort_time = if is_peer {
                 self.peer_limits.place(time, now)
             } else {
@@ -421,7 +425,8 @@ impl MergedFlows {
         }
     }
 
-    /// Sends a flow to the client, or buffers it while newer flows may still displace it.
+    /// Sends a flow to the client. If the client requested the last N flows and those are not known
+    /// yet, buffers the flow instead.
     fn accept(&mut self, flow: GetFlowsResponse, sort_time: SystemTime, is_from_peer: bool) {
         if self.request.follow && sort_time > self.started_at {
             self.send_newest();

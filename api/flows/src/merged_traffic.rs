@@ -39,19 +39,20 @@ const PATIENCE: Duration = Duration::from_millis(500);
 /// How long the first merged response waits for servers that have not reported yet. This is shorter
 /// than for later responses, so that the user sees output quickly.
 const FIRST_PATIENCE: Duration = Duration::from_millis(400);
-/// A flow relay gets this many times as long as an agent to report its traffic, because the relay
-/// first waits for its own servers.
+/// The factor by which the wait for a traffic report is longer for a flow relay than for an agent.
+/// A relay needs more time, because it first collects the reports of other servers.
 const RELAY_FACTOR: u32 = 2;
 /// The maximum time between two merged responses if no server sends any data.
 const MAX_SILENCE: Duration = Duration::from_secs(3);
-/// Minimum time between two responses, so that a server with a wrong clock causes no extra response.
+/// The minimum time between two merged responses. Without it, a server whose clock is wrong would
+/// report out of step with the others and trigger an extra response.
 const MIN_INTERVAL: Duration = Duration::from_millis(1500);
 /// How often new servers are discovered and failed servers are retried.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
 /// The timeout for opening a traffic stream to a server.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of responses from one peer that are merged into a response. A peer normally sends
-/// one response per interval, and the limit bounds memory use.
+/// The maximum number of traffic reports from one connected cluster that go into a merged response.
+/// A cluster normally sends one report per interval, and the limit bounds memory use.
 const MAX_PEER_RESPONSES: u32 = 8;
 /// The number of merged responses without data from a server after which the server is reported as
 /// missing.
@@ -82,9 +83,9 @@ struct MergedTraffic {
     request: WatchRequest,
     metadata: MetadataMap,
     known: BTreeMap<ServerName, ServerState>,
-    /// The number of servers that are relays of connected clusters.
+    /// How many of the servers that report traffic are flow relays in other clusters.
     peers: usize,
-    /// The stream opens and reads that are in progress, at most one per server.
+    /// The pending operations that open or read a server's traffic stream, at most one per server.
     events: FuturesUnordered<BoxFuture<'static, Event>>,
     totals: TrafficTotals,
     /// The longest reporting interval, in milliseconds, that a connected cluster has sent. The merged
@@ -252,7 +253,8 @@ impl MergedTraffic {
             .filter(|server| server.check.is_some())
             .count();
 
-        // Forget the servers that are no longer listed, once their streams have closed.
+        // Forget the servers that discovery no longer returns, once their traffic streams have
+        // closed.
         self.known.retain(|name, state| {
             state.is_open || servers.iter().any(|server| *server.name == **name)
         });

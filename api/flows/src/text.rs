@@ -55,7 +55,8 @@ pub(crate) const RESERVED_IDENTITIES: [(u32, &str); 10] = [
 pub struct FlowText {
     pub source: String,
     pub destination: String,
-    /// Whether the packet goes from the destination to the source, because it is a reply.
+    /// Whether the packet is a reply. The client is always shown as the source, so a reply travels
+    /// from the displayed destination to the displayed source.
     pub is_reply: bool,
     pub event: String,
     pub verdict: &'static str,
@@ -300,7 +301,8 @@ fn policy(flow: &Flow) -> String {
     let verb = match (flow.verdict(), flow.policy_match_type) {
         _ if names.is_empty() => return String::new(),
         (Verdict::Forwarded, _) => "allowed by",
-        // Match type 0 means that no rule matched, so the packet was denied by default.
+        // A policy match type of 0 means that no policy rule matched the packet, so it was denied
+        // by default rather than by a deny rule.
         (_, 0) => "not allowed by",
         _ => "denied by",
     };

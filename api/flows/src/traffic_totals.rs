@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use landbridge_api::traffic::{DropCount, Edge, LatencyBucket, Requests, WatchResponse, Workload};
 
-/// The maximum number of edges, each of which describes the traffic between two workloads. Further
-/// edges are omitted, because connected clusters are not trusted.
+/// The maximum number of edges in the traffic graph, each of which describes the traffic between
+/// two workloads. The limit bounds the memory that reports from untrusted peer clusters can use.
 const MAX_EDGES: usize = 50_000;
 /// Maximum number of policies listed per drop reason for the traffic between two workloads.
 const MAX_POLICIES: usize = 10;
@@ -60,7 +60,8 @@ impl EdgeKey {
 #[derive(Clone, Debug, Default)]
 struct EdgeTotals {
     connections: u64,
-    /// The latency histogram: the number of samples for each [`latency_bound`].
+    /// A histogram of connection latencies. It maps each bucket's upper bound in microseconds
+    /// ([`latency_bound`]) to the number of samples.
     latencies: BTreeMap<u32, u64>,
     drops: BTreeMap<(u32, String), Drops>,
     sent: Option<RequestTotals>,
@@ -136,11 +137,12 @@ impl TrafficTotals {
         }
     }
 
-    /// Returns the traffic totals as at most `max_edges` edges between workloads, with the most
-    /// important edges first.
+    /// Returns the traffic totals as a graph of workloads, limited to the `max_edges` busiest
+    /// edges.
     ///
-    /// The nodes of a reporting cluster count the connections of their own pods. To avoid counting
-    /// these connections twice, the edges that the destination has counted for them are left out.
+    /// Both the source and the destination cluster may report the same connection. To avoid
+    /// counting it twice, the destination's count is left out if the source cluster has reported
+    /// its traffic.
     #[must_use]
     pub fn finish(mut self, max_edges: usize) -> WatchResponse {
         let reporting = &self.reporting_clusters;

@@ -40,7 +40,8 @@ pub(super) struct Flag {
     pub(super) value: &'static str,
     /// The value that is used if the flag is given without a value.
     pub(super) implied: Option<&'static str>,
-    /// The help text. For a source or destination flag, it completes "Show flows from or to …".
+    /// The flag's help text. If the flag filters by source or destination, this is only the end of
+    /// the sentence "Show flows from or to …".
     help: &'static str,
     pub(super) condition: Condition,
 }

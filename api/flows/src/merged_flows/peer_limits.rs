@@ -12,20 +12,21 @@ use landbridge_api::hubble::observer::GetFlowsRequest;
 /// How long new flows of this cluster are held back to wait for older flows from a connected
 /// cluster.
 const MAX_LAG: Duration = Duration::from_secs(2);
-/// How long a peer may stay silent when the client is not in follow mode. It is also the peer's
-/// total deadline if the client requests at most `MAX_NEWEST` flows.
+/// The timeout for each response from a connected cluster, unless the client streams live flows. It
+/// also limits that cluster's whole stream if the client requests at most `MAX_NEWEST` flows.
 ///
 /// The timeout is longer than the time that the peer itself waits for one of its nodes.
 pub(super) const PEER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The limits that apply to all connected clusters during one flow request.
+/// The limits that keep connected clusters from delaying or crowding out local flows during one
+/// flow request.
 pub(super) struct PeerLimits {
-    /// The end of the initial period in which peers send historical flows. Afterwards, a peer's
-    /// flow is sorted as if it were at most `MAX_LAG` old.
+    /// The time until which connected clusters may send flows of any age. Afterwards, their flows
+    /// are sorted as if they were at most `MAX_LAG` old.
     history_until: SystemTime,
     deadline: Option<SystemTime>,
-    /// The remaining quota for flows from peers in a request for the oldest N flows. The quota
-    /// starts at half of N, and is unlimited for other requests.
+    /// If the client requested the oldest N flows, how many more flows from connected clusters may
+    /// sort ahead of local flows. This starts at half of N, and is unlimited for other requests.
     first_places: u64,
 }
 

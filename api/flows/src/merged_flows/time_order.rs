@@ -14,8 +14,8 @@ pub(super) type Server = Arc<str>;
 #[derive(Debug)]
 pub(super) struct TimeOrder<T> {
     heads: BTreeMap<(SystemTime, Server), T>,
-    /// The servers that the merge is waiting for, because their next flow may be older than the
-    /// buffered flows. Sorted by the deadline of the wait.
+    /// The servers whose next flow is awaited before any buffered flow is emitted, because it may
+    /// be older. Sorted by the time at which the wait gives up.
     expected: BTreeSet<(Instant, Server)>,
 }
 
@@ -34,7 +34,7 @@ pub(super) enum Next<T> {
     /// The buffered flows are held back until this deadline, or until all awaited servers have sent
     /// their next flow.
     Wait(Instant),
-    /// No flow is buffered, and the merge is not waiting for any server.
+    /// There is nothing to do, because no flow is buffered and no server's next flow is awaited.
     Idle,
 }
 

@@ -44,8 +44,8 @@ pub(super) fn restrict(peer: &str, response: &mut WatchResponse, max_edges: usiz
 fn remove_foreign_measurements(peer: &str, edge: &mut Edge) {
     let source = edge.source.as_ref().map_or("", |source| &source.cluster);
     if !edge.counted_by_destination && !source.is_empty() && source != peer {
-        // Only the cluster that opened the connections measures their latency. The reporting peer
-        // is not that cluster, so discard its latencies.
+        // Only the client's cluster measures connection latency. These clients are outside the
+        // reporting cluster, so discard the latencies that it reports.
         edge.latencies.clear();
     }
     if source != peer {
@@ -60,7 +60,7 @@ fn remove_foreign_measurements(peer: &str, edge: &mut Edge) {
     }
 }
 
-/// Limits every counter of an edge (the traffic between two workloads) to [`MAX_COUNT`].
+/// Limits every counter of a traffic graph edge to [`MAX_COUNT`].
 fn clamp_counts(edge: &mut Edge) {
     let requests = edge
         .sent
