@@ -96,8 +96,8 @@ impl Objects {
                 share_name(&self.nodes, node);
             }
 
-            // Look for equal values in the pods that are adjacent by name, which are likely to be
-            // replicas of the same workload.
+            // Save memory by sharing identical field values with the pods that are adjacent by
+            // name, which are likely to be replicas of the same workload.
             let name = new_pod.name.clone();
             let preceding_pods = self.pods.range::<_, NamespacedName>(..&name);
             let following_pods = self.pods.range::<_, NamespacedName>(&name..);
@@ -200,9 +200,9 @@ pub fn in_namespace<'a, T>(
         .map(|(_, object)| object)
 }
 
-/// To save memory, a new pod shares equal values with the pods next to it in name order. This is
-/// how many pods are searched on each side. One is not enough, because the replicas of a workload
-/// differ by zone.
+/// How many pods before and after a new pod, in name order, are searched for identical field values
+/// that can share memory. One is not enough, because replicas of a workload have different values
+/// in different zones.
 const SIMILAR_PODS: usize = 4;
 
 /// The label that Kubernetes adds to each namespace (KEP-2161).

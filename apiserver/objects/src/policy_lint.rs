@@ -250,8 +250,8 @@ impl Linter<'_> {
         let message = if local_workloads.is_empty() {
             format!("it selects no pod: cluster {cluster} has none, but {other_clusters} has")
         } else {
-            // Only report the excluded clusters if the server pods back a global service, because
-            // connections to such a service cross clusters.
+            // The selector matches local pods but misses similar pods in other clusters. Report
+            // that only if the server pods back a global service, whose connections cross clusters.
             let servers: Vec<&Workload> = match rule.direction {
                 Direction::Ingress => workloads.selected_by(&spec.subject).collect(),
                 Direction::Egress => local_workloads,

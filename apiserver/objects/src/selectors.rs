@@ -103,7 +103,8 @@ fn normalise_peer(
                 .expressions
                 .push(label_equals(NAMESPACE_LABEL, namespace.as_str()));
         }
-        // A cluster-wide policy selects pods in any namespace, so only require the label to exist.
+        // A cluster-wide policy selects pods in any namespace, so require the namespace label to
+        // exist but accept any value.
         None if !names_namespace => selector.expressions.push(LabelExpression {
             key: kubernetes_key(NAMESPACE_LABEL),
             operator: LabelOperator::Exists,

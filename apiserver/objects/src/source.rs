@@ -265,7 +265,8 @@ async fn debounce(changes: &mut mpsc::Receiver<()>) {
 /// `None` if the kernel cannot watch the directory. Then only the regular scan finds changes.
 fn watch_directory(dir: &Path, change: mpsc::Sender<()>) -> Option<RecommendedWatcher> {
     let on_event = move |event: notify::Result<notify::Event>| {
-        // Ignore read accesses, because the scan causes them.
+        // Ignore file access events. Scanning the directory causes them, so each scan would
+        // otherwise trigger another.
         if !event.is_ok_and(|event| event.kind.is_access()) {
             change.try_send(()).ok();
         }

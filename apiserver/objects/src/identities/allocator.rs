@@ -24,8 +24,8 @@ const FIRST_WITHIN_CLUSTER: u32 = 256;
 pub struct IdentityAllocator {
     cluster: ClusterId,
     range: RangeInclusive<u32>,
-    /// Where the search for a free identity number starts. The cursor only grows; modulo the length
-    /// of `range`, it is an offset into the cluster's identity range.
+    /// The offset into the cluster's identity range at which the search for a free number starts.
+    /// It only grows, and is taken modulo the length of the range.
     cursor: u64,
     by_number: BTreeMap<NumericIdentity, Labels>,
     by_labels: BTreeMap<Labels, LabelSet>,

@@ -12,10 +12,11 @@ pub(super) const SOURCE: &str = "k8s";
 /// accepted because Cilium's `labels` setting often contains them.
 const RESERVED: &str = "reserved";
 
-/// The label patterns that always apply, in addition to the configured patterns.
+/// The built-in patterns that decide which labels are part of a pod's identity. They always apply,
+/// in addition to the configured patterns.
 ///
-/// Kubernetes adds the excluded labels itself. Their values differ between the pods of a workload,
-/// between zones, or between the runs of a job.
+/// The patterns that start with `!` exclude labels that Kubernetes adds itself. The values of these
+/// labels differ between the pods of a workload, between zones, or between the runs of a job.
 const DEFAULT: [&str; 20] = [
     r"app\.kubernetes\.io",
     r"io\.kubernetes\.pod\.namespace",
@@ -171,7 +172,8 @@ impl Pattern {
             return Err(invalid("it has no key".to_owned()));
         }
 
-        // Parse the pattern on its own first: `a)(b` would be valid inside the anchored group.
+        // Validate the pattern before wrapping it in `^(?:…)`, because the added parentheses would
+        // make an invalid pattern such as `a)(b` valid.
         let parsed = Regex::new(key).and_then(|_| Regex::new(&format!("^(?:{key})")));
         // Report only the last line of a regex error, which gives the reason.
         let reason = |error: regex::Error| {

@@ -10,7 +10,7 @@ use crate::model::Pod;
 use crate::model::label_keys::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX, SERVICE_ACCOUNT_LABEL};
 
 /// Reserved label key prefixes. A pod's own labels with these prefixes are ignored, so that the pod
-/// cannot forge its origin.
+/// cannot claim another namespace, service account or cluster.
 const RESERVED: [&str; 2] = ["io.cilium.k8s.", NAMESPACE_LABEL];
 
 /// Returns the labels that define the identity of `pod`.

@@ -16,8 +16,8 @@ pub const OVER_BUDGET: &str = "NamespaceBudgetExceeded";
 pub enum Resource {
     /// The ports that have DNS policy rules. Each port costs the proxy four file descriptors and 180 KB.
     DnsPorts,
-    /// The distinct ports in network policies. Each port takes a BPF map entry per peer, and may also
-    /// appear in the proxy configuration.
+    /// The number of distinct ports in network policies. Each port takes a BPF map entry for every
+    /// source or destination that its rule selects, and may also appear in the proxy configuration.
     PolicyPorts,
     PolicyBytes,
     /// The memory, in bytes, of the compiled regular expressions in HTTP policy rules.
@@ -34,8 +34,8 @@ pub enum Resource {
     RouteMatches,
     /// The number of regular expressions in the matches of Gateway API routes.
     RoutePatterns,
-    /// Counts the service ports in other namespaces that routes attach to. Each such port takes a
-    /// BPF map entry for every pod in the route's namespace.
+    /// The number of Service ports in other namespaces that this namespace's Gateway API routes
+    /// attach to. Each such port takes a BPF map entry for every pod in the route's namespace.
     ConsumerPorts,
     /// The number of health check node ports. The agent opens a listening socket for each port.
     HealthCheckPorts,
@@ -89,7 +89,8 @@ impl Resource {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
     exclusive: BTreeMap<Resource, usize>,
-    /// Named resources that the namespace pays for only once, however many objects use them.
+    /// Resources, such as a particular port, that count against the namespace's budget only once,
+    /// however many objects use them.
     shared: BTreeMap<(Resource, String), usize>,
 }
 
@@ -112,7 +113,7 @@ impl Cost {
     }
 }
 
-/// An object does not fit into the budget of its namespace.
+/// The error for a Kubernetes object that would exceed a resource limit of its namespace.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "namespace {namespace} would have {needed} {}, and its budget is {}; use fewer, or spread them over several namespaces",

@@ -83,7 +83,7 @@ impl EndpointSlice {
 /// The endpoints of a service in the `v1 Endpoints` API, which predates endpoint slices.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoints {
-    /// The name of this object and of its service.
+    /// The name of the `Endpoints` object, which is also the name of its Service.
     pub name: NamespacedName,
     pub subsets: Vec<EndpointSubset>,
 }

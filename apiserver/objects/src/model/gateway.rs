@@ -109,12 +109,13 @@ pub struct Plan {
     pub gateways: BTreeMap<NamespacedName, PlannedGateway>,
     /// The Service ports to which a route from the Service's own namespace is attached.
     pub routed_ports: BTreeMap<NamespacedName, BTreeSet<u16>>,
-    /// The statuses of all objects except Gateways. A Gateway's status is computed later, because it
-    /// also depends on the Gateway's Service and on the nodes.
+    /// The statuses of all Gateway API objects except Gateways. A Gateway's status is computed
+    /// later, because it also depends on the Gateway's Service and on the nodes.
     pub statuses: Vec<Status>,
-    /// One sentence for each problem in `statuses`, and for each Gateway that no controller serves.
+    /// A message for each problem in the statuses of the Gateway API objects, and for each Gateway
+    /// that no controller serves.
     pub problems: Vec<String>,
-    /// The validity of the certificate in each Secret that a Gateway uses.
+    /// The validity period of the TLS certificate in each Secret that a Gateway uses.
     validities: BTreeMap<NamespacedName, Validity>,
 }
 
@@ -138,8 +139,8 @@ impl Plan {
             plan.add_record(&RoutingKey::Certificates(name), certificates);
         }
 
-        // Report Gateways of an unknown class in a standalone cluster, where no other controller could
-        // serve them.
+        // In a cluster without a Kubernetes control plane, report Gateways whose class Landbridge
+        // does not serve, because no other controller could serve them.
         for gateway in objects.gateways.values() {
             if !objects.has_control_plane && !plan.gateways.contains_key(&gateway.name) {
                 plan.problems.push(format!(
@@ -156,7 +157,8 @@ impl Plan {
     /// Returns a warning for each Gateway certificate that is not valid at `now` or expires soon. `now`
     /// is in seconds since the Unix epoch.
     ///
-    /// Gateways still present these certificates, so that a wrong clock cannot close their listeners.
+    /// Gateways keep presenting certificates outside their validity period, so that a wrong clock
+    /// cannot close their listeners.
     pub fn validity_warnings(&self, now: i64) -> impl Iterator<Item = String> {
         self.validities.iter().filter_map(move |(name, validity)| {
             let warning = certificates::validity_warning(*validity, now)?;
@@ -171,8 +173,9 @@ impl Plan {
     pub fn is_same_for(previous: &Objects, current: &Objects) -> bool {
         let is_unused =
             |objects: &Objects| objects.gateways.is_empty() && objects.routes().next().is_none();
-        // Make the comparison of the two snapshots ignore these five kinds of objects, by copying
-        // them from `previous` into both. Namespaces and services are compared separately below.
+        // Leave namespaces, nodes, pods, services and endpoint slices out of the snapshot
+        // comparison, by copying them from `previous` into both snapshots. Namespaces and services
+        // are compared separately below.
         let inputs = |objects: &Objects| Objects {
             namespaces: previous.namespaces.clone(),
             nodes: previous.nodes.clone(),
@@ -198,7 +201,8 @@ impl Plan {
     fn add_classes<'a>(&mut self, objects: &'a Objects) -> BTreeMap<&'a str, Result<(), Fault>> {
         let mut classes = BTreeMap::from([(DEFAULT_CLASS, Ok(()))]);
         for (name, class) in &objects.gateway_classes {
-            // A declared class overrides the built-in default class, even if it names another controller.
+            // A `GatewayClass` with the name of the built-in default class replaces that class,
+            // even if the `GatewayClass` belongs to another controller.
             classes.remove(name.as_str());
             if class.spec.controller_name != CONTROLLER {
                 continue;

@@ -76,8 +76,9 @@ macro_rules! kinds {
             /// This is `false` while a part of the source is unreadable and its earlier content is
             /// unknown. A missing object may then still exist, and must not be deleted from the store.
             pub is_complete: bool,
-            /// Whether the service exports of all connected clusters are known. If they are not, the
-            /// cluster IPs of a missing `ServiceImport` stay allocated.
+            /// Whether the service exports of all connected clusters are known. If they are not, a
+            /// `ServiceImport` that is absent from this snapshot may still exist, so its cluster
+            /// IPs stay allocated.
             pub has_all_imports: bool,
             /// Whether Kubernetes has already assigned cluster IPs, node ports, pod CIDRs and
             /// endpoint slices. If not, Landbridge assigns them in
@@ -240,9 +241,10 @@ kinds! {
 
 /// How many Kubernetes objects of one kind are missing from a newer snapshot of the cluster.
 pub(crate) struct MissingCount {
-    /// The Kubernetes kind that was counted. All network policy kinds count as `NetworkPolicy`.
+    /// The Kubernetes kind of the missing objects. All network policy kinds count as
+    /// `NetworkPolicy`.
     pub(crate) kind: Kind,
-    /// The number of objects of this kind in the older snapshot.
+    /// How many objects of this kind existed before any of them went missing.
     pub(crate) total: usize,
     pub(crate) missing: usize,
 }
@@ -269,9 +271,10 @@ enum Origin {
     /// The kind is read from manifests, and from the Kubernetes API if Gateway API support is enabled
     /// and the cluster serves the kind.
     ForGateways,
-    /// The kind is only read from manifests.
+    /// The kind is read only from manifest files, never from the Kubernetes API.
     InManifests,
-    /// The kind is only read from the API of newer Kubernetes versions.
+    /// The kind is read only from the Kubernetes API, and older Kubernetes versions do not serve
+    /// it.
     InNewerApi,
 }
 

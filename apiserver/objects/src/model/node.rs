@@ -43,8 +43,8 @@ impl Node {
     ///
     /// A pod CIDR must hold a router address, a health address, and addresses for pods.
     pub const MAX_POD_CIDR_LEN: u8 = 29;
-    /// Prefix length of the smallest valid IPv6 pod CIDR. Agents need as many IPv6 addresses as IPv4
-    /// addresses.
+    /// Prefix length of the smallest valid IPv6 pod CIDR, which holds as many addresses as the
+    /// smallest valid IPv4 pod CIDR.
     pub const MAX_POD_CIDR6_LEN: u8 = 125;
 
     /// Replaces the pod CIDRs from the node's `spec` with the pod CIDRs that the apiserver has assigned.

@@ -20,7 +20,8 @@ use super::Kind;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamedPolicy {
     pub name: PolicyName,
-    /// The creation time, which most manifests omit.
+    /// When the policy was created, or `None` if the object does not say, as in most manifest
+    /// files.
     pub created: Option<Timestamp>,
     /// The rules of the policy. A Cilium policy that uses `specs` can have more than one.
     pub rules: Vec<Policy>,

@@ -41,14 +41,16 @@ pub struct Service {
     /// Whether other clusters may use this service's backends. Only global services are shared.
     pub shared: bool,
     pub affinity: Affinity,
-    /// The load balancing settings, except for the settings in `failover`.
+    /// The settings for balancing traffic across the service's backends. Failover is configured
+    /// separately, in `failover`.
     pub balance: LoadBalancing,
     /// The failover settings from annotations. A `GlobalServicePolicy` may supply the unset values.
     pub failover: FailoverSettings,
     /// The traffic policy for connections to the cluster IP (`internalTrafficPolicy`).
     pub traffic: TrafficPolicy,
     pub distribution: TrafficDistribution,
-    /// The settings for external traffic.
+    /// How clients outside the cluster reach the service, including its external IPs and
+    /// `externalTrafficPolicy`.
     pub external: ExternalAccess,
     /// The external addresses that no load balancer has confirmed: anyone who may create a service can claim them
     /// (`externalIPs`).
@@ -62,7 +64,8 @@ pub struct Service {
     /// The properties that are published if the service is exported. The IP families come from
     /// `spec.ipFamilies`.
     pub properties: Box<ServiceProperties>,
-    /// If the service represents a `ServiceImport`, this cluster's own export of the service.
+    /// The definition of the service that this cluster exports to other clusters, if any. It is
+    /// only set on services that implement a `ServiceImport`.
     pub export: Option<Box<ExportedService>>,
 }
 
@@ -115,7 +118,8 @@ impl ClusterIps {
         }
     }
 
-    /// Returns the requested cluster IPs as they apply in an IPv6-only cluster.
+    /// Adapts the requested cluster IPs to an IPv6-only cluster, where a service that names no IP
+    /// family defaults to IPv6 instead of IPv4.
     #[must_use]
     pub fn in_ipv6_cluster(self) -> Self {
         if !self.has_default_family {
@@ -165,7 +169,8 @@ impl<A: Copy> RequestedAddress<A> {
         }
     }
 
-    /// Converts a cluster IP request to the other IP family. A specific address becomes `Any`.
+    /// Converts a request for an IPv4 cluster IP to IPv6, or vice versa. A specific address cannot
+    /// be converted, so it becomes a request for any address.
     const fn for_other_family<B>(self) -> RequestedAddress<B> {
         match self {
             Self::None => RequestedAddress::None,

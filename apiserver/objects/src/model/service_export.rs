@@ -116,7 +116,8 @@ impl ServiceExport {
             properties: (*service.properties).clone(),
         };
         if !objects.has_control_plane {
-            // A standalone cluster has no Kubernetes API server to fill in `spec.ipFamilies`.
+            // Without Kubernetes, nothing fills in the Service's `spec.ipFamilies`, so use the
+            // families in which the service gets a cluster IP.
             record.properties.ip_families = assigned_families(service, cidrs);
         }
 

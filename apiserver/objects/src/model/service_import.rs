@@ -33,15 +33,16 @@ pub struct ServiceImport {
     pub merged: ExportedService,
     /// Each cluster's export of the service, oldest first. The list is never empty.
     pub exports: Vec<(ClusterName, Arc<ExportedService>)>,
-    /// A user's Service that already has the name of the import's derived Service. The user's Service
-    /// is left unchanged, and the import gets no address.
+    /// A user's Service that occupies the name of the Service that would be created for this
+    /// import. The user's Service is left unchanged, and the import gets no address.
     pub blocked_by: Option<NamespacedName>,
 }
 
 /// A property on which the exports of one service from different clusters disagree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
-    /// The `reason` field of the `Conflict` status condition that reports the disagreement.
+    /// Names the property on which the exports disagree, in the form used for the `reason` of the
+    /// `Conflict` status condition.
     pub reason: &'static str,
     pub message: String,
 }
@@ -166,8 +167,9 @@ impl ServiceImport {
         conflicts
     }
 
-    /// Returns the global service that implements this import, or `None` if the import is invalid or
-    /// a user's Service blocks it. Validation problems are added to `warnings`.
+    /// Returns the multi-cluster service that implements this import, or `None` if the import is
+    /// invalid or a user's Service occupies the name that it needs. Validation problems are added
+    /// to `warnings`.
     pub fn service(
         &self,
         objects: &Objects,
@@ -206,8 +208,8 @@ impl ServiceImport {
             .map_err(|error| warnings.push(error))
             .ok()??;
 
-        // An unnamed port may have been given a generated name to pass validation. Restore the
-        // original names.
+        // Restore the exported port names. A Service with several ports must name them all, so
+        // unnamed ports may have been given generated names for validation.
         for (port, merged) in service.ports.iter_mut().zip(&properties.ports) {
             port.name.clone_from(&merged.name);
         }

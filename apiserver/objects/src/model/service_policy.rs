@@ -50,8 +50,9 @@ impl ServicePolicy {
             .then_some(SelectedBy::Labels)
     }
 
-    /// Whether the policy selects the service and the import with this name. A policy with neither
-    /// service names nor a selector selects the service that has the policy's own name.
+    /// Whether the policy applies by name to the Service or `ServiceImport` called `name`. A policy
+    /// with neither service names nor a label selector applies to the service that has the policy's
+    /// own name.
     pub fn names(&self, name: &ObjectName) -> bool {
         let selects_own_name = self.services.is_empty() && self.selector.is_none();
         self.services.contains(name) || (selects_own_name && self.name.name == *name)
@@ -144,7 +145,8 @@ pub(super) fn percentage(text: &str) -> Result<u8, String> {
         .ok_or_else(|| format!("invalid value {text:?}, use a percentage from 0% to 100%"))
 }
 
-/// Reads a number of connections or failures.
+/// Parses a failover setting that is a non-negative integer, such as a number of connections or
+/// failures.
 ///
 /// # Errors
 /// A message with the invalid value.

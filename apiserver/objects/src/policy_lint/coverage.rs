@@ -187,8 +187,9 @@ impl Candidate {
         })
     }
 
-    /// Returns a rule that makes this rule redundant, if `rules` together match the traffic of every
-    /// peer of this rule. The returned rule is the first rule that covers the first peer.
+    /// Checks whether this policy rule is redundant because `rules` together match all of its
+    /// traffic. If so, returns one of them as an example: the first that matches the traffic of
+    /// this rule's first peer.
     fn covering_rule<'a>(&self, rules: &[&'a Self]) -> Option<&'a Self> {
         // Skip a rule whose ports could not be parsed, because that is reported as a separate
         // finding.
@@ -263,7 +264,8 @@ impl Candidate {
         };
         let covers = implies(&other.subject, &self.subject) && self.rule.rules.iter().any(has_part);
 
-        // If two rules cover each other, only the later rule is redundant.
+        // If two policy rules match exactly the same traffic, report only the later rule as
+        // redundant.
         let is_equal = || {
             let mut parts = self.rule.rules.iter().flat_map(single_peers);
             implies(&self.subject, &other.subject)
@@ -281,7 +283,8 @@ impl Candidate {
     }
 }
 
-/// Splits a rule into one rule per peer.
+/// Splits a policy rule into one rule for each source or destination that it lists, so that each
+/// can be checked for redundancy separately.
 fn single_peers(rule: &PolicyRule) -> Vec<PolicyRule> {
     match rule.own_peers() {
         Some(peers)
@@ -400,8 +403,9 @@ fn ports_cover(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
     if wide.layer7 != narrow.layer7 && !wide.deny {
         return false;
     }
-    // A DNS rule lets the node observe DNS responses, so only an identical DNS rule or a deny rule
-    // for all ports makes it redundant.
+    // Besides allowing traffic, a DNS rule lets the node observe DNS responses, which a broader
+    // allow rule does not do. So only an identical DNS rule or a deny rule for all ports makes it
+    // redundant.
     if narrow.dns.is_some() && !wide.deny {
         return wide.dns == narrow.dns;
     }

@@ -33,7 +33,8 @@ pub(super) fn all_gaps(policy: &PolicyManifest, parser_warnings: Warnings) -> Wa
         if !has_changed || policy.read(&object, &mut new_gaps).is_err() {
             break;
         }
-        // Ignore warnings about the parent of a removed field, which the removal may have caused.
+        // The policy was parsed again with its invalid fields removed. Ignore new warnings about
+        // the parents of those fields, because the removal itself may have caused them.
         new_gaps.retain(|new| !gaps.iter().any(|known| known.path.starts_with(&new.path)));
         gaps.extend(new_gaps);
     }
@@ -116,9 +117,9 @@ fn describe_subject(spec: &Value, namespace: Option<&str>) -> String {
     }
 }
 
-/// Returns the elements of the list `field` that are affected by the invalid field at the path
-/// `gap`. If the path leads into one element, returns that element with the rest of the path.
-/// Otherwise, returns all elements.
+/// Returns the elements of the list `parent[field]` that an invalid policy field affects. `gap` is
+/// the path from `parent` to the invalid field. If it points into one element, returns that element
+/// with the rest of the path. Otherwise, returns all elements.
 fn concerned<'a>(
     parent: &'a Value,
     field: &str,

@@ -1,4 +1,5 @@
-//! Converts findings to the API response, which locates each finding by file, line and column.
+//! Builds the API response of the policy linter, which lists each problem found with its file, line
+//! and column.
 
 use landbridge_api::policies::{File, Finding, LintResponse};
 use landbridge_checks as checks;
@@ -8,7 +9,8 @@ use super::{Facts, Workloads, lint};
 use crate::identities::LabelFilter;
 use crate::source::{PolicyManifest, PolicyManifests, Position, UnreadableManifest};
 
-/// Maximum number of findings in a response. Further findings are only counted.
+/// The maximum number of policy problems that a lint response lists. Further problems are only
+/// counted.
 const MAX_FINDINGS: usize = 1000;
 
 /// Lints policy files with only the checks that need no cluster, for offline use by `clusterctl`.

@@ -50,8 +50,9 @@ impl Workloads {
         self.nodes
             .extend(objects.nodes.values().map(|node| node.labels.clone()));
 
-        // Policies see a Gateway as a pod on each node. These pods all have the same labels, so one
-        // pod on a placeholder node is enough.
+        // Network policies treat a Gateway as if it ran a pod on every node. These pods all have
+        // the same labels, so one pod on a placeholder node is enough to check which selectors
+        // match.
         let has_addresses = true;
         let is_ready = true;
         let plan = Plan::new(objects, has_addresses);

@@ -32,12 +32,14 @@ pub(super) struct WrittenSpec {
 pub(super) struct WrittenRule {
     pub(super) path: FieldPath,
     pub(super) direction: Direction,
-    /// The normalized rules that agents evaluate.
+    /// The result of parsing this manifest rule into the form that agents evaluate, which may take
+    /// several rules.
     pub(super) rules: Vec<PolicyRule>,
     /// The rule's pod selectors.
     pub(super) peers: Vec<WrittenPeer>,
     /// Whether the rule selects pods of other clusters by labels that are not part of security
-    /// identities. Only agents know these labels.
+    /// identities. The linter skips such a rule, because only agents know the values of these
+    /// labels.
     pub(super) has_unknown_labels: bool,
 }
 
@@ -45,7 +47,8 @@ pub(super) struct WrittenRule {
 #[derive(Debug)]
 pub(super) struct WrittenPeer {
     pub(super) path: FieldPath,
-    /// The selector, with the default namespace and cluster filled in.
+    /// The pod label selector, with the default namespace and cluster filled in where the manifest
+    /// omits them.
     pub(super) selector: Selector,
     pub(super) names_clusters: bool,
 }

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-/// How long objects stay in use after many of them have disappeared from the source at once.
+/// How long the apiserver keeps using Kubernetes objects after many of them have disappeared at
+/// once.
 pub const HOLD_TIME: Duration = Duration::from_secs(30);
 /// The minimum number of missing objects of one kind that counts as a mass removal.
 const MIN_OBJECTS: usize = 10;
@@ -17,11 +18,11 @@ const MIN_OBJECTS: usize = 10;
 /// single node is routine administration, so it takes effect immediately.
 const MIN_NODES: usize = 2;
 
-/// Counts how many objects of one kind have disappeared from the source.
+/// Counts how many objects of one kind have disappeared from the manifests or the Kubernetes API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Removal {
     pub missing: usize,
-    /// The number of objects before the removal.
+    /// The number of objects of this kind that were known before any disappeared.
     pub known: usize,
     pub are_nodes: bool,
 }
@@ -66,19 +67,21 @@ impl Brake {
         false
     }
 
-    /// Whether missing objects are being kept, as decided by the last call of [`Brake::holds`].
+    /// Whether a mass removal of Kubernetes objects is being delayed, as decided by the last call
+    /// of [`Brake::holds`].
     pub const fn is_holding(&self) -> bool {
         self.since.is_some()
     }
 
-    /// Allows the delayed removal of missing objects to proceed now. Does nothing if no objects are
-    /// missing.
+    /// Confirms a delayed mass removal of Kubernetes objects, so that it takes effect now. Does
+    /// nothing if no removal is being delayed.
     pub fn release(&mut self) {
         self.is_released = self.since.is_some();
     }
 }
 
-/// A counter that increases with each request to remove missing objects immediately.
+/// Counts the `clusterctl prune` requests, each of which ends the delay of a mass removal of
+/// Kubernetes objects.
 pub type PruneRequests = watch::Sender<u64>;
 
 #[cfg(test)]

@@ -35,12 +35,14 @@ enum Tree {
 }
 
 impl Tree {
-    /// Returns the map entry or list element that `segment` names, with its location.
+    /// Returns the child of this YAML node whose map key or list index is `segment`, and the
+    /// child's location in the document.
     fn into_child(self, segment: &str) -> Option<(Location, Self)> {
         match self {
             Self::Map(entries) => {
                 let (key, value) = entries.into_iter().find(|(key, _)| key.value == segment)?;
-                // Point at the value of a scalar, but at the key of a nested map or list.
+                // Report the position of the field's value if it is a scalar, and the position of
+                // the field's key if the value is a map or list.
                 let location = if matches!(value.value, Self::Scalar) {
                     value.referenced
                 } else {

@@ -181,7 +181,8 @@ impl DeclaredObject<'_> {
                 .map_or_else(String::new, |(group, _)| group.to_owned())
         };
         if group(version) != group(api_version) {
-            // Ignore a kind from another API group that merely has the same name.
+            // Ignore the object: its kind has the same name as a supported kind, but belongs to a
+            // different API group.
             return Ok(None);
         }
 
@@ -348,7 +349,7 @@ fn parse_error(document: &Document, error: &serde_saphyr::Error) -> ManifestErro
     }
 }
 
-/// Removes the position from the parser's message, because it is returned separately.
+/// Returns the message of a YAML error without the line and column, which are reported separately.
 fn message_of(error: &serde_saphyr::Error) -> String {
     let message = error.without_snippet().to_string();
     let end = message.rfind(" at line ").unwrap_or(message.len());

@@ -1,4 +1,5 @@
-//! Keeps objects in use for a while after many of them vanish from the source at once.
+//! Guards against accidental mass removals: if many objects, such as pods or services, vanish from
+//! the manifest directory at once, they stay in use for a while.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -8,7 +9,8 @@ use std::time::{Duration, Instant};
 use crate::model::{Kind, Objects, Pod};
 use crate::source::brake::{Brake, Removal};
 
-/// The hint that is shown while the removal of many missing objects is being delayed.
+/// The hint for the user when many objects have vanished at once and are being kept as a
+/// precaution.
 pub(super) const HELD: &str =
     "they stay in use for 30 seconds; run `clusterctl prune` to remove them now";
 
@@ -16,7 +18,8 @@ pub(super) const HELD: &str =
 /// checkout deletes files one by one.
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// Delays mass removals from a manifest directory, even if they are spread over several scans.
+/// Delays the removal of objects if many vanish from a manifest directory in a short time, even if
+/// that happens over several scans of the directory.
 #[derive(Debug, Default)]
 pub(super) struct DirectoryBrake {
     brake: Brake,
@@ -27,8 +30,8 @@ pub(super) struct DirectoryBrake {
 #[derive(Debug)]
 struct RemovalWindow {
     started_at: Instant,
-    /// The objects that existed when the period began. Later scans are compared with them to count
-    /// the removals.
+    /// The objects that existed before the first removal. Later scans of the manifest directory are
+    /// compared with them to count how many have vanished.
     initial_objects: Arc<Objects>,
 }
 
@@ -44,8 +47,8 @@ impl DirectoryBrake {
         next: &mut Objects,
         now: Instant,
     ) -> Option<usize> {
-        // Restart the count of removed objects after `WINDOW`, unless a mass removal is currently
-        // being delayed.
+        // Objects that vanish within `WINDOW` are counted together. Start a new count after that
+        // time, unless so many have vanished that their removal is still being delayed.
         let was_holding = self.brake.is_holding();
         let window = self
             .window
@@ -61,8 +64,9 @@ impl DirectoryBrake {
             .brake
             .holds(removals_to_check(&latest_removals, &window_removals), now);
 
-        // Keep adding up removals while objects are missing. Reset the count when a delayed mass
-        // removal has just been let through, so that it does not trigger another delay.
+        // Carry the count of vanished objects over to the next directory scan. If the delay of
+        // their removal has just ended, reset the count, so that the same objects do not trigger
+        // another delay.
         let has_removals = window_removals.iter().any(|removal| removal.missing > 0);
         if is_holding || (!was_holding && has_removals) {
             self.window = Some(window.unwrap_or_else(|| RemovalWindow {
@@ -78,21 +82,23 @@ impl DirectoryBrake {
         Some(latest_removals.iter().map(|removal| removal.missing).sum())
     }
 
-    /// Allows a delayed mass removal to proceed now. See [`Brake::release`].
+    /// Ends the grace period of objects that have vanished in bulk, so that they can be removed
+    /// now. See [`Brake::release`].
     pub(super) fn release(&mut self) {
         self.brake.release();
     }
 }
 
-/// Returns the removal counts to test for a mass removal: the counts of the latest scan, and the
-/// totals of the time window for each kind of object that is still shrinking.
+/// Returns the counts of vanished objects to compare with the threshold for a mass removal. These
+/// are the counts of the latest directory scan, plus the totals over recent scans for each kind
+/// that lost objects in the latest scan.
 fn removals_to_check(latest_removals: &[Removal], window_removals: &[Removal]) -> Vec<Removal> {
     let mut removals = latest_removals.to_vec();
     for (total, latest) in window_removals.iter().zip(latest_removals) {
         if latest.missing > 0 {
-            // Within one scan, missing nodes count as a mass removal sooner than other objects. Use
-            // the normal threshold across scans, because administrators routinely remove nodes one
-            // by one.
+            // Nodes have a lower threshold for a mass removal than other objects. Do not apply it
+            // to the total of several directory scans, because administrators routinely remove
+            // nodes one by one.
             removals.push(Removal {
                 are_nodes: false,
                 ..*total
@@ -121,7 +127,8 @@ fn removals(known: &Objects, next: &Objects) -> Vec<Removal> {
         .collect()
 }
 
-/// Copies objects from `known` that `next` lacks. Leaves out a pod if another pod has its address now.
+/// Copies the previously `known` objects that are missing from the new directory scan into its
+/// result, `next`. Leaves out a pod if another pod has its address now.
 fn keep_missing(known: &Objects, next: &mut Objects) {
     let used_addresses = addresses(next.pods.values().map(Arc::as_ref));
     let is_free = |pod: &Pod| {

@@ -36,7 +36,8 @@ struct Place {
 pub struct UnreadableManifest {
     pub file: String,
     pub position: Option<Position>,
-    /// The ID of the object, or `None` if the text could not be identified as an object.
+    /// Identifies the Kubernetes object that could not be read, or is `None` if the text is not
+    /// recognizable as an object.
     pub id: Option<ObjectId>,
     pub message: String,
 }
@@ -56,8 +57,8 @@ impl PolicyManifest {
         Some((&place.file, locate(&place.document, path)))
     }
 
-    /// Validates `object`, which is this policy or an edited copy, with the same parser that the
-    /// apiserver uses for enforced policies.
+    /// Parses and validates `object`, which is the JSON of this policy or an edited copy of it,
+    /// exactly as the apiserver does before it enforces a policy.
     ///
     /// # Errors
     /// [`FieldError`] if the pods that the policy selects cannot be determined.

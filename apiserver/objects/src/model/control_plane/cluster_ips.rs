@@ -38,8 +38,8 @@ pub(super) fn assign<A: Family + Item>(
         earlier,
         |name| name,
         |name, address| {
-            // Keep the IP of a missing service if the service may only be missing because some
-            // objects or imports could not be read.
+            // If some objects or service imports could not be read, a service that seems deleted
+            // may still exist. Keep its cluster IP reserved in that case.
             let may_exist = !objects.is_complete
                 || (!objects.has_all_imports && name.exported_name().is_some());
             let is_still_needed = requests.get(name).map_or(may_exist, needs_allocation);
@@ -71,7 +71,8 @@ pub(super) fn assign<A: Family + Item>(
             (_, Some(assigned)) => RequestedAddress::Given(*assigned),
             // The requested IP was refused, so the service still needs an IP.
             (RequestedAddress::Given(_), None) => RequestedAddress::Any,
-            // This IP family is optional for the service, which does without it.
+            // No cluster IP of this family is available, but the service does not require this
+            // family.
             (RequestedAddress::AnyIfPossible, None) => RequestedAddress::None,
             (request, None) => request,
         };

@@ -97,7 +97,8 @@ impl<'a> PodsByLabel<'a> {
 
     /// Returns the pods with all labels of the service's selector.
     fn selected_by(&self, service: &Service) -> Vec<&'a Pod> {
-        // Start from the label with the fewest pods, to check as few pods as possible.
+        // Find the selector label that the fewest pods have, so that only those pods need to be
+        // checked against the whole selector.
         let mut candidates: Option<&[&'a Pod]> = None;
         for (key, value) in &service.selector {
             let pods = self

@@ -233,7 +233,8 @@ fn assign_free(
                 continue;
             }
 
-            // Do not report a dual-stack service if the pool has no range of this address family.
+            // If the pool has no range of this IP family, a missing address is not reported as a
+            // problem for a dual-stack service, which can use the other family.
             let needs_family = pool_has_family || !client.has_family(!is_ipv4);
             if let Some(address) = allocator.assign(&mut free_ips, &owner(name)) {
                 assigned

@@ -45,8 +45,8 @@ pub(super) fn assign(
                 Some(service) => {
                     ports_to_assign.contains(key) && !requests_node_port(service, number)
                 }
-                // Keep the node port of a missing service while some objects are unreadable, because
-                // the service may still exist.
+                // While some of the cluster's objects cannot be read, a missing service may be
+                // among them, so keep its node port allocated.
                 None => !objects.is_complete,
             };
             may_keep && range.contains(number.get())
@@ -57,7 +57,7 @@ pub(super) fn assign(
         reserve_requested(service, range, &mut allocator, problems);
     });
 
-    // Note which earlier node ports were not kept, and hand those out last.
+    // Record which previously allocated node ports are now free, so that they are reused last.
     released.add(earlier.values(), allocated_ports.values());
     let mut pool = released.last_in(ports_in_order(range));
     for key in ports_to_assign {
@@ -97,7 +97,8 @@ fn set_node_ports(objects: &mut Objects, allocated_ports: &BTreeMap<ServicePortK
     });
 }
 
-/// Copies a requested node port to the same service port of other protocols.
+/// Shares an explicitly requested node port among service ports that differ only in their protocol,
+/// such as 53/TCP and 53/UDP.
 ///
 /// Only ports that request no specific node port are changed, and only if the service does not
 /// already use that node port with their protocol.

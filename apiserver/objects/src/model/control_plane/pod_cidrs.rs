@@ -36,8 +36,9 @@ pub(super) fn assign(
         pods: &ipv6_ranges,
     };
 
-    // Assign CIDRs in one address family. In the other family, only check the declared CIDRs for
-    // overlaps, by reserving them in a temporary allocator.
+    // Assign IPv4 pod CIDRs to nodes, or IPv6 ones in an IPv6-only cluster. For the other address
+    // family, only check that the CIDRs which nodes declare do not overlap, by reserving them in a
+    // temporary allocator.
     if ipv4_ranges.is_empty() {
         reserve_declared(
             &mut objects.nodes,
@@ -115,8 +116,9 @@ struct PodCidrField<'a, A> {
 /// Assigns a pod CIDR of one address family, with prefix length `len`, to each node that declares
 /// none. Returns the assigned CIDRs.
 ///
-/// CIDRs assigned in the previous run (`earlier`) take precedence over CIDRs that nodes declare.
-/// The remaining nodes get free CIDRs from the cluster's first pod range.
+/// `earlier` holds the CIDRs that the previous call assigned. A node keeps such a CIDR even if
+/// another node now declares an overlapping one. The remaining nodes get free CIDRs from the
+/// cluster's first pod range.
 fn assign_family<A: Family>(
     objects: &mut Objects,
     field: &PodCidrField<'_, A>,
@@ -136,8 +138,8 @@ fn assign_family<A: Family>(
         earlier,
         |name| name,
         |name, cidr| {
-            // A node that is missing from an incomplete snapshot may still exist, so keep its pod
-            // CIDR reserved.
+            // If some Kubernetes objects could not be read, a node that seems to be missing may
+            // still exist, so keep its pod CIDR reserved.
             let may_keep = objects
                 .nodes
                 .get(name)

@@ -10,7 +10,7 @@ use std::num::NonZeroU16;
 use landbridge_kvstore_schema::LandbridgeRecord;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of released addresses or ports that are remembered per kind.
+/// The maximum number of released addresses or ports that each pool remembers to delay their reuse.
 const MAX_ITEMS: usize = 1024;
 
 /// The released addresses or ports of one kind. The value that has been free for longest comes
@@ -18,7 +18,8 @@ const MAX_ITEMS: usize = 1024;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Released<T>(Vec<T>);
 
-/// All allocations that a standalone cluster has released, remembered to delay their reuse.
+/// The service IPs and node ports that a cluster without Kubernetes has released. They are
+/// remembered to delay their reuse.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ReleasedAllocations {

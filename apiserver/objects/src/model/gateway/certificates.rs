@@ -32,7 +32,8 @@ pub struct CertificateSource {
     /// The certificates, or a phrase that says what is wrong with the object ("has no certificate").
     /// The error is only reported if another object refers to this object.
     pub(super) content: Result<Certificates, &'static str>,
-    /// The validity period of the first certificate. It is only set for Secrets.
+    /// The validity period of the first certificate in a Secret's chain. It is `None` for a
+    /// `ConfigMap`.
     pub(super) validity: Option<Validity>,
 }
 
@@ -123,7 +124,8 @@ fn secret_value(secret: &Value, key: &str) -> String {
 /// Extracts the certificate chain and private key from a TLS Secret, and checks that they match.
 /// An error is a phrase that follows the Secret's name in a status message.
 fn key_pair(secret: &Value) -> Result<Certificates, &'static str> {
-    // On Kubernetes, the apiserver only watches TLS Secrets, so require that type in manifests too.
+    // On Kubernetes, the apiserver only sees Secrets of type `kubernetes.io/tls`. Require the same
+    // type of Secrets from manifest files, so that both sources behave alike.
     if secret["type"] != "kubernetes.io/tls" {
         return Err("needs the type kubernetes.io/tls");
     }

@@ -51,7 +51,8 @@ pub(super) struct ResolvedListener<'a> {
     accepted: Result<(), Fault>,
     /// The result of resolving the listener's own certificates and private keys.
     keys: Result<(), Fault>,
-    /// The result of resolving the allowed route kinds and the client CAs.
+    /// Whether the listener's `allowedRoutes.kinds` and its references to CAs for client
+    /// certificates are valid.
     other_references: Result<(), Fault>,
 }
 
@@ -270,7 +271,8 @@ impl<'a> ResolvedGateway<'a> {
         (accepted, conditions)
     }
 
-    /// Checks that the client certificate and the references of all listeners were resolved.
+    /// Fails if the Gateway's reference to its TLS client certificate is invalid, or if any
+    /// listener has an invalid reference, such as to a missing Secret.
     fn check_references(&self) -> Result<(), Fault> {
         self.client_certificate.as_ref().map_err(Fault::clone)?;
         for listener in &self.listeners {
@@ -402,8 +404,8 @@ fn mark_conflicts(
     accepted_listeners.extend(reject_conflicts_with(listeners, &remaining_listeners));
 }
 
-/// Rejects each listener that has a protocol or hostname conflict with any of `rivals`. Returns the
-/// configuration of the listeners that are still accepted.
+/// Rejects each of `listeners` whose protocol or hostname conflicts with another listener of the
+/// Gateway in `rivals`. Returns the configuration of the listeners that are still accepted.
 fn reject_conflicts_with(
     listeners: &mut [ResolvedListener<'_>],
     rivals: &[schema::Listener],

@@ -200,7 +200,8 @@ impl<'a> References<'a> {
                 format!("{kind} {:?} {not_found_message}", reference.name),
             )
         })?;
-        // Check the grant before the lookup, so that errors do not reveal another namespace's objects.
+        // Check for a `ReferenceGrant` before looking up the object, so that errors do not reveal
+        // which objects exist in another namespace.
         self.check_grant(referrer, target_kind, &name)?;
 
         let source = sources.get(&name);
@@ -212,7 +213,8 @@ impl<'a> References<'a> {
             Fault::new(purpose.invalid_reason, format!("{kind} {name} {defect}"))
         })?;
 
-        // A namespace is charged for a certificate only once, however often it refers to it.
+        // Count the certificate's size against the namespace's quota only once, however often the
+        // namespace refers to the certificate.
         let record_name = format!("{kind}/{name}");
         let mut cost = Cost::default();
         cost.add_shared(

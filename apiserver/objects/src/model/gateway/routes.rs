@@ -231,7 +231,9 @@ fn cost_of(route: &schema::Route) -> Cost {
             } => {
                 table_count += ports.len();
 
-                // A route for a Service in another namespace is also charged for each port.
+                // If the route attaches to a Service in another namespace, each port counts towards
+                // the limits of the route's namespace, because it takes a BPF map entry for every
+                // pod there.
                 let is_consumer_route = clients.is_some();
                 if is_consumer_route {
                     for port in ports {
@@ -283,7 +285,8 @@ fn attach(
                 format!("the parent Service {name} needs group: \"\""),
             )));
         }
-        // Report a missing Gateway only in a standalone cluster, which has no other controller.
+        // Report a missing Gateway only when running without Kubernetes. On Kubernetes, another
+        // Gateway API controller may be responsible for the route.
         (GROUP, "Gateway")
             if !objects.has_control_plane && !objects.gateways.contains_key(&name) =>
         {

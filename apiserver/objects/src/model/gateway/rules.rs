@@ -28,8 +28,8 @@ const FRAMING_HEADERS: [&str; 4] = [
     "upgrade",
 ];
 const HTTP2_PROTOCOLS: [&str; 4] = ["kubernetes.io/h2c", "h2c", "http2", "grpc"];
-/// The maximum number of rules per route, as set by the CRD. The limit is checked here because
-/// manifests bypass CRD validation.
+/// The maximum number of rules per route, as set by the Gateway API CRD. The limit is checked here
+/// because Kubernetes does not validate routes that are read from manifest files.
 const MAX_RULES: usize = 16;
 const MAX_MATCHES: usize = 128;
 
@@ -218,7 +218,8 @@ impl<'a, 'o> Translation<'a, 'o> {
                         .mirrors
                         .extend(self.mirror(filter.request_mirror.as_ref().ok_or_else(missing)?));
                 }
-                // Only the mirror filter may be repeated.
+                // A rule or backend may list each filter type only once, except for
+                // `RequestMirror`.
                 _ if declared[..index].iter().any(|other| other.kind == kind) => {
                     return Err(format!("it has the filter {kind} twice"));
                 }

@@ -130,7 +130,8 @@ impl Status {
 
     /// Returns one message for each distinct problem that the object's status conditions report.
     pub fn problems(&self) -> Vec<String> {
-        // Conditions appear per listener, parent and ancestor, and at the top level of the status.
+        // A Gateway API status has conditions at its top level, and in each entry of its
+        // `listeners`, `parents` and `ancestors` lists.
         let parts = ["listeners"]
             .iter()
             .chain(&SHARED_LISTS)

@@ -28,7 +28,8 @@ impl Node {
                 .and_then(|annotations| annotations.get(name))
         };
 
-        // Pod CIDRs in the spec take precedence over the CIDRs that the apiserver has assigned.
+        // Use the pod CIDRs in the node's spec. If there are none, use those that Landbridge has
+        // assigned to the node in an annotation.
         let assigned_spec = types::NodeSpec {
             pod_cidr: None,
             pod_cidrs: annotation(annotations::POD_CIDRS)

@@ -52,7 +52,8 @@ impl Pod {
         // `serviceAccount` is a deprecated alias, so `serviceAccountName` takes precedence.
         let account = [&spec.service_account_name, &spec.service_account];
         let account = account.into_iter().flatten().find(|name| !name.is_empty());
-        // The container runtime knows a static pod by the UID in this annotation, so prefer that UID.
+        // For a static pod, prefer the UID in the mirror pod annotation to `metadata.uid`, because
+        // the container runtime uses the annotated UID.
         let static_uid = object
             .metadata
             .annotations
@@ -140,7 +141,8 @@ fn quantity(text: &str) -> Option<u64> {
         .into_iter()
         .find_map(|(unit, factor)| Some((text.strip_suffix(unit)?, factor)))?;
 
-    // Require a final digit, because Rust would also parse words such as "inf".
+    // Require the number to end in a digit, because Rust's float parser accepts words such as
+    // "inf".
     if !number.ends_with(|last: char| last.is_ascii_digit()) {
         return None;
     }

@@ -84,7 +84,8 @@ struct Rule {
     _log: Option<IgnoredAny>,
 }
 
-/// The part of a rule that selects the pods to which the rule applies.
+/// The `endpointSelector` field of a Cilium policy rule, which selects the pods to which the rule
+/// applies.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Subject {
@@ -194,7 +195,8 @@ enum Direction {
     Egress,
 }
 
-/// An ingress or egress rule, in a form that is common to both directions.
+/// An ingress or egress rule with direction-neutral field names, so that the same code can parse
+/// both kinds.
 struct DirectionRule {
     direction: Direction,
     endpoints: ListField,
@@ -221,7 +223,8 @@ enum RulePeer {
 /// A function that parses one element of a rule's peer list, such as `fromEndpoints` or `toCIDR`.
 type PeerReader = fn(&FieldPath, &Value) -> Result<RulePeer, FieldError>;
 
-/// The peers of a rule, grouped by the field of [`PolicyRule`] that holds them.
+/// The sources or destinations that a policy rule selects, split into the three lists in which
+/// [`PolicyRule`] stores them.
 #[derive(Default)]
 struct RulePeers {
     peers: Vec<PolicyPeer>,
@@ -474,7 +477,9 @@ fn read_direction<R: DeserializeOwned + Into<DirectionRule>>(
             let path = path.field(list.name).index(index);
             match parse::<R>(&path, rule).and_then(|rule| rule.into().read(&path, deny, warnings)) {
                 Ok(policy_rules) => rules.extend(policy_rules),
-                // Fail closed: dropping an invalid rule that restricts traffic would allow too much.
+                // Replace an invalid rule that restricts traffic with a rule that denies
+                // everything. Ignoring the rule would allow traffic that its author wanted to
+                // block.
                 Err(error) if deny || restricts_other_rules(rule) => {
                     warnings.push(with_effect(error, Effect::RuleDeniesAll));
                     rules.push(PolicyRule {
@@ -559,7 +564,8 @@ impl DirectionRule {
 
         let mut rules = Vec::new();
         if !services.is_empty() {
-            // `PolicyRule` cannot mix services with other peers, so services get a rule of their own.
+            // The rule format that agents evaluate cannot mix services with other kinds of peers,
+            // so put the services into a separate rule.
             rules.push(PolicyRule {
                 deny,
                 peers: (!deny).then(Vec::new),
@@ -669,7 +675,8 @@ impl DirectionRule {
             );
         }
 
-        // `read_list` borrows `warnings`, so warnings about L7 rules are collected separately.
+        // Collect the warnings about L7 rules in a separate list, because `read_list` holds a
+        // mutable borrow of `warnings` while it calls the closure.
         let l7_warnings = RefCell::new(Warnings::new());
         let read_entry = |path: &FieldPath, rule: &Value| {
             ports(

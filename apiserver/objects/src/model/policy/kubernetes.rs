@@ -194,8 +194,8 @@ fn parse_spec(path: &FieldPath, spec: &Value, warnings: &mut Warnings) -> Result
     } = parse(path, spec)?;
     warnings.push(with_effect(error, Effect::PolicyAllowsNothing));
 
-    // A later Kubernetes version may add fields. Without `policyTypes`, such a field could concern
-    // egress, so both directions are isolated.
+    // The spec may have failed to parse because of a field from a newer Kubernetes version, which
+    // could restrict egress. So deny both ingress and egress unless `policyTypes` is set.
     let policy_types = policy_types
         .filter(|types| !types.is_empty())
         .unwrap_or_else(|| vec!["Ingress".to_owned(), "Egress".to_owned()]);

@@ -106,8 +106,8 @@ pub(in crate::model) fn selects_labels(
     parsed_selector.is_some_and(|selector| selects(&selector, labels))
 }
 
-/// Whether `selector` matches `labels`. Label sources are ignored, so use this only for objects
-/// that have no security identity.
+/// Whether `selector` matches `labels`. Source prefixes such as `k8s:` in the selector's keys are
+/// ignored, so use this only for plain object labels, not for the labels of a security identity.
 pub fn selects(selector: &Selector, labels: &BTreeMap<String, String>) -> bool {
     selector.expressions.iter().all(|expression| {
         let label = labels.get(&expression.key.key);

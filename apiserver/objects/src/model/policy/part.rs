@@ -55,8 +55,9 @@ pub(in crate::model) fn parse<T: DeserializeOwned>(
     })
 }
 
-/// Reads the elements of a list in a rule. Unless `deny` is set, elements that cannot be evaluated
-/// are skipped with a warning.
+/// Parses each element of a list in a policy rule. In an allow rule, elements that cannot be
+/// evaluated are skipped with a warning. In a deny rule (`deny` is true) they are an error, because
+/// skipping them would allow extra traffic.
 ///
 /// # Errors
 /// The first error, if `deny` is set.
@@ -134,8 +135,8 @@ pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<
     for port in ports {
         match port {
             RulePort::Dns(dns) => {
-                // `ports` allows traffic without checking DNS queries, so list the DNS ports there
-                // only if the rule allows queries for all names.
+                // A rule's `ports` field allows traffic without inspecting DNS queries. So add the
+                // DNS ports to that field only if the rule allows queries for all names anyway.
                 let ports = if dns.names.iter().any(DnsPattern::is_all) {
                     dns.ports.clone()
                 } else {
@@ -165,7 +166,8 @@ pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<
     let has_names_or_icmp = !port_names.is_empty() || !icmp_types.is_empty();
     let has_other_ports = has_names_or_icmp || !l7_rules.is_empty();
     let mut rules = Vec::new();
-    // If no port is left at all, keep a rule with an empty port list, which matches nothing.
+    // Emit a rule for the numeric ports. If there are no ports of any kind, emit it anyway, with an
+    // empty port list that matches no traffic.
     if !numbers.is_empty() || !has_other_ports {
         rules.push(PolicyRule {
             ports: Some(numbers),
@@ -173,8 +175,8 @@ pub(super) fn with_ports(rule: PolicyRule, ports: Option<Vec<RulePort>>) -> Vec<
         });
     }
     if has_names_or_icmp {
-        // Fail closed for older agents, which only read `ports`: they see a deny rule for all
-        // ports, or an allow rule for no port.
+        // Older agents ignore port names and ICMP types, and read only `ports`. Set that field so
+        // that they fail closed: a deny rule covers all ports, and an allow rule covers none.
         let ports = if rule.deny { None } else { Some(Vec::new()) };
         rules.push(PolicyRule {
             ports,

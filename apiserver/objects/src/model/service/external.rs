@@ -42,7 +42,8 @@ impl ServiceType {
     }
 }
 
-/// Returns the node port that a service port requests. `path` is the field of the node port.
+/// Returns the node port that a service port requests. `path` locates the `nodePort` field in error
+/// messages.
 pub(super) fn node_port(
     path: &FieldPath,
     declared: &types::ServicePort,
@@ -93,7 +94,8 @@ pub(super) fn external(
         ));
     }
 
-    // Kubernetes ignores the load balancer's addresses if the service has another type.
+    // Like Kubernetes, ignore load balancer addresses unless the service has the type
+    // `LoadBalancer`.
     let has_load_balancer = service_type == ServiceType::LoadBalancer;
     let balancer_addresses = if has_load_balancer {
         load_balancer_addresses(object)?
@@ -151,8 +153,8 @@ pub(super) fn external_ips(
     let declared_ips = spec.external_ips.iter().flatten();
     let declared_ips =
         declared_ips.filter(|text| !confirmed.iter().any(|(_, confirmed)| confirmed == text));
-    // Parse `externalIPs` exactly as the function `external` does. An address that only that
-    // function accepted would be wrongly trusted as assigned by a load balancer.
+    // Any external address that is missing from the result is trusted as assigned by a load
+    // balancer. To miss none, parse `externalIPs` exactly as the validation in `external` does.
     declared_ips
         .map(|text| ip(&FieldPath::of(&["spec", "externalIPs"]), text))
         .collect()
@@ -236,7 +238,8 @@ pub(super) fn load_balancers(object: &types::Service, service_type: ServiceType)
     }
 }
 
-/// Whether other hosts can reach the address.
+/// Whether other hosts could connect to the IP address, which rules out unspecified, loopback,
+/// multicast and link-local addresses.
 fn is_reachable(address: IpAddr) -> bool {
     let is_link_local = match address {
         IpAddr::V4(address) => address.is_link_local(),
@@ -300,7 +303,8 @@ fn source_ranges(
         .map(|(path, text)| addresses(&path, text.trim()));
     let mut ranges = ranges.collect::<Result<BTreeSet<_>, _>>()?;
 
-    // A /0 range allows every client of its IP family, so drop all ranges of that family.
+    // A /0 source range allows every client of its IP family. Represent that by keeping no ranges
+    // for the family, which leaves it unrestricted.
     let unrestricted_families: Vec<bool> = ranges
         .iter()
         .filter(|range| range.len() == 0)

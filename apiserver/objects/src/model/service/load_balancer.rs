@@ -10,8 +10,8 @@ use crate::model::addresses::comma_separated;
 /// The load balancer settings in a Service's spec, and the assigned addresses in its status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LoadBalancer {
-    /// Whether the service has the type `LoadBalancer`. If not, it had that type earlier and its
-    /// status is stale.
+    /// Whether the service still has the type `LoadBalancer`. This is `false` for a service that
+    /// has changed its type but has a leftover load balancer status.
     pub is_needed: bool,
     /// The load balancer implementation that the service selects in `spec.loadBalancerClass`.
     pub class: Option<String>,
@@ -37,8 +37,9 @@ pub struct AddressCondition {
 impl AddressCondition {
     pub const TYPE: &str = "landbridge.io/LoadBalancerAddress";
 
-    /// Returns the condition for a service that was assigned `addresses`. The message lists the
-    /// addresses, so a mismatch reveals that another load balancer has replaced them.
+    /// Returns the status condition for a service that was assigned `addresses`. Its message lists
+    /// the addresses. If the service later has different addresses, another load balancer has
+    /// replaced them.
     pub fn assigned(addresses: &BTreeSet<IpAddr>) -> Self {
         Self {
             is_assigned: true,

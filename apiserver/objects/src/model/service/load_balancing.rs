@@ -113,7 +113,8 @@ fn request_balancing(
         return None;
     }
 
-    // An opaque port is a TCP port whose `appProtocol` is something other than plaintext HTTP.
+    // A TCP port whose `appProtocol` is something other than plaintext HTTP is marked as opaque, so
+    // that it is balanced per connection instead of per request.
     let is_opaque = |port: &&types::ServicePort| {
         matches!(port.protocol.as_deref(), None | Some("TCP"))
             && !port.app_protocol.as_deref().is_none_or(is_http)

@@ -156,7 +156,8 @@ impl ServicePolicy {
     /// # Errors
     /// [`FieldError`] with the first invalid field.
     pub fn from_kubernetes(object: &Value, _: &mut Warnings) -> Result<Self, FieldError> {
-        // The policy is parsed here and not in the watch, so that a malformed policy affects no others.
+        // Deserialize each policy here and not in the Kubernetes watch, so that one malformed
+        // policy does not keep the others from being read.
         let object = GlobalServicePolicy::deserialize(object);
         let object = object.map_err(|error| FieldPath::default().error(error.to_string()))?;
         let mut spec = object.spec;

@@ -30,7 +30,8 @@ pub(super) fn watch_crds(client: Client) -> impl Stream<Item = Vec<Problem>> {
     })
 }
 
-/// Returns a problem for each installed CRD that lacks fields. Unreadable CRDs are skipped.
+/// Returns a problem for each installed policy CRD whose schema lacks fields that Landbridge
+/// supports. Unreadable CRDs are skipped.
 async fn check_crds(api: &Api<DynamicObject>) -> Vec<Problem> {
     let mut problems = Vec::new();
     for text in POLICY_CRDS {

@@ -107,7 +107,8 @@ impl ObservedObjects {
                 self.remove_missing(kind, now);
             }
             Change::Missing => {
-                // The API does not serve this kind, which is equivalent to an empty list.
+                // The Kubernetes API does not serve this resource kind, so treat it as having no
+                // objects.
                 self.ids(kind).iter().for_each(|id| self.remove(id));
                 self.kind(kind).is_synced = true;
             }
@@ -126,8 +127,8 @@ impl ObservedObjects {
         None
     }
 
-    /// Removes the objects that were missing from the last list of a kind, unless so many are
-    /// missing that their removal is delayed.
+    /// Removes the known objects of a kind that the latest Kubernetes relist did not return. If
+    /// many have disappeared at once, their removal is delayed as a precaution.
     fn remove_missing(&mut self, kind: Kind, now: Instant) {
         let known = self.ids(kind).len();
         let state = self.kind(kind);

@@ -32,7 +32,8 @@ impl Authentication {
                     "the mode test-always-fail is not supported, use required or disabled",
                 ));
             }
-            // Fail closed: if this rule were dropped, another rule could allow the traffic without mTLS.
+            // Treat an unknown authentication mode as `required`. If the rule were rejected
+            // instead, another rule could allow the same traffic without mTLS.
             mode => warnings.push(path.field("mode").error(format!(
                 "unknown mode {mode:?} counts as required; use required or disabled"
             ))),

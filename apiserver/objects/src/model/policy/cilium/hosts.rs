@@ -24,7 +24,8 @@ pub(super) fn read_rule(
 
     let selector = parse(&selector_path, &rule["nodeSelector"])
         .and_then(|selector| read_selector(&selector_path, &selector));
-    // Fail closed: if the node selector is invalid, select all nodes and deny their traffic.
+    // Fail closed: a host firewall rule with an invalid node selector applies to all nodes and
+    // denies their traffic.
     let subject = Selector::of_nodes(selector.clone().unwrap_or_default());
     let mut policy = match selector.and_then(|_| parse::<Rule>(path, rule)) {
         Ok(parsed) => parsed.read(path, subject, warnings),

@@ -229,7 +229,8 @@ impl PortProtocol {
             Err(_) if end_port.is_none() => {
                 return RulePort::named(&path.field("port"), protocol, &text);
             }
-            // A named port cannot start a range, which the validation of `endPort` reports below.
+            // Combining a named port with `endPort` is invalid. The validation of `endPort` below
+            // reports the error.
             Err(_) => None,
         };
         let end_port = end_port

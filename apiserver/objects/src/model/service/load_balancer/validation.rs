@@ -11,8 +11,8 @@ use crate::model::{AddressCondition, LoadBalancer};
 
 /// Reads which load balancer IPs a service requests, and which IPs its status shows as assigned.
 ///
-/// Returns `None` if the service is not of type `LoadBalancer` and has no leftover address
-/// condition in its status.
+/// Returns `None` if the service is not of type `LoadBalancer`, unless its status still has the
+/// `landbridge.io/LoadBalancerAddress` condition.
 pub(in crate::model::service) fn load_balancer(
     object: &types::Service,
     spec: &types::ServiceSpec,
@@ -42,8 +42,9 @@ pub(in crate::model::service) fn load_balancer(
         .filter_map(|ingress| ingress.ip.as_deref()?.parse().ok());
     let addresses: BTreeSet<IpAddr> = addresses.collect();
 
-    // Landbridge lists the IPs that it assigned in the condition. If the status shows different
-    // IPs, another load balancer implementation has written them.
+    // Landbridge lists the IPs that it assigned in a status condition of the service. If
+    // `status.loadBalancer` shows different IPs, another load balancer implementation has written
+    // them.
     let is_assigned_here = condition.as_ref() == Some(&AddressCondition::assigned(&addresses));
 
     Some(Box::new(LoadBalancer {
