@@ -275,7 +275,8 @@ async fn remove_expired(context: Arc<AdminContext>) {
             warn!(error = chain(&error), "cannot set the node CIDRs of a peer");
         }
 
-        // Every replica removes abandoned keys, because each replica has its own key files.
+        // Delete the client keys for clusters that are no longer peers. Every apiserver replica
+        // does this, because each has its own key files.
         if checks_keys && let Err(error) = context.remove_abandoned_keys(now) {
             warn!(error = chain(&error), "cannot remove keys of former peers");
         }

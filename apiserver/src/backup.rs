@@ -1,4 +1,5 @@
-//! Backs up the store records that cannot be recomputed, by keeping copies outside of the store.
+//! Backs up the store records that cannot be recomputed, by keeping copies in files or Kubernetes
+//! objects. The *publisher* below is the elected leader of the apiserver replicas.
 //!
 //! ```text
 //! store: identities, peers, allocations ── after each change ──► copies: files or Kubernetes objects
@@ -90,7 +91,8 @@ pub struct BackupState {
     waiting_for: watch::Receiver<Option<String>>,
 }
 
-/// What a starting replica knows about its store, which decides what [`Backup::restore`] does.
+/// The facts from which [`Backup::restore`] decides, when an apiserver starts, whether the store
+/// needs to be restored or brought up to date.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreFacts {
     /// Whether the cluster is starting for the first time, in which case an empty store does not
@@ -104,9 +106,9 @@ pub struct StoreFacts {
 }
 
 impl Backup {
-    /// Fills `store` from the backup if it has lost its data. With several replicas, the store
-    /// leader restores the data while the other replicas wait. `leads` returns whether this replica
-    /// is currently the leader.
+    /// Restores the records from the backup if `store` has lost its data. With several replicas,
+    /// the store leader restores the data while the other replicas wait. `leads` returns whether
+    /// this replica is currently the leader.
     ///
     /// # Errors
     /// If the copies cannot be read, or the store does not respond.
@@ -267,8 +269,8 @@ struct Copier {
 }
 
 impl Copier {
-    /// Runs the backup. Every replica writes its own backup files, but only the publisher writes a
-    /// backup to Kubernetes objects.
+    /// Runs the backup. With a file backup, every apiserver replica writes its own files. A backup
+    /// in Kubernetes objects is shared, so only the elected leader writes it.
     async fn run(self, mut is_publisher: watch::Receiver<bool>) -> anyhow::Result<()> {
         if matches!(self.copies, Copies::Files(_)) {
             self.copy().await;
@@ -285,8 +287,8 @@ impl Copier {
                 () = self.copy() => {}
             }
         }
-        // The publisher task has ended. Keep waiting, so that the publisher's error is the one
-        // reported.
+        // The task that reports this replica's leadership has ended. Wait forever, so that the
+        // apiserver exits with that task's error.
         std::future::pending().await
     }
 
@@ -296,8 +298,10 @@ impl Copier {
     async fn copy(&self) {
         let mut documents = Documents::new(&self.cluster);
         let mut unsynced_prefixes = BTreeSet::from(documents.prefixes());
-        // With manifests, also back up policies: a broken manifest must not expose pods that its last valid
-        // version isolated. Kubernetes only stores valid versions, and a `ConfigMap` may be too small.
+        // If the cluster is defined by manifest files, also back up network policies, so that the
+        // last valid version of a broken manifest keeps isolating its pods. On Kubernetes this is
+        // not needed, because it stores only valid policies, and they might not fit in a
+        // `ConfigMap`.
         if matches!(self.copies, Copies::Files(_)) {
             unsynced_prefixes.insert(Policy::prefix().to_string());
         }
@@ -328,8 +332,9 @@ impl Copier {
                 }
                 () = sleep_until(next_copy.unwrap_or(next_audit)), if is_complete && next_copy.is_some() => {
                     let written = self.copies.write(&mut documents).await;
-                    // Retry a failed backup write with backoff. After a success, wait for the next
-                    // change or audit.
+                    // Retry a failed backup write with backoff. After a success, write again only
+                    // when a record changes or the periodic comparison with the store finds a
+                    // difference.
                     next_copy = backoff.after(written.is_ok()).map(|pause| Instant::now() + pause);
                     self.report(written.err().map(|error| format!("{error:#}")));
                 }
@@ -402,8 +407,9 @@ fn events(feed: Feed, prefix: String) -> impl Stream<Item = (String, FeedEvent)>
 }
 
 impl Copies {
-    /// Restores the CA and keys if the data directory has lost them. A file backup only contains
-    /// records, so it restores nothing. Returns `false` only if the CA Secret is known not to exist.
+    /// Restores the CA and keys from Kubernetes if the data directory has lost them. Does nothing
+    /// if the backup is kept in files, which hold only store records. Returns `false` only if the
+    /// CA Secret is known not to exist.
     ///
     /// # Errors
     /// See [`KubernetesObjects::restore_files`].
@@ -456,8 +462,9 @@ impl Copies {
         }
         documents.retain(|_, records| !records.is_empty());
 
-        // A backup without a CA belongs to an earlier cluster and cannot be restored. Fail rather
-        // than overwrite what may be the last copy of that cluster's records.
+        // This cluster started without a CA and counts as new, so an existing backup belongs to an
+        // earlier cluster. Fail rather than overwrite what may be the last copy of that cluster's
+        // records.
         ensure!(
             !is_new_cluster || documents.is_empty(),
             "there are copies of an earlier cluster, but not its CA: restore the Secret landbridge-ca, or \

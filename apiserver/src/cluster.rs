@@ -32,7 +32,7 @@ pub(crate) struct ClusterContext<'a> {
 /// Lets a task act only while this replica holds the publisher lock, which elects the one replica
 /// that writes the cluster's records to the store.
 pub(crate) struct PublisherRole {
-    /// Whether this replica holds the publisher lock.
+    /// Whether this replica is currently elected to write the cluster's records to the store.
     pub(crate) is_publisher: watch::Receiver<bool>,
     /// A store client whose writes are rejected once this replica has lost the publisher lock.
     pub(crate) store: KvClient,

@@ -1,4 +1,5 @@
-//! The command line of `serve`. Each part declares its own flags, and this module combines them.
+//! The flags of the apiserver's `serve` command. Each component declares its own flags, and this
+//! module combines them.
 
 use clap::Parser;
 use landbridge_daemon::with_environment_variable;

@@ -21,8 +21,8 @@ use tower::service_fn;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// TCP connect timeout for each address of a server.
 const ADDRESS_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Pause after a connection attempt that timed out. Calls in this time fail at once, so that an unreachable server does not
-/// delay them.
+/// How long gRPC calls fail immediately after a connection attempt has timed out, so that they do
+/// not each wait for an unreachable server.
 const TIMEOUT_BACKOFF: Duration = Duration::from_secs(5);
 /// Interval of HTTP/2 pings. A dead connection is closed after this interval plus `PING_TIMEOUT`.
 const PING_INTERVAL: Duration = Duration::from_secs(10);

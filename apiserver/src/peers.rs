@@ -84,7 +84,8 @@ pub struct PeersContext {
     pub records: LocalRecords,
     /// Client keys for the stores of peers.
     pub keys: SharedKeys,
-    /// Whether agents get the client keys, so that they can read the stores of peers directly.
+    /// Whether agents get the TLS client keys for the stores of peer clusters, so that they can
+    /// read those stores directly.
     pub has_direct_peers: bool,
     /// Whether this replica holds the publisher lock.
     pub is_publisher: watch::Receiver<bool>,
@@ -93,10 +94,11 @@ pub struct PeersContext {
 /// The latest connection and sync state of each connected cluster.
 pub type PeerStates = watch::Receiver<BTreeMap<ClusterName, watch::Receiver<PeerState>>>;
 
-/// Watches all peers until the future is dropped.
+/// Watches the stores of all peer clusters and copies their records into the local store, until the
+/// future is dropped.
 ///
 /// # Errors
-/// If a watcher ended, or the local store is no longer watched.
+/// Fails if the task that watches a peer ends, or if a watch on the local store ends.
 pub async fn run(
     context: PeersContext,
     states: watch::Sender<BTreeMap<ClusterName, watch::Receiver<PeerState>>>,
@@ -152,7 +154,8 @@ async fn watch_peers(
             changed = nodes.changed() => changed.context(NODES_NOT_WATCHED)?,
             changed = is_publisher.changed() => {
                 changed.context("the publisher ended")?;
-                // The previous publisher may have left records of a disconnected cluster behind.
+                // Schedule a cleanup, because the replica that held the publisher lock before may
+                // not have deleted the records of a disconnected cluster.
                 watchers.is_purge_due = true;
                 if !*is_publisher.borrow() {
                     watchers.may_write.send_replace(false);
@@ -184,7 +187,8 @@ struct PeerWatchers {
     start: tokio::time::Instant,
 }
 
-/// The task of a [`PeerWatcher`]. Dropping it aborts the task.
+/// A handle to the task in which a [`PeerWatcher`] watches one peer's store. Dropping the handle
+/// aborts the task.
 struct RunningWatcher {
     peer: Peer,
     rules: watch::Sender<AdmissionRules>,
@@ -235,7 +239,8 @@ impl PeerWatchers {
             bail!("the watcher of cluster {name} ended unexpectedly");
         }
 
-        // Every change to the peer records creates a new snapshot, so comparing pointers is enough.
+        // Check whether the configured peers have changed. Every change creates a new `Arc`, so
+        // comparing pointers is enough.
         let has_new_peers = self
             .peers
             .replace(Arc::clone(peers))
@@ -245,8 +250,8 @@ impl PeerWatchers {
             self.peer_count.send_replace(peers.records.len());
         }
 
-        // Which records a watcher accepts depends on the addresses of all clusters, so update the
-        // watchers when any of these addresses change.
+        // Each watcher validates its peer's records against the addresses of all clusters, so
+        // update the watchers when any of these addresses change.
         let has_new_owners = self.update_node_owners(&peers.records, has_new_peers);
         let objects = self.context.objects.borrow().clone();
         let current_addresses = local_addresses(
@@ -308,8 +313,8 @@ impl PeerWatchers {
             .map(|(name, peer)| (name.clone(), Addresses::of_peer(peer)));
         let local_name = self.context.origin.keyspace.cluster.clone();
         let clusters: BTreeMap<_, _> = clusters.chain([(local_name, local_addresses)]).collect();
-        // Keep the existing `Arc` if no cluster's addresses have changed, so that the admission
-        // rules that hold it can be compared by pointer.
+        // Keep the existing `Arc` if no cluster's addresses have changed. The rules for accepting a
+        // peer's records hold this `Arc`, and can then be compared by pointer.
         if clusters != **self.clusters {
             self.clusters = Arc::new(clusters.into());
         }
@@ -358,8 +363,8 @@ impl PeerWatchers {
         });
     }
 
-    /// Restores the owners of node IPs from the copied node records, which reflect the decisions of
-    /// the previous publisher.
+    /// Restores which peer cluster owns each node IP from the peers' node records in the local
+    /// store. This preserves the decisions of the replica that held the publisher lock before.
     async fn read_node_owners(&mut self, peers: &BTreeMap<ClusterName, Peer>) {
         let mut copied_ips = BTreeMap::new();
         for (name, peer) in peers {
@@ -499,7 +504,7 @@ impl PeerWatchers {
                     is_publisher: self.context.is_publisher.clone(),
                 };
 
-                // Run all parts in one task, so that aborting it stops all work for this peer.
+                // Run all work for this peer cluster in one task, so that a single abort stops it.
                 tokio::spawn(async {
                     tokio::join!(
                         last_response.run(),

@@ -28,7 +28,7 @@ use crate::{backup, controllers, peers, publish, store};
 
 /// A running apiserver.
 pub struct Apiserver {
-    // The fields are listed in shutdown order.
+    // The apiserver's components are listed in the order in which they shut down.
     admin: Tasks,
     peers: Tasks,
     publishing: Tasks,

@@ -279,8 +279,9 @@ impl LocalStore {
         self.members.clone()
     }
 
-    /// Returns whether the store's records may be older than what agents and peers have seen. That
-    /// is possible if this replica started alone, or if all replicas were stopped for some time.
+    /// Returns whether the store may have lost writes that agents and other clusters have already
+    /// seen. That is possible if this replica started as the only member, or if all replicas were
+    /// stopped for some time.
     pub const fn may_be_old(&self) -> bool {
         self.may_be_old
     }
@@ -363,8 +364,8 @@ async fn wait_until_caught_up(engine: &Engine) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs this replica's background duties in the Raft cluster. Fails if the other replicas have
-/// formed a separate Raft cluster.
+/// Runs this replica's Raft maintenance tasks, such as updating its member URL and removing former
+/// replicas. Fails if the other replicas have formed a separate Raft cluster.
 async fn maintain_membership(
     engine: Engine,
     client: KvClient,
@@ -435,8 +436,9 @@ pub struct LocalRecords {
     /// The published nodes of this cluster, by name.
     pub nodes: RecordView<ObjectName, Node>,
     pub revoked: RecordView<ClientKey, ()>,
-    /// The invites for connecting other clusters, by store key. Invites, drains and traffic weights
-    /// are cached so that expired records can be found without a request to the store.
+    /// The invites for connecting other clusters, by store key. These records and those in the
+    /// following fields can expire, and are cached so that finding expired ones needs no store
+    /// request.
     pub invites: RecordView<String, Invite>,
     pub drains: RecordView<String, Drains>,
     pub peer_drains: RecordView<String, Drains>,
@@ -550,8 +552,9 @@ impl LocalRecords {
     }
 }
 
-/// Updates the store's access rules whenever the local nodes, the clusters with read access, the
-/// revoked keys or the admitted kinds of users change. The first update waits until all are known.
+/// Keeps the store's access rules up to date. They depend on this cluster's nodes, the clusters
+/// with read access, the revoked client keys, and which kinds of users may currently connect. The
+/// first update waits until all four are known.
 async fn update_access_rules(
     cluster: &ClusterName,
     mut admission: watch::Receiver<Admission>,
@@ -590,8 +593,8 @@ async fn update_access_rules(
             changed = readers.changed() => changed,
             changed = nodes.changed() => changed,
             changed = revoked.changed() => changed,
-            // A closed channel is not an error: it means that the kinds of users that may connect
-            // will not change again.
+            // Keep running if the `admission` channel closes. Its last value then continues to
+            // decide which kinds of users may connect to the store.
             Ok(()) = admission.changed() => Ok(()),
         };
         if changed.is_err() {

@@ -101,8 +101,9 @@ impl AuthorityFiles {
             return false;
         };
 
-        // Once a new CA has been added, each further replacement step removes a key or a
-        // certificate. So if both sets of files have the same current CA, the smaller set is newer.
+        // A CA replacement first adds the new CA, then removes the old key, and then the old
+        // certificate. So if both versions of the CA files have the same current CA, the one with
+        // fewer PEM blocks is newer.
         let block_count =
             |files: &Self| blocks(&files.certificates).count() + blocks(&files.keys).count();
         if own_ca == other_ca {

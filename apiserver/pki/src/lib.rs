@@ -148,8 +148,8 @@ impl Pki {
         self.current().trusted.len() > 1
     }
 
-    /// Whether the current CA signs server certificates. Early in a CA replacement, the previous CA
-    /// still signs them.
+    /// Whether server certificates are signed by the cluster's newest CA. This is false early in a
+    /// CA replacement, when the previous CA still signs them.
     pub fn signs_servers(&self) -> bool {
         self.current().signers.len() == 1
     }
@@ -350,13 +350,14 @@ impl Pki {
     /// # Errors
     /// [`SealError`] if the encryption fails.
     pub fn seal(&self, name: &str, secret: &[u8]) -> Result<String, SealError> {
-        // Encrypt with the key of the CA that signs server certificates. During a CA replacement,
-        // even replicas that have not received the new CA have this key.
+        // Use the encryption key of the CA that signs server certificates. Early in a CA
+        // replacement that is still the old CA, so apiserver replicas that lack the new CA can
+        // decrypt the secret too.
         self.current().for_servers().sealing_key.seal(name, secret)
     }
 
-    /// Encrypts a secret like [`Pki::seal`], but only for replicas that already have the current
-    /// CA.
+    /// Encrypts a secret like [`Pki::seal`], but always with the newest CA's key. During a CA
+    /// replacement, apiserver replicas cannot decrypt it until they have received that CA.
     ///
     /// # Errors
     /// [`SealError`] if the encryption fails.

@@ -10,7 +10,8 @@ use ring::rand::{SecureRandom, SystemRandom};
 /// The key derivation label that separates record encryption from other uses of the CA's key.
 const PURPOSE: &[u8] = b"landbridge sealed records";
 
-/// A key that every replica of the apiserver derives from the CA's private key.
+/// The key that encrypts secrets in the store. Every apiserver replica derives the same key from
+/// the CA's private key.
 pub(super) struct SealingKey(LessSafeKey);
 
 impl SealingKey {

@@ -4,13 +4,14 @@ use landbridge_kvstore_schema::{ClusterName, ObjectName};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum User {
-    /// The apiserver, and administrators of the cluster.
+    /// The user as which the apiserver and the cluster's administrators access the store.
     Admin,
     /// The user as which the Cilium agents of this cluster access the store.
     Local,
     Agent(ObjectName),
     Remote(ClusterName),
-    /// Hubble Relay and other clients that read the flows of agents. It has no access to the store.
+    /// The user as which Hubble Relay and other clients read flow logs from agents. It has no
+    /// access to the store.
     Hubble,
 }
 

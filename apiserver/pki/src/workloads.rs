@@ -49,8 +49,9 @@ impl WorkloadCa {
             .map_err(|_| Error::RingUnspecified)?;
         let key = KeyPair::try_from([&PKCS8_PREFIX[..], &seed].concat())?;
 
-        // Every replica must create the same certificate, so replace the validity period and the
-        // random serial number of the default CA parameters with deterministic values.
+        // Every apiserver replica must create an identical workload CA certificate, so copy the
+        // validity period from the store's CA and use a fixed serial number instead of a random
+        // one.
         let time = |seconds: i64| {
             SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.max(0).unsigned_abs())
         };

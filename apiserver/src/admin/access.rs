@@ -52,7 +52,8 @@ pub(super) enum Role {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Caller {
     pub(super) role: Role,
-    /// The client's login. `None` on a Unix socket, where the kernel identifies the client.
+    /// The service account and token ID with which the client authenticated. `None` on a Unix
+    /// socket, where the kernel identifies the client.
     pub(super) login: Option<Arc<str>>,
 }
 

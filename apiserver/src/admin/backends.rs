@@ -46,8 +46,8 @@ impl AdminContext {
                 cluster_id,
             };
 
-            // Node records are large, so only read a peer's nodes if some of them are unreachable or
-            // drained.
+            // A peer cluster's node records are large, and are only needed to find the backends on
+            // unreachable or drained nodes. Skip reading them if there are no such nodes.
             let has_drained_nodes = traffic
                 .drains
                 .get(name)

@@ -125,10 +125,12 @@ impl AdminContext {
         })
     }
 
-    /// Waits until the store has nodes, unless the cluster has none.
+    /// Waits until the first of this cluster's nodes are published in the store, unless the cluster
+    /// has no nodes.
     ///
-    /// A peer only accepts nodes within the CIDRs of the cluster description. If the description had no
-    /// nodes yet, the peer would reject every node that the apiserver publishes later.
+    /// A peer only accepts nodes within the CIDRs that it takes from the `DescribeCluster`
+    /// response. If that response had no nodes yet, the peer would reject every node that is
+    /// published later.
     async fn wait_for_first_nodes(&self) -> Result<(), AdminError> {
         let mut published = self.records.nodes.clone();
         let mut declared = self.objects.clone();
@@ -191,8 +193,8 @@ impl AdminContext {
             .await?
             .map(|record| Grantee::decode(&record.key, &record.value))
             .transpose()?;
-        // New read access expires unless it is confirmed in time. A cluster that is already
-        // confirmed is only renewing its certificate, so its access stays permanent.
+        // New read access to the store expires unless `ConfirmPeer` is called in time. A cluster
+        // that already has permanent access is only renewing its certificate, and gets no deadline.
         let reader = existing_reader
             .filter(|existing_reader| existing_reader.unconfirmed_until.is_none())
             .unwrap_or_else(|| {
@@ -203,7 +205,8 @@ impl AdminContext {
                 }
             });
 
-        // Record the client key too, so that it can be revoked when the cluster is disconnected.
+        // Record the key in the signed certificate, so that it can be revoked when the other
+        // cluster is disconnected.
         let client_key = Certificate::from_pem(&certificate)
             .expect("the CA has just signed it")
             .client_key();
@@ -215,8 +218,8 @@ impl AdminContext {
 
     /// Adds another cluster as a peer whose store this cluster reads: checks that it is compatible,
     /// installs the client certificate, and writes the peer record. A new peer expires unless
-    /// `ConfirmPeer` is called in time. Adding a confirmed peer again renews the connection. A dry
-    /// run only performs the checks.
+    /// `ConfirmPeer` makes it permanent in time. Adding a permanent peer again renews the
+    /// connection. A dry run only performs the checks.
     pub(super) async fn add_peer(
         &self,
         request: AddPeerRequest,
@@ -254,8 +257,9 @@ impl AdminContext {
             return Err(AdminError::Conflicts(peer_conflicts));
         }
 
-        // When a confirmed connection is renewed, keep its allowed node CIDRs. Deriving them again
-        // would let the peer widen them by listing arbitrary node IPs.
+        // When a permanently connected peer is added again, keep the CIDRs in which it may have
+        // nodes. Recomputing them from the node IPs that it reports would let the peer widen them
+        // at will.
         let existing_peer = known_peers.get(&peer.name);
         let confirmed_peer = existing_peer.filter(|record| record.unconfirmed_until.is_none());
         let node_cidrs = match confirmed_peer.and_then(|record| record.node_cidrs.as_ref()) {
@@ -298,8 +302,8 @@ impl AdminContext {
                 .unwrap_or_default(),
         };
 
-        // Keep the peer's read access to this store until the new peer record expires, because one
-        // `ConfirmPeer` call makes both permanent.
+        // Both directions of a new connection expire unless one `ConfirmPeer` call makes them
+        // permanent. Extend the peer's read access to this store, so that it does not expire first.
         self.extend_reader(&peer.name, confirm_deadline).await?;
         let revision = self
             .store
@@ -340,8 +344,8 @@ impl AdminContext {
         Ok(copied_nodes(&self.store, name, cluster_id).await?)
     }
 
-    /// Extends the deadline of a cluster's unconfirmed read access, because `ConfirmPeer` confirms
-    /// both directions of the connection together.
+    /// Postpones the expiry of another cluster's temporary read access to this store. The access
+    /// must last until `ConfirmPeer` makes both directions of the connection permanent.
     async fn extend_reader(&self, name: &ClusterName, until: i64) -> Result<(), AdminError> {
         let key = Grantee::key(name).to_string();
         let Some(stored) = self.store.get(&key).await? else {
@@ -415,14 +419,16 @@ impl AdminContext {
         Ok(removed)
     }
 
-    /// Deletes the peers and readers (clusters with read access) that were not confirmed in time.
+    /// Deletes the connections to and from other clusters that `ConfirmPeer` did not make permanent
+    /// before their deadline.
     pub(super) async fn remove_expired(&self, now: SystemTime) -> Result<(), AdminError> {
         let now_seconds = deadline(now, 0);
         let is_expired =
             |deadline: Option<i64>| deadline.is_some_and(|deadline| deadline <= now_seconds);
 
-        // Look for an expired deadline in the watch cache first, to avoid store requests. The cache
-        // may be stale, so peers and readers are read from the store again before any deletion.
+        // Look for expired cluster connections in the watch cache first, to avoid store requests.
+        // The cache may be stale, so their records are read from the store again before any
+        // deletion.
         let cached_records = self
             .records
             .peers
@@ -465,7 +471,8 @@ impl AdminContext {
         let Some(peers) = self.records.peers.borrow().clone() else {
             return Ok(());
         };
-        // Keep the key of a peer whose record is unreadable: a deleted key cannot be restored.
+        // Keep the private key for a peer's store even if the peer's record cannot be decoded,
+        // because a deleted key cannot be restored.
         let is_unreadable =
             |name: &ClusterName| peers.unreadable.contains_key(&Peer::key(name).to_string());
         let is_peer = |name: &ClusterName| peers.records.contains_key(name) || is_unreadable(name);
@@ -640,8 +647,9 @@ impl AdminContext {
 
 /// Chooses the encryption mode for a peer that is being added or renewed.
 ///
-/// A confirmed peer keeps its mode. An unconfirmed peer also keeps its mode unless encryption is
-/// requested, because the rerun of an interrupted command does not request it again.
+/// A peer that `ConfirmPeer` has made permanent keeps its mode. For any other peer, the request can
+/// turn encryption on but not off, because the rerun of an interrupted command does not request
+/// encryption again.
 fn encryption_mode(request: &AddPeerRequest, existing_peer: Option<&Peer>) -> EncryptionMode {
     let is_confirmed = existing_peer.is_some_and(|peer| peer.unconfirmed_until.is_none());
     if request.encrypt && !is_confirmed {
@@ -651,7 +659,8 @@ fn encryption_mode(request: &AddPeerRequest, existing_peer: Option<&Peer>) -> En
     }
 }
 
-/// Validates the requested confirmation timeout. Zero selects the default.
+/// Validates the requested time within which `ConfirmPeer` must be called to keep a new cluster
+/// connection. Zero selects the default.
 fn confirm_timeout_seconds(requested_seconds: u32) -> Result<u32, AdminError> {
     match requested_seconds {
         0 => Ok(CONFIRM_TIMEOUT_SECONDS),

@@ -93,7 +93,8 @@ impl AdminContext {
         };
         retired.keys.extend(keys_to_retire.values().flatten());
         if request.force {
-            // Nodes replace these keys without waiting for other nodes to learn the new key.
+            // In a forced rotation, a node replaces its WireGuard key without waiting for other
+            // nodes to learn the new key.
             retired.forced.extend(keys_to_retire.values().flatten());
         }
 

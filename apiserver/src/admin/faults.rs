@@ -134,7 +134,8 @@ impl Faults for FaultService {
 }
 
 impl FaultService {
-    /// Whether a user has recently stopped the fault. Returns false if the store is unavailable.
+    /// Whether a user has recently stopped this injected fault, in which case it must not be
+    /// injected again. Returns false if the store is unavailable.
     async fn was_stopped(&self, fault_id: &str) -> bool {
         let key = stopped_fault_key(fault_id).to_string();
         // Use a short timeout, because the injected fault may be an unresponsive store.
@@ -147,7 +148,8 @@ impl FaultService {
         let name = ObjectName::new(fault_id)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
 
-        // The store lease is never renewed, so the record of the stopped fault expires on its own.
+        // Write the record that blocks the fault's injection under a lease that is never renewed,
+        // so that the block expires on its own.
         let store = &self.0.store;
         let lease = store.keep_lease(STOP_TTL).await.map_err(AdminError::from)?;
         let key = stopped_fault_key(name.as_str()).to_string();

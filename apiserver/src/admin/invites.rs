@@ -134,7 +134,8 @@ impl AdminContext {
         })
     }
 
-    /// Waits until the port for invited clusters is open, so that the token works at once.
+    /// Waits until the port through which invited clusters join accepts connections, so that a new
+    /// invite token can be used immediately.
     async fn wait_for_join_port(&self) {
         let is_open = async {
             while TcpStream::connect(self.join_address()).await.is_err() {

@@ -40,7 +40,8 @@ use super::node_cidrs::Trust;
 /// The gRPC metadata keys of a `Join` call, as documented in `invites.proto`.
 const TOKEN: &str = "landbridge-invite";
 const CLUSTER: &str = "landbridge-cluster";
-/// The invited cluster has to confirm the connection within this time.
+/// The maximum time that an invited cluster has to finish joining by calling `ConfirmPeer`. After
+/// that, it is removed as a peer.
 const MAX_CONFIRM_SECONDS: u32 = 1800;
 /// The maximum number of certificates signed per invite. It is limited because each failed attempt
 /// to join leaves a permanent record of a revoked key in the store.
@@ -53,7 +54,7 @@ struct InvitedJoin(Arc<AdminContext>);
 struct Guest {
     name: ClusterName,
     invite: ObjectName,
-    /// The node CIDRs that the invite allows.
+    /// The CIDRs that the invite allows the joining cluster to use for its nodes.
     node_cidrs: Vec<IpPrefix>,
 }
 
@@ -160,7 +161,8 @@ impl InvitedJoin {
         }
     }
 
-    /// Fails if a cluster with this name already has a confirmed connection in either direction.
+    /// Fails if this cluster already reads the named cluster's store, or the other way round.
+    /// Connections whose setup has not been completed with `ConfirmPeer` do not count.
     async fn check_unconnected(&self, name: &ClusterName) -> Result<(), AdminError> {
         let store = &self.0.store;
         let peer_key = Peer::key(name).to_string();
@@ -185,8 +187,9 @@ impl InvitedJoin {
         }
     }
 
-    /// Fails if a cluster with this name has any connection, even an unconfirmed one, because an
-    /// administrator may be connecting that cluster right now. The caller holds `connect_lock`.
+    /// Fails if the named cluster is connected to this one, even if the setup is incomplete,
+    /// because an administrator may be connecting that cluster right now. The caller holds
+    /// `connect_lock`.
     async fn check_unknown(&self, name: &ClusterName) -> Result<(), AdminError> {
         for key in [Peer::key(name), Grantee::key(name)] {
             if self.0.store.get(&key.to_string()).await?.is_some() {
@@ -302,8 +305,8 @@ impl Join for InvitedJoin {
         request: Request<ConfirmPeerRequest>,
     ) -> Result<Response<ConfirmPeerResponse>, Status> {
         let Guest { name, invite, .. } = self.admit(request.metadata(), InviteUse::Bind).await?;
-        // An invited cluster gets no access to flows, because only this cluster's administrators
-        // may grant it.
+        // Do not let the invited cluster read this cluster's flow logs. Only this cluster's
+        // administrators may grant that access.
         self.0.confirm_peer(name.as_str(), None).await?;
         self.0
             .store

@@ -17,8 +17,9 @@ pub(super) struct ManifestService(pub(super) Arc<AdminContext>);
 
 #[tonic::async_trait]
 impl Manifests for ManifestService {
-    /// Finds the manifest file that defines an object, and returns its text before and after
-    /// setting the annotation. Fails if the cluster reads its objects from Kubernetes.
+    /// Finds the manifest file that defines an object, and returns the file's text before and after
+    /// the requested annotation is set on the object. Fails if the cluster reads its objects from
+    /// Kubernetes instead of files.
     async fn annotate(
         &self,
         request: Request<AnnotateRequest>,

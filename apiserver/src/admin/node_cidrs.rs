@@ -17,7 +17,8 @@ use landbridge_kvstore_peers::node_cidrs::{
 /// How a new peer was authorized, which decides whether the address ranges it claims are trusted.
 #[derive(Clone, Copy)]
 pub(super) enum Trust<'a> {
-    /// An administrator of this cluster adds the peer, and can review the address ranges it claims.
+    /// The peer cluster is added by a local administrator, who can review the address ranges that
+    /// it claims, so these ranges are trusted.
     Administrator,
     /// The peer joins with an invite, so nobody reviews the address ranges it claims. Holds the
     /// node CIDRs that the invite allows, if the invite lists any.
@@ -25,8 +26,9 @@ pub(super) enum Trust<'a> {
 }
 
 impl Trust<'_> {
-    /// Returns the node CIDRs of a new peer. An invited cluster must not be able to attract internet
-    /// traffic by claiming public ranges.
+    /// Returns the CIDRs in which a new peer cluster may have nodes. A cluster that joins with an
+    /// invite may not claim public ranges on its own, because it could then attract traffic meant
+    /// for the internet.
     pub(super) fn node_cidrs(self, peer: &ClusterDescription) -> Result<Vec<IpPrefix>, AdminError> {
         let Self::Invite(invite_cidrs) = self else {
             return Ok(peer.node_cidrs.clone());
@@ -96,7 +98,8 @@ impl AdminContext {
         };
         let peer = Peer::decode(&key, &stored.value)?;
 
-        // A peer that an older version added has no node CIDRs, so derive them from its node IPs.
+        // Older Landbridge versions stored no node CIDRs for a peer cluster. In that case, derive
+        // them from the peer's node IPs.
         let nodes = self.copied_nodes(&name, &peer).await?;
         let old_cidrs = peer.node_cidrs.clone().unwrap_or_else(|| {
             let node_ips = nodes.iter().chain(&peer.node_addresses);

@@ -96,7 +96,8 @@ fn select(
 }
 
 impl AdminContext {
-    /// Reads the policies of this cluster as their authors wrote them.
+    /// Reads the original manifests of this cluster's network policies from the manifest directory
+    /// or the Kubernetes API.
     async fn policy_manifests(&self) -> Result<PolicyManifests, String> {
         match &self.config.source {
             ObjectSource::Manifests(dir) => {

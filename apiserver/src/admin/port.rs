@@ -37,8 +37,8 @@ use crate::agents::token_review;
 const MAX_CONNECTIONS: usize = 256;
 /// Maximum number of concurrent token reviews. Further clients wait.
 const MAX_REVIEWS: usize = 4;
-/// The key of the token ID in a token review. With this ID, the Kubernetes audit log shows which
-/// user created the token (Kubernetes 1.30 and newer).
+/// The key under which a `TokenReview` response gives the token's ID. Searching the Kubernetes
+/// audit log for this ID shows who created the token (Kubernetes 1.30 and newer).
 const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 const BUFFER_BYTES: usize = 64 << 10;
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,8 +51,8 @@ struct Login {
     routes: Routes,
 }
 
-/// Binds the admin port, retrying until it is free. Any process on the node can occupy the port,
-/// and that must not stop the store.
+/// Binds the admin port, retrying until it is free. Failing instead would let any process on the
+/// node take down the apiserver and its store by occupying the port.
 async fn bind_with_retries(address: SocketAddr) -> TcpListener {
     let mut backoff = Backoff::default();
     loop {

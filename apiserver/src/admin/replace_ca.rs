@@ -76,7 +76,8 @@ impl AdminContext {
             return Ok(Vec::new());
         }
 
-        // Step 1: check that all replicas respond, and that all agents and peers use the new CA.
+        // Step 1: before retiring the former CA, check that all apiserver replicas respond, and
+        // that all agents and peer clusters use the new CA.
         let unresponsive_replicas = self.unresponsive_replicas(self.pki.admin(now)?).await;
         let mut waiting_for = [
             unresponsive_replicas.clone(),
@@ -88,7 +89,8 @@ impl AdminContext {
             return Ok(waiting_for);
         }
 
-        // Step 2: tell all replicas, through the store, to get server certificates from the new CA.
+        // Step 2: write the updated CA files to the store, which makes all apiserver replicas get
+        // server certificates from the new CA.
         if !self.pki.signs_servers() {
             share(
                 &self.pki,
@@ -100,14 +102,15 @@ impl AdminContext {
             .await?;
         }
 
-        // Write the client keys for peers to the store again. The stored copies may be encrypted
-        // with the former CA's key, which is gone now.
+        // Store the TLS client keys for accessing peer clusters again, to re-encrypt them. The
+        // existing copies may be encrypted with the former CA's private key, which has just been
+        // discarded.
         for peer in self.list_records::<Peer>(&Peer::prefix()).await?.keys() {
             self.keys.share(peer).await?;
         }
 
-        // Step 3: drop the former CA once every replica responds to a client that only trusts the
-        // new CA.
+        // Step 3: stop trusting the former CA once every apiserver replica serves a new
+        // certificate. Verify this by connecting with a client that trusts only the new CA.
         waiting_for = self
             .unresponsive_replicas(self.pki.admin_of_ca_in_use(now)?)
             .await;

@@ -29,7 +29,8 @@ impl Listeners {
         reader.map_or(Ok(()), |reader| AdminSocket::check(READER, reader))
     }
 
-    /// Creates the sockets. The reader socket is also accessible to its group.
+    /// Creates the admin API's Unix sockets. Only its owner can open the `admin` socket, while the
+    /// optional read-only socket is also accessible to the file's group.
     ///
     /// # Errors
     /// Fails if a path is in use or is not a socket, or if a socket cannot be created.

@@ -104,8 +104,9 @@ fn certificates(snapshot: &StatusSnapshot) -> Vec<CertificateStatus> {
     apiserver.chain(agents).chain(peers).map(status).collect()
 }
 
-/// Builds a node's status from its record and its agent's report, which is `None` if the agent does
-/// not report. `without_paths` omits the per-peer and per-path details and the drop counts.
+/// Builds a node's status from its store record and its agent's report, if there is one.
+/// `without_paths` omits the synced clusters, the health probe results, the encryption state of the
+/// paths to other nodes, and the packet drop counts.
 fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) -> NodeStatus {
     let internal_ip = node
         .addresses
@@ -283,8 +284,9 @@ fn service_status(
     let has_forced_drain = healthy_backends.any(|(cluster, backend)| {
         traffic.removes(name, cluster, backend.node.as_ref(), now_millis)
     });
-    // Once a forced drain has removed any backend, count only the backends that may still get new
-    // connections. Agents use the same rule.
+    // Drained backends normally count, because they remain a last resort. Once a forced drain has
+    // removed any backend of the service, count only the backends that still get a share of new
+    // connections, as the agents do.
     let is_in_service = |cluster: &ClusterName, backend: &Backend| {
         !has_forced_drain || traffic.share(name, cluster, backend.node.as_ref(), now_millis) > 0
     };

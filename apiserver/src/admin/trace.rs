@@ -78,7 +78,8 @@ impl TraceService {
             let node = LocalPod::decode(&record.key, &record.value)?
                 .node
                 .to_string();
-            // Only a Gateway's pod counts as found if it exists in the store alone.
+            // The store has a pod that is not among the cluster's objects. Report it as found only
+            // if it is the synthetic pod of a Gateway.
             return Ok(FindResponse {
                 pod: Gateway::is_pod(&name).then(|| Pod {
                     node,

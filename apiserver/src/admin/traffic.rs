@@ -47,7 +47,7 @@ const MAX_ATTEMPTS: usize = 10;
 
 /// The outcome of updating a record in the store.
 struct RecordUpdate<T> {
-    /// The return value of the closure that modified the record.
+    /// The value returned by the caller's closure, which was run to modify the store record.
     result: T,
     /// Whether the record changed or, in a dry run, would have changed.
     is_changed: bool,
@@ -55,7 +55,7 @@ struct RecordUpdate<T> {
 
 /// The outcome of applying a drain or undrain request to a copy of a cluster's drain record.
 struct DrainPlan {
-    /// The cluster's drain record with the request applied.
+    /// Which of the cluster's backends are drained of traffic once the request has been applied.
     drains: Drains,
     /// The Unix time in milliseconds at which the traffic shift ends.
     complete_millis: i64,
@@ -63,9 +63,10 @@ struct DrainPlan {
 }
 
 impl DrainPlan {
-    /// Plans a gradual traffic shift away from the cluster, node or service `part`, or back to it
-    /// for an undrain. The shift starts at `now` and takes `duration` milliseconds. The drain is
-    /// marked as forced for `stranded_services`, which lose their last backends.
+    /// Plans a gradual traffic shift away from `part`, which is a cluster, node or service, or back
+    /// to it for an undrain. The shift starts at `now` and takes `duration` milliseconds. The
+    /// services in `stranded_services` stop using the drained backends even though they have no
+    /// others.
     fn new(
         current_drains: &Drains,
         request: &DrainRequest,
@@ -120,8 +121,9 @@ impl AdminContext {
         let is_refused = !stranded_services.is_empty() && !request.force;
 
         let change = |drains: &mut Drains| {
-            // The drain proposal was only needed to consult the other clusters, so remove it even
-            // if the drain is refused or is a dry run.
+            // The drain was published as a proposal so that other clusters could report whether
+            // they depend on its backends. That check is over, so remove the proposal even if the
+            // drain is refused or is a dry run.
             if !request.undrain {
                 drains.proposals.remove(&part.key());
             }
@@ -337,8 +339,9 @@ impl AdminContext {
         })
     }
 
-    /// Replaces finished gradual traffic shifts with their final values, so that they no longer
-    /// depend on node clocks. Also removes the drains of clusters that are no longer peers.
+    /// Replaces each finished gradual traffic shift in the store with its final traffic share, so
+    /// that nodes no longer compute the share from their clocks. Also removes the drain records of
+    /// clusters that are no longer connected.
     pub(super) async fn settle_traffic(&self, now: SystemTime) -> Result<(), AdminError> {
         let now = unix_millis(now);
         let peers = self

@@ -56,7 +56,8 @@ const HEALTH_SERVICE: &str = "hubble.server.Observer";
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 /// Maximum number of concurrent calls per connection.
 const MAX_CALLS: u32 = 128;
-/// Maximum number of connections from connected clusters and from clients that may not read flows.
+/// Maximum total number of connections to the flow relay from anyone other than this cluster's
+/// Hubble clients and administrators.
 const MAX_OTHER_CONNECTIONS: usize = 32;
 /// A connection that does not answer pings is closed after `PING_INTERVAL` plus `PING_TIMEOUT`.
 const PING_INTERVAL: Duration = Duration::from_secs(30);

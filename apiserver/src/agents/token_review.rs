@@ -8,7 +8,8 @@ use kube::{Api, Client};
 use landbridge_api::certificates::AUDIENCE;
 use landbridge_daemon::chain;
 
-/// Asks Kubernetes to review `token` for the Landbridge audience.
+/// Sends a `TokenReview` that asks Kubernetes whether `token` is valid and was issued for
+/// Landbridge.
 ///
 /// # Errors
 /// Returns the reason if the request to the Kubernetes API fails.

@@ -19,9 +19,10 @@ use crate::publish::published_key;
 use crate::store::users::Admission;
 use crate::store::{RecordView, wait_for_records};
 
-/// How long to keep agents out of the store while waiting for the cluster's objects to be
-/// published. After that, stale records are better than none, because an agent may have lost its
-/// state. The timeout exceeds the time for which the publisher postpones a mass deletion.
+/// How long agents are denied access to the store at startup, while the cluster's objects are
+/// published again. After that, agents may read stale records, because an agent that has lost its
+/// state would otherwise have none. The timeout allows for the publisher's delay in deleting
+/// records when many objects disappear at once.
 const PUBLISH_TIMEOUT: Duration = HOLD_TIME.saturating_mul(4);
 /// How long to keep agents out of the store while the records of reachable peers are copied.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -66,8 +67,8 @@ impl Writers {
             return std::future::pending().await;
         }
 
-        // Admit peers before waiting for their records, so that two starting clusters do not wait
-        // for each other.
+        // Let peer clusters read this store before waiting to copy records from their stores.
+        // Otherwise, two clusters that start together would wait for each other.
         if !self.outdated_peers().is_empty() {
             admission.send_replace(Admission::Peers);
             let updated = async {

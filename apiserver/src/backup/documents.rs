@@ -134,7 +134,8 @@ impl Documents {
             return None;
         }
 
-        // Other configuration records are grouped by the first segment of their key.
+        // Any other record under `landbridge/config/<folder>/` is backed up in the document named
+        // `<folder>`.
         let (folder, _) = key
             .strip_prefix(Area::Config.prefix().as_str())?
             .split_once('/')?;

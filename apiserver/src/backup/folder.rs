@@ -24,7 +24,8 @@ pub struct Folder(PathBuf);
 
 #[derive(Serialize, Deserialize)]
 struct Checked {
-    /// The checksum of `records` as compact JSON, in lower-case hex.
+    /// The SHA-256 checksum of the backed-up records, in lower-case hex. It is computed over their
+    /// compact JSON encoding.
     sha256: String,
     records: Document,
 }

@@ -77,13 +77,13 @@ pub(super) async fn needs_restore(
     }
 }
 
-/// Whether a store was rebuilt and is not complete yet.
+/// Whether the store is still being refilled after it lost its data.
 pub(super) async fn is_incomplete(store: &KvClient) -> Result<bool, ClientError> {
     Ok(store.get(&mark()).await?.is_some())
 }
 
-/// Writes the backed-up records to the store. [`is_incomplete`] stays true until a [`Gate`] has
-/// opened the store to all clients.
+/// Writes the backed-up records to a store that has lost its data. [`is_incomplete`] stays true
+/// afterwards, until a [`Gate`] lets both peer clusters and agents read the store again.
 pub(super) async fn restore(
     store: &KvClient,
     origin: &Origin,
@@ -103,12 +103,14 @@ pub(super) async fn restore(
         value: value.into_bytes(),
     };
 
-    // Also tell agents to keep the peers' records, which are not in the backup.
+    // The backup lacks the records that were copied from peer clusters. Add markers that tell
+    // agents to keep using those records instead of treating them as deleted.
     let mut writes: Vec<_> = records.into_iter().map(put).collect();
     writes.extend(lost_caches(origin, copies));
     store.apply(writes).await?;
 
-    // Record that the restore is done, so that a restart continues with publishing.
+    // Record that the backup is restored, so that a restarted apiserver skips the restore and goes
+    // on to publish the cluster's objects.
     store.put(&mark(), PUBLISHING, None).await?;
 
     if count == 0 {
@@ -125,7 +127,8 @@ pub(super) async fn restore(
     Ok(())
 }
 
-/// Restores the key revocations that are in the backup but missing from the store.
+/// Writes back the revocations of client keys that are in the backup but missing from the store, so
+/// that those keys stay revoked.
 pub(super) async fn revoke_again(
     store: &KvClient,
     copies: &BTreeMap<String, Document>,
@@ -216,7 +219,8 @@ fn last_identity(origin: &Origin, copies: &BTreeMap<String, Document>) -> Option
     Some((origin.keyspace.key(&identity.name()), value))
 }
 
-/// Admits peers and agents to a rebuilt store, as soon as the records that they read are complete.
+/// Keeps peer clusters and agents from reading a store that is being refilled after data loss,
+/// until the records that they need are complete.
 pub(super) struct Gate {
     pub(super) store: KvClient,
     pub(super) cluster: ClusterName,
@@ -248,8 +252,8 @@ impl Gate {
         self.waiting_for.send_replace(None);
     }
 
-    /// Checks the progress of the rebuild, and admits peers once this cluster's records are
-    /// complete.
+    /// Checks how far the store has been refilled, and lets peer clusters read it once this
+    /// cluster's own records are complete.
     ///
     /// Returns a description of what agents are still waiting for. Returns `None` and deletes the
     /// rebuild marker if nothing is missing or the wait for peers has timed out. `published_at`
@@ -260,7 +264,8 @@ impl Gate {
     ) -> Result<Option<String>, ClientError> {
         let peers = self.peers.borrow().clone();
         let peers = peers.iter().flat_map(|peers| peers.records.keys());
-        // A canary is a key that marks one kind of a cluster's records as complete.
+        // To find out which clusters still lack records, list the canary keys, each of which marks
+        // one kind of a cluster's records as complete.
         let canaries = self.store.list(CANARIES).await?.key_values;
         let canaries = canaries.into_iter().map(|canary| canary.key).collect();
         let missing = match Missing::new(&self.cluster, peers, &canaries) {
@@ -298,7 +303,8 @@ impl Gate {
 enum Missing {
     /// This cluster has not yet published all of its own records to the rebuilt store.
     Own,
-    /// Only the records of the listed peers are still incomplete.
+    /// This cluster's own records are complete, but those of the listed peer clusters have not been
+    /// fully copied to the store yet.
     Peers(Vec<ClusterName>),
 }
 

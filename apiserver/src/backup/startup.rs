@@ -1,4 +1,5 @@
-//! Restores the CA and the records when the apiserver starts, and then starts the backup.
+//! Restores the cluster's CA and the store's records from the backup when the apiserver starts, and
+//! then starts the tasks that keep the backup up to date.
 
 use std::time::Duration;
 
@@ -90,7 +91,8 @@ async fn check_ca(settings: &ClusterSettings) -> anyhow::Result<()> {
         replicas.is_first(),
         missing_ca_message(&replicas.first().name)
     );
-    // No other replica can start without the CA, so a running replica proves that a CA exists.
+    // Refuse to create a CA if another replica is running. That replica could not have started
+    // without a CA, so the cluster already has one.
     for other in replicas.others() {
         ensure!(
             !other.accepts_connections().await,

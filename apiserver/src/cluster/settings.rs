@@ -173,7 +173,7 @@ fn renamed(new: &'static str, old: &'static str) -> &'static str {
 /// Where the apiserver reads the cluster's nodes, pods, services and other objects from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ObjectSource {
-    /// The objects are read from the manifest files in this directory.
+    /// The cluster's Kubernetes objects are read from the manifest files in this directory.
     Manifests(PathBuf),
     Kubernetes {
         /// Path of the kubeconfig file, or `None` to use the service account of this pod.
@@ -197,7 +197,8 @@ impl ObjectSource {
 /// The validated settings that several parts of the apiserver need.
 #[derive(Clone, Debug)]
 pub struct ClusterSettings {
-    /// Name and ID of the cluster, and the keyspace that it publishes in.
+    /// The name and ID of the cluster, and the part of the store's keyspace to which it writes its
+    /// records.
     pub origin: Origin,
     pub source: ObjectSource,
     pub cidrs: ClusterCidrs,

@@ -34,8 +34,8 @@ pub struct GatewayController {
     pub problems: watch::Sender<Vec<String>>,
 }
 
-/// A write to the Kubernetes API, with the object version that it applies to. The write is only
-/// repeated if it fails.
+/// A write to the Kubernetes API, including the version of the object that it modifies. An
+/// identical write is sent again only if the previous attempt failed.
 #[derive(Clone, PartialEq)]
 enum Change {
     Class,
@@ -70,8 +70,8 @@ struct Failure {
 }
 
 impl SentChange {
-    /// Returns whether `change` has to be sent, because it differs from the last write or because
-    /// that write failed and is due for a retry.
+    /// Returns whether `change` has to be sent to Kubernetes. That is the case if it differs from
+    /// the last write to the same object, or if that write failed and is due for a retry.
     fn needs_resend(&self, change: &Change) -> bool {
         let failure = self.failure.as_ref();
         self.change != *change || failure.is_some_and(|failure| failure.retry_at <= Instant::now())
@@ -164,7 +164,8 @@ async fn send_changes(
     }
 }
 
-/// Returns the writes that bring Kubernetes to the desired state.
+/// Returns the Kubernetes API writes that create the default `GatewayClass`, and update the
+/// Services of Gateways and the status of Gateway API objects.
 fn changes(objects: &GatewayObjects) -> BTreeMap<Target, Change> {
     let mut changes = BTreeMap::new();
     if objects.lacks_class {

@@ -106,8 +106,8 @@ impl ImportController {
                     ));
                 }
 
-                // Pause in proportion to the computation time, so that a peer cannot keep this task
-                // busy.
+                // Pause in proportion to the computation time, so that a peer cluster cannot keep
+                // this task busy by changing its records constantly.
                 let pause = (started_at.elapsed() * PAUSE_RATIO).clamp(MIN_PAUSE, MAX_INTERVAL);
                 let problems = writer.write(desired, peer_exports.is_complete()).await;
                 self.problems.send_if_modified(|known| {

@@ -32,8 +32,8 @@ const DEBOUNCE_TIME: Duration = Duration::from_millis(50);
 /// Assigns IPs from `pool` to `LoadBalancer` services while this replica is the publisher.
 pub struct LoadBalancerAssigner {
     pub client: Client,
-    /// The store in which released addresses are saved for the next replica that becomes the
-    /// publisher.
+    /// The store in which the IPs that services have released are saved, so that a replica that
+    /// takes over does not reuse them too soon.
     pub store: Option<KvClient>,
     pub objects: LatestObjects,
     pub is_publisher: watch::Receiver<bool>,
@@ -62,8 +62,8 @@ impl LoadBalancerAssigner {
         let mut assignments = Assignments::default();
         let mut retries_at = None;
         let mut backoff = Backoff::default();
-        // The input of the last reconciliation, or `None` if there has been none since this replica
-        // became the publisher.
+        // The Kubernetes objects as of the last reconciliation, or `None` if none has run since
+        // this replica took over assigning IPs.
         let mut last_objects: Option<Objects> = None;
 
         loop {
@@ -134,8 +134,9 @@ impl LoadBalancerAssigner {
         is_written
     }
 
-    /// Reads the released load balancer IPs that earlier publishers have saved in the store.
-    /// Returns `None` on failure, which must not keep services from getting IPs.
+    /// Reads from the store which load balancer IPs were released and should not be reused too
+    /// soon. Returns `None` instead of an error, because services must get IPs even if the read
+    /// fails.
     async fn read_released(&self) -> Option<Released<IpAddr>> {
         let key = ReuseRecord::LoadBalancerIps.key().to_string();
         let record = self.store.as_ref()?.get(&key).await.ok()??;

@@ -77,8 +77,9 @@ pub async fn assign_node_cidrs(
     }
 }
 
-/// Allocates pod CIDRs for `overdue_nodes`, and writes them to the nodes' annotations. Returns the
-/// allocation problems. Failed writes are only logged, because the next check repeats them.
+/// Allocates pod CIDRs for the nodes that Kubernetes has not given a CIDR in time, and writes them
+/// to the nodes' annotations. Returns the allocation problems. Failed writes are only logged,
+/// because the next check repeats them.
 async fn annotate_nodes(
     nodes: &Api<Node>,
     objects: &Objects,
@@ -111,8 +112,8 @@ async fn annotate_nodes(
     problems
 }
 
-/// Clears the `NetworkUnavailable` condition of nodes that have a pod CIDR. A node still does not
-/// become ready before its agent does.
+/// Clears the `NetworkUnavailable` condition of nodes that have a pod CIDR. This does not admit
+/// pods too early, because a node only becomes Ready once its Landbridge agent is ready.
 async fn mark_available(nodes: &Api<Node>, objects: &Objects) {
     let unavailable = objects
         .nodes

@@ -34,7 +34,8 @@ pub async fn report_refused_policies(
     let mut backoff = Backoff::default();
 
     loop {
-        // The refused policies are only known while this replica is the publisher and is synced.
+        // Only the replica that writes the cluster's state to the store knows which policies exceed
+        // their namespace's limits, and only once it has synced.
         let refused = {
             let state = publisher.borrow_and_update();
             (state.publishing && state.synced).then(|| state.refused_policies.clone())

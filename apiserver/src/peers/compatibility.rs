@@ -134,8 +134,8 @@ pub enum Conflict {
 }
 
 impl Conflict {
-    /// Returns whether the conflict shows that a different cluster is already connected under the
-    /// peer's name, for example because the peer was rebuilt.
+    /// Returns whether the peer's ID or CA differs from that of the cluster already connected under
+    /// the same name, for example because the peer was rebuilt.
     pub const fn is_other_cluster(&self) -> bool {
         matches!(self, Self::IdChanged { .. } | Self::CaChanged { .. })
     }

@@ -31,8 +31,8 @@ impl DirectRecords {
         clusters: &AddressesByCluster,
         node_owners: &NodeOwners,
     ) {
-        // Forget what was written until this call succeeds, so that the store is checked again
-        // after a failed write or a change of publisher.
+        // Clear the cache of written records, and restore it only on success. The next call then
+        // rereads the store if a write fails or another replica has taken over publishing.
         let written_records = self.0.take();
         if !*context.is_publisher.borrow() {
             return;
@@ -46,8 +46,9 @@ impl DirectRecords {
                 local_addresses.map(Addresses::encode),
             );
             for (name, peer) in peers {
-                // A new replica may not have the client key for this peer yet. In that case, `None`
-                // leaves the stored record unchanged.
+                // A new apiserver replica may not have the TLS client key for this peer cluster
+                // yet. `record` is then `None`, which preserves the credentials that are already
+                // published for agents.
                 let record = context.keys.files.get(name).map(|peer_key| {
                     let PeerKey {
                         key,

@@ -17,10 +17,10 @@ use crate::store::RecordView;
 use landbridge_kvstore_peers::pace::Pace;
 use landbridge_kvstore_peers::shared_view::{self, SharedView};
 
-/// The saved list of a peer cluster's store URLs is not replaced as long as at least this many of
-/// its URLs are still advertised by the peer.
+/// The number of saved store URLs that a peer cluster must still advertise for the saved list to be
+/// kept when the peer advertises new URLs.
 const MIN_VALID_ENDPOINTS: usize = 3;
-/// Maximum number of endpoints that are used per peer.
+/// The maximum number of URLs that are used for a peer cluster's store or flow relay.
 const MAX_ENDPOINTS: usize = 10;
 
 /// Keeps the endpoints and the CA of a peer up to date.
@@ -35,7 +35,8 @@ pub(super) struct EndpointUpdater {
     pub tls: TlsFiles,
     pub pace: Pace,
     pub keys: SharedKeys,
-    /// Whether this replica holds the publisher lock.
+    /// Whether this apiserver replica is the elected leader, which alone updates the records of
+    /// peers.
     pub is_publisher: watch::Receiver<bool>,
 }
 
@@ -83,8 +84,8 @@ impl EndpointUpdater {
         if !ca_certificates.is_empty() {
             self.update_cas(&ca_certificates, &peer.endpoints).await?;
         }
-        // Only record the peer's CA if it has exactly one. During a CA replacement it has two, and
-        // the peer could still be connected with the old CA.
+        // Update the CA in the peer cluster's record only once the peer has a single CA. While it
+        // is replacing its CA, it has two, and connections may still rely on the old one.
         if let [ca] = &self.keys.files.cas(&self.peer)?[..] {
             ca.pem().clone_into(&mut peer.ca_certificate);
         }
@@ -105,7 +106,8 @@ impl EndpointUpdater {
         Ok(())
     }
 
-    /// Writes the record of the peer, unless somebody else has changed it meanwhile.
+    /// Updates the peer cluster's record in the local store, unless the record has changed since it
+    /// was read as `known_peer`.
     async fn replace(&self, known_peer: &Peer, peer: &Peer) -> Result<(), ClientError> {
         let key = Peer::key(&self.peer).to_string();
         if let Some(record) = self.local_store.get(&key).await?
@@ -118,8 +120,9 @@ impl EndpointUpdater {
         Ok(())
     }
 
-    /// Trusts the CAs that the peer has published, after testing them against its store. With wrong
-    /// CAs, this cluster could never read a correction.
+    /// Trusts the CA certificates that the peer cluster has published, if a test connection to its
+    /// store succeeds with them. Updates arrive through that store, so adopting wrong certificates
+    /// would cut this cluster off from any later fix.
     async fn update_cas(
         &self,
         published: &str,
@@ -146,8 +149,8 @@ impl EndpointUpdater {
         Ok(())
     }
 
-    /// Returns whether the peer's store responds at these endpoints. With wrong endpoints, this
-    /// cluster could never read a correction.
+    /// Tests whether the peer cluster's store responds at `endpoints`. New URLs must pass this
+    /// test, because wrong URLs would prevent reading further URL updates from that store.
     async fn responds(&self, endpoints: &[String], tls: TlsFiles) -> bool {
         let client = KvClient::untrusted(ClientOptions {
             endpoints: endpoints.to_vec(),

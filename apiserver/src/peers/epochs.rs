@@ -21,20 +21,22 @@ use self::tally::Tally;
 use super::PeersContext;
 use crate::store::RecordFeed;
 
-/// Minimum time between two writes of the records that confirm how far local nodes have synced. The
-/// pause grows with the mesh, because every peer watches the confirmations for all peers.
+/// The minimum pause between reports to each cluster of how far the local nodes have applied its
+/// changes. The pause grows with the number of clusters, because every peer watches the reports for
+/// all peers.
 const MIN_PAUSE: Duration = Duration::from_millis(300);
 const PAUSE_PER_CLUSTER: Duration = Duration::from_millis(100);
 /// How long to wait before checking the sync progress of nodes again, after an error or if no node
 /// reports progress.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How far ahead of the clock an epoch number that a node requests may be: one century. Epoch
-/// numbers are timestamps, and nodes may remember numbers from a clock that ran ahead. Without a
-/// limit, a single request could exhaust the numbers.
+/// How far in the future an epoch number that a node requests may lie: one century. Epoch numbers
+/// are ever-increasing timestamps, and a node may remember one from a clock that ran ahead. Without
+/// a limit, a request for the largest integer would leave no numbers for later epochs.
 const MAX_CLOCK_ERROR_MILLIS: u64 = 100 * 365 * 86_400_000;
 
-/// While this replica is the publisher, writes epoch markers to the store and reports to each
-/// cluster how far the local nodes have applied its changes.
+/// Writes epoch markers to the store, and reports to each cluster how far the local nodes have
+/// applied its changes. Only the apiserver replica that holds the lock for publishing records does
+/// this.
 ///
 /// # Errors
 /// If the publisher has ended.
@@ -59,8 +61,8 @@ pub async fn run(context: PeersContext) -> anyhow::Result<()> {
     }
 }
 
-/// A node's report of how far it has applied each cluster's changes, and of the epoch that it asks
-/// this cluster to start.
+/// A node's report of how far it has applied each cluster's changes. The report can also ask this
+/// cluster to write a new epoch marker to the store.
 #[derive(PartialEq)]
 struct NodeRecord {
     node: ObjectName,
@@ -97,8 +99,8 @@ async fn follow_nodes(context: &PeersContext) -> Result<Infallible, ClientError>
 
         let clusters = u32::try_from(writer.tallies.len()).unwrap_or(u32::MAX);
         sleep(MIN_PAUSE.max(PAUSE_PER_CLUSTER * clusters)).await;
-        // Check the nodes' progress periodically even without a new report, because a node may have
-        // stalled or been removed.
+        // Recheck how far the nodes have applied changes even if none sends a new report, because a
+        // node may have stalled or been removed.
         let _ = timeout(CHECK_INTERVAL, feed.changed()).await;
     }
 }
@@ -119,7 +121,8 @@ impl EpochWriter<'_> {
             return Ok(());
         };
 
-        // A node's progress report has no lease, so it remains after the node is removed.
+        // Detect removed nodes by the progress reports that they left in the store. The reports
+        // have no lease, so they outlive their nodes.
         let removed_nodes: Vec<&ObjectName> = records
             .iter()
             .map(|record| &record.node)
@@ -141,18 +144,18 @@ impl EpochWriter<'_> {
             return Ok(());
         }
 
-        // Number the new epoch with the current time in milliseconds. Raise the number if
-        // necessary, so that it exceeds the previous epoch and is at least what any node has
-        // requested.
+        // Epoch numbers must keep increasing even after the store is rebuilt, so use the current
+        // time in milliseconds. Raise the number if necessary, so that it exceeds the previous one
+        // and is at least what any node has requested.
         self.epoch.number = self
             .epoch
             .number
             .saturating_add(1)
             .max(now)
             .max(requested_epoch);
-        // Record that a node was removed before this epoch, because a new node may reuse its pod
-        // CIDR. Assume a removal before the first epoch too, since a rebuilt store has no record of
-        // earlier removals.
+        // Record which epoch a reader must reach to know of the latest node removal, because a new
+        // node may reuse the removed node's pod CIDR. Assume a removal before the first epoch too,
+        // since a rebuilt store has no record of earlier removals.
         if is_first || !removed_nodes.is_empty() {
             self.epoch.after_node_removal = self.epoch.number;
         }
@@ -175,16 +178,17 @@ impl EpochWriter<'_> {
         let mut earlier_tallies = std::mem::take(&mut self.tallies);
 
         for cluster in peers.records.keys().chain([local_cluster]) {
-            // A peer copies the progress report that is meant for it into its own store. The report
-            // for the local cluster is already in the right store, so write it directly where the
-            // copies go.
+            // Each peer cluster copies the progress report addressed to it into its own store.
+            // Nothing copies the report addressed to the local cluster, so write it directly under
+            // the key that a copy would have.
             let key = if cluster == local_cluster {
                 Confirmations::copy_key(local_cluster).to_string()
             } else {
                 Confirmations::key(cluster).to_string()
             };
 
-            // Continue from the progress known so far, which is read from the store the first time.
+            // Start from the last known progress of the local nodes through this cluster's changes.
+            // If it is not in memory yet, read the last report from the store.
             let mut tally = match earlier_tallies.remove(cluster) {
                 Some(tally) => tally,
                 None => Tally::new(read(self.context, &key).await?),

@@ -36,7 +36,8 @@ const MAX_CAS: usize = 4;
 /// A client key for a cluster that is not a peer is deleted after this time.
 const ABANDONED_AFTER: Duration = Duration::from_hours(1);
 
-/// The key that is in use for a peer, with its certificate and the peer's CA certificate, all in PEM format.
+/// The active TLS client key for a peer cluster's store, with its certificate and the peer's CA
+/// certificate, all in PEM format.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerKey {
     pub(super) key: String,
@@ -229,7 +230,8 @@ impl KeyFiles {
         )?)
     }
 
-    /// Replaces the key directory of `peer`. The caller holds the `changes` lock.
+    /// Atomically replaces the directory that holds the client key and certificates for `peer`. The
+    /// caller must hold the `changes` lock.
     fn replace(&self, peer: &ClusterName, new: &PeerKey) -> Result<(), FileError> {
         let current = self.dir.join(peer.as_str());
         let next = self.dir.join(format!(".{peer}.new"));
@@ -340,8 +342,9 @@ impl KeyFiles {
 }
 
 impl PeerKey {
-    /// Returns whether `self` is a renewal of `other`: the same private key with a newer CA, with a
-    /// certificate from that CA, or with a certificate that expires later.
+    /// Returns whether these credentials supersede `other`. Both must have the same private key.
+    /// The credentials with the newer CA win, then those whose certificate is signed by that CA,
+    /// and then those whose certificate expires later.
     pub(super) fn renews(&self, other: &Self, now: SystemTime) -> bool {
         if self.key != other.key {
             return false;
@@ -381,7 +384,7 @@ impl PeerKey {
     }
 }
 
-/// Why a key or its certificate cannot be put into use.
+/// Why a TLS client key or certificate for a peer cluster's store cannot be put into use.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyFilesError {
     #[error(transparent)]

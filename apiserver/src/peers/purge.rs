@@ -41,8 +41,9 @@ pub(crate) async fn mirrored_clusters(
     Ok(clusters)
 }
 
-/// Deletes all records of the former peer `peer` from the local store. A marker key exists during
-/// the deletion, so that the next publisher can finish it after an interruption.
+/// Deletes all records of the former peer cluster `peer` from the local store. A marker key exists
+/// during the deletion, so that the next apiserver replica that publishes records can finish an
+/// interrupted deletion.
 pub(super) async fn purge(local_store: &KvClient, peer: &ClusterName) -> Result<(), ClientError> {
     let marker_key = LandbridgeKey::new(Area::Config, &[MARK, peer.as_str()])
         .expect("a cluster name is a valid segment of a key");

@@ -41,20 +41,24 @@ pub(super) struct Renewal {
     pub shared: SharedView,
     pub readers: RecordView<ClusterName, Grantee>,
     pub keys: SharedKeys,
-    /// Whether this replica holds the publisher lock.
+    /// Whether this apiserver replica is the elected publisher, which is the only replica that
+    /// renews certificates.
     pub is_publisher: watch::Receiver<bool>,
     pub pace: Pace,
     /// Whether the local store may hold a certificate request for the peer. If not, the store need
     /// not be read.
     pub may_have_request: bool,
-    /// `false` if the local store is known to have no certificate that was signed for the peer.
+    /// Whether the local store may hold a certificate that was signed for the peer. If not, the
+    /// store need not be read.
     pub may_have_answer: bool,
     /// Whether a renewed client certificate may still have to be shared with the other apiserver
     /// replicas.
     pub may_be_unshared: bool,
-    /// Serial number of the peer's CA that this cluster last confirmed using. Initially empty.
+    /// The serial number of the peer's CA certificate that this cluster last told the peer it uses.
+    /// It is empty until the first such report.
     pub confirmed_ca: String,
-    /// Caches the client certificate and the CA that passed the last signature check.
+    /// The last client certificate whose signature was verified, and the CA that signed it. They
+    /// are kept to avoid repeating the verification.
     pub verified: Option<(Certificate, Certificate)>,
 }
 
@@ -76,9 +80,8 @@ impl Renewal {
             let started = Instant::now();
             next_check = started + CHECK_INTERVAL;
 
-            // When this replica gains or loses the publisher lock, forget what it knew about the
-            // store. Another replica may have written a certificate request or a signed
-            // certificate.
+            // When the publisher role moves between replicas, stop assuming that the store holds no
+            // certificate request or signed certificate. Another replica may have written one.
             if self.is_publisher.has_changed().unwrap_or(true) {
                 self.may_have_request = true;
                 self.may_have_answer = true;
@@ -100,8 +103,8 @@ impl Renewal {
             }
             is_failing = result.is_err();
 
-            // Unless a certificate request is pending, wait longer between renewal checks in a
-            // large mesh.
+            // With many peers, check less often whether a certificate needs renewal. Keep the short
+            // interval while waiting for the peer to sign a request.
             if !self.may_have_request {
                 next_check = self.pace.next_check(started);
             }
@@ -117,7 +120,8 @@ impl Renewal {
             return Ok(());
         };
         let request_key = certificate_request_key(&self.peer);
-        // The read is skipped if the store is known to hold no signing request.
+        // Read this cluster's pending certificate signing request, unless the store is known to
+        // hold none.
         let stored_request = self.read_own(&request_key, self.may_have_request).await?;
         self.share_with_replicas().await?;
 
@@ -131,7 +135,8 @@ impl Renewal {
             return Ok(());
         }
 
-        // Publish a signing request for the peer to read, unless the store already has one.
+        // Write a certificate signing request to the local store, where the peer reads it, unless a
+        // request for the current key is already there.
         self.may_have_request = true;
         let has_request_for_current_key = stored_request
             .is_some_and(|request| current_certificate.answers(&request).unwrap_or(false));
@@ -180,7 +185,8 @@ impl Renewal {
         Some(ca)
     }
 
-    /// Tells the peer which of its CAs this cluster uses.
+    /// Tells the peer which of the peer's CAs this cluster trusts and has a client certificate
+    /// from. A peer has more than one CA while it rotates its CA.
     async fn confirm_ca(&mut self, serial_number: String) -> Result<(), RenewalError> {
         if serial_number != self.confirmed_ca {
             self.local_store
@@ -214,7 +220,8 @@ impl Renewal {
             return Ok(());
         }
 
-        // Do not sign again if the store already has a current certificate for this request.
+        // Do not sign the peer's request again if the store already holds a certificate for it that
+        // needs no renewal.
         let stored_certificate = stored_certificate
             .and_then(|stored_certificate| Certificate::from_pem(&stored_certificate).ok());
         if let Some(stored_certificate) = stored_certificate

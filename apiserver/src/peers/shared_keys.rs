@@ -22,10 +22,12 @@ use tracing::{info, warn};
 use super::key_files::{KeyFiles, KeyFilesError, PeerKey};
 use crate::store::{RecordView, wait_for_records};
 
-/// How long a new key is kept while it waits for its certificate.
+/// How long a new TLS client key stays in the store while it waits for the peer cluster to issue
+/// its certificate.
 const REQUEST_TTL: Duration = Duration::from_hours(1);
 
-/// The client keys for peers, on the disk of this replica and in the store.
+/// The TLS client keys with which this cluster authenticates to peer clusters. They are kept on
+/// this replica's disk, and in the store for the other replicas.
 #[derive(Clone, Debug)]
 pub struct SharedKeys {
     pub files: KeyFiles,
@@ -63,7 +65,8 @@ impl SharedKeys {
         Ok(created.request)
     }
 
-    /// Activates the pending client key for a peer and its certificate on all replicas.
+    /// Installs the certificate that the cluster `peer` has issued for a newly created TLS client
+    /// key, so that all replicas start using that key.
     ///
     /// # Errors
     /// If the store cannot be written, or as [`KeyFiles::install`].
@@ -98,8 +101,8 @@ impl SharedKeys {
         Ok(())
     }
 
-    /// Shares the client key like [`SharedKeys::share`], but only if the store has an older version
-    /// of it.
+    /// Writes this replica's TLS client key for `peer` to the store like [`SharedKeys::share`], but
+    /// only if the store has an older version of it.
     pub(super) async fn share_if_newer(&self, peer: &ClusterName) -> Result<(), SharedKeysError> {
         let stored = self.store.get(&peer_key_key(peer).to_string()).await?;
         let stored = stored.and_then(|record| self.decode(&record).ok());

@@ -156,8 +156,9 @@ impl RecordCopier {
                 });
                 (Drains::copy_key(&self.peer), admitted)
             }
-            // This record lists the pod labels that the peer's policies need. An invalid list is
-            // not reported here, because the peer's agents report the missing labels.
+            // This record lists the pod labels that the peer's policies need from this cluster. If
+            // it is invalid, the peer's agents report that the labels are missing, so no error is
+            // reported here.
             Record::WantedLabels => (
                 WantedLabels::copy_key(&self.peer),
                 published.map(admit_wanted_labels).transpose(),

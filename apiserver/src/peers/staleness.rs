@@ -1,4 +1,5 @@
-//! Tells the agents which peers cannot be read, so that clients prefer the backends of other clusters.
+//! Tells the agents which connected clusters have a store that cannot be read, so that clients
+//! prefer the service backends of other clusters.
 
 use std::time::{Duration, Instant};
 
@@ -32,7 +33,7 @@ impl Staleness {
         // Whether the store marks the peer as stale, or `None` if this replica does not know.
         let mut stored_staleness = None;
 
-        // Each probe of the peer updates its state, so the loop needs no timer.
+        // The loop needs no timer, because each periodic probe of the peer cluster wakes it.
         while self.state.changed().await.is_ok() {
             let is_synced = self.is_current();
             if is_synced {
@@ -43,8 +44,9 @@ impl Staleness {
                 continue;
             }
 
-            // While the peer is out of sync but not yet stale, leave its record unchanged. The
-            // replica that held the publisher lock before may have seen a longer outage.
+            // During the first `STALE_AFTER` of an outage, neither mark nor unmark the peer cluster
+            // as stale. Another apiserver replica may have marked it after seeing more of the
+            // outage.
             let is_stale = last_synced_at.elapsed() >= STALE_AFTER;
             let is_undecided = !is_synced && !is_stale;
             if is_undecided || stored_staleness == Some(is_stale) {

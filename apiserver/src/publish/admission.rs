@@ -19,7 +19,8 @@ const MAX_CLOSED_BYTES: usize = 4 << 10;
 /// cheaply.
 #[derive(Debug, Default)]
 pub struct Admission {
-    /// The network policies as users declared them, before over-budget policies are replaced.
+    /// The network policies as users declared them, including those that are refused for exceeding
+    /// their namespace's resource budget.
     policies: ObjectMap<PolicyName, NamedPolicy>,
     policy_costs: BTreeMap<PolicyName, Cost>,
     refused_policies: BTreeMap<PolicyName, OverBudget>,
@@ -27,8 +28,8 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Replaces each object that exceeds its namespace budget with the restricted version that is
-    /// published instead.
+    /// Replaces each policy or service that exceeds its namespace's resource budget with a
+    /// restricted version. A restricted policy, for example, allows no traffic.
     pub fn apply_to(&mut self, objects: &mut Objects) {
         if self.update_policy_costs(objects) {
             self.admit_policies();
@@ -179,8 +180,9 @@ fn restrictive_replacement(policy: &NamedPolicy) -> NamedPolicy {
     let mut specs: Vec<Policy> = specs.collect();
     let total_bytes: usize = specs.iter().map(|spec| spec.encode().len()).sum();
     if total_bytes > MAX_CLOSED_BYTES {
-        // The pod selectors alone are too large, so use one policy for the whole namespace. The
-        // longest rule list is the strictest, because each list is either empty or denies all.
+        // The pod selectors make even the replacement policy too large, so apply it to all pods of
+        // the namespace instead. Keep the strictest rule list for each direction. That is the
+        // longest one, because each list is either empty or denies everything.
         let ingress = specs
             .iter()
             .filter_map(|spec| spec.ingress.clone())

@@ -17,9 +17,9 @@ use serde::de::IgnoredAny;
 
 use crate::store::{PeerExports, RecordFeed};
 
-/// The time at which drains are evaluated for Cilium peers. It precedes the start of every drain,
-/// so Cilium sees no change during a gradual drain until the apiserver records the drain as
-/// complete.
+/// The timestamp used to decide which backends count as drained for Cilium clusters. It is earlier
+/// than the start of any drain, so a gradual drain hides no backends from Cilium until the
+/// apiserver records the drain as complete.
 const SETTLED: i64 = i64::MIN;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,7 +57,8 @@ impl CiliumPeers {
     }
 }
 
-/// Watches the store records that [`CiliumPeers`] depends on.
+/// Watches the store for traffic drains and for peer services without backends. Together they
+/// decide which backends [`CiliumPeers`] hides from Cilium clusters.
 pub(super) struct CiliumWatch {
     drains: RecordFeed<Drains>,
     /// The services of peers that have no backends. They are watched only while a drain is active.
@@ -103,8 +104,9 @@ impl CiliumWatch {
         }
     }
 
-    /// Returns the current state that decides which backends are hidden from Cilium clusters. Also
-    /// starts or stops watching the services of peers, which only matter during a drain.
+    /// Returns the local traffic drains and the services without backends in a Cilium cluster,
+    /// which decide which backends are hidden from Cilium. Starts watching the services of peers
+    /// when a drain begins, and stops when no drain is left.
     pub(super) async fn read(&mut self, client: &KvClient, mesh: &PeerExports) -> CiliumPeers {
         let cilium_clusters: BTreeSet<_> = mesh
             .peers()

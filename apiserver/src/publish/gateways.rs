@@ -35,7 +35,8 @@ pub(super) struct Gateways {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GatewayObjects {
     pub plan: Arc<Plan>,
-    /// The desired statuses of Gateways. The statuses of routes and other kinds are in `plan`.
+    /// The statuses to write to the Gateway objects. The statuses of other Gateway API objects,
+    /// such as routes, are in `plan`.
     pub statuses: Vec<Status>,
     /// The Service of each Gateway.
     pub services: BTreeMap<NamespacedName, GatewayService>,
@@ -45,15 +46,17 @@ pub struct GatewayObjects {
 /// The desired and the current state of a Gateway's Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GatewayService {
-    /// The desired manifest, or `None` if the Service must be deleted.
+    /// The desired manifest of the Gateway's Service, or `None` if the Service must be deleted.
     pub manifest: Option<Value>,
-    /// The Service in Kubernetes, or `None` if it does not exist yet.
+    /// The Gateway's Service as it currently exists in Kubernetes, or `None` if it has not been
+    /// created.
     pub current: Option<Arc<Service>>,
 }
 
 impl Gateways {
-    /// Evaluates changed Gateway API objects, enables L7 load balancing for ports with routes, and
-    /// adds the Services of Gateways. Call this before addresses are assigned to the objects.
+    /// Evaluates changed Gateway API objects, enables L7 load balancing for the Service ports that
+    /// routes attach to, and adds a Service for each Gateway. Call this before Service IPs are
+    /// allocated, so that the new Services get IPs too.
     pub(super) fn add_services(&mut self, objects: &mut Objects, facts: &ClusterFacts) {
         if !Plan::is_same_for(&self.inputs, objects) {
             self.plan = Arc::new(Plan::new(
@@ -65,8 +68,8 @@ impl Gateways {
 
         self.enable_l7_balancing(objects);
 
-        // Add Gateway Services only when running from manifests. On Kubernetes, the Gateway
-        // controller creates them through the API.
+        // Add a Service for each Gateway only if the cluster runs without Kubernetes. Otherwise,
+        // the Gateway controller creates these Services through the Kubernetes API.
         if !objects.has_control_plane {
             self.add_missing_services(objects);
         }
@@ -187,7 +190,8 @@ struct ReportingNode<'a> {
 }
 
 impl ReportingNode<'_> {
-    /// Returns the virtual pod that represents the Gateway `name` on this node.
+    /// Builds a pod object with the IPs of the Gateway `name` on this node, to act as an endpoint
+    /// of the Gateway's Service. The pod does not exist in Kubernetes.
     fn gateway_pod(&self, name: &NamespacedName, gateway: &PlannedGateway) -> Option<Arc<Pod>> {
         let reported_addresses = self.report.and_then(|report| report.addresses.get(name));
         // Ignore reported Gateway IPs that are outside the node's own pod CIDRs.

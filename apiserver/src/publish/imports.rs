@@ -68,8 +68,9 @@ impl ImportedServices {
         let keyspace = &facts.origin.keyspace;
         let exports = objects.service_exports.values();
         if !facts.has_mcs_api {
-            // Do not warn about a `ServiceExport` that has a status, because another controller may
-            // be handling it.
+            // The Multi-Cluster Services API is disabled, so warn that each `ServiceExport` is
+            // ignored. Skip those that have a status, because another controller may be handling
+            // them.
             let ignored = exports.filter(|export| !export.has_status).map(|export| {
                 format!(
                     "ServiceExport {} is ignored; an administrator can set --mcs-api",
@@ -104,8 +105,8 @@ impl ImportedServices {
                     .map(Arc::new),
             );
 
-            // Report warnings about an imported service only in the cluster of its first export,
-            // because that cluster can correct them.
+            // An imported service takes its settings from the oldest `ServiceExport`. Report
+            // warnings only in that export's cluster, where they can be corrected.
             for warning in &warnings {
                 if import.exports[0].0 == keyspace.cluster {
                     self.problems.push(problem(name, warning));

@@ -1,4 +1,5 @@
-//! The keys that the publisher owns, and the order in which it writes them.
+//! Defines under which store keys the apiserver publishes its cluster's state, and the order in
+//! which it writes them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -41,8 +42,9 @@ impl ProtectedRecords {
             let (namespace, name) = path.split_once('/')?;
             policy_of_record(&NamespacedName::new(namespace, name).ok()?)
         };
-        // Never delete records that agents or the admin API write, or copies of peer records,
-        // because they are not computed from objects.
+        // Never delete records that agents or the admin API write, or that are copied from peer
+        // clusters. They are not derived from Kubernetes objects, so the lack of a matching object
+        // does not make them stale.
         self.everything
             || is_local_traffic_key(key)
             || key == Epoch::KEY
@@ -65,11 +67,12 @@ impl ProtectedRecords {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublisherKeys {
     pub prefixes: Vec<String>,
-    /// The individual keys that the publisher owns, as opposed to whole prefixes.
+    /// The individual store keys that the publisher maintains, in addition to all keys under
+    /// `prefixes`.
     pub keys: Vec<String>,
 }
 
-/// Returns the keys that the publisher of a cluster owns.
+/// Returns the store keys and key prefixes under which the apiserver publishes its cluster's state.
 pub fn publisher_keys(keyspace: &Keyspace) -> PublisherKeys {
     let prefixes = [
         Area::Local.prefix(),

@@ -12,14 +12,15 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
-/// How often a waiting replica checks the lock. The time without a publisher is this interval plus the
-/// lease's TTL.
+/// How often a waiting replica checks whether the publisher lock is free. If the holder dies, no
+/// replica writes the cluster's records for up to this interval plus the TTL of the holder's lease.
 const ACQUIRE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often the replica that holds the publisher lock checks that it still holds it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The publisher lock, as held by this replica.
+/// Represents this replica's ownership of the lock that lets it write the cluster's records to the
+/// store.
 #[derive(Debug)]
 pub(super) struct Lock {
     lease: LeaseKeeper,
@@ -93,8 +94,8 @@ pub(super) async fn is_better_elsewhere(
     mut can_publish: watch::Receiver<bool>,
     patience: Duration,
 ) {
-    // If nothing monitors the source of Kubernetes objects, the channel is closed. The source then
-    // counts as always available, and this function never returns.
+    // The `can_publish` channel is closed if nothing monitors whether the Kubernetes objects are
+    // readable. They then count as always readable, so the lock is never handed over.
     while can_publish
         .wait_for(|can_publish| !can_publish)
         .await
@@ -118,8 +119,8 @@ pub(super) async fn is_better_elsewhere(
     std::future::pending::<()>().await;
 }
 
-/// Returns the key by which a replica announces that it is waiting for the publisher lock and can
-/// read current objects.
+/// Returns the store key by which a waiting replica announces that it can read the Kubernetes
+/// objects, and so could take over the publisher lock.
 fn candidate_key() -> String {
     LandbridgeKey::new(Area::Lock, &["candidate"])
         .expect("the segment is valid")
@@ -168,7 +169,8 @@ async fn take(
                     key: PUBLISHER_LOCK.to_owned(),
                     create_revision,
                 };
-                // The fence makes the store refuse the deletion if the key has been recreated.
+                // Delete the stale lock key only if its create revision is unchanged, because
+                // another replica may have acquired the lock since the key was read.
                 match client
                     .fenced(watch::channel(Some(lock)).1)
                     .delete(PUBLISHER_LOCK)
@@ -178,7 +180,8 @@ async fn take(
                     Err(error) => return Err(error),
                 }
             }
-            // Another replica holds the lock, so tell it whether this replica could take over.
+            // Another replica holds the publisher lock. Announce in the store whether this replica
+            // could take over, in case the holder loses access to the Kubernetes objects.
             Some(key_value) => {
                 if !is_logged {
                     let other = String::from_utf8_lossy(&key_value.value).into_owned();

@@ -77,7 +77,8 @@ pub(crate) fn published_records(
             ));
         }
 
-        // Tell agents which labels the rule needs that are not part of security identities.
+        // List the labels that the rule selects on but that are not part of security identities,
+        // because agents have to look these labels up for each pod.
         rule.pod_labels = labels_besides_identities(rule, &facts.identity_labels)
             .map(str::to_owned)
             .collect();

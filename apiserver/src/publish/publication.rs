@@ -48,11 +48,11 @@ use super::records::{
 };
 use super::services::ServiceBackends;
 
-/// Maximum total size of a pod's labels in bytes, because the backup of 256 identities has to fit
-/// into one Kubernetes object.
+/// Maximum total size in bytes of the labels that make up a pod's security identity. Identities are
+/// backed up in groups of 256, and each group has to fit into one Kubernetes object.
 const MAX_LABEL_BYTES: usize = 3 << 10;
 
-/// Number of changed records at which a batch of writes is complete.
+/// The number of changed records to collect before they are written to the store as one batch.
 const BATCH_RECORDS: usize = 2_000;
 
 /// An item that has its own store records, such as a pod, service or policy. The variants are in
@@ -61,8 +61,8 @@ const BATCH_RECORDS: usize = 2_000;
 enum Subject {
     /// The IPs, node ports and pod CIDRs that the cluster has allocated to its services and nodes.
     Allocations,
-    /// The next identity number to try. It is saved when an identity is released, so that the next
-    /// publisher does not reuse the released number.
+    /// The number at which the search for a free security identity starts. It is saved when an
+    /// identity is released, so that a replica that takes over does not reuse the released number.
     IdentityCursor,
     /// Policies are written before pods, because a pod can start as soon as its record exists.
     Policy(PolicyName),
@@ -77,7 +77,8 @@ enum Subject {
     Routing(String),
 }
 
-/// All records of the cluster except the heartbeat, with the state that is needed to update them.
+/// Tracks the store records that this cluster publishes about itself, except its heartbeat, and
+/// computes the writes that keep them up to date.
 pub struct Publication {
     facts: ClusterFacts,
     objects: Objects,
@@ -130,8 +131,8 @@ struct PendingWork {
 }
 
 impl Publication {
-    /// Creates an empty publication. `hashes` must be randomly seeded, so that nobody can craft an
-    /// object that causes a hash collision.
+    /// Creates the initial state, with no objects and no known store records. Records are compared
+    /// by hash, so `hashes` must be randomly seeded to keep anyone from crafting a collision.
     pub fn new(facts: ClusterFacts, hashes: RandomState) -> Self {
         Self {
             identities: IdentityAllocator::new(facts.origin.cluster_id),
@@ -171,13 +172,13 @@ impl Publication {
         self.identities.insert(number, labels);
         self.pending.affected.insert(Subject::Identity(number));
 
-        // Retry the waiting pods, because a pod that exceeded the identity budget of its namespace
-        // may be able to use this identity.
+        // Retry the pods that have no security identity yet. A pod may be able to share this
+        // existing identity even if its namespace has no quota left for a new one.
         self.pending.affected.append(&mut self.pending.waiting_pods);
     }
 
-    /// Resumes identity allocation at the number where the previous publisher stopped. Call this
-    /// after inserting the existing identities.
+    /// Resumes allocating security identities at the number where the previously publishing replica
+    /// stopped. Call this after inserting the identities that exist in the store.
     pub fn restore_identity_cursor(&mut self, cursor: u64) {
         self.identities.restore_cursor(cursor);
         self.saved_cursor = Some(cursor);
@@ -219,8 +220,8 @@ impl Publication {
         self.pending.compares_all |= is_different;
     }
 
-    /// Makes the next reconciliation compare all records with the store, not just the changed
-    /// records.
+    /// Makes the next reconciliation recompute every record and compare it with the store, instead
+    /// of only the records of changed objects.
     pub fn compare_all(&mut self) {
         self.pending.compares_all = true;
     }
@@ -258,9 +259,9 @@ impl Publication {
     /// Replaces the cluster's objects, and schedules every record that the change affects for the
     /// next reconciliation. The objects must already have their addresses and ports assigned.
     pub fn set_objects(&mut self, objects: Objects, allocations: Allocations) {
-        // Compare all records with the store after a change that is not tracked per object: to the
-        // allocated IPs and ports, to the set of records that must not be deleted, or to the
-        // service CIDRs.
+        // Some changes cannot be traced to individual objects, so they require comparing all
+        // records with the store. These are changes to the allocated IPs and ports, the service
+        // CIDRs, or the set of records that are protected from deletion.
         let protected = ProtectedRecords::of(&objects);
         if allocations != self.allocations {
             self.pending
@@ -282,8 +283,8 @@ impl Publication {
         self.update_wanted_labels(&old_objects);
         self.update_authentication_rules(&old_objects);
 
-        // The old keys of each changed item become candidates for deletion. They are only deleted
-        // if the item's new version no longer produces them.
+        // Mark the previous store keys of each changed object for deletion. A key is kept if the
+        // object's new version still has a record under it.
         for subject in affected(&old_objects, &self.objects) {
             if let Subject::Pod(name) = &subject {
                 self.update_pod(&old_objects, name);
@@ -326,8 +327,9 @@ impl Publication {
         }
     }
 
-    /// Schedules a full comparison if a namespace has started or stopped being global, because its
-    /// identities then move to different keys.
+    /// Schedules a comparison of all records with the store if a namespace has started or stopped
+    /// being shared with other clusters, because its security identities then move to another key
+    /// prefix.
     fn move_identity_keys(&mut self, old_objects: &Objects) {
         let has_scope_changed = old_objects
             .namespaces
@@ -348,8 +350,8 @@ impl Publication {
         }
     }
 
-    /// Schedules pods to be published again if a changed policy starts to select them by a label
-    /// that security identities omit.
+    /// Schedules pods to be published again if a changed policy selects them by a new label that is
+    /// not part of their security identity. Such a label must be added to each pod's own record.
     fn add_policy_labels(&mut self, old_objects: &Objects) {
         let changes = old_objects
             .policies
@@ -437,7 +439,8 @@ impl Publication {
         }
     }
 
-    /// Returns the labels of a pod's identity, or why it has none.
+    /// Returns the labels that determine a pod's security identity, or an error message if they are
+    /// too large or invalid.
     fn labels(&self, objects: &Objects, pod: &Pod) -> Result<Labels, String> {
         if pod.labels.len() > MAX_LABEL_BYTES {
             let relevant = pod
@@ -460,8 +463,8 @@ impl Publication {
             .map_err(|error| error.to_string())
     }
 
-    /// Returns where the records of a namespace are published: under the cluster's shared key
-    /// prefix if the namespace is global, and under its private prefix otherwise.
+    /// Returns where the records of a namespace are published: under the key prefix that other
+    /// clusters read if the namespace is marked as global, and under a private prefix otherwise.
     fn origin(&self, objects: &Objects, namespace: &ObjectName) -> Origin {
         let Origin {
             keyspace,
@@ -528,8 +531,9 @@ impl Publication {
             }
             Subject::Routing(key) => vec![key.clone()],
             Subject::Prefilter(name) => vec![PrefilterRecord::key(name).to_string()],
-            // Return no keys for cluster-wide records, whose old keys `set_objects` tracks
-            // separately, or for a node or service that does not exist.
+            // A node or service that does not exist has no store keys. The keys of cluster-wide
+            // records are not needed here, because `set_objects` schedules their deletion
+            // separately.
             Subject::Allocations
             | Subject::IdentityCursor
             | Subject::WantedLabels
@@ -557,10 +561,12 @@ impl Publication {
         }
     }
 
-    /// Returns the writes that update the store, in a safe order for readers. Assumes that all of them succeed.
+    /// Returns the writes that bring the store up to date, ordered so that readers see dependencies
+    /// first, such as policies before pods. The cached view of the store assumes that all writes
+    /// succeed.
     pub fn writes(&mut self, now: SystemTime) -> Writes<'_> {
-        // Release unused identities only if all objects are known. Otherwise a pod that could not
-        // be read may still use an identity.
+        // Release unused security identities only if the cluster's objects could be read. Otherwise
+        // an identity that looks unused may belong to a pod that is missing from the objects.
         if !self.protected.everything {
             for number in self.identities.release_unused(now) {
                 self.saved_cursor = Some(self.identities.cursor());
@@ -671,8 +677,8 @@ impl Publication {
             .chain(routing)
     }
 
-    /// Returns a record that isolates the pods of an unreadable policy, unless the store has an
-    /// earlier version of the policy.
+    /// Returns a deny-all policy record to stand in for a policy that cannot be parsed, or `None`
+    /// if the store still has an earlier version of the policy.
     fn isolate(&mut self, name: &PolicyName) -> Option<(String, Vec<u8>)> {
         let (record, policy) = isolating_record(name, &self.facts.origin.keyspace.cluster);
         let key = Policy::key(&record).to_string();
@@ -829,8 +835,9 @@ impl Publication {
         records
     }
 
-    /// Returns the security identity of a pod. If the pod has none because of its labels or its
-    /// namespace's budget, adds the reason to the problems in `records`.
+    /// Returns the security identity of a pod. If the pod has none because its labels are invalid
+    /// or its namespace has used up its identity quota, adds the reason to the problems in
+    /// `records`.
     fn pod_identity(&self, pod: &Pod, records: &mut Records) -> Option<NumericIdentity> {
         let labels = match self.labels(&self.objects, pod) {
             Ok(labels) => labels,
@@ -885,7 +892,8 @@ impl Publication {
             return;
         };
         let Some(host_ip) = host.internal_ip() else {
-            // Skip the pod's IPs silently: the missing node IP is reported as a problem of the node.
+            // The pod's IPs cannot be published without the IP of its node. Report nothing here,
+            // because the missing IP is already reported for the node.
             return;
         };
 
@@ -1006,8 +1014,8 @@ pub struct Writes<'a> {
     publication: &'a mut Publication,
     now: SystemTime,
     compares_all: bool,
-    /// The items whose records remain to be computed for later batches. `None` after the last
-    /// batch.
+    /// The pods, services and other items whose records remain to be computed for later batches of
+    /// writes. `None` after the last batch.
     subjects: Option<Box<dyn Iterator<Item = Subject> + Send>>,
 }
 

@@ -66,8 +66,8 @@ impl PublishedNames {
             .flat_map(|policy| policy_records(policy, cluster));
         let policies: BTreeSet<_> = policies.map(|(name, _)| name).collect();
 
-        // Never count imported services, or the pods and Services of Gateways, as missing. The
-        // apiserver generates them, so they need not exist as Kubernetes objects.
+        // Never count imported services, or the pods and Services of Gateways, as deleted. The
+        // apiserver generates their store records, so they need not exist as Kubernetes objects.
         [
             Removal {
                 are_nodes: true,

@@ -1,4 +1,5 @@
-//! The publisher: waits for the lock, then publishes until it loses the lock.
+//! Elects the apiserver replica that writes the cluster's objects to the store. Each replica waits
+//! for the publisher lock, and then publishes until it loses the lock.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use super::state::PublisherState;
 /// Intervals and timeouts of the publisher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// TTL of the lock's lease, in whole seconds.
+    /// The TTL of the store lease that holds the publisher lock, in whole seconds.
     pub lock_ttl: Duration,
     /// How often all desired records are compared with the store, to repair changes made by others.
     pub resync_interval: Duration,
@@ -90,7 +91,7 @@ impl PublisherHandle {
         self.pass_seconds.clone()
     }
 
-    /// Waits until the publisher has ended, which it does only after it was stopped.
+    /// Waits for the publishing task to exit. The task keeps running until it is told to stop.
     pub async fn ended(self) {
         if let Err(error) = self.task.await
             && error.is_panic()

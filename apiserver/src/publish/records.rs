@@ -17,11 +17,11 @@ use landbridge_objects::control_plane::{Allocations, ReleasedAllocations};
 use landbridge_objects::identities::LabelFilter;
 use landbridge_objects::{Node, Objects, Pod};
 
-/// Properties of the cluster that do not depend on its objects.
+/// The settings of the cluster and of this apiserver that are not derived from Kubernetes objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterFacts {
-    /// Name and ID of the cluster, with the keyspace
-    /// [`Layout::State`](landbridge_kvstore_schema::Layout::State).
+    /// The cluster's name and ID, and the layout of the store keys under which it publishes its
+    /// records, which is [`Layout::State`](landbridge_kvstore_schema::Layout::State).
     pub origin: Origin,
     /// Version of the apiserver.
     pub version: String,

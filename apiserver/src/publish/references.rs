@@ -114,8 +114,8 @@ fn add_group(rule: &mut PolicyRule, group: &CidrGroup, except: &[IpPrefix]) {
 
     let rule_peers = rule.peers.get_or_insert_default();
     rule_peers.extend(peers);
-    // The CIDRs of a damaged CIDR group are unknown, so a deny rule fails closed by denying the
-    // `world` entity.
+    // If some CIDRs of a `CiliumCIDRGroup` could not be parsed, a rule that denies the group fails
+    // closed by denying the whole `world` entity.
     if rule.deny && group.is_damaged {
         rule_peers.push(PolicyPeer::Entity(landbridge_kvstore_schema::Entity::World));
     }

@@ -23,7 +23,8 @@ pub(super) struct ReplacedNodes {
     nodes: ObjectMap<ObjectName, Node>,
     /// Each node IP that several nodes claim, with the names of those nodes.
     rivals: BTreeMap<IpAddr, BTreeSet<ObjectName>>,
-    /// The nodes that have been without an agent at some time since they began to share an address.
+    /// The nodes that have had no reporting agent at some time since they began to share an IP. An
+    /// agent that reports from one of them must have started since then.
     seen_without_agent: BTreeSet<ObjectName>,
     replaced: BTreeMap<ObjectName, Replacement>,
 }
@@ -47,8 +48,8 @@ struct Liveness {
 }
 
 impl ReplacedNodes {
-    /// Updates the known nodes. Returns whether they may have changed, in which case the replaced
-    /// nodes have to be determined again.
+    /// Updates the known nodes. Returns whether they may have changed, in which case the caller
+    /// must check again for dead nodes whose IP was reused.
     pub(super) fn set_nodes(&mut self, nodes: &ObjectMap<ObjectName, Node>) -> bool {
         if self.nodes.ptr_eq(nodes) {
             return false;
@@ -80,14 +81,17 @@ impl ReplacedNodes {
     ///
     /// `with_agent` names the nodes whose agents report. Returns whether the decision has changed.
     pub(super) fn decide(&mut self, with_agent: &BTreeSet<ObjectName>) -> bool {
-        // Remember which nodes have lacked an agent, to recognize a newly started agent later.
+        // Remember which of the nodes that share an IP have been seen without an agent. A later
+        // report from such a node must come from a newly started agent, which proves that the node
+        // is alive.
         let rivals = self.rivals().into_iter().cloned();
         self.seen_without_agent = rivals
             .filter(|name| self.seen_without_agent.contains(name) || !with_agent.contains(name))
             .collect();
 
-        // Rank the nodes first by a reporting agent, then by a reachable kubelet, and last by not
-        // having lost their IP in a confirmed takeover.
+        // Rank the nodes that share an IP by the evidence that they are alive. An agent that
+        // reports its status counts most, then a reachable kubelet, and last that no other node is
+        // known to have taken over the IP.
         let liveness = |name: &ObjectName| Liveness {
             has_agent: with_agent.contains(name),
             has_kubelet: !self.nodes[name].is_lost,
@@ -107,16 +111,18 @@ impl ReplacedNodes {
             let is_primary = |name: &ObjectName| self.nodes[name].internal_ip() == Some(*address);
 
             for name in names.difference(with_agent) {
-                // Two live nodes can share a secondary IP, such as a virtual IP. Only suspect a node
-                // if Kubernetes has lost it, or if the IP is the primary IP of both nodes.
+                // Two live nodes can share a secondary IP, such as a virtual IP. A shared IP
+                // therefore suggests a dead node only if Kubernetes cannot reach that node, or if
+                // it is the primary IP of both nodes.
                 let may_be_dead =
                     self.nodes[name].is_lost || (is_primary(name) && is_primary(successor));
                 if !may_be_dead || liveness(name) == liveness(successor) {
                     continue;
                 }
 
-                // A newly started agent on the successor confirms the takeover. It then stays
-                // confirmed, so that a restart of that agent does not bring the dead node back.
+                // An agent that has just started on the new node proves that this node now owns the
+                // IP. Remember that, so that the dead node is not published again while that agent
+                // restarts.
                 let was_taken_over = !liveness(name).has_kept_address;
                 let replacement = Replacement {
                     successor: successor.clone(),

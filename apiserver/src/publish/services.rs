@@ -82,8 +82,9 @@ impl<'a> ServiceBackends<'a> {
         }
     }
 
-    /// Maps the port name of an endpoint slice to the service's port name. Returns `None` if an
-    /// imported service lacks the port because it conflicted with another export.
+    /// Maps the port name of an endpoint slice to the service's port name. Returns `None` if a
+    /// multi-cluster service lacks the port, because clusters have exported conflicting definitions
+    /// of it.
     fn port_name<'s>(&'s self, name: &'s str) -> Option<&'s str> {
         let Some(export) = &self.service.export else {
             return Some(name);
@@ -166,8 +167,8 @@ impl<'a> ServiceBackends<'a> {
             node_port: port.node_port.given(),
         };
 
-        // The record has one backend per address, a ready backend if possible. Further backends at
-        // the same address are listed separately.
+        // Several backends can share an IP, but the service record's `backends` map holds only one
+        // per IP. Put a ready backend there if possible, and the others in `more_backends`.
         let mut backends = BTreeMap::new();
         let mut more_backends = BTreeMap::new();
         for (address, address_backends) in &self.backends {
@@ -438,8 +439,10 @@ impl ServiceBackend {
 
     /// Whether two entries with the same IP from different endpoint slices are the same backend.
     ///
-    /// Slices with the same ports overlap while an endpoint moves between them, or when a new pod gets the
-    /// address of a terminating one. Slices with different port names are parts of one endpoint.
+    /// Entries with identical ports are duplicates, which occur while an endpoint moves between
+    /// slices, or when a new pod gets the IP of a terminating one. Entries with different port
+    /// names are one backend whose ports are spread over several slices, provided that their node
+    /// and state match.
     fn is_same(&self, other: &Self) -> bool {
         let ours = &self.local;
         let theirs = &other.local;

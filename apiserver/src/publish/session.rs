@@ -49,8 +49,8 @@ pub(crate) fn published_key() -> String {
         .to_string()
 }
 
-/// Returns the store key under which the publisher shares a limited number of its problems, one per
-/// line, so that other replicas can show them in the status.
+/// Returns the store key under which the publishing apiserver replica lists a limited number of the
+/// problems that it has found, one per line, so that other replicas can show them in the status.
 pub(crate) fn problems_key() -> String {
     LandbridgeKey::new(Area::Lock, &["problems"])
         .expect("the segment is valid")
@@ -94,7 +94,8 @@ impl Throttle {
         }
     }
 
-    /// Marks the pending change as handled, and holds back further changes for `pause`.
+    /// Clears the pending request for a reconciliation, and keeps this throttle from triggering
+    /// another one for the duration `pause`.
     fn restart(&mut self, pause: Duration) {
         self.has_pending_change = false;
         self.not_before = tokio::time::Instant::now() + pause;
@@ -113,8 +114,9 @@ struct Triggers {
     node_gateways: RecordFeed<NodeGateways>,
     mesh: PeerExports,
     cilium: CiliumWatch,
-    /// Limits how often changes to Gateway reports, connected clusters, their service exports and
-    /// their drained backends trigger a reconciliation. They all share one limit.
+    /// A single rate limit for the reconciliations that are triggered by changes to the Gateway
+    /// status of nodes, to the set of connected clusters, or to those clusters' service exports and
+    /// drained backends.
     mesh_throttle: Throttle,
     resyncs: Interval,
     heartbeats: Interval,
@@ -188,8 +190,8 @@ impl<'a> Session<'a> {
         self.set_labels_for_peers(&records);
         self.restore_node_keys(&records);
 
-        // Open the store watches, write the first heartbeat and read the previous publisher's
-        // problem list concurrently, because nothing is published in the meantime.
+        // Publishing cannot start until the store watches are open, the first heartbeat is written
+        // and the previous publisher's problem list is read, so run these requests concurrently.
         let label_requests = self.client.feed(WantedLabels::copies().as_str());
         let node_keys = self.client.feed(NodeKeys::prefix().as_str());
         let first_heartbeat = async {
@@ -212,7 +214,9 @@ impl<'a> Session<'a> {
             .map(|record| record.value.to_vec())
             .unwrap_or_default();
 
-        // Keep the names of the stored objects to detect a mass deletion, and free the full listing.
+        // Remember the names of the objects that are already in the store, to detect whether the
+        // first reconciliation would delete suspiciously many. The full records are no longer
+        // needed.
         let published = PublishedNames::of(&self.facts.origin.keyspace, &records);
         let mut startup_check = Some(StartupCheck {
             published,
@@ -278,7 +282,8 @@ impl<'a> Session<'a> {
 
         loop {
             tokio::select! {
-                // Publish changed objects immediately, because their source limits its own rate.
+                // Changes to the cluster's objects need no throttle here, because the task that
+                // watches the objects already limits how often it reports them.
                 Ok(()) = self.objects.changed() => return Ok(()),
                 _ = triggers.resyncs.tick() => {
                     drop(self.read_store().await?);
@@ -315,8 +320,9 @@ impl<'a> Session<'a> {
                     label_throttle.has_pending_change = false;
                     let requests = self.client.list(WantedLabels::copies().as_str()).await?;
                     if self.set_labels_for_peers(&requests.key_values) {
-                        // Publishing a different set of pod labels rewrites all pod IP records, so
-                        // let connected clusters cause that only once per resync interval.
+                        // Connected clusters have requested a different set of pod labels for their
+                        // policies. That rewrites every pod IP record, so allow it only once per
+                        // resync interval.
                         label_throttle.restart(self.timing.resync_interval);
                         return Ok(());
                     }
@@ -396,15 +402,15 @@ impl<'a> Session<'a> {
         let mut heartbeats = interval(self.timing.heartbeat_interval);
         heartbeats.reset();
 
-        // `clusterctl prune` approves the pending deletions. Ignore requests from before this wait,
-        // so that an old approval does not apply to new deletions.
+        // An operator can approve a held-back mass deletion of records with `clusterctl prune`.
+        // Discard any earlier approval, because it was meant for other deletions.
         prune.borrow_and_update();
         loop {
             let objects = self.objects.borrow().clone();
             match objects {
                 None => {}
-                // No store records are deleted while a manifest is unreadable, so there is no need
-                // to wait.
+                // No store records are deleted while a manifest is unreadable, so publishing can
+                // proceed without the risk of a mass deletion.
                 Some(objects) if !objects.is_complete => return Ok(()),
                 Some(objects) => {
                     let removals =
@@ -449,11 +455,11 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Reads all keys that the publisher owns.
+    /// Reads the current store records under all keys and prefixes that the publisher maintains.
     async fn read_store(&mut self) -> Result<Vec<KeyValue>, ClientError> {
         let owned_keys = publisher_keys(&self.facts.origin.keyspace);
-        // Send the requests concurrently: nothing is published in the meantime, and a busy store
-        // takes half a second per request.
+        // Read all keys and prefixes concurrently, because publishing is blocked until they are
+        // read, and a busy store takes half a second per request.
         let (listings, single) = tokio::try_join!(
             try_join_all(
                 owned_keys
@@ -544,8 +550,9 @@ impl<'a> Session<'a> {
         Ok(self.replaced_nodes.decide(&with_agent))
     }
 
-    /// Brings the store in line with the latest objects: derives the objects to publish, allocates
-    /// missing identities, writes the changed records and reports problems.
+    /// Brings the store in line with the cluster's latest Kubernetes objects: determines what to
+    /// publish, allocates missing security identities, writes the changed records and reports
+    /// problems.
     ///
     /// `gateway_reports` holds each node's report on its Gateways, by store key.
     async fn reconcile(
@@ -562,8 +569,9 @@ impl<'a> Session<'a> {
             self.find_replaced_nodes().await?;
         }
 
-        // Add the services for imports and Gateways, drop nodes that were replaced by a node with
-        // the same IP, and enforce the per-namespace quotas.
+        // Adjust the objects before publishing them: generate a Service for imported services and
+        // Gateways, drop nodes that were replaced by a node with the same IP, and enforce the
+        // per-namespace quotas.
         let mut declared = self.imports.add_to(&declared, self.facts, mesh.exports());
         self.replaced_nodes.remove_from(&mut declared);
         compute(|| self.admission.apply_to(&mut declared));

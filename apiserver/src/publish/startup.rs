@@ -21,13 +21,14 @@ pub(crate) struct Publishing {
     pub(crate) role: PublisherRole,
     pub(crate) state: watch::Receiver<PublisherState>,
     pub(crate) pass_seconds: Histogram,
-    /// The problem messages from the manifests, the controllers and the publisher.
+    /// Messages that describe the current problems with reading, reconciling and publishing the
+    /// cluster's Kubernetes objects.
     pub(crate) problems: watch::Receiver<Vec<String>>,
     pub(crate) controller_problems: ControllerProblems,
 }
 
-/// The channels through which the address, import and Gateway controllers report their problems to
-/// [`Publishing::problems`].
+/// One channel per Kubernetes controller, on which it reports its current problems. The messages
+/// are merged into [`Publishing::problems`].
 #[derive(Default)]
 pub(crate) struct ControllerProblems {
     pub(crate) addresses: watch::Sender<Vec<String>>,
@@ -91,7 +92,8 @@ pub(crate) fn start(cluster: &ClusterContext<'_>, source: Source, tasks: &mut Ta
         controller_problems,
     };
 
-    // Add the source and the publisher to the task group, so that shutdown waits for them.
+    // Make shutdown wait for the tasks that read the Kubernetes objects and publish them to the
+    // store.
     tasks.spawn("object source", async {
         source.ended().await;
         Ok(())
@@ -127,7 +129,8 @@ pub(crate) fn cluster_facts(settings: &ClusterSettings) -> ClusterFacts {
     }
 }
 
-/// The problems that the object source and the controllers report.
+/// The channels that report problems with reading the cluster's Kubernetes objects, and the
+/// problems of each controller.
 struct ProblemSources {
     manifests: watch::Receiver<Problems>,
     addresses: watch::Receiver<Vec<String>>,
@@ -167,14 +170,16 @@ fn watch_publisher(
             let changed = tokio::select! {
                 changed = publisher.changed() => changed,
                 changed = sources.manifests.changed() => changed,
-                // A controller that is not enabled has a closed channel, which is ignored.
+                // Ignore errors from the controllers' problem channels, because the channel of a
+                // disabled controller is closed.
                 Ok(()) = sources.addresses.changed() => Ok(()),
                 Ok(()) = sources.imports.changed() => Ok(()),
                 Ok(()) = sources.gateways.changed() => Ok(()),
             };
             if changed.is_err() {
-                // The publisher or the object source has ended. Wait to be cancelled, so that the
-                // task group reports that task's error.
+                // The task that reads or publishes the Kubernetes objects has ended. Wait to be
+                // cancelled instead of returning, so that its failure is the one that gets
+                // reported.
                 std::future::pending::<()>().await;
             }
         }

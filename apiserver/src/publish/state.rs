@@ -1,4 +1,5 @@
-//! State of the publisher, for `status` and metrics.
+//! The state of the publisher, which writes the cluster's records to the store. It is shown in the
+//! cluster status and in metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +11,8 @@ use super::GatewayObjects;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PublisherState {
-    /// Whether this replica holds the publisher lock. If not, the other fields are from the time when it did.
+    /// Whether this apiserver replica is the elected leader that writes the cluster's records. If
+    /// not, the other fields date from when it last was.
     pub publishing: bool,
     /// Whether this replica has written all of the cluster's records to the store since it became
     /// the publisher.

@@ -16,11 +16,13 @@ use tracing::info;
 /// The longest store downtime after which clients may resume their watches without listing all keys
 /// again. Downtime is measured from the last heartbeat, which is written every 30 seconds.
 const LONGEST_PAUSE: Duration = Duration::from_mins(1);
-/// An upper bound on the store's write rate.
+/// An upper bound on the store's write rate, used to estimate how many revisions an old copy of the
+/// store may be missing.
 const REVISIONS_PER_SECOND: i64 = 100_000;
 
-/// Returns whether the store may have lost revisions. If so, the Raft leader advances the revision
-/// past them.
+/// Returns whether the store's last heartbeat is so old that the store may have been restored from
+/// an outdated copy. In that case, the Raft leader jumps to a revision that no client can have
+/// seen, which forces clients to relist.
 pub(super) async fn skip_lost_revisions(engine: &Engine, now: SystemTime) -> anyhow::Result<bool> {
     let key = KeyRange::Single(HEARTBEAT.as_bytes().into());
     let heartbeat = engine
@@ -55,8 +57,9 @@ pub(super) async fn skip_lost_revisions(engine: &Engine, now: SystemTime) -> any
 /// Returns a revision higher than any that the store can have reached since its last `heartbeat`.
 /// Returns `None` if the heartbeat is so recent that no revisions need to be skipped.
 fn first_unused_revision(revision: i64, heartbeat: Timestamp, now: SystemTime) -> Option<i64> {
-    // A heartbeat in the future also counts as downtime, because the clock may have been wrong
-    // then, or be wrong now.
+    // Estimate the store's downtime as the absolute difference between now and its last heartbeat.
+    // A heartbeat in the future means that the clock was or is wrong, so downtime cannot be ruled
+    // out.
     let pause = Timestamp::try_from(now)
         .ok()?
         .duration_since(heartbeat)

@@ -27,8 +27,8 @@ pub(crate) struct Backend {
 
 /// The nodes that more than half of this cluster's nodes cannot reach.
 ///
-/// A node that a health report does not list counts as reachable, unless the reporting node reaches
-/// no node of the unlisted node's cluster.
+/// This is computed from the health report of each local node. A target node that is missing from a
+/// report counts as reachable, unless the report shows the target's whole cluster as unreachable.
 #[derive(Debug, Default)]
 pub(crate) struct UnreachableNodes<'a>(BTreeMap<&'a ClusterName, BTreeSet<Option<&'a ObjectName>>>);
 

@@ -30,10 +30,11 @@ pub enum CaError {
     Changed,
 }
 
-/// Shares the next step of a CA replacement with all replicas, and applies it to this replica.
+/// Writes updated CA certificates and keys to the store for all apiserver replicas, and installs
+/// them on this replica.
 ///
-/// `known_revision` is the result of [`receive`]. The write fails if the record has changed since,
-/// so that two replicas cannot start with different CAs.
+/// `known_revision` is the revision of the store's CA record, as returned by [`receive`]. The write
+/// fails if the record has changed since, so that two replicas cannot introduce different CAs.
 ///
 /// # Errors
 /// [`CaError`] if the store or the files of the CA cannot be used.
@@ -53,8 +54,8 @@ pub(crate) async fn share(
     Ok(())
 }
 
-/// Applies the latest step of a CA replacement that any replica has shared. Returns the store
-/// revision of that step, or 0 if there is none.
+/// Installs the CA certificates and keys that an apiserver replica last wrote to the store. Returns
+/// the revision of that record, or 0 if there is none.
 ///
 /// # Errors
 /// [`CaError`] if the store or the files of the CA cannot be used.
@@ -72,7 +73,8 @@ pub(crate) async fn receive(pki: &Pki, store: &KvClient, now: SystemTime) -> Res
     Ok(record.mod_revision)
 }
 
-/// Applies the CA replacement steps that other replicas share, until the future is dropped.
+/// Watches the store and installs the CA certificates and keys that other apiserver replicas write,
+/// until the future is dropped.
 pub(crate) async fn follow(pki: &Pki, store: &KvClient) {
     let mut feed = store.feed(&certificate_authority_key().to_string());
     while let Some(event) = feed.next().await {

@@ -91,8 +91,9 @@ impl ReplicaOptions {
             key,
         } = files;
 
-        // Require the replica user's common name on Raft connections, because the same CA signs the
-        // certificates of all other store users.
+        // Accept Raft connections only from certificates with the common name of the apiserver
+        // replicas. Checking the CA is not enough, because it also signs all store clients'
+        // certificates.
         let clients = ClientCertificates::Required {
             ca: ca.clone(),
             revocation_list: None,
@@ -266,8 +267,8 @@ pub(super) async fn wait_for_majority(engine: &Engine) -> anyhow::Result<()> {
     }
 }
 
-/// Fails if this replica is the only member of its Raft cluster while other replicas have a
-/// separate Raft cluster. In that case, its data directory may be a copy.
+/// Detects a split brain: fails if this replica is the only member of its Raft cluster while other
+/// replicas have a separate Raft cluster. A copied data directory can cause this.
 pub(super) async fn check_for_other_clusters(
     engine: &Engine,
     replicas: &Replicas,
@@ -279,7 +280,8 @@ pub(super) async fn check_for_other_clusters(
 
     let mut checks = 0;
     while engine.voters().len() == 1 {
-        // If two replicas each have a single-member cluster, the first replica in the list wins.
+        // If two replicas each have a single-member Raft cluster, the first configured replica
+        // keeps running, and the other replica fails.
         if let Some(member_count) = engine.other_cluster(other_urls.clone()).await
             && (member_count > 1 || !replicas.is_first())
         {
@@ -304,7 +306,8 @@ pub(super) async fn check_for_other_clusters(
         sleep(OTHERS_CHECK_INTERVAL).await;
     }
 
-    // Another replica has joined, so stop checking. Returning would end the membership task.
+    // Another replica has joined, so stop looking for a separate Raft cluster. Never return,
+    // because the caller's `select!` would then cancel its other work.
     std::future::pending().await
 }
 
@@ -419,8 +422,9 @@ pub(super) async fn release_lost_lock(engine: &Engine, client: &KvClient) {
             continue;
         }
 
-        // The lock holder may only seem unresponsive because this process was paused. Confirm that
-        // this replica still leads, and give the holder another chance to respond.
+        // The replica that holds the publisher lock may only seem unresponsive because this process
+        // was paused. Confirm that this replica is still the Raft leader, and give the holder
+        // another chance to respond.
         if engine.read_barrier().await.is_err() || !engine.status().is_leader {
             leads_since = None;
             continue;

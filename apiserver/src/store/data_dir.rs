@@ -174,8 +174,8 @@ impl DataDir {
     }
 }
 
-/// Gives the store's data a new ID. The previous ID stays valid for this directory, because the
-/// backup of the ID may not be up to date.
+/// Gives the data directory a new random ID. The previous ID is kept too, so that the directory is
+/// not mistaken for an outdated one while the backup still holds that ID.
 pub(crate) fn renew_id(data_dir: &Path) -> anyhow::Result<()> {
     let path = data_dir.join(ID);
     let ids = std::fs::read_to_string(&path).unwrap_or_default();

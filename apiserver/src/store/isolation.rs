@@ -66,8 +66,9 @@ pub(super) async fn follow_isolation(engine: &Engine, client: &KvClient) {
             Instant::now() + Duration::from_millis(isolation.lease_millis.into()).min(MAX_LEASE)
         });
         let member = isolation.as_ref().map(|isolation| isolation.member);
-        // Unblock Raft traffic only if the isolated member changes. Doing so on every renewal of the
-        // isolation would briefly let the member's messages through.
+        // Heal the simulated network partition only if it has ended or now isolates another member.
+        // Healing and recreating it each time the drill extends it would briefly let Raft messages
+        // through.
         if member != isolated_member {
             engine.partition().heal();
         }

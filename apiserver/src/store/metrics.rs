@@ -83,8 +83,8 @@ fn encode_durations(
     let counts = durations.buckets.iter().map(Counter::get);
     let mut buckets: Vec<(f64, u64)> = SYNC_BUCKETS.into_iter().zip(counts).collect();
     let in_buckets: u64 = buckets.iter().map(|(_, count)| count).sum();
-    // The counters can change while they are read, so make sure that the total is not below the sum
-    // of the buckets.
+    // The histogram can change while it is read, so make sure that its sample count is not below
+    // the sum of its bucket counts.
     let count = durations.count.get().max(in_buckets);
     buckets.push((f64::INFINITY, count - in_buckets));
 

@@ -82,8 +82,9 @@ impl PeerExports {
     /// Returns the service exports of all peers. The same `Arc` is returned as long as no export
     /// changes.
     pub(crate) fn exports(&mut self) -> Arc<Exports> {
-        // Apply pending export changes first. The keys that mark a peer's exports as complete arrive
-        // on a separate watch, which may be ahead.
+        // Apply pending watch events for service exports first. A separate watch may already have
+        // reported a peer's exports as fully copied, so none of them may be missing from the
+        // result.
         if self.exports.catch_up() {
             self.by_service = None;
         }

@@ -25,8 +25,8 @@ pub(crate) use self::kubernetes::Placement;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Members {
-    /// An ID that changes each time the store is rebuilt. It is empty for a store that predates
-    /// this record.
+    /// An ID that changes each time the store is rebuilt from a backup. It is empty if the store
+    /// was created before the `landbridge-members` `ConfigMap` existed.
     generation: String,
     members: BTreeMap<String, Member>,
 }
@@ -65,7 +65,8 @@ enum Step {
     Run,
     /// The replica starts without data, and receives the data from the other replicas.
     Join,
-    /// The replica tells the other replicas that it has lost its store data.
+    /// The replica is a store member but has lost its data. It must report the loss, so that the
+    /// other replicas stop counting it toward a quorum.
     ReportLoss,
     /// The replica creates a new store from the backup, because the listed members are gone. The
     /// set is empty for a new cluster.
@@ -99,8 +100,9 @@ impl Situation {
             .filter(|(node, member)| member.has_lost_data || is_gone(node));
         let gone: BTreeSet<String> = gone.map(|(node, _)| node.clone()).collect();
 
-        // The member list may be outdated. An apiserver pod is only ready while its store has a
-        // leader, so another ready pod proves that a quorum still exists.
+        // The recorded list of Raft members may be outdated, so check the apiserver pods too. A pod
+        // is only ready while the store has a leader, so another ready pod proves that a quorum
+        // exists.
         let has_too_few_members = !gone.is_empty() && gone.len() * 2 >= members.len();
         let is_quorum_lost = has_too_few_members && !self.has_ready_pod_besides(own_node);
         is_quorum_lost.then_some(gone)
@@ -121,8 +123,8 @@ impl Situation {
         let member = record.members.get(own_node);
         let has_data = data_generation == Some(&record.generation);
         match self.lost_majority(own_node) {
-            // Rebuild the store only if this replica's node still exists, because a replica on a
-            // deleted node is about to be stopped.
+            // The store has lost its quorum, so rebuild it from the backup. A replica whose node
+            // was deleted must not do this, because it is about to be stopped.
             Some(gone) if self.nodes.contains_key(own_node) => Step::Found(gone),
             None if has_data && (member.is_some() || !has_leader) => Step::Run,
             None if has_leader => Step::Join,

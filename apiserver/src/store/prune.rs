@@ -33,7 +33,8 @@ pub(crate) async fn request_prune(store: &KvClient) -> Result<(), ClientError> {
     Ok(())
 }
 
-/// Forwards prune requests from the store to `requests`, until the future is dropped.
+/// Watches the store for `clusterctl prune` requests, and signals each one through `requests`. Runs
+/// until the future is dropped.
 pub(crate) async fn follow_prune_requests(
     store: KvClient,
     requests: PruneRequests,
@@ -41,7 +42,8 @@ pub(crate) async fn follow_prune_requests(
     let mut feed = store.feed(&prune_key());
     while let Some(event) = feed.next().await {
         match event {
-            // Check the age of the request, because its lease does not expire while the store is stopped.
+            // Ignore old prune requests. A lease normally deletes them, but leases do not expire
+            // while the store is stopped.
             FeedEvent::Upsert(request) if is_recent(&request.value) => {
                 info!("an administrator has confirmed that missing objects are deleted");
                 requests.send_modify(|count| *count += 1);

@@ -12,7 +12,7 @@ use tracing::warn;
 #[derive(Debug)]
 pub struct Records<K, T> {
     pub records: BTreeMap<K, T>,
-    /// Errors of the records that cannot be decoded, by key.
+    /// The error message for each record that cannot be decoded, indexed by its store key.
     pub unreadable: BTreeMap<String, String>,
 }
 

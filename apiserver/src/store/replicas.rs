@@ -27,7 +27,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Returns the URL of another port on the replica's host.
+    /// Returns the replica's URL with its port replaced by `port`.
     pub(crate) fn url_with_port(&self, port: u16) -> String {
         let (host, _) = self.url.rsplit_once(':').expect("the URL was parsed");
         format!("{host}:{port}")
@@ -101,8 +101,9 @@ impl Replicas {
         }))
     }
 
-    /// Creates a replica list with the local replica last. Only the first replica creates the Raft
-    /// cluster, so the local replica does so only if there are no others.
+    /// Creates a replica list with the local replica last. The first replica in the list creates
+    /// the Raft cluster, so the local replica joins the others' cluster, or creates its own if it
+    /// is alone.
     pub(crate) fn after_others(own: Replica, mut others: Vec<Replica>) -> Self {
         others.push(own);
         Self {

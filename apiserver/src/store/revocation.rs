@@ -13,8 +13,8 @@ use landbridge_kvstore_client::{ClientError, KvClient, Write};
 use landbridge_kvstore_schema::ClientKey;
 use landbridge_pki::user::User;
 
-/// Permanently revokes a key of `user`. If the user is an agent, this also revokes every key for
-/// which the agent has requested a certificate.
+/// Permanently revokes a TLS client key of `user`. If the user is a node agent, this also revokes
+/// every other key for which that agent has requested a certificate.
 ///
 /// # Errors
 /// If the store fails.
@@ -57,7 +57,7 @@ pub(crate) async fn add_issued_within(
     Ok(has_room)
 }
 
-/// Returns the keys for which certificates have been issued to `user`.
+/// Returns the TLS client keys for which certificates have been issued to `user`.
 async fn issued(store: &KvClient, user: &str) -> Result<Vec<ClientKey>, ClientError> {
     let prefix = ClientKey::issued();
     let records = store.list(&format!("{prefix}{user}/")).await?.key_values;

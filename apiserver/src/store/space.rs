@@ -107,7 +107,8 @@ pub(super) async fn keep_space(engine: Engine, space: watch::Sender<StoreSpace>)
 /// each compaction.
 async fn free_space(engine: &Engine, compacted_size: &mut u64) -> Result<(), ProposeError> {
     let space = StoreSpace::of(engine);
-    // Growth triggers the next compaction, so lower its baseline if the store has shrunk.
+    // The next compaction is due when the store has grown enough since the last one. If the store
+    // has shrunk, measure its growth from the smaller size.
     *compacted_size = space.used.min(*compacted_size);
     let alarms: Vec<_> = engine
         .alarms()

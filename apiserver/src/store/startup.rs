@@ -71,7 +71,8 @@ pub(crate) async fn place_replicas(
                 );
             }
         }
-        // The list from `--replicas` never changes, so send it to the channel only once.
+        // The apiserver replicas were listed in `--replicas` and never change, so publish the list
+        // once.
         (Some(replicas), ..) => drop(replicas_sender.send_replace(replicas.all().to_vec())),
         // A single apiserver has no replica list to publish.
         _ => {}
@@ -93,7 +94,8 @@ pub(crate) async fn start(
 ) -> anyhow::Result<LocalStore> {
     let options = store_options(settings, cluster, data_dir, pki, current_replicas)?;
 
-    // A forced new cluster gets a new data ID, which marks the other replicas' data as outdated.
+    // When this replica is forced to form a new Raft cluster, change the ID of its store data. The
+    // other replicas' data still has the old ID, which marks it as outdated.
     let forces_new_cluster = options
         .replica
         .as_ref()
@@ -230,7 +232,8 @@ async fn renew_certificates(
 
         let pki = Arc::clone(&pki);
         let hosts = hosts.clone();
-        // Each of these calls returns a valid certificate, and renews its files only if necessary.
+        // Requesting a certificate rewrites its files if it is due for renewal. Only that side
+        // effect is needed here.
         let renewal = tokio::task::spawn_blocking(move || {
             let now = SystemTime::now();
             if has_replicas {

@@ -36,8 +36,8 @@ pub enum Admission {
     /// Only administrators may connect, because the cluster has not finished publishing its own
     /// state to the store.
     Administrators,
-    /// Administrators and peer clusters may connect. Peers read only this cluster's own state,
-    /// which is complete at this stage.
+    /// Administrators and peer clusters may connect, but agents may not yet. The cluster has
+    /// finished publishing its own state, which is all that peers read.
     Peers,
     Everyone,
 }

@@ -51,7 +51,8 @@ impl AdminContext {
             });
         }
 
-        // When extending an isolation, keep the same member even if a new leader has been elected.
+        // If the drill has already cut off a store member, keep isolating that member even if a new
+        // leader has been elected.
         let member = isolation
             .map(|isolation| isolation.member)
             .or_else(|| self.members.leader());
@@ -68,8 +69,9 @@ impl AdminContext {
             end,
         };
         let store = self.connected_members(&isolation, now)?;
-        // Attach the record to a lease that is not renewed after this function returns, so that the
-        // isolation ends automatically.
+        // The store member stays cut off only while the isolation record exists. Attach the record
+        // to a lease that is not renewed after this function returns, so that the isolation ends
+        // automatically.
         let lease_keeper = store
             .keep_lease(Duration::from_millis(lease_millis.into()))
             .await?;
@@ -100,7 +102,8 @@ impl AdminContext {
             .await?)
     }
 
-    /// Describes the current isolation of a store member as an active fault.
+    /// Returns an entry for the list of injected faults if a drill is currently cutting off a store
+    /// member.
     pub(super) fn isolation_fault(&self, now: SystemTime) -> Option<ActiveFault> {
         let fault = |isolation: Isolation| ActiveFault {
             fault: Some(Fault {

@@ -45,7 +45,8 @@ impl ForwardedJoin {
         Ok((JoinClient::new(channel), token))
     }
 
-    /// Sends `request` to the inviting cluster, keeping only its token and cluster headers.
+    /// Forwards a gRPC request to the cluster that issued the invite. All metadata is dropped
+    /// except the invite token and the cluster header.
     async fn forward<T, R>(
         &self,
         request: Request<T>,

@@ -24,7 +24,8 @@ const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// Maximum number of concurrent connections. An invited cluster needs only one connection.
 const MAX_CONNECTIONS: usize = 16;
 
-/// Serves invited clusters until the future is dropped.
+/// Serves the API through which invited clusters connect to this cluster, whenever a valid invite
+/// exists. Runs until the future is dropped.
 pub(crate) async fn serve_invited(context: Arc<AdminContext>) {
     let mut backoff = Backoff::default();
     loop {

@@ -13,11 +13,12 @@ use landbridge_kvstore_schema::{
 use super::snapshot::StatusSnapshot;
 use crate::admin::traffic::{confirmations, needed_by_cilium};
 
-/// A finished drain is reported as a problem if the nodes have not confirmed it within this time.
+/// How long nodes have to confirm that they have applied a drain, counted from when the drain
+/// became complete. After that, the status reports a problem.
 const CONFIRMATION_MILLIS: i64 = 10_000;
 
-/// The progress reports for the drains that this cluster has started for one target cluster. There
-/// is one report from each cluster whose clients have to stop using the drained backends.
+/// Reports on how far clients have stopped using the backends that this cluster has drained, either
+/// locally or in one peer. There is one report for each cluster with affected clients.
 pub(super) struct ClientViews<'a> {
     snapshot: &'a StatusSnapshot,
     cluster: &'a ClusterName,
@@ -115,8 +116,9 @@ impl<'a> ClientViews<'a> {
         };
 
         for (node, applied_generation) in &view.behind {
-            // Wait for each node that has applied only an older version of the drain record. This
-            // includes nodes that have not reported, because `None` is less than any `Some`.
+            // List the nodes that have not applied the completed drain yet. This includes nodes
+            // that have reported no version of the drain record, because `None` is less than any
+            // `Some`.
             if *applied_generation < Some(complete_in) {
                 let state = if applied_generation.is_none() {
                     " (its agent does not report)"
@@ -171,7 +173,7 @@ impl<'a> ClientViews<'a> {
     }
 
     /// Counts the open connections to the drained backends per service, and stores the result in
-    /// `effect`. If a peer is drained, only the connections of this cluster's clients are counted.
+    /// `effect`. For backends in a peer cluster, only connections from local clients are counted.
     fn count_connections(&self, part: &DrainedPart, complete_in: i64, effect: &mut DrainEffect) {
         let StatusSnapshot {
             nodes,
@@ -249,7 +251,8 @@ pub(super) fn problems(
         DrainedPart::Service(service) => format!("service {service} in cluster {cluster}"),
     };
 
-    // Local nodes report their use of drained backends, whichever cluster has started the drain.
+    // Collect the services for which local nodes still use drained backends because there are no
+    // others. This covers drains started by any cluster.
     let mut last_resort_uses = BTreeSet::new();
     for (cluster, applied) in snapshot.reports.values().flat_map(|report| &report.drains) {
         for (part, services) in &applied.last_resort {
@@ -261,7 +264,8 @@ pub(super) fn problems(
         }
     }
 
-    // For drains that this cluster has started, also check what the peers report.
+    // For drains that this cluster has started, check whether peer clusters still use the drained
+    // backends, and whether any node is late in applying the drain.
     for drain in drains {
         let Some(effect) = &drain.effect else {
             continue;

@@ -12,7 +12,7 @@ use super::summary::nodes;
 
 /// How long a new node may take to establish its WireGuard sessions.
 const HANDSHAKE_SECONDS: u32 = 5;
-/// Maximum number of remote nodes listed in a problem.
+/// The maximum number of remote nodes that a status message about missing WireGuard sessions names.
 const MAX_LISTED_NODES: usize = 3;
 
 pub(super) fn paths(report: &NodeReport) -> Vec<EncryptedPaths> {
@@ -100,7 +100,8 @@ fn agent_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     }
 }
 
-/// The nodes at both ends of the WireGuard sessions that are missing with one cluster.
+/// The local nodes and the nodes of one cluster that have failed to establish WireGuard sessions
+/// with each other.
 #[derive(Default)]
 struct MissingSessions<'a> {
     local_nodes: BTreeSet<&'a ObjectName>,

@@ -84,9 +84,9 @@ fn by_cluster(reports: &BTreeMap<ObjectName, NodeReport>) -> BTreeMap<&ClusterNa
                 .get(cluster)
                 .copied()
                 .unwrap_or_default();
-            // A path without probe replies may be broken, or may just lead to a new node. Reports
-            // list unreachable paths first, so if every listed path is reachable, no omitted path
-            // is broken.
+            // For the paths that do not fit into its report, a node only counts how many have no
+            // probe replies. These may be broken, or may just lead to new nodes. Broken paths are
+            // listed first, so if every listed path works, none of the omitted paths is broken.
             let unreachable = if paths.values().all(|path| path.reachable) {
                 0
             } else {

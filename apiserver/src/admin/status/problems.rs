@@ -193,7 +193,8 @@ fn map_problems(node: &ObjectName, report: &NodeReport, problems: &mut Vec<Probl
     }
 }
 
-/// Reports the peers that the apiserver has synced but the node has not.
+/// Reports each peer cluster whose records the apiserver has copied, but the node's agent has not
+/// yet applied.
 fn sync_problems(
     snapshot: &StatusSnapshot,
     node: &ObjectName,
@@ -217,7 +218,8 @@ fn sync_problems(
 
 /// Adds the problems that agents report, and reports agents that run on unknown nodes.
 fn agent_report_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
-    // An unusable object often affects every agent, so identical problems are grouped.
+    // Report each problem once for all nodes that have it, because one bad object often makes every
+    // agent report the same problem.
     let mut nodes_by_problem: BTreeMap<&Problem, Vec<&ObjectName>> = BTreeMap::new();
     for (node, report) in &snapshot.reports {
         for problem in &report.problems {

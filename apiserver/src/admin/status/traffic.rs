@@ -13,8 +13,9 @@ use super::super::error::AdminError;
 use super::drain_effects::ClientViews;
 use super::snapshot::StatusSnapshot;
 
-/// Returns the status of all drains that apply to this cluster's clients. Drains that this cluster
-/// started also include their observed effect.
+/// Returns the status of each drain that steers this cluster's clients away from a cluster, node or
+/// service. For drains started in this cluster, the status includes whether nodes have applied
+/// them.
 pub(super) fn drain_statuses(snapshot: &StatusSnapshot) -> Vec<DrainStatus> {
     let TrafficRecords {
         drains: published,

@@ -1,5 +1,5 @@
-//! Tells each peer how its drains affect this cluster's clients, and which local nodes have applied
-//! the drains.
+//! Reports back to each peer cluster that drains its backends: how this cluster's clients are
+//! affected, and which local nodes have applied the drains.
 //!
 //! ```text
 //! copy of the peer's Drains ─┬─► ClientView ─► landbridge/shared/clients/<peer> ─► the peer's status, and its guard
@@ -24,23 +24,25 @@ use crate::admin::error::AdminError;
 use crate::admin::status::collect::reports;
 use crate::store::has_record;
 
-/// How often the node reports are checked while a peer has drains.
+/// How often to check which local nodes have applied a peer cluster's drains, while any exist.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// After updating the drain reports for peers, pause for this multiple of the time that the update
 /// took, up to [`MAX_PAUSE`], so that a peer cannot keep the apiserver busy.
 const PAUSE_RATIO: u32 = 4;
 const MAX_PAUSE: Duration = Duration::from_secs(2);
-/// Maximum number of a peer's proposed drains that are checked for their effect on local clients.
+/// Before draining backends, a peer cluster asks how this cluster's clients would be affected. This
+/// is the maximum number of such proposals that are answered per peer.
 const MAX_PROPOSALS: usize = 32;
-/// The maximum number of services that a peer is told would lose their last backends in a drain
-/// that it proposes. Draining with `--force` applies only to the listed services.
+/// The maximum number of services to list when warning a peer cluster that its proposed drain would
+/// leave them without backends. Draining with `--force` applies only to the listed services.
 const MAX_SERVICES: usize = 1000;
 
 /// Publishes the `ClientView` records, which tell peers how their drains affect local clients,
 /// while this replica is the publisher. Runs until the future is dropped.
 pub(crate) async fn publish_client_views(context: Arc<AdminContext>) {
     let mut copies = context.records.peer_drains.clone();
-    // Update at least once, to clean up `ClientView` records that a previous publisher left behind.
+    // Update at least once, even if no peer is draining, to delete outdated drain reports that an
+    // earlier apiserver process left in the store.
     let mut may_have_views = true;
     loop {
         let begin = Instant::now();
@@ -103,8 +105,9 @@ impl AdminContext {
                 |applied| applied.generation,
             );
 
-            // List the services that would lose their last backends in the peer's proposed drains.
-            // Reuse the stored list until the peer changes its drain record.
+            // List the services that would have no backends left if the peer cluster carried out
+            // the drains that it proposes. Reuse the previous list until the peer changes its
+            // drains or proposals.
             if let Some(old_view) = old_view
                 .as_ref()
                 .filter(|old_view| old_view.generation == drains.generation)

@@ -28,8 +28,8 @@ use crate::admin::error::AdminError;
 /// How long to wait for peers to answer a proposed drain.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How often a drain proposal is retried while another proposal for the same drain target is
-/// pending.
+/// The interval between attempts to propose a drain while another request to drain the same
+/// cluster, node or service is being checked.
 const PROPOSAL_RETRY_INTERVAL: Duration = POLL_INTERVAL.saturating_mul(10);
 /// A drain proposal expires after this time if the apiserver that wrote it has not removed it.
 const PROPOSAL_LIFETIME: Duration = Duration::from_secs(15);
@@ -100,8 +100,8 @@ impl AdminContext {
         }
 
         self.propose(part, is_dry_run).await?;
-        // Read the drains again after proposing, so that concurrent proposals are taken into
-        // account.
+        // Read the drain records again now that this drain is proposed in the store. Two concurrent
+        // drains could otherwise miss each other, and together remove all backends of a service.
         state.traffic = self.traffic().await?;
         let mut guard = Guard::default();
         guard.add_needs(local_cluster, last_backends(&state, part));
@@ -114,8 +114,9 @@ impl AdminContext {
         Ok(guard)
     }
 
-    /// Adds to `guard` the services for which peers depend on the local drain target `part`, and
-    /// the peers that did not answer the drain proposal in time.
+    /// Asks the peer clusters whether draining the local backends in `part` would leave any of
+    /// their services without backends. Adds those services to `guard`, along with the peers that
+    /// did not answer in time.
     async fn add_needs_of_peers(
         &self,
         part: &Part,
@@ -204,8 +205,8 @@ impl AdminContext {
     }
 }
 
-/// Waits until every reachable peer has answered the proposal to drain `part`, or until `deadline`.
-/// Returns, for each peer that answered, the services that would lose their last backends.
+/// Waits until every reachable peer cluster has reported which of its services would lose their
+/// last backends through the proposed drain, or until `deadline`. Returns those services by peer.
 async fn wait_for_answers<'a>(
     peers: &'a BTreeMap<ClusterName, watch::Receiver<PeerState>>,
     part: &Part,

@@ -93,7 +93,8 @@ impl Part {
         }
     }
 
-    /// Returns the key that identifies this drain target within its cluster.
+    /// Returns what is drained (a node, a service or the whole cluster), without the cluster's
+    /// name.
     pub(super) fn key(&self) -> DrainedPart {
         match (&self.node, &self.service) {
             (Some(node), _) => DrainedPart::Node(node.clone()),
@@ -102,16 +103,17 @@ impl Part {
         }
     }
 
-    /// Updates `drains` so that this drain target gradually moves to `share` thousandths of its
-    /// normal traffic, starting at `now` and taking `duration` milliseconds. Returns that
-    /// transition.
+    /// Records in `drains` that the traffic of this cluster, node or service gradually changes to
+    /// `share` thousandths of its normal amount, starting at `now` and taking `duration`
+    /// milliseconds. Returns that transition.
     pub(super) fn shift(&self, drains: &mut Drains, share: u32, now: i64, duration: i64) -> Ramp {
         let shift = |old_ramp: Option<Ramp>| {
             old_ramp
                 .unwrap_or(Ramp::constant(Ramp::ALL))
                 .towards(share, now, duration)
         };
-        // A target without an entry receives all of its traffic, so that state is not stored.
+        // Do not store an entry that constantly allows 100% of the traffic, because a missing entry
+        // means the same.
         let is_needed = |ramp: &Ramp| *ramp != Ramp::constant(Ramp::ALL);
 
         let ramp = match (&self.node, &self.service) {
@@ -178,8 +180,8 @@ fn clear_obsolete_force_flags(drains: &mut Drains) {
 /// Returns the shared services for which a Cilium peer would have no backends left if `part` of
 /// this cluster were drained.
 ///
-/// Cilium does not answer drain proposals. However, it publishes all of its shared global services,
-/// including services without backends.
+/// A Cilium cluster cannot be asked whether a drain is safe for it, so this is inferred from its
+/// records. It publishes all of its shared global services, even those without backends.
 pub(in crate::admin) fn needed_by_cilium<'a>(
     services: &'a BTreeMap<NamespacedName, LocalService>,
     backends: &Backends,
@@ -244,9 +246,9 @@ fn holds_last_backends(state: &ServiceState, part: &Part, service: &NamespacedNa
         .into_iter()
         .partition(|(_, backend)| is_failing(backend));
 
-    // A dual-stack backend has one address per IP family, and clients may use only one family. The
-    // address in the other family then merely looks healthy. So if any of the remaining backends
-    // fail, only addresses in the same family can take over traffic.
+    // A broken dual-stack backend shows failures only in the IP family that clients use, while its
+    // unused address still looks healthy. So if any backend outside the drain is failing, count
+    // only addresses of the failing IP family as possible replacements.
     let is_family_in_use = |backend: &Backend| {
         failing_others.is_empty()
             || failing_others

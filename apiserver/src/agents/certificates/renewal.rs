@@ -23,8 +23,8 @@ const ANSWER_TTL: Duration = Duration::from_hours(1);
 /// key unless it is reinstalled.
 const MAX_KEYS: usize = 16;
 
-/// Periodically signs the agents' pending certificate requests while this replica is the publisher.
-/// Runs until the future is dropped.
+/// Periodically signs the agents' pending certificate requests while this apiserver replica is
+/// elected to publish to the store. Runs until the future is dropped.
 pub(crate) async fn renew_agent_certificates(
     pki: Arc<Pki>,
     store: KvClient,

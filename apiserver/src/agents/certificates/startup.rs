@@ -34,7 +34,8 @@ pub struct IssuerArgs {
     pub certificate_validity: Option<Duration>,
 }
 
-/// Parses a certificate lifetime such as `24h`.
+/// Parses a certificate lifetime such as `24h`. The lifetime must leave enough time to renew the
+/// certificate before it expires.
 ///
 /// # Errors
 /// Fails if the text is not a duration, or is below the 10 minutes that are allowed for a renewal.

@@ -13,13 +13,14 @@ use super::access::Client;
 const MAX_CLIENTS: usize = 64;
 /// Maximum number of concurrent calls per connected cluster.
 const MAX_CALLS_OF_PEER: usize = 8;
-/// Maximum number of concurrent calls from all connected clusters. An agent can serve this many
-/// calls in addition to this cluster's clients.
+/// Maximum number of concurrent calls to the flow relay from all connected clusters together. Each
+/// agent has capacity for this many calls on top of those from this cluster's clients.
 const MAX_CALLS_OF_PEERS: usize = 32;
 /// Maximum number of flow streams from agents and peer relays, over all clients. If no client
 /// reads, these streams buffer 128 MiB in total.
 const MAX_STREAMS: usize = 8192;
-/// Maximum number of flow streams from agents that all connected clusters together may use.
+/// Maximum number of flow streams that the relay opens to local agents on behalf of all connected
+/// clusters together.
 const MAX_STREAMS_OF_PEERS: usize = MAX_STREAMS / 2;
 
 pub(super) struct Limits {

@@ -102,7 +102,7 @@ impl Observer for RelayService {
         let _permits = self.limits.admit_short(&client)?;
 
         // Ask each local agent for its status, and each peer cluster's relay for its node list.
-        // Relays are recognized by `check`, because only their responses are validated.
+        // Only relays have a response validator (`check`), which tells them apart from agents.
         let (peers, agents) = servers()
             .into_iter()
             .partition(|server| server.check.is_some());

@@ -26,8 +26,8 @@ pub(super) fn total(
     let mut unavailable = 0;
 
     for (server, response) in responses {
-        // Only the untrusted relays of peer clusters have a function that validates their
-        // responses, so a server without one is a trusted local agent.
+        // Trust the status of local agents, but ignore implausible values from peer clusters'
+        // relays. Only those relays have a `check` function.
         let is_trusted = server.check.is_none();
         let Some(status) = response
             .ok()
@@ -38,7 +38,8 @@ pub(super) fn total(
             continue;
         };
 
-        // Agents report no node counts, so an agent counts as one connected node.
+        // A relay reports how many nodes it is connected to. An agent leaves that field unset, and
+        // counts as one node.
         connected += status.num_connected_nodes.unwrap_or(1);
         unavailable += status.num_unavailable_nodes.unwrap_or(0);
         let names = status.unavailable_nodes.into_iter();

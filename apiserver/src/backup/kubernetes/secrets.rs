@@ -123,8 +123,9 @@ impl KubernetesObjects {
             info!(secret = CA_SECRET, "restored the CA of the cluster");
         }
 
-        // A replica without a store will copy the current data from the other replicas, so mark its
-        // data directory with the ID of that data.
+        // A replica without store data will copy it from the other replicas. Give its data
+        // directory the ID recorded in the Secret, so that the copy is not later mistaken for
+        // outdated data.
         if let Some(id) = ca.get(DIRECTORY)
             && has_replicas
             && !data_dir.join("store").exists()
@@ -172,8 +173,8 @@ impl KubernetesObjects {
                 self.namespace,
                 data_dir.join("pki").display()
             ),
-            // The Secret already has the local CA, so only the ID of the store data may need an
-            // update.
+            // The CA is already backed up. Only update the Secret's record of which data directory
+            // is in use.
             Some(copy) => {
                 let id = directory_id(data_dir)?;
                 if copy.get(DIRECTORY) != Some(&id) {
@@ -245,8 +246,9 @@ fn restore_peer_keys(keys: &Entries, data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Moves outdated local data out of the way: the store and the peer keys if another data directory
-/// has been used since, and also the CA if the other replicas do not trust it.
+/// Moves outdated files in `data_dir` out of the way. The store and the client keys for peers are
+/// outdated if the CA Secret shows that the apiserver has since run with another data directory.
+/// The local CA is moved too if the other replicas do not trust it.
 fn put_outdated_aside(
     data_dir: &Path,
     ca: &Entries,

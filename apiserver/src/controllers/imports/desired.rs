@@ -37,8 +37,9 @@ pub(super) enum Written {
 /// The desired content of a Kubernetes object, without its kind and name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Content {
-    /// All fields except `status`. For a `ServiceExport`, this value is never written and only
-    /// serves to detect a new version of the object.
+    /// All fields of the Kubernetes object except `status`. The controller writes only the status
+    /// of a `ServiceExport`, so for that kind this value only serves to detect changes to the
+    /// object.
     pub(super) object: Value,
     /// The object's desired `status` field, without the transition times of its conditions.
     pub(super) status: Option<Value>,
@@ -49,11 +50,11 @@ pub(super) type Desired = BTreeMap<(Written, NamespacedName), Content>;
 /// A global service or `ServiceImport` for which the controller has to create endpoint slices.
 #[derive(Debug)]
 pub(super) struct SliceUser<'a> {
-    /// The name that identifies the service in the agents' records and in drains.
+    /// The service's name in the store records that agents read, and in traffic drains.
     pub(super) name: NamespacedName,
     is_headless: bool,
-    /// The `ServiceImport` that needs the endpoint slices. It is `None` for a global service, for
-    /// whose local backends Kubernetes writes the slices itself.
+    /// The `ServiceImport` that needs the endpoint slices, or `None` for a global service.
+    /// Kubernetes already writes the slices for the local backends of a global service.
     pub(super) import: Option<&'a ServiceImport>,
 }
 

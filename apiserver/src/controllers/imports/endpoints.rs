@@ -1,4 +1,5 @@
-//! Selects the backends for endpoint slices. They are the same backends that agents would use.
+//! Selects the service backends to list in Kubernetes `EndpointSlice` objects. They are the same
+//! backends that the agents would send connections to.
 //!
 //! Backends on nodes that most local nodes cannot reach are left out. Drained backends are only
 //! kept if a service has no other backends.
@@ -66,8 +67,8 @@ fn select_backends<'a>(
 }
 
 impl EndpointRecords {
-    /// Returns the desired endpoint slices for the global services and imports in `users`. Each
-    /// cluster's backends get separate slices.
+    /// Returns the desired Kubernetes endpoint slices for the given global and imported services.
+    /// Each cluster's backends get separate slices.
     pub(super) fn slices(
         mut self,
         local_cluster: &ClusterName,
@@ -195,8 +196,8 @@ impl EndpointFeeds {
         }
     }
 
-    /// Returns the current service records, backends and drains of this cluster and all peers, for
-    /// the global services and imports in `users`.
+    /// Returns the data for the endpoint slices of the given global and imported services: their
+    /// records and backends in this cluster and all peers, and what is being drained.
     pub(super) fn read(
         &mut self,
         local_origin: &Origin,
@@ -256,9 +257,10 @@ impl EndpointFeeds {
         records
     }
 
-    /// Returns the drains of all clusters, and the traffic settings for this cluster's clients.
+    /// Returns the records that steer service traffic: what each cluster is draining, and the
+    /// traffic settings for this cluster's clients.
     fn traffic_records(&self, local_cluster: &ClusterName) -> TrafficRecords {
-        // The last segment of the store key is the peer's name.
+        // The store key of a peer cluster's drain record ends in that cluster's name.
         let peer_drains = self
             .drains
             .peers

@@ -121,8 +121,8 @@ impl Writer {
             self.next_list = Instant::now() + delay;
         }
 
-        // `ServiceExport` objects belong to users, so forget stale exports instead of deleting
-        // them.
+        // Stop tracking `ServiceExport` objects that are no longer in the desired state. Users own
+        // these objects, so they must not be deleted as stale.
         self.known
             .retain(|key, _| key.0 != Written::ServiceExport || desired.contains_key(key));
         let due_requests = self.due_requests(desired, are_complete);
@@ -223,8 +223,8 @@ impl Writer {
         requests
     }
 
-    /// Lists the managed Kubernetes objects, to find objects that other clients have changed or
-    /// deleted, or that an earlier publisher has created.
+    /// Lists the Kubernetes objects that Landbridge manages, to find those that other clients have
+    /// changed or deleted, or that a previous apiserver leader has created.
     async fn list(&mut self) -> Result<(), String> {
         let selector = ListParams::default().labels(&format!("{}={}", MANAGED_BY.0, MANAGED_BY.1));
         for &kind in self.owned {
@@ -245,15 +245,17 @@ impl Writer {
                     });
             let versions: BTreeMap<_, _> = versions.collect();
 
-            // Forget what was sent for objects whose resource version has changed, so that they are
-            // written again. Failed requests keep their retry time.
+            // An unexpected resource version means that another client has changed the object, so
+            // drop it from the cache to have it written again. Objects whose last write failed stay
+            // cached, to preserve their retry time.
             self.known.retain(|(known_kind, name), known| {
                 *known_kind != kind
                     || known.failure.is_some()
                     || versions.get(name) == Some(&known.resource_version)
             });
 
-            // Track every listed object, so that it is deleted if it is not desired.
+            // Track every managed object found in Kubernetes, so that leftovers that are not in the
+            // desired state get deleted.
             for name in versions.into_keys() {
                 self.known.entry((kind, name)).or_default();
             }

@@ -27,7 +27,8 @@ pub struct ClusterDescription {
     /// URLs of the cluster's store, `https://<host>:<port>`.
     pub endpoints: Vec<String>,
     pub ca: Certificate,
-    /// The cluster's addresses, except for service CIDRs, which are only valid inside the cluster.
+    /// The cluster's pod CIDRs and node IPs. Service CIDRs are left out, because they are only
+    /// valid inside the cluster.
     pub addresses: Addresses,
     /// The subnets of the cluster's nodes.
     pub node_cidrs: Vec<IpPrefix>,

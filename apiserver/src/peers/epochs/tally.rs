@@ -2,9 +2,10 @@
 //! Progress is measured in epochs, which are numbered markers between the changes. This module does
 //! no I/O.
 //!
-//! A node may reach a pod that reuses an IP only once it is confirmed to know about the reuse. The
-//! cluster-wide confirmation waits for nodes that are slightly behind. A node that makes no
-//! progress is listed as an exception, so that it cannot hold up all other nodes.
+//! A node may reach a pod that reuses an IP only once the summary shows that the node knows about
+//! the reuse. The summary gives one epoch for all nodes, and so waits for nodes that are slightly
+//! behind. A node that makes no progress is listed separately, so that it cannot hold up the
+//! others.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -62,9 +63,9 @@ impl Tally {
             };
             self.lagging.insert(node.clone(), lag);
 
-            // Wait for a lagging node only if it is making progress and has reached the point that
-            // the cluster has already confirmed. Moving that point back would cut the established
-            // connections of other nodes.
+            // The progress reported for the whole cluster is that of its slowest node. Leave out
+            // nodes that have stalled or are behind the previous report, because reporting less
+            // progress than before would cut the established connections of other nodes.
             let has_confirmed_epoch = epoch >= self.confirmations.epoch;
             let is_making_progress = now < lag.since + patience;
             if has_confirmed_epoch && is_making_progress {

@@ -138,7 +138,8 @@ fn add_service_changes(
         services.extend(old.into_iter().chain(new).map(|slice| slice.service_name()));
     }
     for service in services {
-        // The import of an exported service uses the same backends, so recompute the import too.
+        // If the service has a `ServiceExport`, the matching `ServiceImport` uses the same
+        // backends, so its records must be recomputed too.
         if new_objects.service_exports.contains_key(&service) {
             affected.extend(service.import_name().map(Subject::Service));
         }

@@ -10,8 +10,8 @@ use super::{Publication, Subject};
 use crate::publish::records::Records;
 
 impl Publication {
-    /// Records the store IPs of the connected clusters, so that CIDRs containing them are never
-    /// published as blocked. Stores that are reached by DNS name are not protected.
+    /// Remembers the IPs of the connected clusters' stores, so that agents are never told to block
+    /// a CIDR that contains such an IP. Stores that are reached by DNS name can still be blocked.
     pub fn set_peers<'a>(&mut self, peers: impl Iterator<Item = &'a (ClusterName, Peer)>) {
         let address = |url: &String| {
             let (_scheme, authority) = url.split_once("://")?;

@@ -8,7 +8,8 @@ use std::hash::{BuildHasher, RandomState};
 pub(super) struct StoredRecords {
     /// The hash of each stored value, indexed by the hash of its store key.
     values: BTreeMap<u64, u64>,
-    /// The hashes of the keys that the current reconciliation has marked as still needed.
+    /// The hashes of the store keys that the current reconciliation has found to be part of the
+    /// desired state.
     confirmed: HashSet<u64>,
     hashes: RandomState,
 }
@@ -22,7 +23,8 @@ impl StoredRecords {
         }
     }
 
-    /// Starts a reconciliation, in which no record is marked as needed yet.
+    /// Starts a new comparison of the store with the desired state, by forgetting which records the
+    /// previous comparison found to be needed.
     pub(super) fn start_pass(&mut self) {
         self.confirmed = HashSet::new();
     }
@@ -59,7 +61,8 @@ impl StoredRecords {
         self.values.insert(key_hash, value_hash) != Some(value_hash)
     }
 
-    /// Marks a record as still needed, whatever its value. Returns whether the record exists.
+    /// Marks the store record at `key` as part of the desired state, without checking its value.
+    /// Returns whether the record exists.
     pub(super) fn confirm(&mut self, key: &str) -> bool {
         let key = self.hashes.hash_one(key);
         self.confirmed.insert(key);

@@ -32,8 +32,9 @@ const PODS: &str = "app.kubernetes.io/name=landbridge-apiserver";
 const START_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long members must be gone before the store is rebuilt. A deleted pod often returns to its
-/// node, and a kubelet registers a deleted node again.
+/// How long the pods or nodes of Raft members must be gone before the store is rebuilt without
+/// them. The absence may be temporary: a deleted pod often returns to its node, and a kubelet
+/// registers a deleted node again.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(15);
 
 /// Manages this replica's membership in the store when Kubernetes schedules the replicas.
@@ -132,7 +133,8 @@ impl Placement {
                         self.others(&situation),
                     ));
                 }
-                // Tell the other replicas that this member has lost its data.
+                // This replica is listed as a Raft member, but its store data is gone. Tell the
+                // other replicas through the members `ConfigMap`.
                 Step::ReportLoss => {
                     record
                         .members
@@ -302,8 +304,8 @@ impl Placement {
                     ..Members::default()
                 };
 
-                // Every replica writes the `ConfigMap`, so compare only the member names and this
-                // replica's own entry. Each replica is responsible for its own URLs.
+                // Rewrite the members `ConfigMap` only if the member names or this replica's own
+                // entry are outdated. The other replicas keep their own URLs up to date.
                 let is_up_to_date = situation.record.is_some_and(|stored_record| {
                     stored_record.members.keys().eq(record.members.keys())
                         && stored_record.members.get(&self.own.name)
@@ -471,8 +473,8 @@ impl Placement {
                 .get_opt(&name)
                 .await?
             {
-                // Only a `Ready` status of `Unknown` means that a node is unresponsive. A node without
-                // an agent is not ready, but still responds.
+                // A node is unresponsive if its `Ready` condition is `Unknown`. With `False`, as on
+                // a node without a Landbridge agent, the kubelet still responds.
                 let mut conditions = node
                     .status
                     .into_iter()
@@ -522,7 +524,8 @@ impl Placement {
         };
 
         match &written {
-            // A conflict is not logged, because it only means that another replica wrote first.
+            // Do not log a conflict, which only means that another replica updated the `ConfigMap`
+            // first.
             Err(Error::Api(status)) if status.code == 409 => {}
             Err(error) => warn!(%error, "cannot write the ConfigMap {CONFIG_MAP}"),
             Ok(_) => info!(members = ?record.members.keys(), "recorded the members of the store"),
