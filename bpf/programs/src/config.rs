@@ -77,14 +77,15 @@ macro_rules! uplink {
     }};
 }
 
-/// Returns the interface index of the uplink with this number, or 0 if there is no such uplink.
+/// Returns the interface index of the uplink at position `number` in the node configuration, or 0
+/// if there is no such uplink.
 #[inline(always)]
 pub fn uplink_interface(number: u32) -> u32 {
     uplink!(number, interface as u32)
 }
 
-/// Returns the number of the uplink with this interface index. Falls back to the first uplink if
-/// the interface is not an uplink.
+/// Returns the position of an interface among the node's configured uplinks. Falls back to the
+/// first uplink if the interface is not an uplink.
 #[inline(always)]
 pub fn uplink_number(interface: u32) -> u32 {
     (1..MAX_UPLINKS as u32)
@@ -92,7 +93,7 @@ pub fn uplink_number(interface: u32) -> u32 {
         .unwrap_or_default()
 }
 
-/// Whether an interface is an uplink.
+/// Whether an interface is an uplink, which leads to other nodes or to external hosts.
 #[inline(always)]
 pub fn is_uplink(interface: u32) -> bool {
     (0..MAX_UPLINKS as u32).any(|number| uplink_interface(number) == interface)
@@ -220,19 +221,19 @@ pub fn to_underlay(interface: u32) -> i32 {
     unsafe { bpf_redirect_neigh(interface, core::ptr::null_mut(), 0, 0) as i32 }
 }
 
-/// The IPv4 gateway of pods.
+/// The IPv4 address that this node's pods use as their default gateway.
 #[inline(always)]
 pub fn router() -> Address {
     address!(router)
 }
 
-/// The IPv6 gateway of pods.
+/// The IPv6 address that this node's pods use as their default gateway.
 #[inline(always)]
 pub fn router6() -> Address {
     address!(router6)
 }
 
-/// The gateway of pods for an IP version.
+/// Returns the default gateway of this node's pods for IP version 4 or 6.
 #[inline(always)]
 pub fn router_of(version: u8) -> Address {
     if version == 4 { router() } else { router6() }

@@ -18,7 +18,8 @@
 // target.
 #![feature(asm_experimental_arch)]
 
-// Layers, from the top. A module uses only lower layers, and `cargo xtask check` enforces that.
+// The modules are listed from the highest layer to the lowest. Each may use only lower layers,
+// which `cargo xtask check` enforces.
 
 mod hooks;
 

@@ -73,8 +73,8 @@ impl Services for Maps {
 
     #[inline(always)]
     fn affinity(&self, key: &AffinityKey) -> Option<&AffinityEntry> {
-        // SAFETY: an affinity entry that is replaced concurrently may mix old and new values. That
-        // is harmless, because no backend then matches its address.
+        // SAFETY: a session affinity entry that is replaced while it is being read may mix old and
+        // new values. That is harmless, because such an entry matches no backend's address.
         unsafe { AFFINITY.get(key) }
     }
 
@@ -278,9 +278,9 @@ pub extern "C" fn resolve_node_port(key: *mut ServiceKey) -> u64 {
     // SAFETY: the kernel keeps the entry while the program runs.
     let is_for_this_node = |entry: *const ServiceEntry| unsafe { (*entry).is_for_this_node != 0 };
 
-    // Clients inside the cluster may reach a `NodePort` at the IP of any of its nodes, which the
-    // service map lists for this purpose. With `externalTrafficPolicy: Local`, only this node's IPs
-    // match.
+    // Clients inside the cluster may reach a `NodePort` at the IP of any node of the cluster. The
+    // service map has an entry for each node IP, so that these IPs can be recognized here. With
+    // `externalTrafficPolicy: Local`, only this node's IPs match.
     let is_eligible_node = || {
         let node_entry = SERVICES.get_ptr(node);
         node_entry

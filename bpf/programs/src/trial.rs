@@ -21,8 +21,9 @@ pub fn has_fault(fault: InjectedFault) -> bool {
     INJECTED_FAULT.load() == fault as u32
 }
 
-/// Returns the sender identity and the tunnel address that a test has stored in the packet's
-/// control block. The highest bit of the identity word shows that these values are present.
+/// Returns the simulated tunnel metadata that a test has stored in `skb->cb`: the sender's security
+/// identity and the tunnel address. Returns `None` unless the highest bit of the first word marks
+/// the metadata as present.
 #[inline(always)]
 pub fn read_tunnel_key(ctx: &TcContext) -> Option<(u32, Address)> {
     // SAFETY: the kernel passes a valid context.
@@ -42,7 +43,8 @@ pub fn read_tunnel_key(ctx: &TcContext) -> Option<(u32, Address)> {
 /// first lookup.
 #[inline(always)]
 pub fn stale(key: &ServiceKey, service: *mut ServiceEntry) -> Option<*mut ServiceEntry> {
-    // SAFETY: the kernel keeps the entry while the program runs. An existing entry is not replaced.
+    // SAFETY: the kernel does not free the map entry behind `service` while the program runs.
+    // `BPF_NOEXIST` keeps an earlier copy of the service from being replaced.
     let _ = STALE_SERVICES.insert(key, unsafe { &*service }, BPF_NOEXIST);
     STALE_SERVICES.get_ptr_mut(key)
 }

@@ -131,7 +131,8 @@ fn arrive(ctx: &TcContext) -> Outcome {
     }
 
     let client = sender_entry(&flow.origin);
-    // A node must not be able to impersonate a pod or a node through direct server return.
+    // Direct server return is only for external clients. Drop packets with any other source, so
+    // that the forwarding node cannot impersonate a pod or a node.
     if !is_outsider(client) {
         return dropped(Reason::INVALID_SOURCE);
     }
@@ -145,7 +146,8 @@ fn arrive(ctx: &TcContext) -> Outcome {
 
     Maps.fill_in_ports(&mut flow).or_drop(IN)?;
 
-    // The forwarding node has encoded its choice of backend in the MAC addresses.
+    // The node that received the client's packet has selected a backend, and encoded its IP and
+    // port in the MAC address fields of the tunnelled frame.
     let Ok(macs) = ctx.load(0) else {
         return dropped(Reason::INVALID_PACKET);
     };
@@ -165,7 +167,8 @@ fn arrive(ctx: &TcContext) -> Outcome {
         return dropped(Reason::REUSED_ADDRESS);
     }
 
-    // Store the NAT entries for replies, and rewrite the destination.
+    // Store the NAT entries that give replies the service address as their source, and rewrite this
+    // packet's destination to the backend.
     let mut receiver = ServiceFlow::default();
     if !accept_backend(&flow, &backend, &mut receiver).or_drop(IN)? {
         return dropped(Reason::UNKNOWN_TARGET);
@@ -216,8 +219,8 @@ pub extern "C" fn clamp_segment_size(skb: *mut __sk_buff, flow: *const Flow) -> 
         return 0;
     };
 
-    // Lower the MSS only if the client's packets arrive through another node. The NAT entry of such
-    // a connection is marked `REDIRECTED`.
+    // Lower the MSS only if the client's packets are tunnelled here from another node, and so need
+    // room for the tunnel headers. The NAT entry of such a connection is marked `REDIRECTED`.
     let request = ServiceFlowKey {
         direction: ServiceFlowKey::TO_SERVICE,
         ..reply_key(flow, flow.destination, 0)

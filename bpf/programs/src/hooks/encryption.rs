@@ -47,8 +47,8 @@ pub fn from_wireguard(ctx: TcContext) -> i32 {
     PASS
 }
 
-/// Drops tunnel packets that a node with encryption has sent outside WireGuard. Runs before
-/// `from_overlay`.
+/// Drops tunnel packets that arrived unencrypted although the sending node must use WireGuard. Runs
+/// before `from_overlay`.
 #[classifier]
 pub fn require_decrypted(ctx: TcContext) -> i32 {
     if mark(&ctx) == DECRYPTED {
@@ -58,9 +58,9 @@ pub fn require_decrypted(ctx: TcContext) -> i32 {
 
     let mut tunnel = TunnelKey::default();
 
-    // Accept any of the datapath's packet marks, which share their upper 16 bits, as proof of
-    // decryption. Copies of IP fragments that were already checked pass this program again with a
-    // different mark.
+    // Compare only the upper 16 bits of the packet mark, which all of the datapath's marks share.
+    // The datapath reinjects copies of already checked IP fragments with a mark other than
+    // `DECRYPTED`, and these must not be dropped as plaintext.
     let is_plain = mark(&ctx) >> 16 != DECRYPTED >> 16
         && read_tunnel_key(&ctx, &mut tunnel).is_ok()
         && encrypted(&tunnel.source).is_some();
@@ -91,8 +91,9 @@ pub fn refuse_plain(ctx: TcContext) -> i32 {
     }
 }
 
-/// Checks packets from the underlay before `from_uplink` runs. Traffic from the pods of an
-/// encrypted node, and from such a node to pods, must arrive through the tunnel.
+/// Drops underlay packets that should have arrived through the encrypted tunnel: those from the
+/// pods of a node that uses WireGuard, and those from such a node to pods. Runs before
+/// `from_uplink`.
 #[classifier]
 pub fn require_tunnel(ctx: TcContext) -> i32 {
     let mut source = Address::default();

@@ -70,8 +70,9 @@ pub fn external_dnat(ctx: TcContext) -> i32 {
     finish(&ctx, outcome)
 }
 
-/// Answers a rejected service packet of a pod or an external client with the ICMP error that the
-/// previous program has described in a [`Refusal`].
+/// Sends an ICMP error to a pod or an external client whose packet to a service was rejected. The
+/// program that rejected the packet passes the error details through the tail call as a
+/// [`Refusal`].
 #[classifier]
 pub fn service_error(ctx: TcContext) -> i32 {
     let outcome = if Refusal::read(&ctx).is_for_pod {
@@ -117,8 +118,9 @@ fn identity_of_client(source: &Address) -> Result<u32, Reason> {
     }
 
     match sender.identity {
-        // The packet arrived outside a tunnel, but its source is an address that another node uses
-        // only inside tunnels. The sender cannot be verified, so treat it as an external client.
+        // The source address is one that a remote node uses only for tunnelled traffic, but the
+        // packet did not come from a tunnel. The address may be spoofed, so treat the sender as an
+        // external client.
         identity::REMOTE_NODE => Ok(identity::WORLD),
         _ => Err(Reason::INVALID_SOURCE),
     }
@@ -153,8 +155,9 @@ fn dnat(ctx: &TcContext) -> Outcome {
         );
     }
 
-    // The lookup returns whether the packet is for a service, and if so fills in `backend`. Arms
-    // that do not return yield the drop reason and the MTU (0 if irrelevant) for an ICMP error.
+    // Look up the service that the packet is addressed to, and select a backend. If the client must
+    // get an ICMP error, the match yields the drop reason and the MTU to report (0 if irrelevant).
+    // All other cases return early.
     let mut backend = ServiceFlow::default();
     let (reason, mtu) = match find_external_backend(ctx, &mut flow, &mut backend) {
         // Send no ICMP error if other nodes have backends, because a load balancer may send the
@@ -166,9 +169,9 @@ fn dnat(ctx: &TcContext) -> Outcome {
             (reason, 0)
         }
         Err(reason) => return Err(reason).or_drop(IN),
-        // No service matches, so deliver the packet to the node itself. Whether it came from a
-        // tunnel is read again from the tail call arguments, because the BPF stack has no room to
-        // keep that flag.
+        // No service matches, so deliver the packet to the node itself. An unknown sender identity
+        // means that the packet did not come from a tunnel. The identity is read again from the
+        // tail call arguments to save BPF stack space.
         Ok(false) if TailCallArgs::read(ctx).peer == identity::UNKNOWN => return Ok(PASS),
         Ok(false) => return pass_to_node(ctx, &flow, peer),
         Ok(true) if is_ttl_expired(&flow) => (Reason::TTL_EXCEEDED, 0),
@@ -243,9 +246,9 @@ fn drop_with_error(ctx: &TcContext) -> Outcome {
 /// Returns the ipcache entry that decides whether a reply to `client` is tunnelled, and to which
 /// node. `called` is the service address that the client connected to.
 ///
-/// Other nodes accept a tunnelled reply only if its source address belongs to this node. A request
-/// to any other address, such as a load balancer IP, came through the underlay, so the reply takes
-/// the underlay too.
+/// Other nodes accept a tunnelled packet only if its source address belongs to the sending node. If
+/// another node called an address that this node does not own, such as a load balancer IP, the
+/// reply therefore bypasses the tunnel, as the request did.
 #[inline(always)]
 fn entry_for_reply(client: &Address, called: &Address) -> IpcacheEntry {
     let entry = ipcache_entry(client);
@@ -291,7 +294,8 @@ fn trace_point_to(node: NodeNumber) -> TracePoint {
     }
 }
 
-/// Decrements the TTL of a packet that leaves the node. The link-layer addresses are set on the way out.
+/// Decrements the TTL of a packet that leaves the node. This also zeroes the MAC addresses, which
+/// are filled in when the packet is sent.
 #[inline(always)]
 pub fn decrement_ttl(ctx: &TcContext, flow: &Flow) -> Result<(), Dropped> {
     apply_hop(ctx, flow.version, &black_box([0; 3])).or_drop(OUT)
@@ -374,8 +378,9 @@ fn snat(ctx: &TcContext) -> Outcome {
         return Ok(PASS);
     }
 
-    // A remote pod sees this node's router address. Any other backend sees the address of the
-    // outgoing uplink.
+    // Choose the source address for SNAT. For a pod on another node, use this node's router
+    // address, by which other nodes know it. For any other backend, use the address of the outgoing
+    // interface.
     let backend = ipcache_entry(&flow.destination);
     let is_underlay = backend.node == NodeNumber::NONE;
     let client = if is_underlay {
@@ -393,9 +398,9 @@ fn snat(ctx: &TcContext) -> Outcome {
     rewrite_sender(ctx, &mut flow, &source.address, source.port).or_drop(OUT)?;
     decrement_ttl(ctx, &flow)?;
 
-    // Choose the identity for the tunnel header. CIDR identities are local to a node, so they are
-    // sent as `WORLD`. A client in the mesh is sent as `REMOTE_NODE`, because its packet now has
-    // this node's address.
+    // Choose the sender's security identity for the tunnel header. Identities derived from policy
+    // CIDRs mean nothing to other nodes, so they become `WORLD`. A pod or node of the mesh becomes
+    // `REMOTE_NODE`, because SNAT has given its packet this node's address.
     let is_world = peer == identity::WORLD || peer >= identity::FIRST_LOCAL;
     let claimed_identity = if is_world {
         identity::WORLD

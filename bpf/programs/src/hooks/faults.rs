@@ -116,8 +116,9 @@ const LOST: u64 = 1;
 const REFUSED: u64 = 2;
 const DELAYED: u64 = 3;
 
-/// Returns the packed effect of the injected faults on a packet. This function is separate from
-/// [`effect_on`] because the map keys would take too much of the caller's stack.
+/// Returns whether injected faults drop, refuse or delay a packet, encoded as one integer. This
+/// function is separate from [`effect_on`] so that the keys for its map lookups do not take up the
+/// caller's limited BPF stack.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn effect_global(flow: *const Flow, ingress: u32) -> u64 {
@@ -169,16 +170,17 @@ fn receive(ctx: &TcContext) -> Outcome {
 fn send(ctx: &TcContext) -> Outcome {
     if mark(ctx) == RELEASED {
         if interface(ctx) == overlay_interface() {
-            // Tell `to_overlay` that the tunnel key is already set. That program clears the packet
+            // The packet's tunnel metadata was set when its injected delay ended. Mark the packet
+            // so that the next program, `to_overlay`, keeps that metadata. That program clears the
             // mark.
             ctx.set_mark(TUNNEL_KEY_SET);
             return Ok(PASS);
         }
         ctx.set_mark(0);
 
-        // Transmit the packet without running the remaining programs. After the detour through the
-        // agent for the injected delay, `to_uplink` could not tell that the packet came from a
-        // pod's interface.
+        // Transmit the packet without running the uplink's remaining BPF programs. The agent has
+        // resent the packet after an injected delay, so `to_uplink` could no longer tell that it
+        // came from a pod's interface.
         return Ok(TC_ACT_OK as i32);
     }
 
@@ -201,14 +203,14 @@ fn send(ctx: &TcContext) -> Outcome {
 /// Simulates a closed port for a failure drill, by answering the packet with an ICMP "port
 /// unreachable" error.
 ///
-/// With `--host-sockets-only`, a pod's socket is connected to the service IP. It ignores the error,
-/// which names the backend's address.
+/// With `--host-sockets-only`, this has no effect on a pod's socket. The socket stays connected to
+/// the service IP, so it ignores an error about the backend's address.
 #[inline(always)]
 fn refuse(ctx: &TcContext, flow: &Flow) -> Outcome {
     const ZERO_MAC_ADDRESSES: [u32; 3] = [0; 3];
 
-    // If the connection can be retried on another backend, drop the SYN silently so that the client
-    // retransmits it.
+    // Hide the simulated refusal from the client if another backend can still be tried. Drop the
+    // SYN silently, so that its retransmission goes to that backend.
     if is_tried_again(ctx, flow) {
         return Err(Dropped {
             reason: Reason::INJECTED_BY_DRILL,
@@ -216,7 +218,8 @@ fn refuse(ctx: &TcContext, flow: &Flow) -> Outcome {
         });
     }
 
-    // Turn the packet into an ICMP error, which is then delivered to the local sender.
+    // Simulate a closed port by rewriting the packet into an ICMP error for its sender on this
+    // node.
     let error = IcmpError::PortUnreachable;
     if !reply_with_error_from(
         ctx,
@@ -242,8 +245,9 @@ fn refuse(ctx: &TcContext, flow: &Flow) -> Outcome {
 
     apply_hop(ctx, flow.version, mac_addresses_of(sender)).or_drop(IN)?;
 
-    // An egress hook cannot redirect straight into the pod. The `RATE_LIMITED` flag selects the
-    // path through the node's end of the veth pair instead.
+    // An egress hook cannot redirect straight into the pod, so the packet has to pass through the
+    // node's end of the veth pair. Packets to rate-limited pods take that path, so pass
+    // `RATE_LIMITED` even if this pod has no limit.
     Ok(redirect_to_endpoint(ctx.skb.skb, sender.interface, Endpoint::RATE_LIMITED) as i32)
 }
 
@@ -252,7 +256,8 @@ const LOOPBACK: u32 = 1;
 /// The `bpf_redirect` flag that delivers a packet to an interface's ingress instead of its egress.
 const BPF_F_INGRESS: u64 = 1;
 
-/// Delays a packet by sending it to the agent, which returns the packet when the delay has elapsed.
+/// Simulates network latency by diverting a packet to the agent, which sends it back after `millis`
+/// milliseconds.
 #[inline(always)]
 fn hold(ctx: &TcContext, flow: &Flow, millis: u32, delay_interface: u32) -> Outcome {
     let held = if interface(ctx) != overlay_interface() {
@@ -261,8 +266,9 @@ fn hold(ctx: &TcContext, flow: &Flow, millis: u32, delay_interface: u32) -> Outc
         }
         HeldPacket::new(identity::UNKNOWN, interface(ctx), millis)
     } else {
-        // Save the sender's security identity for the tunnel header. It has to be determined here,
-        // because the packet is diverted to the agent before `to_overlay` runs.
+        // Save the sender's security identity, which goes into the tunnel header after the injected
+        // delay. The `to_overlay` program normally determines it, but the packet is diverted to the
+        // agent before that program runs.
         let identity = if mark(ctx) == TUNNEL_KEY_SET {
             tunnel_identity(ctx).or_drop(OUT)?
         } else if arrival_interface(ctx) != 0 {

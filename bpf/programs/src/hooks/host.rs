@@ -119,7 +119,8 @@ fn check(ctx: &TcContext, host: &Endpoint, direction: Direction) -> Result<(), R
     let is_ingress = u32::from(direction == IN);
     let exemption = exemption_global(&flow, is_ingress, peer);
 
-    // Essential traffic, and replies on connections that predate the policy, pass without tracking.
+    // Skip the host firewall and connection tracking for traffic that the node always needs, such
+    // as DHCP, and for replies on connections that predate the host policy.
     if exemption == ALWAYS || is_older_reply(ctx, &flow, is_ingress) {
         Maps.remember_ports(&flow);
         return Ok(());
@@ -175,10 +176,10 @@ pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
         return 0;
     };
 
-    // Use a route lookup to recognize forwarded packets, because only the kernel knows all
-    // addresses that it accepts, such as broadcast and link-local addresses. Skip the lookup for
-    // 0.0.0.0/8, multicast and higher addresses: it would find the default route although such
-    // packets are not forwarded.
+    // The host firewall ignores forwarded packets. Recognize them with a route lookup, because only
+    // the kernel knows all addresses that it accepts, such as broadcast and link-local addresses.
+    // Skip the lookup for 0.0.0.0/8 and 224.0.0.0/3, which match the default route but are never
+    // forwarded.
     let is_never_forwarded = flow
         .destination
         .ipv4()
@@ -188,8 +189,8 @@ pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
         return 0;
     }
 
-    // For packets from a tunnel or a pod, the preceding program has already verified the source
-    // address.
+    // Determine the sender's security identity. If the packet comes from the tunnel or a pod, an
+    // earlier BPF program on that interface has already rejected spoofed source addresses.
     let peer = if interface(ctx) == overlay_interface() {
         tunnel_identity(ctx).unwrap_or(identity::WORLD)
     } else {
@@ -359,16 +360,16 @@ pub extern "C" fn has_socket_global(
     1
 }
 
-/// Returns the destination node if a pod's packet must be tunnelled even though it is sent to that
-/// node's [underlay address](takes_tunnel). This applies to nodes with a host policy or with
-/// encryption.
+/// Returns the destination node if a pod's packet to that node's [underlay address](takes_tunnel)
+/// must be tunnelled instead of masqueraded. This is needed if the node has a host firewall policy,
+/// or if traffic to the node is encrypted.
 #[inline(always)]
 pub fn protected_node(flow: &Flow, sender: &Endpoint, status: ConntrackStatus) -> NodeNumber {
     NodeNumber(protected_node_global(flow, sender, status.0.into()) as u32)
 }
 
-/// Returns the number of the node to which a pod's packet must be tunnelled because of a host
-/// policy or encryption, or [`NodeNumber::NONE`]. See [`protected_node`].
+/// Implements [`protected_node`] as a global BPF function. Returns the ID of the node to which a
+/// pod's packet must be tunnelled, or [`NodeNumber::NONE`] if the packet needs no tunnel.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn protected_node_global(
@@ -388,8 +389,8 @@ pub extern "C" fn protected_node_global(
         return encrypted.unwrap_or_default().0.into();
     }
 
-    // If traffic to the destination node must be encrypted, pretend that the node has a host
-    // policy, because both need the tunnel for the same packets.
+    // Encryption requires tunnelling the same packets as a host firewall policy does. To share that
+    // check, treat a destination node that requires encryption as if it had such a policy.
     let node = match encrypted {
         Some(node) => Some(NodeAddress {
             node,

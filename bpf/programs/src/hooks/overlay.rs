@@ -40,7 +40,7 @@ pub fn from_overlay(ctx: TcContext) -> i32 {
     )
 }
 
-/// Slow path of [`from_overlay`].
+/// Handles the packets from the tunnel that [`from_overlay`] cannot forward from its flow cache.
 #[classifier]
 pub fn overlay_slow(ctx: TcContext) -> i32 {
     let outcome = ingress(&ctx);
@@ -75,7 +75,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
 
     let mut tunnel = TunnelKey::default();
     read_arrival_key(ctx, &mut tunnel).or_drop(IN)?;
-    // A reserved identity marks service traffic that was forwarded for direct server return.
+    // A node that forwards service traffic for direct server return marks it with a special
+    // security identity in the tunnel header.
     if tunnel.identity == identity::DSR {
         return tail_call(ctx, Step::DsrArrival, IN);
     }
@@ -92,8 +93,9 @@ fn ingress(ctx: &TcContext) -> Outcome {
     // flow cache entry.
     let generation = generation();
 
-    // Verify the security identity in the tunnel header. Cilium's reserved identities contain no
-    // cluster ID, so use the identity of the source address in their place.
+    // Verify the security identity that the sender claims in the tunnel header. Cilium's reserved
+    // identities do not tell which cluster the sender is in, so for those, verify the identity that
+    // the ipcache has for the source IP.
     let claimed_identity = if is_reserved_by_cilium(tunnel.identity) {
         ipcache_entry(&flow.source).identity
     } else {
@@ -143,7 +145,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
             return send_back(ctx, tunnel_source);
         }
 
-        // Service replies need reverse NAT, and proxied connections go to the proxy.
+        // Continue in another BPF program if the packet is a service's reply that needs reverse
+        // NAT, or if its connection goes through the L7 proxy.
         if status.needs_reply_step() {
             TailCallArgs {
                 peer: claimed_identity,
@@ -180,7 +183,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
         return Ok(action);
     }
 
-    // Apart from the node itself, the only other valid destination is a pod of another CNI.
+    // The packet is not for a pod that Landbridge manages. Drop it unless it is for the node itself
+    // or for a local pod of another CNI plugin.
     let is_for_node = is_of_this_node(&flow.destination)
         || ipcache_entry(&flow.destination).identity == identity::HOST;
     if !is_for_node {
@@ -208,11 +212,12 @@ fn ingress(ctx: &TcContext) -> Outcome {
         return send_back(ctx, tunnel_source);
     }
 
-    // Record UDP replies to the node for outlier detection.
+    // Record replies to the node's own UDP requests, so that outlier detection knows which service
+    // backends respond.
     datagrams::observe_reply(ctx, &flow, Client::Node, ConntrackStatus::default());
 
-    // Continue with service NAT if the packet may belong to an external client, or is sent to a
-    // node IP, where host ports are served.
+    // Continue in the service NAT program if the packet may be part of an external client's
+    // connection to a service, or if it is sent to a node IP and so may be for a `hostPort`.
     if may_be_external(&flow) || !is_of_this_node(&flow.destination) {
         TailCallArgs {
             peer: claimed_identity,
@@ -275,8 +280,9 @@ fn egress(ctx: &TcContext) -> Outcome {
 
     // Determine the sender's identity for the tunnel header, and reject spoofed sources.
     let sender = if let Some(sender) = endpoint(&flow.source) {
-        // A pod's packet gets here through the network stack if the datapath did not know its
-        // destination yet. Drop the packet as spoofed unless it arrived on that pod's interface.
+        // The source IP belongs to a local pod, whose packets go through the kernel's network stack
+        // while their destination is missing from the BPF maps. Drop the packet as spoofed unless
+        // it arrived on that pod's interface.
         if sender.interface != arrival_interface(ctx) {
             return dropped(Reason::INVALID_SOURCE);
         }
@@ -296,8 +302,8 @@ fn egress(ctx: &TcContext) -> Outcome {
         // masqueraded by the network stack or spoofed. Treat it as external traffic.
         identity::WORLD
     } else {
-        // The packet comes from the node itself, which may be replying as a service backend to a
-        // client across the tunnel.
+        // The packet comes from the node itself. If it is a host-network backend's reply to a
+        // client across the tunnel, restore the service address as its source.
         reverse_dnat_external(ctx, &mut flow).or_drop(OUT)?;
         datagrams::observe_request(&flow, Client::Node, ConntrackStatus::default());
         identity::REMOTE_NODE

@@ -44,7 +44,8 @@ pub fn pace(ctx: TcContext) -> i32 {
         return PASS;
     }
 
-    // SAFETY: the kernel passes a valid context, and keeps the entry while the program runs.
+    // SAFETY: the kernel passes a valid context, and does not free the pod's pacing map entry while
+    // the program runs.
     unsafe {
         // A socket that paces its own packets has already set the earliest time to send this one.
         let requested_departure = if (*skb).tstamp_type == MONOTONIC {
@@ -74,6 +75,7 @@ pub fn pace(ctx: TcContext) -> i32 {
         }
     }
 
-    // Drop the packet: it would have to wait too long, or every attempt lost the race.
+    // Drop the packet, because the bandwidth limit would delay it too long, or because other CPUs
+    // won every race to reserve a departure time.
     finish(&ctx, Err(Reason::PACING_HORIZON).or_drop(Direction::Egress))
 }

@@ -84,7 +84,8 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     const OUT: Direction = Direction::Egress;
     const IN: Direction = Direction::Ingress;
 
-    // A marked copy of a first IP fragment only serves to release fragments that arrived early.
+    // IP fragments that arrive before the first fragment are buffered, and later sent by
+    // overwriting clones of the first fragment. Check whether this packet is such a clone.
     if !is_translated && is_copy(ctx, Hook::FromPod) {
         return tail_call(ctx, Step::HeldFragment, OUT);
     }
@@ -99,9 +100,9 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         Translated::NOT
     };
 
-    // A flow that went through DNAT must not be cached, because its next packet arrives with the
-    // service address again. The flow cache ignores flows whose map change counter (`generation`)
-    // is odd, so set the lowest bit.
+    // Keep a flow that went through DNAT out of the flow cache, because its next packet arrives
+    // with the service address again. The cache ignores flows with an odd generation number, so set
+    // the lowest bit.
     let generation = generation() | u32::from(is_translated);
 
     // Step 1: validate the source. Only the proxy may send from an address that is not its own.
@@ -123,9 +124,9 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         return Ok(DROP);
     }
 
-    // Step 2: look up the destination's identity and node. A local pod has the node number 0. If
-    // the verifier could see that constant, it would check the following code separately for local
-    // pods.
+    // Step 2: look up the destination's identity and node. A local pod has the node number 0. Hide
+    // that constant from the verifier, which would otherwise check the rest of the program a second
+    // time for local pods.
     let receiver = endpoint(&flow.destination);
     let destination = match receiver {
         Some(receiver) => IpcacheEntry {
@@ -146,7 +147,8 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
             || is_for_service(&mut flow, Client::pod(sender)))
     {
         if is_for_balancer(ctx.skb.skb, &raw mut flow, sender.tag().into()) != 0 {
-            // `ToProxy` takes a firewall mark, rather than an identity, in its `peer` argument.
+            // The tail call that redirects to the proxy expects the packet mark in `peer`, a field
+            // that normally holds a security identity.
             let mark = Proxy::EGRESS | Proxy::BALANCED | u32::from(sender.tag());
             TailCallArgs {
                 peer: mark,
@@ -170,8 +172,8 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         trace_arrival(ctx, &flow, TracePoint::FromEndpoint, OUT, identities);
     }
 
-    // Step 4: enforce the egress policy. If only a `toFQDNs` rule allows the destination, check the
-    // packet against the pseudo-identity of that rule's selector.
+    // Step 4: enforce the egress policy. Each `toFQDNs` selector has an identity of its own, which
+    // replaces the destination's identity if only that selector allows the packet.
     let peer = named_peer(sender, &raw mut flow, destination.identity) as u32;
     let status = match check_endpoint(ctx, sender, OUT, &mut flow, peer) {
         // A connection through a service already uses the same addresses and ports, so let the DNAT
@@ -281,8 +283,9 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
         });
     }
 
-    // Step 7: choose the tunnel, an uplink or the network stack. A packet to another node's IP
-    // takes the tunnel only if that node has a host policy or uses encryption.
+    // Step 7: decide whether the packet leaves through the tunnel, an uplink or the kernel's
+    // network stack. A packet to another node's own IP takes the tunnel only if that node has a
+    // host policy or uses encryption.
     let is_for_node =
         destination.identity == identity::REMOTE_NODE && destination.node == NodeNumber::NONE;
     let node = if is_for_node {
@@ -292,9 +295,9 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     };
     let is_outside = node == NodeNumber::NONE;
 
-    // The route's parameters. Only the tunnel uses the remote node's underlay address and the MTU.
-    // `target` holds the sender's identity for the tunnel, the interface index for an uplink, and 0
-    // for the network stack.
+    // These values describe how to forward the packet. The remote node's underlay address and the
+    // MTU apply only to tunnelled packets. `target` holds the sender's identity for the tunnel, the
+    // interface index for an uplink, and 0 for the network stack.
     let mut underlay = Address::default();
     let mut target = sender.identity;
     let mut mtu = 0;

@@ -1,4 +1,5 @@
-//! Services called by pods of this node, for packets that no socket program has translated.
+//! Translates service addresses in the packets of this node's pods, if no socket program has
+//! already done so.
 //!
 //! ```text
 //!  pod ─► from_pod ┈► pod_dnat ┈► pod_to_backend ┬─► like from_pod: to a pod, another node or outside
@@ -6,8 +7,9 @@
 //!  pod ◄─ pod_reply ◄┈ from_pod, pod_to_backend, from_overlay, from_uplink
 //! ```
 //!
-//! Dotted arrows are [tail calls](crate::packet::tail_calls). Replies through the stack are translated by `to_pod`.
-//! The programs behind a policy check do not repeat it.
+//! Dotted arrows are [tail calls](crate::packet::tail_calls). `to_pod` translates the replies that
+//! arrive through the kernel's network stack. A tail-called program does not repeat a policy check
+//! that its caller has made.
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
 use landbridge_bpf_maps::{Direction, Endpoint, Reason, ServiceFlow, Step, TracePoint, identity};
@@ -134,7 +136,8 @@ fn refuse(ctx: &TcContext, reason: Reason, mtu: u16) -> Outcome {
     tail_call(ctx, Step::ServiceError, OUT)
 }
 
-/// Drops a pod's packet to a service, and sends the pod the ICMP error of its [`Refusal`].
+/// Drops a pod's packet to a service, and sends the pod the ICMP error that the previous program
+/// requested in the tail call arguments ([`Refusal`]).
 #[inline(always)]
 pub fn send_error(ctx: &TcContext) -> Outcome {
     let refusal = Refusal::read(ctx);

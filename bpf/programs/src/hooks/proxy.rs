@@ -75,8 +75,8 @@ const NOT_BALANCED: u64 = 1 << 8;
 /// Result code for a packet that the proxy must inspect on its packet socket before its TCP socket
 /// may receive the packet.
 const HELD: u64 = 1 << 9;
-/// A flag in the direction argument of `enter_global`. It means that the proxy has already
-/// inspected the packet, which may now go to the proxy's TCP socket.
+/// A flag for a packet that the proxy has inspected and sent back, and that may now go to the
+/// proxy's TCP socket. It is passed in the direction argument of `enter_global`.
 const RELEASED: u32 = 1 << 8;
 /// Result code for a packet that may go straight to the proxy's socket, without inspection.
 const NOT_HELD: u64 = 0;
@@ -84,7 +84,8 @@ const NOT_HELD: u64 = 0;
 /// byte's offset in the frame.
 const LAST_MAC_BYTE: usize = 5;
 
-/// The socket that accepts all TCP connections of the proxy. It is not pinned: each program has its own map.
+/// Holds the socket that accepts all TCP connections of the proxy. The map is not pinned, so each
+/// loaded instance of the `to_listener` program has its own.
 #[btf_map]
 static PROXY_LISTENER: SockMap<1> = SockMap::new();
 
@@ -97,9 +98,10 @@ pub fn to_listener(ctx: SkLookupContext) -> u32 {
     SK_PASS
 }
 
-/// Redirects a packet to the proxy, with a packet mark that is taken from [`TailCallArgs`]. If the
-/// status has `PROXIED`, the packet is addressed to a pod, and the mark is built from the sender's
-/// identity. Otherwise a pod has sent the packet, and [`TailCallArgs::peer`] is the finished mark.
+/// Redirects a packet to the proxy, and sets the packet mark that the proxy reads. If the
+/// connection status in [`TailCallArgs`] has `PROXIED`, the packet is addressed to a pod, and the
+/// mark is built from the sender's identity. Otherwise a pod has sent the packet, and the caller
+/// passes the mark in [`TailCallArgs::peer`].
 #[classifier]
 pub fn to_proxy(ctx: TcContext) -> i32 {
     let TailCallArgs { peer, status } = TailCallArgs::read(&ctx);
@@ -168,15 +170,16 @@ pub extern "C" fn route_from_pod(
     }
 
     if flow.protocol != protocol::TCP {
-        // Only TCP connections stay with the proxy. For other protocols, ignore the proxied flag,
-        // which may be left over from the proxy's earlier use of the same port.
+        // Only for TCP does the `PROXIED` conntrack flag send later packets to the proxy. Ignore it
+        // for other protocols, where it may remain from the proxy's earlier use of the same port.
         status &= !PROXIED;
     }
 
-    // Check whether the pod's L7 rules require the proxy. The shifts are needed because
-    // `apply_proxy_rules` takes and returns the connection status in bits 8 to 15.
+    // Check whether the pod's L7 rules require sending the packet to the proxy. `apply_proxy_rules`
+    // takes and returns the conntrack status in bits 8 to 15, so shift it there and back.
     let status = apply_proxy_rules(sender, flow, peer, OUT as u32, status << 8) >> 8;
-    // The multiplication copies the `PROXIED` bit to the `NEEDS_PROXY` bit without a branch.
+    // Tell the caller to redirect the packet if its connection is proxied. The multiplication
+    // copies the `PROXIED` bit to the `NEEDS_PROXY` bit without a branch.
     status | (status & PROXIED) * (NEEDS_PROXY / PROXIED)
 }
 
@@ -317,8 +320,9 @@ pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -
         return reason.0.into();
     }
 
-    // A SYN may be here only because an earlier proxied connection had the same ports. If L7 load
-    // balancing no longer applies, take the connection away from the proxy.
+    // A SYN may be headed for the proxy only because it reuses the ports of an earlier proxied
+    // connection. If the service no longer uses L7 load balancing, clear the connection's `PROXIED`
+    // flag and fall back to ordinary service translation.
     if mark & Proxy::BALANCED != 0
         && is_syn(&flow)
         && is_per_request_global(&raw const flow, u32::from(mark as u16)) == 0
@@ -366,11 +370,12 @@ pub extern "C" fn enter_global(skb: *mut __sk_buff, mark: u32, direction: u32) -
 }
 
 /// Decides whether the proxy must inspect a client's TCP packet before its socket receives the
-/// packet. That applies to a SYN, and to a packet whose peer identity the proxy has not confirmed
-/// for the connection. Returns [`HELD`] if so, 0 if not, or a drop reason.
+/// packet. That applies to a SYN, and whenever the peer's security identity differs from the
+/// identity that the proxy last accepted for the connection. Returns [`HELD`] if inspection is
+/// needed, 0 if not, or a drop reason.
 ///
-/// `is_released` is nonzero if the proxy has already inspected the packet. The peer identity is
-/// then stored as confirmed.
+/// `is_released` is nonzero if the proxy has already inspected the packet. The peer's identity is
+/// then recorded as accepted.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn must_hold_global(flow: *const Flow, mark: u32, is_released: u32) -> u64 {
@@ -380,8 +385,8 @@ pub extern "C" fn must_hold_global(flow: *const Flow, mark: u32, is_released: u3
         return 0;
     };
 
-    // Skip the proxy's inspection for replies, whose packet mark carries no identity, and for later
-    // IP fragments, which are useless without the first fragment.
+    // The proxy need not inspect a server's replies, which have no identity in their packet mark.
+    // Nor does it inspect non-first IP fragments, which cannot be reassembled without the first.
     let is_from_client = peer != identity::UNKNOWN && !flow.is_error();
     if flow.protocol != protocol::TCP || !is_from_client || flow.fragment == Fragment::LATER {
         return 0;
@@ -401,8 +406,8 @@ pub extern "C" fn must_hold_global(flow: *const Flow, mark: u32, is_released: u3
         return set_confirmed_peer(flow, tag, direction as u32, peer);
     }
 
-    // Only a pod's identity needs to be confirmed again, because only pods have labels that can
-    // change during a connection.
+    // The proxy must check an established connection again if the peer's identity has changed. This
+    // applies only to pods, because only they have labels that can change.
     let needs_confirmation = || {
         is_allocated(peer)
             && !is_syn(flow)
@@ -455,8 +460,8 @@ fn leave(ctx: &TcContext) -> Outcome {
         return Ok(DROP);
     }
 
-    // Later IP fragments take their ports from the first fragment. Tolerate missing ports, because
-    // the later fragments of a request overtake its first fragment.
+    // A non-first IP fragment has no ports, so look up those of its first fragment. The lookup may
+    // fail, because the later fragments of a request overtake the first.
     let has_ports = Maps.fill_in_ports(&mut flow).is_ok();
     let sender = endpoint(&flow.source);
     let receiver = endpoint(&flow.destination);
@@ -464,8 +469,8 @@ fn leave(ctx: &TcContext) -> Outcome {
     // The last byte of the destination MAC address tells whether the proxy acts for a server
     // (ingress) or for a client (egress).
     if ctx.load::<u8>(LAST_MAC_BYTE) == Ok(Proxy::INGRESS_MAC[LAST_MAC_BYTE]) {
-        // The proxy acts for a local server. Unless it is replying to a client from the server's
-        // address, the packet is a request and goes to the server.
+        // The proxy is handling the ingress traffic of a local server pod. Deliver the packet to
+        // that pod, unless it is a reply that the proxy sends to a client from the pod's address.
         if !sender.is_some_and(|server| {
             is_reply_at(&raw const flow, server.tag().into(), OUT as u32) != 0
         }) {
@@ -490,7 +495,8 @@ fn leave(ctx: &TcContext) -> Outcome {
         return deliver(ctx, &flow, client).or_drop(IN);
     }
 
-    // Inject all other packets as if their source pod had sent them, so that its policy applies.
+    // Inject the proxy's remaining packets at the interface of the pod whose source IP they carry,
+    // so that the pod's egress policy applies.
     let Some(sender) = sender else {
         return Err(Dropped {
             reason: Reason::INVALID_SOURCE,
@@ -536,10 +542,10 @@ fn to_server(ctx: &TcContext, flow: &mut Flow, server: Option<&Endpoint>) -> Out
 
     let client = identity_of(&flow.source);
 
-    // The client's policy check cannot always be repeated, because its identity was only in the
-    // tunnel header. So check the packet as coming from the node, which is always allowed. The
-    // exception is a SYN to a pod without L7 rules: unless the pod is calling itself, its policy
-    // must allow the source address.
+    // The server's ingress policy was checked before the proxy. That check cannot always be
+    // repeated, because the client's identity may have been only in the tunnel header. So use the
+    // node's identity, which is always allowed. The exception is a SYN to a pod without L7 rules:
+    // unless the pod is calling itself, its policy must allow the source address.
     let is_hairpin = flow.source == hairpin_address(&flow.source);
     let peer = if has_proxy_rules(server, IN as u32) || !is_syn(flow) || is_hairpin {
         identity::HOST
@@ -547,7 +553,8 @@ fn to_server(ctx: &TcContext, flow: &mut Flow, server: Option<&Endpoint>) -> Out
         client
     };
 
-    // Track the connection at the server, and flag it so that the server's replies go to the proxy.
+    // Add the proxy's connection to the server pod's conntrack entries, and flag it so that the
+    // pod's replies are redirected to the proxy.
     let status = to_status(check_endpoint_global(server, IS_INGRESS, flow, peer)).or_drop(IN)?;
     if !status.contains(ConntrackStatus::PROXIED) {
         set_proxied(flow, server.tag().into(), IN as u32);

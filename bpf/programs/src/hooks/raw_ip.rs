@@ -47,9 +47,9 @@ pub fn raw_ip_out(ctx: TcContext) -> i32 {
 /// redirected to the same uplink, which makes the kernel remove the header.
 #[classifier]
 pub fn raw_ip_send(ctx: TcContext) -> i32 {
-    // This program is attached earlier than `raw_ip_out`, so it may briefly see packets without an
-    // Ethernet header, and lets them pass. They begin with the IP version instead of a zero MAC
-    // address.
+    // During setup, this program is attached before `raw_ip_out`, which adds the temporary Ethernet
+    // header. Let packets without that header pass. Their first byte holds the IP version, whereas
+    // the header starts with an all-zero MAC address.
     let has_header = ctx.load::<u8>(0) == Ok(0);
     if !has_header {
         return PASS;

@@ -42,7 +42,8 @@ const SOCK_DGRAM: u32 = 2;
 pub const PROCEED: i32 = 1;
 /// The return value with which a socket program makes the system call fail.
 pub const REFUSE: i32 = 0;
-/// The session number which means that a socket's backend is not remembered for its next message.
+/// An unconnected UDP socket remembers its backend for each service in a numbered record, called a
+/// session. This number means that there is no such record.
 const NO_SESSION: u16 = 0;
 /// A hash multiplier that spreads consecutive socket cookies over all 64-bit numbers (the golden
 /// ratio as a fraction of 2^64).
@@ -137,7 +138,8 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
     // SAFETY: the kernel passes a valid context, which is the helper's only argument.
     let is_pod_socket = || unsafe { bpf_get_netns_cookie(ctx.sock_addr.cast()) } != namespace();
 
-    // Step 1: find the service, unless this socket's traffic is translated packet by packet.
+    // Step 1: look up the service at the destination address. Ignore it if the tc programs have to
+    // choose the backend by rewriting this socket's packets.
     let service_entry = if is_for_host_sockets_only() && is_pod_socket() {
         None
     } else {

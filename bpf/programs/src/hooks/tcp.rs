@@ -1,12 +1,13 @@
-//! Handles the kernel's events for TCP sockets that connect to a service.
+//! Handles the kernel's events for TCP sockets that connect to a service. It shortens the SYN
+//! timeout of pods so that another backend is tried sooner, and records whether backends respond.
 //!
 //! ```text
 //!  connect:  a pod repeats its SYN sooner, so that a retry comes in time; it gives up no sooner
 //!  end:      has the backend responded?
 //! ```
 //!
-//! For pods, handshake results are derived from packets. This module counts the handshake results
-//! of the node's own sockets.
+//! This module counts successful and failed handshakes for the node's own sockets. The handshakes
+//! of pods are counted by the programs that see their packets.
 
 use aya_ebpf::{
     bindings::{
@@ -97,9 +98,9 @@ pub fn tcp_events(ctx: SockOpsContext) -> u32 {
 /// socket connects to. Several cookies map to the same entry, so it may describe another socket.
 #[inline(always)]
 fn cookie_and_call(ctx: &SockOpsContext) -> Option<(u64, &'static mut Call)> {
-    // SAFETY: the kernel passes a valid context, which is the helper's only argument. If two
-    // sockets use the same `CALLS` entry at once, one of them is missing from the connection
-    // statistics.
+    // SAFETY: the kernel passes a valid context, which is the helper's only argument. Two sockets
+    // may map to the same array entry and overwrite each other, but that only leaves one of them
+    // out of the connection statistics.
     unsafe {
         let cookie = bpf_get_socket_cookie(ctx.ops.cast());
         Some((
@@ -127,8 +128,8 @@ fn on_connect(ctx: &SockOpsContext) {
     // not raised twice.
     let is_reconnect = call.socket_cookie == cookie;
 
-    // Track only connections to services with connection statistics, which `tries == 0` disables.
-    // Otherwise, forget any earlier connection of this socket.
+    // Track the socket only if it connects to a service that collects connection statistics, as
+    // indicated by a nonzero `tries`. If it does not, forget any earlier connection of this socket.
     let Some(service) = called(ctx, cookie).filter(|service| service.tries > 0) else {
         if is_reconnect {
             call.socket_cookie = 0;
@@ -178,7 +179,7 @@ fn called(ctx: &SockOpsContext, cookie: u64) -> Option<&'static ServiceEntry> {
         }
         None => return None,
     };
-    // SAFETY: the kernel keeps the entry while the program runs.
+    // SAFETY: the kernel keeps the service's map entry valid while the program runs.
     find_service(&mut key).map(|service| unsafe { &*service })
 }
 
@@ -189,7 +190,8 @@ fn called(ctx: &SockOpsContext, cookie: u64) -> Option<&'static ServiceEntry> {
 fn add_retransmissions(ctx: &SockOpsContext, more: u8) -> bool {
     let mut count = 0i32;
     let len = size_of::<i32>() as i32;
-    // SAFETY: the helpers take the context, and a number with its size.
+    // SAFETY: both socket option helpers receive the kernel's context, and a valid pointer to an
+    // integer together with that integer's size.
     unsafe {
         if bpf_getsockopt(
             ctx.ops.cast(),
@@ -213,7 +215,8 @@ fn add_retransmissions(ctx: &SockOpsContext, more: u8) -> bool {
     }
 }
 
-/// Counts the result of a service connection when its socket is established or closed.
+/// Handles a TCP state change. When a connection to a service is established or closed, records its
+/// success or failure in the backend's statistics.
 #[inline(always)]
 fn on_state(ctx: &SockOpsContext) {
     let old_state = field!(ctx.ops, __bindgen_anon_1.args[0]);
@@ -231,8 +234,9 @@ fn on_state(ctx: &SockOpsContext) {
 
     let is_of_pod = is_of_pod(ctx);
     let ends = Ends::of(ctx.ops);
-    // A pod's handshakes are counted from its packets, except for connections to the pod itself,
-    // whose packets pass no BPF program.
+    // Skip a pod's handshake, because the programs that see its packets already count it in the
+    // backend's statistics. The exception is a pod that connects to itself, since those packets
+    // pass no BPF program.
     if old_state == BPF_TCP_SYN_SENT && is_of_pod && ends.local != ends.remote {
         return;
     }
@@ -254,11 +258,12 @@ fn on_state(ctx: &SockOpsContext) {
         if has_waited {
             count_result(&key, ConnectResult::Unanswered);
         } else if connect_translation(cookie).is_some() {
-            // The application still has the socket open, so the backend ended the handshake.
+            // The handshake was aborted although the client application has not closed the socket,
+            // so the backend must have refused the connection.
             count_result(&key, ConnectResult::Refused);
         } else {
-            // The application closed the socket early, which says nothing about the backend, so
-            // nothing is counted.
+            // The client application gave up before the backend had enough time to answer, so do
+            // not count a failure against the backend.
             return;
         }
         count_result(&key, ConnectResult::Failed);
@@ -310,8 +315,8 @@ pub extern "C" fn count_refusal(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     0
 }
 
-/// Sets `key` to the backend that a pod's connection really reached, if its packets were translated
-/// by DNAT.
+/// Updates the statistics key `key` to name the backend that a pod's connection actually reached.
+/// That differs from the socket's remote address if DNAT was applied to the packets.
 #[inline(always)]
 fn follow_translation(ends: &Ends, key: &mut BackendKey) {
     let Some(pod) = endpoint(&ends.local) else {

@@ -1,6 +1,8 @@
-//! Programs at the uplink, the interface to other nodes and to the outside.
+//! The BPF programs on the uplink, the interface that leads to other nodes and to external
+//! networks.
 //!
-//! Traffic of the node itself passes unchanged, unless it calls an unused address of a service CIDR.
+//! The node's own traffic passes unchanged, unless it is sent to an address in a service CIDR that
+//! no service uses.
 
 use aya_ebpf::{
     bindings::BPF_F_INGRESS, helpers::bpf_redirect, macros::classifier, programs::TcContext,
@@ -111,8 +113,9 @@ fn ingress(ctx: &TcContext) -> Outcome {
         })
     };
 
-    // When the first fragment of an IP packet arrives late, copies of it are injected here. Each
-    // copy is overwritten with a stored fragment that arrived too early.
+    // IP fragments that arrive before the first fragment are stored. To deliver them later, the
+    // datapath reinjects copies of the first fragment here, and overwrites each copy with a stored
+    // fragment.
     if is_copy(ctx, Hook::FromUplink) {
         return tail_call(ctx, Step::HeldFragment, IN);
     }
@@ -160,8 +163,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
         return Ok(DROP);
     }
     if sender.node == NodeNumber::NONE && is_left_to_stack(&flow.origin) {
-        // The network stack forwards this packet to the pod, and `to_pod` then enforces the ingress
-        // policy.
+        // Firewall rules may have to see traffic from this external address, so let the network
+        // stack forward it. The `to_pod` program then enforces the pod's ingress policy.
         return Ok(PASS);
     }
 
@@ -192,7 +195,8 @@ fn ingress(ctx: &TcContext) -> Outcome {
 
     let len = ctx.len();
 
-    // Service replies need reverse NAT, and proxied connections go to the proxy.
+    // Continue in a separate program if the packet cannot go straight to the pod: a reply from a
+    // service needs reverse NAT, and a packet of a proxied connection must go to the proxy.
     if status.needs_reply_step() {
         TailCallArgs {
             peer: sender.identity,
@@ -286,8 +290,8 @@ fn to_node(ctx: &TcContext) -> Outcome {
     }
 
     if let Translation::To(client) = reverse_masquerade(&mut flow) {
-        // The packet is a reply to a masqueraded connection. If no local pod opened that
-        // connection, an external client opened it through a service.
+        // The packet is a reply to a masqueraded connection. Unless the client is a local pod, it
+        // is an external client whose connection this node forwarded to a service backend.
         if client.endpoint_tag == 0 && endpoint(&client.address).is_none() {
             // A backend that is reached through a tunnel also replies through the tunnel, so an
             // unencapsulated reply from its address is spoofed.
@@ -342,8 +346,9 @@ fn to_node(ctx: &TcContext) -> Outcome {
         });
     }
 
-    // The client addresses the node directly. Remove any NAT entry from an earlier connection
-    // through a service, which would rewrite the source of the node's replies.
+    // The packet is for the node itself, not for a service. Remove any NAT entry left by this
+    // client's earlier service connection, which would make the node's replies appear to come from
+    // the service.
     forget_external_flow(&flow);
     datagrams::observe_reply(
         ctx,
@@ -373,7 +378,8 @@ fn egress(ctx: &TcContext) -> Outcome {
 
     let generation = generation();
     let Some(sender) = endpoint(&flow.source) else {
-        // The packet comes from the node itself, which may be the backend of an external client.
+        // The packet comes from the node itself. If the node is replying to an external client as a
+        // service backend, restore the service address as the source.
         if reverse_dnat_external(ctx, &mut flow)
             .or_drop(OUT)?
             .is_none()

@@ -75,7 +75,8 @@ pub fn xdp_uplink(ctx: XdpContext) -> u32 {
     let Some(passage) = PASSAGE.get_ptr_mut(0) else {
         return XDP_PASS;
     };
-    // SAFETY: the value belongs to this CPU, and packet programs do not interrupt each other.
+    // SAFETY: the pointer refers to this CPU's entry of a per-CPU map, and the BPF programs that
+    // process packets do not interrupt each other.
     let passage = unsafe { &mut *passage };
 
     passage.flow.version = 0;
@@ -210,7 +211,8 @@ pub extern "C" fn find_way(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
         // the kernel's neighbour table, so an external server's entry would expire.
         return 0;
     } else {
-        // No tunnel is needed. The route lookup uses the source address that SNAT will assign.
+        // The backend is reachable without a tunnel. Look up the route with the source address that
+        // the packet will have after SNAT.
         tunnel.source = masquerade_client(ctx, backend_entry.node).address(flow.version);
     }
 
@@ -275,8 +277,9 @@ pub extern "C" fn forward(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
         return XDP_PASS.into();
     };
 
-    // Outlier detection sees only the packets that update the connection tracking entry. Sampling
-    // more UDP datagrams would cost XDP a map lookup for each datagram.
+    // Count a packet in the backend health statistics only if it has updated its connection
+    // tracking entry. Sampling UDP traffic more often would cost an extra map lookup for every
+    // datagram.
     if status.contains(ConntrackStatus::UPDATED) {
         let has_dsr = passage.backend.has_dsr();
         observe_external(&XdpContext::new(ctx), &passage.flow, status, has_dsr);

@@ -139,9 +139,10 @@ pub extern "C" fn xdp_syn_global(ctx: *mut xdp_md, flow: *const Flow) -> u64 {
     Syn::read(&XdpFrame(&XdpContext::new(ctx)), flow).0
 }
 
-/// Updates the connection retry state and the backend's connection limit after a pod's policy
-/// check. `checked` is the result of the check: a drop reason, or a [`ConntrackStatus`] in the
-/// second byte. Returns `checked`, or a drop reason if the client must not get a backend's reply.
+/// Tracks the opening and closing of a pod's TCP connections, in order to retry failed handshakes
+/// and enforce backend connection limits. `checked` is the result of the packet's policy check: a
+/// drop reason, or [`ConntrackStatus`] flags in the second byte. Returns `checked`, or a drop
+/// reason if a backend's reply must be hidden because another backend takes the connection.
 #[inline(always)]
 pub fn after_check(ctx: &TcContext, flow: &Flow, tag: u16, is_ingress: bool, checked: u64) -> u64 {
     if is_control_packet(flow) {
@@ -174,8 +175,8 @@ pub fn check_external_reply(
     to_result(after_check(ctx, flow, 0, true, u64::from(status.0) << 8) & 0xff)
 }
 
-/// Updates the connection retry state and the backend's connection limit after the policy check of
-/// a packet that opens, refuses or closes a TCP connection.
+/// Records a packet that opens, refuses or closes a TCP connection, in order to retry failed
+/// handshakes and enforce backend connection limits. Runs after the packet's policy check.
 ///
 /// `checked` holds the check's drop reason in its first byte and the [`ConntrackStatus`] in its
 /// second. It is returned unchanged, unless a backend's reply must be withheld from the client.
@@ -197,8 +198,8 @@ pub extern "C" fn after_check_global(
     let reason = Reason(checked as u8);
     let status = ConntrackStatus((checked >> 8) as u8);
     if reason != Reason::FORWARDED {
-        // The packet is dropped. If it is a SYN that a policy denies, record the denial in the
-        // connection's retry state.
+        // The policy check has dropped the packet. If it is a denied SYN, record the denial in the
+        // handshake state, which decides whether the connection is retried on another backend.
         let is_denied = matches!(
             reason,
             Reason::POLICY_DENIED | Reason::POLICY_DENIED_BY_DENYLIST
@@ -209,8 +210,8 @@ pub extern "C" fn after_check_global(
         return checked;
     }
 
-    // Retries and limits are handled on the client's side, so continue only for outgoing requests
-    // and incoming replies.
+    // Connection retries and backend connection limits are tracked at the client pod, so skip the
+    // packet if this pod is the server.
     if status.contains(ConntrackStatus::REPLY) != (ingress != 0) {
         return checked;
     }
@@ -301,8 +302,9 @@ fn is_withheld(skb: *mut __sk_buff, flow: &Flow, tag: u32, status: ConntrackStat
     }
 
     let reaches_client = state.passes(answer);
-    // Delete the retry state once the client gets its reply. Keep it if the connection has switched
-    // backends, because the other backends may still answer.
+    // Stop tracking the handshake once a backend's reply reaches the client. If the connection was
+    // retried on another backend, keep tracking it, so that late replies to the other attempts can
+    // be dropped.
     if reaches_client && !state.is_redirected() {
         remove_handshake(&flow.destination, sequence);
     }

@@ -128,8 +128,8 @@ pub extern "C" fn observe_from_pod(
             observe_reply_global(skb, flow, Client::Node as u32, status);
         }
     } else if !is_for_proxy {
-        // DNS queries on their way to the proxy are not counted, because the proxy may deny them.
-        // An allowed query passes here again when the proxy forwards it.
+        // Do not count a DNS query as sent to the backend while it is on its way to the DNS proxy,
+        // which may deny it. An allowed query is counted when the proxy forwards it.
         observe_request_global(flow, Client::Pod as u32, status);
     }
     0

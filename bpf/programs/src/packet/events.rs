@@ -76,8 +76,8 @@ pub fn wants_arrivals() -> bool {
         .is_some_and(|control| control.kinds & EventControl::ARRIVALS != 0)
 }
 
-/// Returns the number of rate limit tokens that an event costs, or `None` if no monitor currently
-/// subscribes to this kind of event.
+/// Returns how many tokens an event takes from the token bucket that limits the event rate, or
+/// `None` if no monitor in user space currently subscribes to this kind of event.
 #[inline(always)]
 fn event_cost(kind: u8, now: u64) -> Option<u32> {
     let control = EVENT_CONTROL.get(0)?;
@@ -123,7 +123,7 @@ fn submit<T>(record: RingBufEntry<T>) {
     } as u64);
 }
 
-/// Emits an event about a packet, if there is a listener.
+/// Reports a packet to user space through the event ring buffer, if a monitor is listening.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn emit_packet_event(
@@ -183,7 +183,8 @@ fn write_packet_event(
     let (len, interface) = len_and_interface();
     let closes_connection = flow.tcp_flags & (tcp::FIN | tcp::RST) != 0;
 
-    // For ICMP, the event reports the ICMP type (the policy port) in place of the destination port.
+    // Policies match ICMP packets by type instead of by port, so `policy_port` holds the ICMP type.
+    // Report that type in place of the destination port.
     let is_icmp = flow.policy_port != flow.destination_port;
     record.write(Event {
         time,
@@ -474,8 +475,9 @@ pub extern "C" fn emit_drop_event(skb: *mut __sk_buff, description: u64) -> u64 
     *flow = Flow::default();
     read_packet_global(skb, flow);
 
-    // Prefer the sender identity in the tunnel header. Direct server return packets carry a marker
-    // there instead of an identity.
+    // Take the sender's security identity from the tunnel header. Look it up by source IP if there
+    // is no such header, or if the header's identity field only marks the packet as direct server
+    // return.
     let source = match tunnel_identity(&TcContext::new(skb)) {
         Ok(claimed) if claimed != identity::DSR => claimed,
         _ => identity_of(&flow.source),

@@ -80,8 +80,8 @@ pub extern "C" fn observe_segment_global(
     }
 }
 
-/// Passed in place of a [`Finding`] to count a SYN that was forwarded to a backend with direct
-/// server return. No finding has this value.
+/// The outlier detection event for a SYN that was forwarded to a backend with direct server return.
+/// Its value differs from all other events, which [`Finding`] defines.
 const SENT_SYN: u32 = u32::MAX;
 
 /// Returns the ID of the service that a SYN was addressed to, or 0 if this node did not select the
@@ -107,8 +107,9 @@ pub extern "C" fn service_of_syn_global(flow: *const Flow, sequence: u32, has_ds
     observed(&key).map_or(0, |backend| backend.service.into())
 }
 
-/// Adds a [`Finding`] about an external client's connection, or [`SENT_SYN`], to the outlier
-/// detection counters of its backend. Always returns 0.
+/// Updates a backend's outlier detection counters for an external client's connection. `finding`
+/// says that a SYN was forwarded ([`SENT_SYN`]), or that the backend accepted, responded or stalled
+/// ([`Finding`]). Always returns 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn count_finding_global(flow: *const Flow, service: u32, finding: u32) -> u64 {
@@ -135,8 +136,8 @@ pub extern "C" fn count_finding_global(flow: *const Flow, service: u32, finding:
         counts.add(Unanswered, 1);
         counts.add(Failed, 1);
     } else if finding == Finding::Answered as u32 {
-        // The backend has accepted the connection, which was provisionally counted as unanswered
-        // and failed. Count a late reply, and undo the failure.
+        // The connection was provisionally counted as unanswered and failed when its SYN was
+        // forwarded. The backend has now accepted it, so count a late reply and undo the failure.
         counts.add(Late, 1);
         counts.add(Failed, -1);
         counts.add(Accepted, 1);

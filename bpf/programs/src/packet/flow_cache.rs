@@ -91,7 +91,8 @@ fn forward_cached(ctx: &TcContext, hook: Hook) -> Option<Outcome> {
     };
     let headers = read_flow_key(&Linear::of(ctx), &mut key)?;
     if is_uplink(hook as u8) {
-        // Tunnel packets use many source ports, but share one cache entry.
+        // Ignore the varying UDP source port of tunnel packets, so that the tunnel traffic between
+        // two nodes shares one cache entry.
         merge_tunnel_flows(&mut key, overlay_port() as u16);
     }
 
@@ -111,7 +112,8 @@ fn forward_cached(ctx: &TcContext, hook: Hook) -> Option<Outcome> {
         return None;
     }
 
-    // A tunnel packet must have the same sending node and identity that the slow path verified.
+    // Use the cache entry for a tunnel packet only if the sending node and security identity match
+    // those that were verified when the flow was cached.
     if hook as u8 == Hook::FromOverlay as u8 {
         let TunnelKey { identity, source } = read_key(ctx.skb.skb)?;
         if identity != cached.identity || source != cached.tunnel_remote {
@@ -165,9 +167,9 @@ fn exceeds_mtu(ctx: &TcContext, cached: &CachedFlow, headers: &Headers) -> bool 
 #[inline(always)]
 fn forward(ctx: &TcContext, hook: Hook, cached: &CachedFlow, headers: &Headers) -> Outcome {
     let len = ctx.len();
-    // Packets at the uplink's egress hook always pass. Testing the hook lets the compiler remove
-    // the packet writes below from that program. If they remained, the kernel would copy each
-    // cloned packet before running it.
+    // Packets at the uplink's egress hook always pass unchanged. Checking for that hook explicitly
+    // lets the compiler omit the packet rewriting below from its program. This matters because the
+    // kernel copies every cloned packet before running a program that may write to it.
     if cached.forward_to == PASS_THROUGH || hook as u8 == Hook::ToUplink as u8 {
         return Ok(PASS);
     }
@@ -183,7 +185,8 @@ fn forward(ctx: &TcContext, hook: Hook, cached: &CachedFlow, headers: &Headers) 
         return Ok(redirect_to_pod(cached.interface));
     }
 
-    // Only packets from pods are redirected to a tunnel or an uplink, so all other packets pass.
+    // The remaining actions redirect to a tunnel or an uplink, and apply only to packets that local
+    // pods send. Let packets at other hooks pass unchanged.
     if hook as u8 != Hook::FromPod as u8 {
         return Ok(PASS);
     }
@@ -217,7 +220,8 @@ const HOOK_SHIFT: u32 = 36;
 const STATUS_SHIFT: u32 = 40;
 const MTU_SHIFT: u32 = 48;
 
-/// Caches how a packet was forwarded, unless the next packets of its flow need the slow path.
+/// Caches the forwarding decision for a packet, so that later packets of its flow can take the fast
+/// path. Does nothing if they still need the full processing of the slow path.
 ///
 /// `generation` is the map change counter, read before the forwarding decision. `pod` is the local
 /// destination pod. `tunnel` is the remote node's address and the tunnel MTU. `target` is the
@@ -236,13 +240,15 @@ pub fn cache_flow(
         u32,
     ),
 ) {
-    // Do not cache a non-TCP flow if this packet changed its conntrack entry. Checking that early
-    // saves a function call for the first packet of most flows, which is the slowest to process.
+    // A non-TCP flow cannot be cached by a packet that created or changed its conntrack entry.
+    // Return early in that case, to save a function call for a flow's first packet, which is
+    // already the slowest to process.
     if status.contains(ConntrackStatus::UPDATED) && flow.policy_protocol != protocol::TCP {
         return;
     }
 
-    // Pack the values, because a BPF function takes at most five arguments.
+    // Pack several fields of the cache entry into one integer, because a BPF function takes at most
+    // five arguments.
     let interface = u64::from(arrival_of(ctx, hook));
     let packed = interface
         | (action as u64) << ACTION_SHIFT
@@ -315,8 +321,9 @@ pub extern "C" fn cache_flow_global(
     cached.forward_to = action;
     cached.mtu = (packed >> MTU_SHIFT) as u16;
 
-    // One argument carries the sender identity for a tunneled flow, or else the uplink's interface
-    // index. Store it as both, because the fast path reads only the field that applies.
+    // `target` is the sender's security identity for a tunneled flow, and otherwise the uplink's
+    // interface index. Write it to both fields of the cache entry, because the fast path reads only
+    // the field that applies.
     let target = (generation_and_target >> 32) as u32;
     cached.identity = target;
     cached.interface = target;
@@ -324,9 +331,10 @@ pub extern "C" fn cache_flow_global(
     if let Some(pod) = pod {
         cached.interface = pod.interface;
         cached.mac_addresses = *mac_addresses_of(pod);
-        // The fast path bypasses queueing disciplines, so a rate-limited pod must not use it. Cache
-        // entries with an odd change counter are invalid, so subtract 1 for such a pod, without a
-        // branch.
+        // Traffic to a rate-limited pod must not take the fast path, which bypasses the queueing
+        // discipline that enforces the limit. To invalidate the entry without a branch, subtract
+        // the pod's rate limit bit from the entry's map change counter: an odd counter is never
+        // valid.
         const _: () = assert!(Endpoint::RATE_LIMITED == 2);
         cached.generation = generation.wrapping_sub((pod.flags >> 1) & 1);
     }

@@ -42,8 +42,8 @@ static HELD_FRAGMENTS: Array<HeldFragment, { (HOLDING_HOOKS * SLOTS) as usize }>
 /// The packet mark that identifies a copy of a first IP fragment, made to be overwritten with a
 /// fragment that arrived early. The number of the [`Hook`] is added to this value.
 const COPY: u32 = 0x4c42_0010;
-/// The packet mark for a stored fragment that is reinjected with its tunnel key in the packet's
-/// control block (`skb->cb`).
+/// The packet mark for an IP fragment that came from a tunnel, was stored, and is now reinjected.
+/// The mark says that the tunnel metadata is in the packet's control block (`skb->cb`).
 const HAS_TUNNEL_KEY: u32 = 0x4c42_0004;
 
 // The states of a fragment buffer that has no fragment ready: unused, or locked by a CPU.
@@ -57,9 +57,10 @@ pub fn is_copy(ctx: &TcContext, hook: Hook) -> bool {
     mark(ctx) == COPY + hook as u32
 }
 
-/// Returns whether a fragment was stored for later, in which case the program drops the packet
-/// without counting a drop. A first fragment triggers the release of held fragments. The caller
-/// must have validated the source address.
+/// Stores the packet if it is an IP fragment that has arrived before the first fragment of its
+/// datagram, and returns whether it did. If so, the caller discards the packet without counting a
+/// drop. A first fragment triggers the reinjection of stored fragments. The caller must have
+/// validated the source address.
 #[inline(always)]
 pub fn is_held(ctx: &TcContext, flow: &Flow, hook: Hook, tunnel: Option<&TunnelKey>) -> bool {
     let tunnel = tunnel.map_or(core::ptr::null(), core::ptr::from_ref);
@@ -110,7 +111,7 @@ pub extern "C" fn is_held_global(
 ) -> u64 {
     let ctx = TcContext::new(skb);
 
-    // Convert the hook number, which starts at 1, to the index of the hook's ring of buffers.
+    // Each BPF hook has its own ring of fragment buffers. Hooks are numbered from 1, rings from 0.
     let queue = hook.wrapping_sub(1);
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let (Some(flow), Some(slots)) = (unsafe { flow.as_ref() }, HELD_SLOTS.get_ptr_mut(queue))
@@ -164,12 +165,13 @@ pub extern "C" fn is_held_global(
             (*held).tunnel = [a, b, c, d, tunnel.identity];
         }
 
-        // Unlock the buffer, and label it with the datagram that the fragment belongs to.
+        // Unlock the fragment buffer by setting its state to a value that identifies the stored
+        // fragment's datagram.
         compare_exchange(state, BUSY, held_state(flow));
     }
 
-    // If another CPU has processed the first fragment in the meantime, trigger the release of the
-    // stored fragment here.
+    // If another CPU processed the datagram's first fragment while this fragment was being stored,
+    // it may have missed this one. Trigger the reinjection here instead.
     if !must_wait(&Maps, flow) {
         send_copy(&ctx, hook);
     }
@@ -185,19 +187,21 @@ fn frame_len(len: u32) -> Option<u32> {
     (last < MAX_HELD_LEN as u64).then(|| (last + 1) as u32)
 }
 
-/// Triggers the release of a stored fragment by sending a marked copy of the packet to the same
-/// hook. The copy is processed after the original.
+/// Sends a marked copy of the packet to the same BPF hook, where it is overwritten with a stored IP
+/// fragment in order to reinject that fragment. The copy is processed after the original.
 #[inline(always)]
 fn send_copy(ctx: &TcContext, hook: u32) {
     let original_mark = mark(ctx);
     ctx.set_mark(COPY + hook);
-    // SAFETY: the helper takes the context and two numbers. If it fails, held fragments are lost like any packet.
+    // SAFETY: `bpf_clone_redirect` takes only the packet context and two integers. If it fails, the
+    // stored fragments are not delivered, which amounts to ordinary packet loss.
     unsafe { bpf_clone_redirect(ctx.skb.skb, interface(ctx), BPF_F_INGRESS.into()) };
     ctx.set_mark(original_mark);
 }
 
-/// Replaces the marked copy of a first fragment with a stored fragment of the same datagram, and
-/// sends that fragment through its hook's slow path. Drops the copy if no fragment is waiting.
+/// Reinjects an IP fragment that arrived early, by writing it over the current packet, which is a
+/// copy of the datagram's first fragment. The result goes through the slow path of the hook where
+/// it arrived. Drops the copy if no fragment is waiting.
 #[inline(always)]
 fn release(ctx: &TcContext) -> Outcome {
     const IN: Direction = Direction::Ingress;
@@ -209,10 +213,11 @@ fn release(ctx: &TcContext) -> Outcome {
         return Ok(DROP);
     };
 
-    // Search the hook's buffers for a fragment of this datagram.
+    // Find a stored IP fragment that belongs to the same datagram as the current packet.
     let datagram_state = held_state(&flow);
     let mut slot = 0;
-    // SAFETY: `slots` points to a map value, and each state is a single word.
+    // SAFETY: `slots` points to a BPF map value, and the state of each fragment buffer is a single
+    // word.
     while slot < SLOTS
         && !is_held_for(
             unsafe { (&raw const (*slots).states[slot as usize]).read_volatile() },
@@ -242,8 +247,9 @@ fn release(ctx: &TcContext) -> Outcome {
     }
 }
 
-/// Overwrites a packet with the stored fragment in buffer number `slot`, and frees the buffer. A
-/// copy of the packet is sent first, to release the next fragment. Returns 0 on failure.
+/// Overwrites a packet with the IP fragment stored in buffer number `slot`, and frees the buffer.
+/// The packet is cloned first, so that the clone can be overwritten with the next stored fragment.
+/// Returns 0 on failure.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn take_global(
@@ -283,8 +289,8 @@ pub extern "C" fn take_global(
         let store = |len| bpf_skb_store_bytes(skb, 0, frame, len, BPF_F_RECOMPUTE_CSUM.into()) == 0;
         let is_taken = is_resized && frame_len((*held).len).is_some_and(store);
 
-        // The released fragment has no tunnel metadata, so pass the tunnel's source address and the
-        // sender's identity to the slow path in `skb->cb`.
+        // A reinjected IP fragment has lost its tunnel metadata, so pass the saved tunnel source
+        // address and sender identity to the next BPF program in `skb->cb`.
         for index in 0..TUNNEL_KEY_WORDS {
             (&raw mut (*skb).cb[index]).write_volatile((*held).tunnel[index]);
         }

@@ -308,7 +308,7 @@ pub fn set_host_packet(ctx: &TcContext) -> Result<(), Reason> {
         .map_err(|_| Reason::WRITE_FAILED)
 }
 
-/// Whether a router must not forward the packet any more.
+/// Whether the packet's TTL or hop limit is too low for it to be forwarded.
 #[inline(always)]
 pub fn is_ttl_expired(flow: &Flow) -> bool {
     flow.ttl <= 1

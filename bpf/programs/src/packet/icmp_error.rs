@@ -156,8 +156,9 @@ pub extern "C" fn write_error_global(
 ) -> u64 {
     const FAILED: u64 = 1;
 
-    // Picks the source address of the ICMP error without a branch: a mask of zeros selects the
-    // pods' gateway, and a mask of ones selects the dropped packet's destination.
+    // Pick the source address of the ICMP error without a branch for the verifier to follow.
+    // `source` is a bit mask: all zeros select the pods' gateway address, and all ones select the
+    // dropped packet's destination.
     let choose = |gateway: u32, destination: u32| (gateway & !source) | (destination & source);
     let ctx = TcContext::new(skb);
     let header = IcmpHeader {

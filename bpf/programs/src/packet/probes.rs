@@ -6,8 +6,9 @@ use landbridge_bpf_verdict::{Flow, packet::ETHERNET_LEN};
 
 use crate::config::is_health_address;
 
-/// A made-up source MAC address for replies to health probes. The VXLAN interface's own address,
-/// which is the only one in a probe, cannot be used: the interface would drop the reply as a loop.
+/// A made-up source MAC address for replies to health probes. Swapping a probe's MAC addresses
+/// would not work: both are the VXLAN interface's own address, and the interface drops frames from
+/// that address as a loop.
 const REPLY_SOURCE: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
 /// Whether a packet from another node is a health probe for this node.

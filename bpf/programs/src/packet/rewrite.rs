@@ -85,9 +85,11 @@ pub extern "C" fn rewrite_global(
     };
     let outcome = packet.replace_end(flow, is_source, address, port);
 
-    // Keep the parsed flow consistent with the packet.
+    // Write the new address and port to the parsed headers in `flow` too, so that they match the
+    // rewritten packet.
     if is_source {
-        // A router's ICMP error keeps the router as its outer source.
+        // If the packet is an ICMP error from a router, only the quoted packet was rewritten, so
+        // the outer source remains the router's address.
         if flow.origin == flow.source {
             flow.source = *address;
         }
@@ -97,7 +99,8 @@ pub extern "C" fn rewrite_global(
         flow.destination = *address;
         flow.destination_port = port;
 
-        // Policy matches on the destination port, except for ICMP, where it matches on the type.
+        // Update the port for network policy lookups too, except for ICMP, where policies match on
+        // the message type instead.
         if !flow.is_error() && flow.policy_protocol == flow.protocol && has_ports(flow.protocol) {
             flow.policy_port = port;
         }
@@ -167,8 +170,9 @@ impl Rewriting {
     ) -> Written {
         let transport = usize::from(flow.transport);
 
-        // If a router sent this packet as an ICMP error, the outer source is the router's own
-        // address. The address to replace, `flow.origin`, then appears only in the quoted packet.
+        // If this packet is an ICMP error from a router, its outer source is the router's own
+        // address. The address to replace then appears only in the original packet that the error
+        // quotes.
         let (old_address, old_port, is_in_outer_header) = if is_source {
             (flow.origin, flow.source_port, flow.origin == flow.source)
         } else {
@@ -388,7 +392,8 @@ fn checksum(protocol: u8, transport: usize) -> usize {
         }
 }
 
-/// Returns the helper flag that preserves a zero UDP checksum, or 0 for other protocols.
+/// For UDP, returns the `bpf_l4_csum_replace` flag that leaves a zero ("no checksum") value
+/// unchanged. Returns 0 for other protocols.
 #[inline(always)]
 fn zero_checksum_flag(flow: &Flow) -> u64 {
     if flow.policy_protocol == protocol::UDP {

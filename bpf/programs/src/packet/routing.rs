@@ -38,8 +38,9 @@ pub fn uplink_to_outside(ctx: &TcContext, flow: &Flow) -> u32 {
 /// Whether the network stack, instead of the BPF programs, forwards both directions of the traffic
 /// between pods and this external address.
 ///
-/// If BPF masquerading is off, firewall rules may have to masquerade the traffic. Firewall rules
-/// may also keep pods away from link-local addresses, such as a cloud's metadata service.
+/// This is the case if BPF masquerading is off, because the host's firewall rules may have to
+/// masquerade the traffic. It is also the case for IPv4 link-local addresses, such as a cloud's
+/// metadata service, which firewall rules may keep pods from reaching.
 #[inline(always)]
 pub fn is_left_to_stack(outside: &Address) -> bool {
     const LINK_LOCAL: [u8; 2] = [169, 254];
@@ -49,8 +50,8 @@ pub fn is_left_to_stack(outside: &Address) -> bool {
             .is_some_and(|[a, b, ..]| [a, b] == LINK_LOCAL)
 }
 
-/// Returns the interface index of the uplink for a packet that must leave the node. Falls back to
-/// the first uplink if no route selects an uplink.
+/// Returns the index of the external interface (uplink) through which a packet should leave the
+/// node. Falls back to the node's first uplink if the routing table selects none.
 #[inline(always)]
 pub fn uplink_towards(ctx: &TcContext, flow: &Flow) -> u32 {
     let has_several = uplink_interface(1) != 0;
@@ -73,7 +74,8 @@ pub fn is_forwarded(ctx: &TcContext, flow: &Flow) -> bool {
     route_global(ctx.skb.skb, flow) != 0
 }
 
-/// Returns the interface index of the uplink that the route of a packet leads through, or 0.
+/// Returns the index of the uplink interface that the routing table selects for a packet, or 0 if
+/// it selects no uplink.
 #[inline(always)]
 pub fn routed_uplink(ctx: &TcContext, flow: &Flow) -> u32 {
     route_global(ctx.skb.skb, flow) as u32
@@ -169,8 +171,8 @@ fn route_query(
         destination[0] = destination[3];
     }
 
-    // The IPv6 fields of the route lookup also serve IPv4, whose address is read from their first
-    // word.
+    // The IPv4 and IPv6 address fields of the FIB lookup are unions, so setting the IPv6 fields
+    // covers both. The kernel reads an IPv4 address from the first 32 bits.
     route.__bindgen_anon_3.ipv6_src = source;
     route.__bindgen_anon_4.ipv6_dst = destination;
     route

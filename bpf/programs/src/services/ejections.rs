@@ -112,7 +112,7 @@ pub extern "C" fn must_leave_backend(
         return 0;
     };
 
-    // An attempt limit of 0 disables outlier detection for the service.
+    // Keep the selected backend if the service has disabled outlier detection.
     if service.tries == 0 {
         return 0;
     }
@@ -160,12 +160,13 @@ pub extern "C" fn remember_frontend(frontend: *const ServiceKey) -> u64 {
     0
 }
 
-/// Replaces the backend that was selected for a new flow, `receiver`, if outlier detection has
-/// ejected it. `outcome` is the result of the backend selection: [`NEW`], 0 or a drop reason.
-/// Returns the updated outcome. `tag` identifies the client pod, and is 0 for an external client.
+/// Replaces the backend in `receiver` if the flow is new and outlier detection has ejected that
+/// backend. `outcome` is the result of selecting the backend: [`NEW`] for a new flow, otherwise 0
+/// or a drop reason. Returns `outcome`, or a drop reason if redirecting the flow fails. `tag`
+/// identifies the client pod, and is 0 for an external client.
 ///
-/// The search for a substitute backend reads the client from a [`Handshake`], so a temporary
-/// handshake is filled in but never stored.
+/// The search for another backend is shared with TCP connection retries, so the flow is passed to
+/// it as a temporary [`Handshake`] that is never stored.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn avoid_ejected(
@@ -174,14 +175,15 @@ pub extern "C" fn avoid_ejected(
     receiver: *mut ServiceFlow,
     outcome: u64,
 ) -> u64 {
-    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
-    // lends the receiver exclusively.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias `receiver`.
     let (Some(flow), Some(receiver)) = (unsafe { (flow.as_ref(), receiver.as_mut()) }) else {
         return outcome;
     };
 
-    // Only new UDP flows and SYNs with direct server return are handled here. Other TCP connections
-    // avoid ejected backends through connection retries.
+    // Replace an ejected backend only for new UDP flows, and for TCP SYNs that use direct server
+    // return. For other TCP connections, the code that retries failed handshakes already avoids
+    // ejected backends.
     let is_udp = flow.policy_protocol == protocol::UDP;
     if outcome != NEW || !(is_udp || (receiver.has_dsr() && is_whole_syn(flow))) {
         return outcome;
@@ -195,8 +197,8 @@ pub extern "C" fn avoid_ejected(
         return NEW;
     }
 
-    // Redirect the flow to the substitute backend, which may require translating the client's
-    // source port too.
+    // Redirect the flow from the ejected backend to its replacement. This may require translating
+    // the client's source port as well as the destination.
     match redirect_global(flow, tag, &raw const scratch.tried[0], receiver) {
         NEW | EXISTING => {
             receiver.position = position as u32;
@@ -209,10 +211,12 @@ pub extern "C" fn avoid_ejected(
 /// Result code for a flow that keeps its initially selected backend.
 const KEEP: u64 = u64::MAX;
 
-/// Finds a substitute if outlier detection does not admit a new flow to the backend `first`.
+/// Finds another backend for a new flow if the initially selected backend, `first`, is ejected or
+/// has reached its limit on new flows.
 ///
-/// Returns [`KEEP`], or the substitute's [position](ServiceFlow::position) among the service's
-/// backends. The substitute's address is left in `tried[0]` of the per-CPU scratch handshake.
+/// Returns [`KEEP`] if the flow stays with `first`, or else the new backend's
+/// [position](ServiceFlow::position) among the service's backends. The caller can read the new
+/// address from `tried[0]` in per-CPU scratch memory.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn replace_backend_global(flow: *const Flow, first: *const ServiceFlow) -> u64 {
@@ -228,14 +232,14 @@ pub extern "C" fn replace_backend_global(flow: *const Flow, first: *const Servic
         return KEEP;
     };
 
-    // An attempt limit of 0 disables outlier detection for the service.
+    // Keep the selected backend if the service has disabled outlier detection.
     if service.tries == 0 {
         return KEEP;
     }
 
-    // The search for a substitute backend is shared with TCP connection retries. Present the flow
-    // to it as a TCP handshake with a single attempt, whose initially selected backend must be
-    // avoided.
+    // Reuse the code that finds another backend for a TCP connection retry. That code takes a
+    // handshake, so describe the flow as a handshake that has skipped its first backend and has one
+    // attempt.
     scratch.client = flow.origin;
     scratch.service = service.service;
     scratch.state = State::new(1).after(Event::Skipped).0;
@@ -260,9 +264,9 @@ pub extern "C" fn replace_backend_global(flow: *const Flow, first: *const Servic
     entry_of(service, index, substitute).position.into()
 }
 
-/// Counts a new flow against the limit that outlier detection has set for the backend in
-/// `handshake.tried[0]`, and starts monitoring whether that backend replies. Returns 0 if the
-/// backend may get no more flows.
+/// Returns 0 if outlier detection allows no more new flows to the first backend listed in
+/// `handshake`. Otherwise counts the flow against that backend's limit, and starts monitoring
+/// whether the backend replies.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn admit_global(handshake: *const Handshake) -> u64 {

@@ -126,8 +126,8 @@ pub fn find_backend(
     find_receiver(ctx, flow, client, receiver, (existing, assign))
 }
 
-/// Writes the backend for an external client's packet to `receiver`, in tc and in XDP. Returns
-/// false if the packet needs no translation.
+/// Finds the service backend for an external client's packet, and writes it to `receiver`. Returns
+/// false if the packet needs no translation. Both the tc and the XDP programs call this.
 ///
 /// # Errors
 /// The drop reason.
@@ -164,8 +164,8 @@ fn find_receiver(
     // The outcome is `NEW`, `EXISTING`, a drop reason, or 0 if the packet is not for a service.
     let mut outcome = 0;
 
-    // A SYN is redirected if it is retried on another backend, or if the backend that was just
-    // selected is ejected or at its connection limit.
+    // A SYN is redirected, which overrides the normal backend selection, if it retries a failed
+    // connection attempt, or if the selected backend is ejected or at its connection limit.
     let mut is_redirected = tries::is_redirected(ctx, flow);
     if !is_redirected {
         outcome = existing(flow, receiver);
@@ -176,8 +176,8 @@ fn find_receiver(
                 trace_translation(flow, receiver);
             }
         } else if outcome == 0 && client.is_pod() {
-            // A direct connection may still need another source port, to avoid colliding with a
-            // service connection to the same backend.
+            // The pod is not calling a service. Its source port may still have to be replaced, if
+            // the connection would have the same 5-tuple as a service connection after DNAT.
             outcome = find_alias_global(flow, client.0, receiver);
         }
     }
@@ -267,8 +267,8 @@ pub fn has_backends_elsewhere(flow: &Flow) -> bool {
 /// [`Reason::WRITE_FAILED`] if the packet cannot be changed.
 #[inline(always)]
 pub fn dnat_to(ctx: &TcContext, flow: &mut Flow, receiver: &mut ServiceFlow) -> Result<(), Reason> {
-    // Remember the ports before the translation, because later fragments arrive with the
-    // untranslated addresses.
+    // If this is a first IP fragment, save its ports for the later fragments, which carry none. Do
+    // so before NAT, because they look the ports up by their untranslated addresses.
     Maps.remember_ports(flow);
     rewrite(
         ctx,
@@ -334,8 +334,8 @@ pub fn reverse_dnat_external(
         return Ok(None);
     }
 
-    // Remember the ports before the translation, because later fragments arrive with the
-    // untranslated addresses.
+    // If this is a first IP fragment, save its ports for the later fragments, which carry none. Do
+    // so before NAT, because they look the ports up by their untranslated addresses.
     Maps.remember_ports(flow);
     let status = track_reply(flow);
     check_external_reply(ctx, flow, status)?;
@@ -346,7 +346,7 @@ pub fn reverse_dnat_external(
 }
 
 /// Deletes the reverse NAT entry of an external client that used to reach this node through a
-/// service and now connects to the node directly.
+/// service and now connects directly, so that replies no longer get the service address.
 ///
 /// Later fragments are ignored, because they carry no ports and the first fragment has already
 /// deleted the entry.
@@ -377,7 +377,8 @@ pub fn hairpin_snat(ctx: &TcContext, flow: &mut Flow) -> Result<(), Reason> {
     rewrite(ctx, flow, End::Source, &hairpin_source, port)
 }
 
-// The verifier checks each of the following global functions separately; see `state::tables`.
+// The following functions are global BPF functions, so that the verifier checks each of them
+// separately from its callers; see `state::tables`.
 
 /// Returns 1 if a packet needs service NAT: it is addressed to a service, or is the reply of a pod
 /// that has reached itself through a service (hairpin). `client` is a packed [`Client`].
@@ -391,8 +392,8 @@ pub extern "C" fn is_for_service_global(flow: *mut Flow, client: u32) -> u64 {
         return 0;
     };
 
-    // A later fragment cannot be matched to a service unless its first fragment has supplied the
-    // ports.
+    // Only the first IP fragment carries the ports. If it has not been seen, the datagram's other
+    // fragments cannot be matched to a service.
     if Maps.fill_in_ports(flow).is_err() {
         return 0;
     }
@@ -448,8 +449,9 @@ pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, 
         return 0;
     };
     let Some(service) = find_service(&mut called_service(socket, protocol::UDP)) else {
-        // The service has been deleted. Refuse the datagram only if its socket was connected
-        // through that service, because any other socket has addressed the backend directly.
+        // The service that led to this backend has been deleted. Refuse the datagram only if its
+        // socket was connected to the service address. Any other socket has addressed the backend
+        // directly, and may continue.
         return translation_of_sender(skb, reloaded(flow)).is_some().into();
     };
 
@@ -553,8 +555,8 @@ fn find_existing(
         return 0;
     }
 
-    // A pod that has reached itself through a service replies to the hairpin address. Send the
-    // reply back to the pod.
+    // A pod that has reached itself through a service sees a placeholder (hairpin) address as the
+    // client. Deliver its reply to that address back to the pod itself.
     if client.is_pod() && is_hairpin_reply(flow) {
         *receiver = ServiceFlow {
             address: flow.source,
@@ -657,9 +659,9 @@ fn assign(
         return 0;
     };
 
-    // Translate an external ICMP error about an unknown connection only if the service uses
-    // hashing, as all algorithms from `Maglev` upwards do. Routers may send the error to any node,
-    // and only hashing lets that node select the same backend as the connection's node.
+    // Routers may send an ICMP error to a node that does not know the connection. That node can
+    // find the connection's backend only if the service selects backends by hashing, so otherwise
+    // leave the error untranslated. The algorithms numbered `Maglev` and higher all use hashing.
     // SAFETY: the kernel keeps the entry while the program runs.
     if !client.is_pod()
         && flow.is_error()
@@ -697,9 +699,9 @@ fn assign(
     }
 }
 
-/// Disables direct server return for a client in the mesh, and prevents an ICMP error from creating
-/// a connection. Takes the `outcome` of [`assign_external_global`], and returns the updated
-/// outcome.
+/// Adjusts the `outcome` of the backend selection in [`assign_external_global`], and returns it.
+/// Only clients outside all clusters keep direct server return. An ICMP error is translated only
+/// with direct server return, and never creates NAT entries.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn check_dsr_global(
@@ -772,7 +774,7 @@ pub extern "C" fn find_alias_global(
         return EXISTING;
     }
 
-    // The destination stays the same, and only the source port changes.
+    // Build a NAT entry that keeps the destination and only replaces the colliding source port.
     receiver.address = flow_key.server;
     receiver.port = flow_key.server_port;
     receiver.position = 0;
@@ -790,8 +792,8 @@ struct ServiceBackends<'a> {
 impl Candidates for ServiceBackends<'_> {
     #[inline(always)]
     fn candidate(&self, attempt: u32) -> Option<Candidate> {
-        // The selection is split into two calls, because the BPF stack has no room for both
-        // functions at once.
+        // Compute the consistent hash and select the backend in two consecutive calls, because the
+        // BPF stack has no room for both functions at once.
         let position = consistent_position_global(self.service, self.key, self.flow_key, attempt);
         let packed_candidate =
             candidate_global(self.service, self.key, self.flow_key, attempt, position);
@@ -921,8 +923,8 @@ pub extern "C" fn own_service_flow_global(
         return 1;
     }
 
-    // Make room in the NAT map by deleting the entries of a connection that no longer uses them,
-    // and reserve that room for the new connection.
+    // Reserve a slot in the NAT map for the new connection, and delete the unused NAT entries of
+    // the connection that held the slot before.
     let Some(slot) = Slot::find(LruMap::ServiceFlows, flow.time) else {
         return 0;
     };

@@ -157,7 +157,8 @@ pub fn may_be_own(caller: *mut bpf_sock_addr, translation: &SocketTranslation) -
         return false;
     }
 
-    // Look for a socket with the backend's address and port in the caller's network namespace.
+    // The calling pod may itself be the backend if its network namespace has a socket on the
+    // backend's address and port.
     let words @ [.., last] = translation.backend.words();
     let port = u16::from_ne_bytes(translation.backend_port);
     // SAFETY: the lookup tuple contains only integers, and is large enough for IPv4 and IPv6. The
@@ -238,8 +239,8 @@ pub fn forget_udp_peer(key: &UdpPeerKey) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn find_session(socket: u64, translation: *mut SocketTranslation) -> u64 {
-    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
-    // lends the translation exclusively.
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller does
+    // not alias `translation`.
     let Some(translation) = (unsafe { translation.as_mut() }) else {
         return 0;
     };

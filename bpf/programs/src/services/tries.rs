@@ -29,14 +29,15 @@ use crate::state::handshakes::{
 };
 use crate::state::tables::{Maps, ipcache_entry};
 
-/// Result code for a connection that already has a backend. It is larger than any drop reason.
+/// Result code for a connection whose NAT entries are already stored. It is larger than any drop
+/// reason, so that one return value can hold either kind of code.
 pub const EXISTING: u64 = 256;
 /// Result code for a new connection, whose NAT entries are not stored yet.
 pub const NEW: u64 = 257;
 
-/// Checks a backend's connection quota without using any of it.
+/// The quota adjustment that only checks whether a backend may get another connection.
 const CHECK_ONLY: i64 = 0;
-/// Takes one connection out of a backend's connection quota.
+/// The quota adjustment that uses up one of the new connections that a backend may still get.
 const TAKE_ONE: i64 = -1;
 
 /// Whether a pod's TCP packet must go to a backend other than the backend that its socket is
@@ -64,8 +65,8 @@ pub fn is_redirected(ctx: &impl ReadSyn, flow: &Flow) -> bool {
     repeated(ctx, flow).is_some_and(|state| state.wants_other_backend() || state.is_redirected())
 }
 
-/// Starts tracking the handshake of a SYN for which `backend` was selected. Returns true if the
-/// backend is ejected or at its connection limit, so that the SYN needs another backend.
+/// Starts tracking a TCP handshake with `backend`. Returns true if the SYN needs another backend,
+/// because outlier detection has ejected this backend or it is at its connection limit.
 #[inline(always)]
 pub fn begin(ctx: &impl ReadSyn, flow: &Flow, scope: u8, backend: &ServiceFlow) -> bool {
     // Handshakes with direct server return are not tracked, because the backend's reply does not
@@ -119,7 +120,8 @@ fn repeated(ctx: &impl ReadSyn, flow: &Flow) -> Option<State> {
         .map(State)
 }
 
-// The verifier checks each of the following global functions separately; see `state::tables`.
+// The following are global BPF functions, which the verifier checks once instead of at every call
+// site; see `state::tables`.
 
 /// Records a retransmitted SYN in its handshake, and returns the packed handshake state. Returns
 /// `u64::MAX` if the packet belongs to no tracked handshake.
@@ -217,9 +219,9 @@ pub extern "C" fn prepare_for_packet_global(
     1
 }
 
-/// Completes the handshake that was prepared in per-CPU scratch memory, and stores it so that the
-/// connection can be retried. `syn` is a packed [`Syn`]. Returns 1 if the first backend must be
-/// skipped because it is ejected or at its connection limit.
+/// Fills in the rest of the TCP handshake record in per-CPU scratch memory, and stores it so that
+/// the connection can be retried on another backend. `syn` is a packed [`Syn`]. Returns 1 if the
+/// selected backend must not get the SYN, because it is ejected or at its connection limit.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
@@ -251,7 +253,8 @@ pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
         handshake.state = State::new(1).0;
     }
 
-    // Skip the first backend if it is ejected or at its connection limit.
+    // Do not send the SYN to the selected backend if outlier detection has ejected it, or if it is
+    // at its connection limit.
     if take_allowance_global(
         &raw const *handshake,
         service,
@@ -261,7 +264,8 @@ pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
         handshake.state = State(handshake.state).after(Event::Skipped).0;
     }
 
-    // The scratch memory is reused for every handshake, so overwrite all remaining fields.
+    // The per-CPU handshake record still holds values from the previous connection, so overwrite
+    // every field that has not been set yet.
     handshake.called = flow.destination;
     handshake.called_port = flow.destination_port;
     handshake.client_port = flow.source_port;
@@ -288,8 +292,8 @@ pub extern "C" fn remove_handshake_global(syn: u64, flow: *const Flow) -> u64 {
     0
 }
 
-/// Counts a new connection against a backend's outlier detection quota and its connection limit.
-/// Returns 0 if the backend is ejected for the client, or at its connection limit.
+/// Counts a new connection against two quotas of a backend: the quota that outlier detection sets
+/// for this client, and the backend's overall connection limit. Returns 0 if either is used up.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn take_allowance_global(
@@ -314,8 +318,8 @@ pub extern "C" fn take_allowance_global(
         return 0;
     }
 
-    // The connection limit is shared by all clients and services of the backend, so its key names
-    // neither.
+    // A backend's connection limit is shared by all clients and services, so clear the client and
+    // the service in the map key before looking up the limit.
     key.client = BackendKey::OUTSIDE;
     key.service = BackendKey::UNKNOWN_SERVICE;
     u64::from(service.has_limit == 0 || allowance(&key, TAKE_ONE))
@@ -333,7 +337,8 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
 
     let state = state_of(handshake);
 
-    // Record the failed backend's cluster and node, so that the search prefers backends elsewhere.
+    // Record the failed backend's cluster and node, so that the retry prefers a backend in another
+    // cluster or on another node.
     if let Some(failed) = tried(handshake, state.present()) {
         locate(failed);
     }
@@ -368,7 +373,8 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
     1
 }
 
-/// Fills in the cluster and the node of a backend.
+/// Looks up the cluster and the node of a service backend in the ipcache, and stores them in
+/// `backend`.
 #[inline(always)]
 fn locate(backend: &mut TriedBackend) {
     let entry = ipcache_entry(&backend.address);
@@ -383,12 +389,12 @@ fn locate(backend: &mut TriedBackend) {
 pub struct Search(u64);
 
 impl Search {
-    /// Searches for a substitute backend with a random seed, and takes the protocol from the
-    /// handshake.
+    /// Parameters for choosing a substitute backend at random. The transport protocol is taken from
+    /// the connection that is being retried.
     pub const RANDOM: Self = Self(0);
 
-    /// Returns the search parameters for one of the node's own sockets. The same `seed` finds the
-    /// same substitute backend.
+    /// Returns the parameters for choosing a substitute backend for a socket in the host network.
+    /// The same `seed` yields the same backend.
     #[inline(always)]
     pub const fn for_node(seed: u32, is_udp: bool) -> Self {
         Self((is_udp as u64) << 32 | seed as u64)
@@ -417,8 +423,9 @@ pub fn find_substitute(
     (Rank((best >> 32) as u32) >= Rank::USABLE).then_some(best as u32)
 }
 
-/// Compares a fixed number of candidate backends to find the best substitute. Returns its [`Rank`]
-/// in the upper 32 bits, and its index in `BACKENDS` in the lower 32 bits.
+/// Compares a fixed number of a service's backends to find the best replacement for a failed or
+/// unavailable backend. Returns the replacement's [`Rank`] (higher is better) in the upper 32 bits,
+/// and its index in `BACKENDS` in the lower 32 bits.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn find_substitute_global(
@@ -461,7 +468,8 @@ pub extern "C" fn seed_global(
         unsafe { bpf_get_prandom_u32() }
     };
 
-    // Keep the protocol in the upper half, and replace the seed in the lower half.
+    // Return the search parameters with the chosen seed in the lower 32 bits. The upper 32 bits
+    // hold the UDP flag, and stay unchanged.
     ((search.0 >> 32) << 32) | u64::from(seed)
 }
 
@@ -517,8 +525,9 @@ pub extern "C" fn rank_global(
     let mut key = BackendKey::limit(backend.address, backend.port);
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(handshake) = (unsafe { handshake.as_mut() }) else {
-        // The node's own sockets have no failed attempts to consider. A backend ranks lower only if
-        // it is ejected or is a standby backend, which has weight 0.
+        // Handshakes of host-network sockets are not tracked, so no failed attempts are known. Rank
+        // the backend lower only if outlier detection has ejected it, or if it is a standby (weight
+        // 0).
         key.client = BackendKey::NODE;
         key.service = service.service;
         key.is_udp = Search(search).is_udp().into();
@@ -527,8 +536,9 @@ pub extern "C" fn rank_global(
             .into();
     };
 
-    // A backend at its connection limit is unusable. The key selects which quota is checked: here
-    // the connection limit, and below, with a client and a service, the outlier detection quota.
+    // A backend at its connection limit is unusable. The limit is stored in the `ALLOWANCES` map
+    // under a key without a client or service. Adding both, as below, finds the outlier detection
+    // quota.
     key.is_udp = (handshake.frontend.protocol == protocol::UDP).into();
     if service.has_limit != 0 && !allowance(&key, CHECK_ONLY) {
         return 0;
@@ -546,16 +556,17 @@ pub extern "C" fn rank_global(
         !state.is_skipped() && state.is_before_last(),
     );
 
-    // If the first backend was never sent a SYN, no attempt has failed, so the rank is final.
+    // If the originally selected backend was passed over without being sent a SYN, there is no
+    // failed attempt that could lower this candidate's rank.
     if state.is_skipped() {
         return rank.0.into();
     }
 
     let lowered_rank = after_tries_global(handshake, backend, rank.0);
 
-    // With session affinity, exclude the backends that have failed, but do not penalize others on
-    // the same node or cluster. A client then gets the same substitute before and after its own
-    // backend is ejected.
+    // With session affinity, exclude the backends that this connection failed to reach, but do not
+    // penalize others on the same node or cluster. The client then keeps the same substitute when
+    // outlier detection later ejects its original backend.
     if service.affinity_seconds > 0 && lowered_rank != 0 {
         rank.0.into()
     } else {
@@ -578,8 +589,8 @@ pub extern "C" fn after_tries_global(
         return 0;
     };
 
-    // A connection tries at most three backends, so check the two that may have failed without a
-    // loop.
+    // A connection tries at most three backends, so at most two have failed before this candidate.
+    // That is few enough to compare the candidate with each of them without a loop.
     const _: () = assert!(MAX_TRIES == 3);
     let mut candidate = TriedBackend {
         address: backend.address,
@@ -599,9 +610,9 @@ pub extern "C" fn after_tries_global(
     .into()
 }
 
-/// Fills in `receiver` with the NAT entry that redirects a connection to `backend`. Returns
-/// [`EXISTING`] if the entry is already stored, [`NEW`] if the caller must store it, or a drop
-/// reason.
+/// Builds the NAT entry that redirects a connection to `backend`, and writes it to the output
+/// parameter `receiver`. Returns [`EXISTING`] if the entry is already in the BPF map, [`NEW`] if
+/// the caller must insert it, or a drop reason.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn redirect_global(

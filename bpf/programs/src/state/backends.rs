@@ -58,8 +58,9 @@ impl Counts {
     }
 
     /// Returns the counters for an external client's connection attempts to a backend. If the
-    /// per-client map is full, the client in `key` is changed to [`BackendKey::OUTSIDE`], whose
-    /// counters are shared. Successes and refusals are thus still counted during a flood.
+    /// per-client map is full, falls back to the counters that all external clients share, and sets
+    /// the client in `key` to [`BackendKey::OUTSIDE`]. Successes and refusals are thus still
+    /// counted during a flood.
     #[inline(always)]
     pub fn of_external(key: &mut BackendKey) -> Option<Self> {
         Self::of_client(key, true)
@@ -110,18 +111,19 @@ pub fn count_result(key: &BackendKey, result: ConnectResult) {
 /// [`ObservedBackend`] for the key.
 #[inline(always)]
 pub fn observed(key: &BackendKey) -> Option<&'static mut ObservedBackend> {
-    // SAFETY: the kernel keeps the entry while the program runs. If two CPUs write it at once, a sample is counted twice.
+    // SAFETY: the kernel does not free the map entry while the program runs. If two CPUs write the
+    // entry at once, outlier detection merely counts a traffic sample twice.
     OBSERVED
         .get_ptr_mut(key)
         .map(|entry| unsafe { &mut *entry })
 }
 
 /// Starts sampling the requests and replies between a client and a service backend, for outlier
-/// detection. As a side effect, clears the service ID in `key`.
+/// detection. Clears the service ID in `key`, because the sampling state is not keyed by service.
 #[inline(always)]
 pub fn observe(key: &mut BackendKey) {
-    /// The initial value of an `OBSERVED` entry. It is a static because the stack has no room for
-    /// it.
+    /// The initial state for sampling a backend's traffic. It is a static because the BPF stack has
+    /// no room for it.
     static NEW_ENTRY: ObservedBackend = ObservedBackend {
         service: BackendKey::UNKNOWN_SERVICE,
         request_at: 0,
@@ -158,9 +160,10 @@ pub fn is_ejected(key: &BackendKey) -> bool {
     })
 }
 
-/// Returns whether a client's connection quota allows a new connection to a backend, and adds
-/// `change` to the quota. An external client is also subject to the quota that all external clients
-/// share. Checking that quota overwrites the client in `key` with [`BackendKey::OUTSIDE`].
+/// Returns whether a client's connection quota allows a new connection to a backend. `change` is -1
+/// to consume one connection, or 0 to only check. An external client is also subject to the quota
+/// that all external clients share. Checking the shared quota overwrites the client in `key` with
+/// [`BackendKey::OUTSIDE`].
 #[inline(always)]
 pub fn client_allowance(key: &mut BackendKey, is_external: bool, change: i64) -> bool {
     if !allowance(key, change) {

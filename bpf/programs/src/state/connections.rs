@@ -42,8 +42,7 @@ static CONNECTION_GROUPS: Global<u32> = Global::new(1 << 14);
 /// connection.
 struct Slots {
     states: *mut u64,
-    /// The index in `CONNECTIONS` of the first entry of this group (a bucket of the connection
-    /// table).
+    /// The index in `CONNECTIONS` of the first entry of this hash bucket.
     first: u64,
 }
 
@@ -92,8 +91,7 @@ struct Found {
     fingerprint: u32,
     /// The index of the bucket entry whose fingerprint (a short hash of the key) matches, if any.
     slot: Option<usize>,
-    /// Whether the table entry matches the full connection key, and not only the fingerprint (a
-    /// short hash of the key).
+    /// Whether the table entry matches the full connection key, and not only its short hash.
     is_it: bool,
 }
 
@@ -114,7 +112,7 @@ impl Found {
             | (self.group as u64) << 34
     }
 
-    /// Unpacks a value that [`Found::number`] has packed.
+    /// Decodes a location in the connection table from the integer that [`Found::number`] returns.
     #[inline(always)]
     fn of(number: u64) -> Option<Self> {
         let slot = (number >> 28) as usize % (2 * CONNECTIONS_PER_GROUP);
@@ -166,7 +164,8 @@ pub extern "C" fn hash_side(address: *const Address, port: u32) -> u64 {
     };
 
     let secret: *const u64 = secret.cast();
-    // SAFETY: the secret contains every word that `side_hash` reads, and does not change.
+    // SAFETY: `side_hash` reads only within the map value that holds the hash secret, and that
+    // value does not change.
     side_hash(address, port, |word| unsafe { *secret.add(word) })
 }
 
@@ -245,8 +244,8 @@ impl Group for Slots {
         let key_words = words_of(key);
         let mut word = 0;
         while word < KEY_WORDS {
-            // SAFETY: a connection entry starts with its key. An entry that another CPU is
-            // rewriting already has a different fingerprint.
+            // SAFETY: a connection entry starts with its key, so the read is in bounds. Another CPU
+            // changes an entry's fingerprint before rewriting its key, so lookups skip that entry.
             if unsafe {
                 stored_words.add(word).read_volatile() != key_words.add(word).read_volatile()
             } {
@@ -288,8 +287,8 @@ impl Group for Slots {
 
     #[inline(always)]
     fn smaller(&self, one: u64, mut other: u64) -> u64 {
-        // Compute the minimum without a branch. If the difference is negative, its sign bit fills a
-        // mask that replaces `other` with `one`.
+        // Compute the minimum without a branch. If `one - other` is negative, its sign bit fills a
+        // mask that replaces `other` with `one`. Otherwise the mask is zero, and `other` is kept.
         // SAFETY: the assembly only does arithmetic on registers.
         unsafe {
             asm!(
@@ -404,8 +403,8 @@ impl Fragments for Maps {
 
     #[inline(always)]
     fn insert_fragment_ports(&self, key: &FragmentKey, ports: &FragmentPorts) {
-        // A failed insert is only counted. The datagram's later fragments are then dropped, because
-        // their ports are unknown.
+        // If the insert fails, count the failure in the metrics and continue. The datagram's later
+        // fragments are then dropped, because their ports are unknown.
         is_written(LruMap::Fragments, FRAGMENTS.insert(key, ports, 0));
     }
 
@@ -516,7 +515,8 @@ pub extern "C" fn create_connection_global(
     1
 }
 
-/// Returns how long a connection lives without further packets, in the unit of [`coarse_time`]; 0 if there is none.
+/// Returns the time until an idle connection expires, in the unit of [`coarse_time`], or 0 if the
+/// connection is not tracked.
 #[inline(always)]
 pub fn remaining_lifetime(key: &ConnectionKey, now: u64) -> u32 {
     (expiry_global(locate_connection(key)) as u32).saturating_sub(coarse_time(now))
@@ -716,5 +716,6 @@ fn connection_at_pod(flow: *const Flow, tag: u32, direction: u32) -> Option<*mut
     CONNECTIONS.get_ptr_mut((slots.first + slot as u64) as u32)
 }
 
-/// The result for a connection that does not exist. It is larger than any set of flags.
+/// The value that connection lookups return if the connection does not exist. It is too large to be
+/// mistaken for a connection's flags.
 const UNKNOWN: u64 = 1 << 32;

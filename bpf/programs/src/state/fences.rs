@@ -37,8 +37,8 @@ pub extern "C" fn is_fenced(interface: u32, is_ingress: u32, flow: *const Flow, 
         return 0;
     };
     if minimum_epoch == NOT_WITHDRAWN {
-        // The store still lists the previous pod as the owner of this IP. Allow only traffic with
-        // the local node, so that kubelet probes pass.
+        // This pod reuses an IP that the store still assigns to a deleted pod. Allow only traffic
+        // with the local node, so that kubelet probes pass.
         return u64::from(peer != identity::HOST);
     }
 
@@ -67,8 +67,8 @@ pub fn required_epoch(interface: u32) -> Option<u64> {
     unsafe { FENCES.get(interface) }.copied()
 }
 
-/// Returns the epoch up to which a node has seen the withdrawals of pod IPs, or `u64::MAX` if the
-/// node is up to date.
+/// Returns the position (epoch) up to which a node has processed the removals of pod IPs from the
+/// store, or `u64::MAX` if the node is up to date.
 #[inline(always)]
 pub fn confirmed_epoch(node: &Address) -> u64 {
     // SAFETY: the map value is a single integer, which is copied immediately.

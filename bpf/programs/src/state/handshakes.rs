@@ -53,7 +53,8 @@ pub fn new_handshake() -> Option<&'static mut Handshake> {
         .map(|entry| unsafe { &mut *entry })
 }
 
-/// Stores a handshake. If that fails, the connection gets a single attempt.
+/// Starts to track a TCP handshake. Returns false if the map write fails, in which case the
+/// connection cannot be retried on another backend.
 #[inline(always)]
 pub fn insert_handshake(client: &Address, sequence: u32, handshake: &Handshake) -> bool {
     HANDSHAKES
@@ -96,15 +97,15 @@ pub fn tried(handshake: &mut Handshake, number: u32) -> Option<&mut TriedBackend
         .get_mut(core::hint::black_box(number as usize))
 }
 
-/// Applies an event to a handshake, updates the result counters of the attempted backends, and
-/// returns the new handshake state.
+/// Advances a TCP handshake's state machine by one event, updates the connection statistics of the
+/// backends that were tried, and returns the new state.
 #[inline(always)]
 pub fn apply(handshake: &mut Handshake, event: Event) -> State {
     State(apply_global(handshake, event.pack()))
 }
 
-/// Atomically applies a packed [`Event`] to a handshake, updates the result counters of its
-/// backends, and returns the resulting state.
+/// Atomically advances a TCP handshake's state machine, updates the connection statistics of its
+/// backends, and returns the new state. The [`Event`] and the state are encoded as integers.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn apply_global(handshake: *mut Handshake, event: u32) -> u64 {
@@ -129,15 +130,16 @@ pub extern "C" fn apply_global(handshake: *mut Handshake, event: u32) -> u64 {
     state_of(handshake).0
 }
 
-/// Returns the packed handshake state that results from a packed event. See [`State::after`].
+/// Returns the state of a TCP handshake after `event`. This is [`State::after`] with the states and
+/// the event encoded as integers.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn next_state_global(state: u64, event: u32) -> u64 {
     State(state).after(Event::unpack(event)).0
 }
 
-/// Updates the result counters of the backend of one connection attempt, by the difference between
-/// the old and the new handshake state. Always returns 0.
+/// Updates a backend's connection statistics if a state transition of the TCP handshake has changed
+/// the outcome of the attempt to reach it, for example to accepted or refused. Always returns 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn count_changes_global(

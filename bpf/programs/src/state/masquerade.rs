@@ -75,20 +75,23 @@ pub enum Translation {
 
 /// Result code for a packet that is masqueraded. It is larger than any drop reason.
 const TRANSLATED: u64 = 256;
-/// Result code for a new connection, which has no mapping yet.
+/// The result code for a new connection, which has not been assigned a masqueraded source port yet.
 const NEW: u64 = 257;
 
-/// A client whose packets get an address of this node. The lower 16 bits are the endpoint tag of a pod, or 0 for an
-/// external client. The bits above are the number of the uplink.
+/// Identifies a client whose source address is replaced with an address of this node. The lower 16
+/// bits hold the tag that identifies a local pod, or 0 for an external client. The higher bits hold
+/// the number of the outgoing uplink interface.
 #[derive(Clone, Copy)]
 pub struct MasqueradeClient(u32);
 
 impl MasqueradeClient {
-    /// An external client whose backend is a pod on another node. Its packets are masqueraded to
-    /// the router address, by which other nodes know this node.
+    /// A client outside the cluster whose service request is forwarded to a pod on another node.
+    /// Its source address is replaced with this node's pod gateway (router) address, which other
+    /// nodes recognize.
     pub const EXTERNAL_TO_POD: Self = Self(1 << 31);
 
-    /// An external client whose packets leave through this uplink.
+    /// Returns the value for an external client whose masqueraded packets leave through the given
+    /// uplink interface.
     #[inline(always)]
     pub fn external(uplink_interface: u32) -> Self {
         Self::pod(0, uplink_interface)
@@ -139,7 +142,8 @@ pub fn masquerade_source(flow: &mut Flow, client: MasqueradeClient) -> Result<Tr
     }
 }
 
-/// Whether a packet is sent to an address that masqueraded connections use.
+/// Whether a packet's destination is an address that this node uses as the source of masqueraded
+/// connections.
 #[inline(always)]
 fn is_masquerade_address(flow: &Flow) -> bool {
     flow.destination == router_of(flow.version)
@@ -218,8 +222,8 @@ pub extern "C" fn find_mapping_global(
     }
 }
 
-/// Reserves room in the masquerading map for a new connection. If an older connection used that
-/// room, its map entries are deleted. Returns 0, or a drop reason.
+/// Reserves a slot in the masquerading map for a new connection, and evicts any older connection
+/// that held the slot. Returns 0, or a drop reason.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn own_mapping_global(flow: *const Flow, client: u32) -> u64 {
@@ -332,8 +336,8 @@ pub extern "C" fn reverse_masquerade_global(flow: *mut Flow, result: *mut Masque
         return 0;
     }
 
-    // A fragment with unknown ports may belong to the node's own traffic, so it is left to the
-    // kernel.
+    // A fragment whose ports are unknown cannot be matched to a masqueraded connection. Leave it to
+    // the kernel, because it may belong to the node's own traffic.
     if Maps.fill_in_ports(flow).is_err() {
         return 0;
     }

@@ -15,8 +15,8 @@ static MASQUERADE_OWNERS: Array<Owner, 2> = Array::new();
 #[btf_map]
 static FLOW_OWNERS: Array<Owner, 2> = Array::new();
 
-/// The number of owner records in `MASQUERADE_OWNERS` and `FLOW_OWNERS`. Each array has one more
-/// element at its end, which counts the NAT translations created so far.
+/// How many NAT translations `MASQUERADE_OWNERS` and `FLOW_OWNERS` can track. Each array has one
+/// more element at its end, which counts the translations created so far.
 #[unsafe(no_mangle)]
 static MASQUERADE_SLOTS: Global<u32> = Global::new(1);
 #[unsafe(no_mangle)]
@@ -30,9 +30,9 @@ const NONE: u64 = u64::MAX;
 pub struct Slot(*mut Owner);
 
 impl Slot {
-    /// Finds an unused reservation for a NAT translation in `map`, which is `MASQUERADE` or
-    /// `SERVICE_FLOWS`. Counts a failed insertion if none is available. `time` is the timestamp of
-    /// a [`Flow`](landbridge_bpf_verdict::Flow).
+    /// Finds room for a new NAT translation in `map`, which is `MASQUERADE` or `SERVICE_FLOWS`. If
+    /// there is none, counts a failed insertion and returns `None`. `time` is the current packet's
+    /// timestamp, from its [`Flow`](landbridge_bpf_verdict::Flow).
     #[inline(always)]
     pub fn find(map: LruMap, time: u32) -> Option<Self> {
         match owner_slot_global(map as u32, time) {
@@ -44,8 +44,8 @@ impl Slot {
         }
     }
 
-    /// Returns the connection that last held this reservation. The caller must delete that
-    /// connection's NAT entries.
+    /// Returns the connection whose NAT translation last occupied this array element. The caller
+    /// must delete that connection's NAT entries when it reuses the element.
     #[inline(always)]
     pub fn connection(&self) -> *const ConnectionKey {
         // SAFETY: the pointer refers to an element of an array map, which the kernel keeps.
@@ -76,8 +76,8 @@ fn owner(map: u32, slot: u32) -> Option<*mut Owner> {
     }
 }
 
-/// Returns the index of an owner record that a new NAT translation can use, or [`NONE`] if all
-/// probed records are in use. See [`owners::slot_to_reuse`].
+/// Returns a free index in the array that records which connection owns each NAT translation, or
+/// [`NONE`] if all probed elements are in use. See [`owners::slot_to_reuse`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn owner_slot_global(map: u32, time: u32) -> u64 {
@@ -117,8 +117,8 @@ pub extern "C" fn next_turn_global(map: u32, slots: u32) -> u64 {
     turn
 }
 
-/// Returns how long the owner record of a NAT translation stays in use without further packets. See
-/// [`owners::remaining_lifetime`].
+/// Returns how long the NAT translation at array index `slot` stays reserved if its connection has
+/// no further packets. See [`owners::remaining_lifetime`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn owner_lifetime_global(map: u32, slot: u32, time: u32) -> u64 {

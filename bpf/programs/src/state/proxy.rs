@@ -124,8 +124,8 @@ pub extern "C" fn named_peer(sender: *const Endpoint, flow: *mut Flow, peer: u32
     }
 }
 
-/// Looks up a packet in a pod's policy, and returns the verdict bits of all matching rules.
-/// `direction` is a [`Direction`].
+/// Looks up a packet in a pod's policy, and returns the combined flags of all matching rules, such
+/// as whether they allow the packet or require mTLS. `direction` is a [`Direction`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn verdicts_of(
@@ -248,7 +248,8 @@ pub extern "C" fn apply_proxy_rules(
         return check_result;
     };
 
-    // ICMP errors and packets that a pod sends to itself through a service are not redirected.
+    // Never redirect ICMP errors to the proxy, nor packets that a pod sends to itself through a
+    // service.
     if !has_proxy_rules(pod, direction)
         || check_result & DECIDED != 0
         || flow.is_error()
@@ -277,8 +278,9 @@ pub extern "C" fn apply_proxy_rules(
         verdicts &= !PolicyEntry::AUTHENTICATION;
     }
 
-    // If the proxy would only observe the traffic, as in audit mode, it is used only while it is
-    // alive, and never joins a TCP connection after the SYN.
+    // If the proxy would only observe the traffic, as in audit mode, it must not break connections.
+    // In that case, redirect packets only while the proxy is running, and TCP connections only from
+    // their SYN on.
     let is_tcp = flow.protocol == protocol::TCP;
     if !takes_proxy(
         verdicts,

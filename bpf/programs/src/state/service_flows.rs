@@ -59,7 +59,8 @@ impl ServiceFlows for Maps {
     }
 }
 
-// The verifier checks each of the following global functions separately; see `state::tables`.
+// The following functions are global, so that the BPF verifier checks each of them once instead of
+// at every call. See `state::tables`.
 
 /// Returns 1 if a connection that a pod opened directly to a server has a NAT entry, for example
 /// because its source port was replaced, otherwise 0. See [`ServiceFlows::has_alias`].

@@ -100,7 +100,8 @@ impl Ipcache for Maps {
 
     #[inline(always)]
     fn block_around_peer(&self, set: PolicySet, flow: &Flow, direction: Direction) -> BlockEntry {
-        // Copy the address, because Linux 6.1 rejects a map key that points into an argument.
+        // Copy the peer's address to the stack, because the verifier of Linux 6.1 rejects a map key
+        // that points into a global function's argument.
         let peer = *flow.peer_address(direction);
         // SAFETY: map entries are only replaced as a whole, and the value is copied immediately.
         let address = unsafe { ROUTERS.get(peer) }.copied().unwrap_or(peer);
@@ -162,7 +163,8 @@ pub fn endpoint(address: &Address) -> Option<&'static Endpoint> {
 // pointer arguments may be null, there are five arguments at most, and the result is one number. Most return
 // a drop reason, or 0. On Linux 6.1, an argument cannot be the key or value of a map: pass a copy.
 
-/// Returns the verdict bits of all policy rules that match a packet. See [`matching`].
+/// Returns the verdicts, such as allow or deny, of all policy rules that match a packet, combined
+/// into a bitmask. See [`matching`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn matching_global(
@@ -187,7 +189,8 @@ pub extern "C" fn matching_global(
     .into()
 }
 
-/// Returns the verdict bits of the matching policy rules that have no port range.
+/// Returns a bitmask of the verdicts of the policy rules that match a packet, leaving out rules
+/// with a port range.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn verdicts_global(query: *const PolicyQuery) -> u64 {
@@ -195,8 +198,8 @@ pub extern "C" fn verdicts_global(query: *const PolicyQuery) -> u64 {
     unsafe { query.as_ref() }.map_or(0, |query| u64::from(verdicts(&Maps, query)))
 }
 
-/// Returns the combined verdict bits of the policy rules whose port range matches a packet. Only
-/// rules that select the peer in the way given by `kind` are checked.
+/// Returns a bitmask of the verdicts of the port range rules that match a packet. `kind` limits the
+/// lookup to one kind of peer selector, such as a specific identity or any peer.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn range_verdicts_global(query: *const PolicyQuery, kind: u32) -> u64 {
@@ -296,8 +299,9 @@ pub fn is_error_of_tunnelled(flow: &Flow) -> bool {
 
 /// Looks up whether traffic to an address must be encrypted, and returns `None` if not.
 ///
-/// Returns the node number for the underlay IP of an encrypted node, and [`NodeNumber::NONE`] for
-/// an address in the pod CIDR of such a node's cluster.
+/// If the address is the underlay IP of a node that requires encryption, returns the number that
+/// identifies that node. If it lies in the pod CIDR of such a node's cluster, returns
+/// [`NodeNumber::NONE`].
 #[inline(always)]
 pub fn encrypted(address: &Address) -> Option<NodeNumber> {
     ENCRYPTED
@@ -335,8 +339,8 @@ pub fn identity_of(address: &Address) -> u32 {
     }
 }
 
-/// Returns 0 in a way that hides the value from the verifier, which loses track of a number that is
-/// written in two halves.
+/// Returns 0 without letting the BPF verifier know the value. This works because the verifier stops
+/// tracking a `u32` that is written to the stack as two `u16` values.
 ///
 /// A constant that is combined with this zero becomes unknown to the verifier. The verifier then
 /// checks the subsequent code once, instead of once per possible constant.
@@ -345,7 +349,8 @@ pub fn opaque_zero() -> u32 {
     let [a, b, c, d] = 1u32.to_ne_bytes();
     let mut place = MaybeUninit::<u32>::uninit();
     let halves: *mut u16 = place.as_mut_ptr().cast();
-    // SAFETY: both halves are within the number and aligned, and both are written before it is read.
+    // SAFETY: both `u16` writes are aligned and lie within the `u32`, and together they initialize
+    // it before it is read.
     let one = unsafe {
         halves.write_volatile(u16::from_ne_bytes([a, b]));
         halves.add(1).write_volatile(u16::from_ne_bytes([c, d]));
