@@ -107,8 +107,9 @@ impl Toolchain {
 
     /// Compiles `bpf/programs` with an optional Cargo feature, and returns the object file's path.
     fn compile(&self, out: &Path, feature: Option<&str>) -> Result<PathBuf, String> {
-        // `out` is `target/debug/build/<crate>/out`, which differs for Clippy and for each feature
-        // set. Use one target directory for all builds, because `core` takes a minute to compile.
+        // Share one BPF target directory between all builds, because compiling `core` takes a
+        // minute. It cannot be inside Cargo's output directory (`target/debug/build/<crate>/out`),
+        // which differs for Clippy and for each feature set.
         let target = out.ancestors().nth(3).unwrap_or(out).join("bpf");
         let architecture = required("CARGO_CFG_TARGET_ARCH")?;
         let flags = [

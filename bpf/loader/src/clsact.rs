@@ -16,7 +16,8 @@ use crate::hooks::{InterfaceProgram, POSITIONS, existing_interface, position, re
 /// The base priority of the datapath's filters. The priorities that the kernel assigns start at
 /// 49,152, so this lower value makes the datapath's filters run first.
 const PRIORITY: u16 = 0x4c42;
-/// The largest distance from [`PRIORITY`] at which any Landbridge version attaches a filter.
+/// The most by which the priority of a tc filter may differ from the base [`PRIORITY`], in any
+/// Landbridge version.
 const MAX_POSITION: i16 = 16;
 
 fn priority(program: InterfaceProgram) -> u16 {
@@ -24,7 +25,8 @@ fn priority(program: InterfaceProgram) -> u16 {
 }
 
 const HANDLE: TcHandle = TcHandle::new(0, 1);
-/// The name suffix of a program pin that marks an attached filter.
+/// The file name suffix under which a program is pinned to record that it is attached as a tc
+/// filter.
 pub(crate) const MARKER: &str = "_filter";
 
 /// Returns the path of the pin which records that a program is attached as a tc filter.

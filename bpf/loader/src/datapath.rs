@@ -263,13 +263,15 @@ impl Datapath {
 
         let mut object = load_pinned(build, &pins.join(MAPS), config, &reserved)?;
         hooks::load_programs(&mut object, &config)?;
-        // The datapath works without fault injection, so a rejection is not fatal.
+        // Continue if the kernel rejects the fault injection programs, because the datapath works
+        // without them.
         let rejected_faults = hooks::load_faults(&mut object)
             .err()
             .map(|error| error.to_string());
 
-        // Move the maps out of the loaded object into typed handles. The handles for map usage and
-        // backend health must be created before `DatapathMaps`.
+        // Move the maps out of the loaded object into typed handles. Create the handles for map
+        // usage and backend health first, because they need maps that `DatapathMaps::take` removes
+        // from the object.
         let usage = MapUsage::take(&mut object, &config, &options.sizes)?;
         let socket_map = usage.sockets.clone();
         let backend_health = Some(BackendHealth::take(&mut object, &reserved)?);
@@ -451,8 +453,8 @@ impl Datapath {
         !self.older.is_empty()
     }
 
-    /// Replaces the programs of an older version and deletes its pins. Does nothing if there is no older
-    /// version, except to complete a [growth](Self::grow) that has failed.
+    /// Replaces the programs of an older Landbridge version and deletes its pins. If there is no
+    /// older version, this only completes a [map resize](Self::grow) that failed halfway.
     ///
     /// Fill the new maps before this call, because they do not inherit the old maps' entries.
     ///
@@ -490,8 +492,8 @@ impl Datapath {
         self.refresh_links(WIREGUARD, &WIREGUARD_PROGRAMS)?;
         self.refresh_links(PACING, &PACING_PROGRAMS)?;
 
-        // Forget the cached state, so that the attached programs that drop unencrypted packets are
-        // replaced too.
+        // Forget whether the programs that drop unencrypted packets are attached. Otherwise
+        // `set_guards` would see no change and leave the old programs in place.
         self.has_guards = None;
         let needs_guards = !self.maps.encrypted().entries()?.is_empty();
         self.set_guards(needs_guards)?;
@@ -507,7 +509,8 @@ impl Datapath {
         self.attach_only_to(OVERLAY, overlay, &OVERLAY_PROGRAMS)?;
         self.attach_only_to(UPLINK, uplinks, &UPLINK_PROGRAMS)?;
 
-        // Forget the cached state, so that attached host firewall programs are replaced too.
+        // Forget whether the host firewall programs are attached. Otherwise `set_host_programs`
+        // would see no change and leave the old programs in place.
         self.has_host_programs = None;
         let has_host_policy = self.maps.find_endpoint(&Endpoint::HOST_KEY)?.is_some();
         self.set_host_programs(has_host_policy)?;
@@ -652,7 +655,8 @@ impl Datapath {
             return Ok(());
         }
 
-        // Mark the state as unknown, so that the next call starts over if this call fails.
+        // Forget whether the host firewall programs are attached, so that the next call starts over
+        // if this call fails halfway.
         self.has_host_programs = None;
 
         let links = self.pins.join(HOST);
@@ -676,7 +680,8 @@ impl Datapath {
             }
         }
 
-        // Detach the programs from all other interfaces, or everywhere if they are not needed.
+        // Detach the host firewall programs from every interface to which they were not just
+        // attached.
         hooks::remove_others(&links, &directories, &HOST_PROGRAMS)?;
         self.has_host_programs = Some(are_needed);
         Ok(())
@@ -692,7 +697,8 @@ impl Datapath {
             return Ok(());
         }
 
-        // Mark the state as unknown, so that the next call starts over if this call fails.
+        // Forget whether the programs that drop unencrypted packets are attached, so that the next
+        // call starts over if this call fails halfway.
         self.has_guards = None;
 
         let links = self.pins.join(GUARDS);
@@ -718,7 +724,8 @@ impl Datapath {
             )?);
         }
 
-        // Detach the programs from all other interfaces, or everywhere if they are not needed.
+        // Detach the programs that drop unencrypted packets from every interface to which they were
+        // not just attached.
         hooks::remove_others(&links, &directories, &GUARD_PROGRAMS)?;
         self.has_guards = Some(are_needed);
         Ok(())
@@ -908,8 +915,8 @@ impl Datapath {
         self.set_has_faults(true)
     }
 
-    /// Attaches the program that forwards delayed packets to `interface`, through which the agent
-    /// reinjects these packets. Returns the interface index.
+    /// Attaches a forwarding program to `interface`, through which the agent reinjects the packets
+    /// that it has held back to simulate latency. Returns the interface index.
     ///
     /// # Errors
     /// [`DatapathError`] if the interface does not exist, or the kernel refuses the program.
@@ -1121,7 +1128,7 @@ fn load_pinned(
         .collect();
     let object = load(build, &paths, config, sizes)?;
 
-    // Check the pins again, to verify that the maps just created from the object file have the
+    // Loading the object file has created and pinned any missing maps. Verify that they have the
     // types and sizes that the loader expects.
     pins.iter()
         .try_for_each(|(name, path, spec)| map_specs::check_pinned(name, path, *spec))?;

@@ -346,8 +346,8 @@ impl DatapathMaps {
         }
     }
 
-    /// Returns the number of packets and bytes with this reason and direction since the maps were
-    /// created, summed over all CPUs.
+    /// Returns how many packets and bytes the datapath has forwarded or dropped for `reason` in
+    /// `direction` since the maps were created, summed over all CPUs.
     ///
     /// # Errors
     /// [`DatapathError::Map`] if the kernel refuses to read the map.

@@ -35,7 +35,7 @@ pub struct Subscription<'a> {
     /// The maximum number of events per second on each CPU. This is also the burst size after a
     /// second without events.
     pub per_second: NonZeroU32,
-    /// How long the subscription lasts. Another call of [`Events::listen`] renews it.
+    /// How long the BPF programs keep reporting events, unless [`Events::listen`] is called again.
     pub lease: Duration,
 }
 
@@ -48,7 +48,7 @@ pub struct LostEvents {
     pub overflowed: u64,
 }
 
-/// An event that the programs report.
+/// An event that the BPF programs report about a packet or a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DatapathEvent {
     Packet(Event),
@@ -115,7 +115,8 @@ impl Events {
             match record.len() {
                 SOCKET_EVENT => return parse_record(&record).map(DatapathEvent::Socket),
                 PACKET_EVENT => return parse_record(&record).map(DatapathEvent::Packet),
-                // Skip records of other sizes, which another version's programs have written.
+                // Skip an event of unknown size. It was written by the BPF programs of another
+                // Landbridge version.
                 _ => {}
             }
         }
@@ -165,7 +166,8 @@ impl Events {
 
 impl Drop for Events {
     fn drop(&mut self) {
-        // Ignore a failure to cancel the subscription, because it also expires by itself.
+        // Tell the BPF programs to stop reporting events. Ignore a failure, because they stop
+        // anyway when this reader's subscription expires.
         let _ = self.control.set(0, EventControl::default(), 0);
     }
 }

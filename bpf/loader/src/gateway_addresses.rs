@@ -1,4 +1,5 @@
-//! The map of the Gateways' load balancer addresses. The task that announces these addresses owns it.
+//! Access to the BPF map of the Gateways' load balancer IPs. The map is owned by the task that
+//! announces these IPs to the network.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,8 @@ use crate::error::{DatapathError, MapError};
 use crate::map_specs::GATEWAY_ADDRESSES;
 use crate::typed_map::{Entries as _, KernelMap};
 
-/// The addresses for which the node answers ARP and NDP only while its proxy runs.
+/// The BPF map of Gateway IPs. The node answers ARP and NDP requests for these IPs only while its
+/// proxy, which serves the Gateways, is running.
 #[derive(Debug)]
 pub struct GatewayAddressMap(KernelMap<Address, u8>);
 

@@ -28,8 +28,8 @@ impl Generation {
             depth: 0,
         };
 
-        // Invalidate the flow cache as a map update would: make the counter odd to begin the
-        // update, and even to end it.
+        // Invalidate all cached flows by simulating a map update. The map change counter is odd
+        // during an update, and advances to the next even number afterwards.
         generation.set(number | 1)?;
         generation.set((number | 1) + 1)?;
         Ok(generation)
@@ -58,8 +58,9 @@ impl Generation {
     pub(crate) fn end(&mut self) {
         self.depth = self.depth.saturating_sub(1);
         if self.depth == 0 {
-            // A failed write is safe to ignore: the counter stays odd, which keeps the flow cache
-            // off until the next map update.
+            // A failure to advance the map change counter is safe to ignore. The BPF programs then
+            // still see an update in progress, and bypass the flow cache until the next update
+            // ends.
             let _ = self.set(self.number + 1);
         }
     }

@@ -151,7 +151,8 @@ pub(crate) fn load_programs(object: &mut Ebpf, config: &NodeConfig) -> Result<()
         ENDPOINT_PROGRAMS,
         HOST_PROGRAMS,
     ];
-    // Avoid loading a program twice: the second WireGuard program is also in `GUARD_PROGRAMS`.
+    // Add only the first of the WireGuard interface's two programs. The second is already listed in
+    // `GUARD_PROGRAMS`, and must not be loaded twice.
     let encryption_programs = GUARD_PROGRAMS.into_iter().chain([WIREGUARD_PROGRAMS[0]]);
     let interface_programs = interface_programs
         .into_iter()
@@ -483,8 +484,9 @@ fn create_tcx_link(
         loaded_program.attach_with_options(interface, hook, TcAttachOptions::TcxOrder(order))
     };
 
-    // All raw IP programs are inserted at the start of the hook, so that no third-party program
-    // runs between them and sees their temporary Ethernet header.
+    // The programs in `RAW_IP_PROGRAMS` add and remove a temporary Ethernet header on interfaces
+    // that have none. Insert them at the start of the hook, so that no third-party program runs
+    // between them and sees that header.
     let comes_first = position(program) < 0 || RAW_IP_PROGRAMS.contains(&program);
     let link_id = match relative_places
         .into_iter()
@@ -534,9 +536,9 @@ fn relative_places(
     Ok(places)
 }
 
-/// The range of the numbers that order the programs at a tc hook (see [`position`]). When adding a
-/// program, extend the range instead of reusing a number. After a rollback, the older agent can
-/// then recognize the program's clsact filter as unknown and delete it.
+/// The range of the numbers that order the programs at a tc hook (see [`position`]). Give a new
+/// program a number outside this range, and extend the range. After a rollback, the older agent
+/// then finds the program's clsact filter outside its own range, and deletes it.
 pub(crate) const POSITIONS: std::ops::RangeInclusive<i16> = -5..=2;
 
 /// Returns the position of a program at its hook. Programs with lower positions run first.
@@ -640,7 +642,7 @@ pub(crate) fn is_raw_ip(interface: &str) -> Result<bool, DatapathError> {
     Ok(request.hardware_type == libc::ARPHRD_NONE)
 }
 
-/// Creates the directory below `links` for the links of an interface.
+/// Creates the subdirectory of `links` in which an interface's BPF links are pinned.
 pub(crate) fn interface_directory(links: &Path, interface: &str) -> Result<PathBuf, DatapathError> {
     let directory = links.join(directory_name(interface, index_of(interface)?));
     create_directory(&directory).map(|()| directory)

@@ -26,7 +26,7 @@ const BPF_LINK_DETACH: libc::c_long = 34;
 pub(crate) fn replace_program(path: &Path, program: BorrowedFd<'_>) -> io::Result<()> {
     let link = open(path)?;
     let mut update: Attributes = [0; 16];
-    // Sets the `bpf_attr` fields `link_fd` and `new_prog_fd`.
+    // Pass the link and its new program in the `bpf_attr` fields `link_fd` and `new_prog_fd`.
     update[0] = pair(link.as_raw_fd(), program.as_raw_fd())?;
     bpf(BPF_LINK_UPDATE, &mut update).map(drop)
 }
@@ -39,7 +39,7 @@ pub(crate) fn replace_program(path: &Path, program: BorrowedFd<'_>) -> io::Resul
 pub(crate) fn detach(path: &Path) -> io::Result<()> {
     let link = open(path)?;
     let mut detach: Attributes = [0; 16];
-    // Sets the `bpf_attr` field `link_fd`.
+    // Pass the link to detach in the `bpf_attr` field `link_fd`.
     detach[0] = pair(link.as_raw_fd(), 0)?;
     bpf(BPF_LINK_DETACH, &mut detach).map(drop)
 }
@@ -47,7 +47,7 @@ pub(crate) fn detach(path: &Path) -> io::Result<()> {
 fn open(path: &Path) -> io::Result<OwnedFd> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut get: Attributes = [0; 16];
-    // Sets the `bpf_attr` field `pathname`.
+    // Pass the path of the pinned link in the `bpf_attr` field `pathname`.
     get[0] = path.as_ptr() as u64;
     owned(bpf(BPF_OBJ_GET, &mut get)?)
 }
@@ -62,14 +62,15 @@ pub(crate) fn create_hash(path: &Path, spec: &MapSpec) -> io::Result<()> {
     let number = |size: u32| i32::try_from(size).map_err(io::Error::other);
 
     let mut create: Attributes = [0; 16];
-    // Sets the `bpf_attr` fields `map_type`, `key_size`, `value_size` and `max_entries`.
+    // Describe the new map in the `bpf_attr` fields `map_type`, `key_size`, `value_size` and
+    // `max_entries`.
     create[0] = pair(BPF_MAP_TYPE_HASH, number(spec.key_size)?)?;
     create[1] = pair(number(spec.value_size)?, number(spec.max_entries)?)?;
     let map = owned(bpf(BPF_MAP_CREATE, &mut create)?)?;
 
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut pin: Attributes = [0; 16];
-    // Sets the `bpf_attr` fields `pathname` and `bpf_fd`.
+    // Pass the path and the map to pin there in the `bpf_attr` fields `pathname` and `bpf_fd`.
     pin[0] = path.as_ptr() as u64;
     pin[1] = pair(map.as_raw_fd(), 0)?;
     bpf(BPF_OBJ_PIN, &mut pin).map(drop)

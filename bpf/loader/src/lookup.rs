@@ -51,8 +51,9 @@ impl DatapathMaps {
         self.cidrs.find(&host_prefix(address))
     }
 
-    /// Looks up the most specific CIDR of a policy rule set that contains the address. A node's
-    /// router address (the gateway of its pods) is looked up as the node IP.
+    /// Among the CIDRs that the policy rules in `set` refer to, finds the longest that contains
+    /// `address`. If `address` is the default gateway of a node's pods, that node's IP is looked up
+    /// instead.
     ///
     /// # Errors
     /// [`MapError::Kernel`] if the kernel refuses to read the map.
@@ -93,7 +94,8 @@ impl DatapathMaps {
         self.policy.get(key)
     }
 
-    /// Passes all connections to `visit`, with the seconds until they expire.
+    /// Calls `visit` with each live connection tracking entry and the number of seconds until it
+    /// expires.
     pub fn each_connection(&self, mut visit: impl FnMut(ConnectionKey, ConnectionEntry, u32)) {
         let now = now();
         self.connections.each(|key, entry| {
@@ -109,8 +111,9 @@ impl DatapathMaps {
         });
     }
 
-    /// Counts the open connections that a local pod has accepted on a port. A connection matches if
-    /// its key equals `pattern` in all fields except `source_port` and `endpoint_tag`.
+    /// Counts the open connections that a local pod has accepted from one client address on one
+    /// port. Connection tracking keys are compared with `pattern`, ignoring `source_port` and
+    /// `endpoint_tag`.
     pub fn count_connections(&self, pattern: &ConnectionKey) -> u32 {
         let mut count = 0;
         self.each_connection(|key, entry, _| {

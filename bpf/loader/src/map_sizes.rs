@@ -62,14 +62,16 @@ pub struct MapSizes {
     /// rather than at the socket, such as connections from external clients. Entry size and
     /// eviction are the same as for `masquerade`.
     pub service_flows: u32,
-    /// The maximum number of connected sockets that overflow the `CONNECTED` array because another
-    /// socket uses their index. Each entry takes about 110 bytes.
+    /// The capacity of the overflow map for sockets that are connected to services. A socket is
+    /// stored there if its slot in the `CONNECTED` array is taken. Each entry takes about 110
+    /// bytes.
     ///
     /// A full map evicts the least recently used socket. `getpeername` on that socket then returns
     /// the backend address instead of the service address.
     pub sockets: u32,
-    /// The maximum number of entries for the backends of open, unconnected UDP sockets. A backend
-    /// needs two entries of about 120 bytes each. A full map evicts the least recently used entry.
+    /// The capacity of the map that remembers which service backends unconnected UDP sockets send
+    /// to. A backend needs two entries of about 120 bytes each. A full map evicts the least
+    /// recently used entry.
     pub udp_peers: u32,
     /// Size of the event ring buffer in bytes: a power of two, at least one page. An event has 72 bytes.
     pub events: u32,

@@ -265,8 +265,9 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 60] {
             SERVICE_FLOWS,
             MapSpec::new::<ServiceFlowKey, ServiceFlow>(LruHash, sizes.service_flows),
         ),
-        // These arrays list the connections that own NAT entries. One extra entry in each array
-        // counts the translations that were created.
+        // These arrays record which connection uses each NAT translation, so that the translations
+        // of closed connections can be reclaimed. One extra element in each array counts the
+        // translations that were created.
         (
             MASQUERADE_OWNERS,
             MapSpec::new::<u32, Owner>(Array, owner_slots(sizes.masquerade) + 1),
@@ -395,8 +396,8 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 60] {
 /// Each name is paired with the map layout version ([`SCHEMA`](landbridge_bpf_maps::SCHEMA)) in
 /// which the meaning of the map's entries last changed.
 pub(crate) const KEPT_ON_UPGRADE: [(&str, u32); 14] = [
-    // The map of blocked source CIDRs is an exception. The agent writes it, but refilling it would
-    // leave those sources unblocked for seconds.
+    // The map of blocked source CIDRs is kept across upgrades although the agent could refill it,
+    // because those sources would be unblocked for the seconds that this takes.
     (PREFILTER, 15),
     (PROXY, 13),
     (NAMED_ADDRESSES, 13),

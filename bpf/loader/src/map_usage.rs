@@ -110,15 +110,16 @@ impl MapUsage {
             }
         });
 
-        // Connections from external clients to local pods were counted as masqueraded, but are not.
-        // Each has an additional ingress entry in the connection table, so subtract the number of
-        // those entries.
+        // The scan counted all connections from external clients to pods as masqueraded, but those
+        // to pods on this node are not. Each of those also has an ingress entry in the connection
+        // table, so subtract the number of such entries.
         counts.masqueraded = counts.masqueraded.saturating_sub(local_backend_connections);
         counts
     }
 
-    /// Returns whether an egress connection to `peer_identity` may be masqueraded. That applies to
-    /// pod traffic that leaves the mesh, and to external clients whose backend is not this node.
+    /// Returns whether this node might apply SNAT to a connection whose destination has
+    /// `peer_identity`. That is the case for pod traffic that leaves the mesh, and for an external
+    /// client's connection to any service backend other than the node itself.
     const fn may_be_masqueraded(&self, key: &ConnectionKey, peer_identity: u32) -> bool {
         let is_external_client = key.endpoint_tag == 0;
         if is_external_client {

@@ -9,14 +9,16 @@ use crate::error::MapError;
 use crate::generation::{Change, Generation};
 use crate::map_specs::NODES;
 
-/// Reads and writes the other nodes of the mesh. See [`DatapathMaps::nodes`](crate::DatapathMaps::nodes).
+/// Reads and writes the BPF map that holds the tunnel endpoints of other nodes. See
+/// [`DatapathMaps::nodes`](crate::DatapathMaps::nodes).
 pub struct Nodes<'a> {
     pub(crate) map: &'a mut Array<MapData, NodeEntry>,
     pub(crate) generation: &'a mut Generation,
 }
 
 impl Nodes<'_> {
-    /// Sets the entry of a node. Packets to its pods go to the new address from then on.
+    /// Sets the tunnel endpoint of a remote node. Packets for that node's pods go to this endpoint
+    /// from then on.
     ///
     /// # Errors
     /// [`MapError::NoSuchEntry`] if the number is 0 or too large for the map, or [`MapError::Kernel`].

@@ -11,7 +11,8 @@ pub(crate) static RELEASED: &[u8] =
 #[cfg(feature = "trial")]
 static TRIAL: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/landbridge-trial.o"));
 
-/// The name of the BPF global constant that selects an [`InjectedFault`]. A value of 0 selects none.
+/// The name of the global constant with which tests enable a deliberate bug ([`InjectedFault`]) in
+/// the BPF programs. A value of 0 enables none.
 #[cfg(feature = "trial")]
 const INJECTED_FAULT: &str = "INJECTED_FAULT";
 // The loader borrows the value of a global constant, so the value must be static.

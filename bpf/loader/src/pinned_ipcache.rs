@@ -17,7 +17,8 @@ use crate::services::{ServiceMaps, Services};
 use crate::typed_map::{Entries as _, KernelMap};
 use crate::upgrade::{self, MAPS};
 
-/// A reader for the ipcache of a running datapath. The reader becomes stale when the ipcache grows.
+/// A reader for the ipcache of a running datapath. It stops seeing updates when the datapath
+/// replaces the ipcache with a larger BPF map.
 #[derive(Debug)]
 pub struct PinnedIpcache(Ipcache);
 
@@ -57,7 +58,8 @@ pub fn pinned_entries(pins: &Path) -> Result<BTreeSet<String>, MapError> {
     let len = |name| Ok::<_, MapError>(map_specs::read(name, &folder.join(name))?.max_entries);
     let open = |name| MapData::from_pin(folder.join(name)).map_err(MapError::reading(name));
 
-    // The hash maps and tries are opened with a capacity of 0, which only write errors would use.
+    // Pass 0 as the capacity of the hash maps and tries. The capacity is only used to report failed
+    // writes, and this function only reads.
     let services = ServiceMaps::new(
         KernelMap::new(SERVICES, 0, Map::HashMap(open(SERVICES)?))?,
         MmapArray::new(BACKENDS, len(BACKENDS)?, &Map::Array(open(BACKENDS)?))?,

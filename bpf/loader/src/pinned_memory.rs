@@ -1,4 +1,4 @@
-//! Measures the memory of the maps of a datapath that another process writes. For benchmarks.
+//! Lets benchmarks measure the memory usage of BPF maps that another process has pinned.
 
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::Path;

@@ -16,7 +16,8 @@ use crate::map_specs::{NAMED_ADDRESSES, PROXY};
 use crate::map_usage::now;
 
 /// The BPF maps for the proxy's liveness (`PROXY`) and for the addresses that DNS policies allow
-/// (`NAMED_ADDRESSES`). Writing to them does not require invalidating the flow cache.
+/// (`NAMED_ADDRESSES`). The decisions that the datapath has cached per flow stay valid when these
+/// maps change.
 ///
 /// All methods fail with [`MapError::Kernel`] if the kernel refuses the access.
 pub struct ProxyMaps {

@@ -23,7 +23,8 @@ pub(crate) struct RangeAllocator {
     free: BTreeMap<u32, u32>,
     /// Free ranges as (length, first entry), to find the smallest one that is large enough.
     by_len: BTreeSet<(u32, u32)>,
-    /// Released ranges as (first entry, length), oldest first.
+    /// Released ranges that are not reused yet because a BPF program may still be reading them, as
+    /// (first entry, length), oldest first.
     quarantine: VecDeque<(u32, u32)>,
 }
 
@@ -47,7 +48,8 @@ impl RangeAllocator {
         self.free.values().sum::<u32>() + self.quarantine.iter().map(|(_, len)| len).sum::<u32>()
     }
 
-    /// Marks a range as used. Returns false if part of it is not free.
+    /// Marks `len` array entries as allocated, starting at index `first`. Returns false if any of
+    /// them is not free.
     #[must_use]
     pub(crate) fn reserve(&mut self, first: u32, len: u32) -> bool {
         if len == 0 {

@@ -81,8 +81,9 @@ impl SocketMap {
         Ok(count)
     }
 
-    /// Switches all readers to a larger map, once the programs use that map. The entries are copied
-    /// again to include the sockets that have connected since the first copy.
+    /// Completes a resize of the `SOCKET_SERVICE` map by pointing all clones of this handle at
+    /// `larger`, which the BPF programs must already use. Copies the old map's entries once more,
+    /// to include sockets that connected during the resize.
     pub(crate) fn replace(&self, larger: &Self) -> Result<(), MapError> {
         let mut old_map = self.0.write().unwrap_or_else(PoisonError::into_inner);
         let mut new_map = larger.0.write().unwrap_or_else(PoisonError::into_inner);
@@ -96,7 +97,8 @@ impl SocketMap {
 /// Looks up the service address to which a socket originally connected, and the selected backend.
 pub struct ConnectedSockets {
     connected: Array<MapData, ConnectedSocket>,
-    /// The overflow map for sockets whose index in the `connected` array is used by another socket.
+    /// Holds the service and backend of each socket whose slot in the `connected` array is already
+    /// taken by another socket.
     rest: SocketMap,
     service_flows: MapData,
 }

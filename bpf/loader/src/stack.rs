@@ -212,8 +212,8 @@ fn every_call_chain_fits_into_the_stack() {
         too_large.join("\n")
     );
 
-    // Check the stack analysis itself: it must find a known chain of nested calls, with a plausible
-    // frame size.
+    // Make sure that the test does not pass merely because the stack analysis found nothing: it
+    // must find a known chain of nested calls, with a plausible frame size.
     let known = ["pod_slow", "check_endpoint_global", "matching_global"];
     let known = chains
         .iter()

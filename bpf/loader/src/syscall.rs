@@ -6,7 +6,7 @@ use std::os::fd::{FromRawFd, OwnedFd};
 /// The first bytes of `union bpf_attr` (`include/uapi/linux/bpf.h`). The kernel takes the rest as zero.
 pub(crate) type Attributes = [u64; 16];
 
-/// Packs two consecutive `u32` fields into one word.
+/// Packs two consecutive `u32` fields of the kernel's `bpf_attr` into one 64-bit word.
 pub(crate) fn pair(first: i32, second: i32) -> io::Result<u64> {
     let first = u32::try_from(first).map_err(|_| io::ErrorKind::InvalidInput)?;
     let second = u32::try_from(second).map_err(|_| io::ErrorKind::InvalidInput)?;

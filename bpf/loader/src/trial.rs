@@ -99,7 +99,7 @@ pub struct TrialResult {
 /// The tc action that a BPF program returned in a test run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrialAction {
-    /// Continue with the next program or the network stack.
+    /// The packet continues to the next tc program or to the network stack.
     Pass,
     Drop,
     /// Send the frame to another interface.
@@ -119,7 +119,8 @@ mod field {
     /// The number of 32-bit words in `struct __sk_buff` up to the end of `cb`.
     pub(super) const COUNT: usize = 17;
 }
-/// Additional programs of [`Build::Trial`], for benchmarks.
+/// The names of the BPF programs for benchmarks, which exist only in the test build,
+/// [`Build::Trial`].
 const BENCHMARKS: [&str; 5] = [
     "no_op",
     "encapsulate",
@@ -157,7 +158,7 @@ impl Trial {
         tail_calls::set_all(&mut object)?;
 
         for name in BENCHMARKS {
-            // `Build::Released` does not contain the benchmark programs.
+            // Skip missing benchmark programs, because the production build does not contain them.
             if let Some(Program::SchedClassifier(program)) = object.program_mut(name) {
                 program.load().map_err(|source| DatapathError::Load {
                     program: name,
@@ -313,7 +314,7 @@ impl Trial {
 }
 
 impl TrialAction {
-    /// Converts a return value (`TC_ACT_*` in `linux/pkt_cls.h`).
+    /// Decodes the return value of a tc program (`TC_ACT_*` in `linux/pkt_cls.h`).
     fn from_return_value(value: u32) -> Self {
         match value.cast_signed() {
             -1 => Self::Pass,

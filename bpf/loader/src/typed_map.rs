@@ -89,7 +89,8 @@ impl<K: Pod + Ord + Default, V: Pod + Default> KernelMap<K, V> {
         })
     }
 
-    /// Looks up a key as the programs do. In a trie, this finds the longest prefix.
+    /// Looks up a key as a BPF program would. In an LPM trie, this finds the longest matching
+    /// prefix instead of the exact key.
     pub(crate) fn find(&self, key: &K) -> Result<Option<V>, MapError> {
         match self.map.get(key, 0) {
             Ok(value) => Ok(Some(value)),

@@ -31,8 +31,9 @@ use crate::map_specs::{self, KEPT_ON_UPGRADE, MapSpec};
 
 /// The name of the subdirectory in which each version pins its BPF maps.
 pub(crate) const MAPS: &str = "maps";
-/// The directory that lists the maps that upgrades keep, as empty subdirectories such as
-/// `CONNECTIONS-9`. All directories of a version other than `kept` and `maps` contain links.
+/// The directory that tells other Landbridge versions which BPF maps they can reuse. It has an
+/// empty subdirectory per map, such as `CONNECTIONS-9`, where 9 is the layout version in which the
+/// entries last changed their meaning. All sibling directories except `maps` hold pinned BPF links.
 const KEPT: &str = "kept";
 /// The name suffix of the directory that holds the old BPF maps after map sizes have changed.
 const RESIZED: &str = "-resized";
@@ -67,8 +68,8 @@ pub(crate) fn set_aside_resized(pins: &Path, sizes: &MapSizes) -> Result<(), Dat
         let pin = maps.join(name);
         let destination = resized_maps.join(name);
         if destination.exists() {
-            // An interrupted resize has already moved the original map. The map at `pin` is its
-            // replacement, which was never filled, so delete it.
+            // An earlier resize was interrupted after it had moved the original BPF map aside and
+            // pinned a replacement. The replacement was never filled, so delete it.
             remove(&pin)?;
         } else {
             rename(&pin, &destination)?;
@@ -204,8 +205,8 @@ pub(crate) fn move_pins(
         }
     }
 
-    // Move the link directory of each interface or cgroup, such as `uplink/eth0@2`. The links keep
-    // running the previous version's programs.
+    // Move the pinned BPF links of each interface or cgroup, such as `uplink/eth0@2`, into this
+    // version's directory. The previous version's programs stay attached through them.
     for links in link_groups(old_directory)? {
         for directory in directories(&links)? {
             let destination = current.join(links.strip_prefix(old_directory).unwrap_or(&links));

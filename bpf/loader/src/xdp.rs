@@ -12,8 +12,8 @@ use crate::link;
 
 /// The name of the XDP program, and of the pin of its link.
 pub(crate) const ACTIVE: &str = "xdp_uplink";
-/// The pass-through XDP program that replaces [`ACTIVE`] during fault injection, so that the tc
-/// programs see all packets.
+/// The name of an XDP program that passes every packet on. It replaces the [normal program](ACTIVE)
+/// during fault injection, so that no packet bypasses the tc programs.
 pub(crate) const PAUSED: &str = "xdp_paused";
 
 /// The reason why the datapath's XDP program could not be attached to an interface.

@@ -67,15 +67,15 @@ impl ConnectionEntry {
     /// Set if the client connected to a service address, which this node must restore as the source
     /// of replies. See [`ServiceFlow`](crate::ServiceFlow).
     pub const TRANSLATED: u32 = 1 << 3;
-    /// The connection goes through the proxy. This flag is stored in [`Connection::flags`], not in
-    /// the four flag bits of the connection state.
+    /// Set if the connection is redirected to the node's proxy. Unlike the other flags, it is
+    /// stored in [`Connection::flags`], not in the four flag bits of the `CONNECTION_STATES` map.
     pub const PROXIED: u32 = 1 << 5;
 }
 
 /// The number of connections that fit into one hash bucket (group) of the connection table.
 pub const CONNECTIONS_PER_GROUP: usize = 16;
 
-/// The states of the connections in one hash bucket (group) of the connection table. Value of the
+/// The states of the connections in one hash bucket of the connection table. Value of the
 /// `CONNECTION_STATES` map, a `BPF_MAP_TYPE_ARRAY`.
 ///
 /// The map's last entry holds the secret hash key instead of a bucket. An attacker who knew the key
@@ -106,9 +106,9 @@ pub struct Connection {
     pub key: ConnectionKey,
     /// The security identity of the endpoint's peer in this connection.
     pub peer: u32,
-    /// Contains [`ConnectionEntry::PROXIED`] if the connection's first packet went to the proxy. The
-    /// bits from [`Connection::CONFIRMED_PEER_SHIFT`] upwards hold the peer's security identity as
-    /// known to the proxy.
+    /// Contains [`ConnectionEntry::PROXIED`] if the connection's first packet went to the proxy.
+    /// The bits from [`Connection::CONFIRMED_PEER_SHIFT`] upwards hold the security identity that
+    /// the proxy attributes to the other end of the connection.
     pub flags: u32,
     pub progress: Progress,
 }
@@ -121,7 +121,8 @@ pub struct Progress {
     /// The ID of the service that the client connected to. It is 0 if the connection is not used to
     /// judge the backend's health, or if its success or failure has already been counted.
     pub service: u32,
-    /// When the client acknowledged the SYN-ACK, in units of 2^20 ns; 0 before that.
+    /// The time at which the client acknowledged the SYN-ACK, in units of 2^20 ns (about a
+    /// millisecond). It is 0 until the TCP handshake is complete.
     pub established_at: u32,
     /// The sequence number of the client's first byte of data.
     pub first_sequence: u32,
@@ -130,8 +131,8 @@ pub struct Progress {
 }
 
 impl Connection {
-    /// The left shift with which [`Connection::flags`] stores the security identity that the proxy
-    /// knows for the connection's peer.
+    /// The bit position in [`Connection::flags`] of the security identity that the proxy attributes
+    /// to the other end of the connection.
     pub const CONFIRMED_PEER_SHIFT: u32 = 7;
 
     /// Returns the bytes of this value as 64-bit words.

@@ -59,7 +59,8 @@ impl PrefilterKey {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pacing {
     pub bits_per_second: u64,
-    /// When the next packet may leave, in nanoseconds of the monotonic clock. The programs write it.
+    /// The earliest time at which the pod's bandwidth limit lets its next packet leave, in
+    /// nanoseconds of the monotonic clock. The BPF programs update this field.
     pub next_departure: u64,
 }
 

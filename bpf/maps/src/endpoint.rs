@@ -28,10 +28,11 @@ pub struct Endpoint {
     /// set if a rule has the [port prefix length](crate::PolicyKey::port_prefix_len) `n`. Each set
     /// bit costs an additional map lookup per packet.
     pub port_prefixes: u16,
-    /// The combinations of peer kind and port match that none of the pod's ingress rules uses. The
-    /// BPF programs skip the policy lookups for these combinations.
+    /// The policy map lookups that the BPF programs can skip, because none of the pod's ingress
+    /// rules could match them. There is one lookup for each way of selecting the peer and the port.
     pub ingress_unused_forms: KeyForms,
-    /// The combinations of peer kind and port match that none of the pod's egress rules uses.
+    /// The policy map lookups that the BPF programs can skip, because none of the pod's egress
+    /// rules could match them.
     pub egress_unused_forms: KeyForms,
     /// A bit set of endpoint options, such as [`Endpoint::AUDIT`].
     pub flags: u32,
@@ -41,8 +42,9 @@ impl Endpoint {
     /// The key under which the node itself is stored in `ENDPOINTS` while a host policy selects it.
     /// The key is `::1`, which never appears in a valid packet on the network.
     pub const HOST_KEY: Address = Address::from_words([0, 0, 0, 1u32.to_be()]);
-    /// The interface index of the endpoint that represents the node itself. It is the loopback
-    /// interface's index, so the [tag](Self::tag) derived from it differs from every pod's.
+    /// The interface index of the endpoint that represents the node itself. Endpoints are told
+    /// apart by a [tag](Self::tag) taken from this index, so the node uses the loopback index,
+    /// which no pod has.
     pub const HOST_INTERFACE: u32 = 1;
 
     /// Audit mode: reports traffic that policies would deny, but lets it through.
@@ -51,8 +53,9 @@ impl Endpoint {
     /// discipline on the node's end of its veth pair.
     pub const RATE_LIMITED: u32 = 2;
 
-    /// Enables audit mode only for connections from the `world` identity. That includes the pods of
-    /// another CNI if that CNI masquerades their traffic.
+    /// Reports policy denials without enforcing them, but only for connections from outside the
+    /// mesh (the `world` identity). That includes the pods of another CNI if that CNI masquerades
+    /// their traffic.
     pub const AUDIT_WORLD: u32 = 4;
 
     /// Returns the pod's tag, a number that distinguishes it from earlier pods with the same IP.
@@ -73,7 +76,7 @@ impl Endpoint {
 }
 
 /// The capacity of the `SOCKET_BYPASS` hash map. Its keys are the network namespace cookies of the
-/// pods that bypass socket-level load balancing. Their packets are translated instead.
+/// pods for which service addresses are translated in each packet instead of at the socket.
 pub const SOCKET_BYPASS_LEN: u32 = 1 << 12;
 
 /// Size of the `POD_NAMESPACES` map, a `BPF_MAP_TYPE_HASH` from each pod IP of this node to the cookie of the pod's network namespace.

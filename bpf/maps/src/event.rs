@@ -25,7 +25,8 @@ pub struct Event {
     pub len: u16,
     /// The type of the event, as the number of an [`EventKind`].
     pub kind: u8,
-    /// A [`Reason`](crate::Reason) for drops and policy verdicts, a [`TracePoint`] for traces.
+    /// For a drop or a policy verdict, the [`Reason`](crate::Reason) for the decision. For a trace
+    /// event, the [`TracePoint`] at which the datapath saw the packet.
     pub sub_type: u8,
     /// IP protocol number.
     pub protocol: u8,
@@ -68,7 +69,8 @@ pub struct SocketEvent {
     pub cgroup: u64,
     /// The service and the selected backend. The backend address is `::` if the service has none.
     pub translation: SocketTranslation,
-    /// The result of the address translation, as the number of a [`SocketPoint`].
+    /// Whether a service address was translated to a backend, was translated back, or had no
+    /// backend, as the number of a [`SocketPoint`].
     pub point: u8,
     /// IP protocol number.
     pub protocol: u8,
@@ -98,7 +100,8 @@ pub enum EventKind {
 impl EventKind {
     pub const ALL: [Self; 4] = [Self::Drop, Self::Trace, Self::PolicyVerdict, Self::Socket];
 
-    /// The bit for this kind in [`EventControl::kinds`].
+    /// Returns the bit in [`EventControl::kinds`] that makes the BPF programs report events of this
+    /// kind.
     pub const fn bit(self) -> u32 {
         1 << self as u8
     }
@@ -158,8 +161,8 @@ pub enum SocketPoint {
     BeforeForward = 1,
     /// The service address was replaced by a backend.
     AfterForward = 2,
-    /// The address of a backend was replaced by the service, in a received message or in the answer of
-    /// `getpeername`.
+    /// A backend's address was translated back to the service address, either as the sender of a
+    /// received message or in the result of `getpeername`.
     AfterReverse = 4,
 }
 
@@ -178,8 +181,8 @@ pub struct EventControl {
 }
 
 impl EventControl {
-    /// A flag that requests more verbose events: one for every arriving packet that takes the slow
-    /// path, and one for every message that a socket receives.
+    /// A flag that requests more verbose events: one for every packet that enters the datapath and
+    /// misses the flow cache, and one for every message that a socket receives.
     pub const ARRIVALS: u32 = 1 << 31;
 }
 
@@ -191,7 +194,8 @@ pub struct EventBudget {
     /// When the event rate limiter's bucket was last refilled, in nanoseconds of the monotonic
     /// clock.
     pub refilled_at: u64,
-    /// Number of tokens left at the last refill. The bucket gains one token per nanosecond.
+    /// The number of tokens left in the event rate limiter's bucket at the last refill. The bucket
+    /// gains one token per nanosecond.
     pub tokens: u64,
     /// Number of events that were lost to the rate limit.
     pub limited: u64,

@@ -69,8 +69,8 @@ impl HeldPacket {
     /// instead.
     const MARK: u32 = 0x4c << 24;
 
-    /// Creates the forwarding metadata for a packet that a drill delays. Only the low 24 bits of
-    /// `identity` are kept, as in a tunnel header.
+    /// Creates the metadata that is needed to forward a packet after an injected delay. Only the
+    /// low 24 bits of the sender's security `identity` are kept, as in a tunnel header.
     #[must_use]
     pub const fn new(identity: u32, way: u32, millis: u32) -> Self {
         Self {

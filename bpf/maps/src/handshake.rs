@@ -159,8 +159,9 @@ pub enum ConnectResult {
     /// The backend has sent data to the client. This is counted once per connection, at the latest
     /// when the connection ends.
     Responded = 4,
-    /// The connection used up all its attempts, or the service had no backend. A late reply from a
-    /// backend decrements this count.
+    /// The connection failed on every backend that it was allowed to try, or the service had no
+    /// backend. If a backend replies after all, the failure is subtracted from the statistics
+    /// again.
     Failed = 5,
     /// The backend replied to a connection attempt that had already been counted as unanswered.
     Late = 6,
@@ -239,8 +240,8 @@ pub struct ObservedBackend {
 
 /// A TCP socket that has connected to a service. Value of the `CALLS` map, a `BPF_MAP_TYPE_ARRAY`.
 ///
-/// The index is the low bits of the socket cookie. A newer socket replaces an older socket with the
-/// same index, whose final result is then not counted.
+/// The array is indexed by the low bits of the socket cookie. On a collision, the newer socket
+/// overwrites the older one, whose outcome is then missing from the connection statistics.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Call {

@@ -56,7 +56,7 @@ impl Exemption {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeAddress {
     pub node: NodeNumber,
-    /// 1 while the node has a host policy. Pods then reach the node through the tunnel, so that the
-    /// node learns their identity.
+    /// 1 while a host firewall policy applies to the node. Pods then reach the node through the
+    /// tunnel, which carries the security identity that the policy needs.
     pub has_policy: u32,
 }

@@ -26,7 +26,8 @@ pub enum InjectedFault {
 pub const TRIAL_ADDRESSES: u32 = 1 << 19;
 
 impl InjectedFault {
-    /// The faults that are bugs: the tests must fail with each of them.
+    /// The injected faults that simulate bugs. Each must make a test fail, which shows that the
+    /// tests can detect such a bug.
     pub const BUGS: [Self; 5] = [
         Self::PolicySkippedForReplies,
         Self::ChecksumOffByOne,

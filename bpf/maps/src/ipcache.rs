@@ -34,8 +34,9 @@ pub mod identity {
     /// The first of the pseudo-identities by which policy rules refer to the CIDRs in the
     /// `IP_BLOCKS` map. See [`BlockEntry`](crate::BlockEntry).
     pub const FIRST_BLOCK: u32 = 2 << 24;
-    /// In a policy rule, this value plus a cluster ID matches the pods of that cluster whose
-    /// identity is not [known](crate::PolicyKey::known).
+    /// The first of the pseudo-identities for pods whose security identity is not yet
+    /// [known](crate::PolicyKey::known) to this node. A policy rule adds a cluster ID to this value
+    /// to match all such pods of that cluster.
     pub const FIRST_UNKNOWN_POD: u32 = 3 << 24;
     /// The first of the pseudo-identities by which policy rules refer to `toFQDNs` selectors. The
     /// lower bits are a hash of the selector. See [`NameEntry`](crate::NameEntry).
@@ -86,8 +87,8 @@ pub struct IpcacheLine(pub [IpcacheSlot; 4]);
 pub struct IpcacheSlot {
     /// The whole IPv4 address, or the last four bytes of an IPv6 address.
     pub address_suffix: [u8; 4],
-    /// A counter that is incremented whenever an address is stored in or removed from this part of
-    /// the ipcache bucket. An even value means that no address is stored.
+    /// A counter that lets readers detect concurrent writes, as in a seqlock. It is incremented
+    /// whenever this slot is filled or cleared, and is even while the slot is empty.
     pub sequence: u16,
     /// The number of addresses in this bucket that overflowed into `IPCACHE_REST`. Only the first
     /// slot uses this field. Once the count reaches 65,535, it no longer changes.

@@ -53,7 +53,8 @@ impl PartialEq for FlowKey {
     }
 }
 
-/// The program that handles the packets of a flow.
+/// Identifies which BPF program, and thus which point in the datapath, a flow cache entry applies
+/// to.
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hook {
@@ -110,7 +111,8 @@ pub enum ForwardTo {
     Uplink = 3,
     /// The packets are passed to the network stack of this node.
     Stack = 4,
-    /// The packets are neither from nor to a pod, so they pass unchanged and are not counted.
+    /// The packets are neither from nor to a pod, so they pass unchanged and are left out of the
+    /// packet counters.
     PassThrough = 5,
 }
 

@@ -39,6 +39,7 @@ impl LruMap {
     ];
 }
 
-/// The size of the `UNWRITTEN` array, which has one counter of lost entries for each [`LruMap`].
+/// The size of the `UNWRITTEN` array, which counts failed insertions and evictions of established
+/// connections for each [`LruMap`].
 pub const UNWRITTEN_LEN: u32 = 7;
 const _: () = assert!(LruMap::ALL.len() == UNWRITTEN_LEN as usize);

@@ -42,6 +42,7 @@ pub struct MasqueradeEntry {
     /// The translated port in network byte order, or the translated identifier of an ICMP echo.
     pub port: [u8; 2],
     /// The [tag](crate::Endpoint::tag) that identifies the pod, or 0 for an external client. It is
-    /// needed to find the connection tracking entry, whose lifetime the translation shares.
+    /// needed to look up the connection tracking entry, because a masquerading entry is valid only
+    /// as long as its connection is tracked.
     pub endpoint_tag: u16,
 }

@@ -26,7 +26,7 @@ impl Uplink {
         interface: 0,
     };
 
-    /// Returns the [`NodeConfig::uplinks`] of a node with this uplink only.
+    /// Returns a list for [`NodeConfig::uplinks`] in which this interface is the only used entry.
     #[must_use]
     pub const fn alone(self) -> [Self; MAX_UPLINKS] {
         [self, Self::NONE, Self::NONE, Self::NONE]
@@ -54,10 +54,11 @@ pub struct NodeConfig {
     /// The address that answers health probes from other nodes. It is the second address of the
     /// IPv4 pod CIDR, or `::` if the node has no such CIDR.
     pub health: Address,
-    /// The IPv6 gateway of the pods, taken from the IPv6 pod CIDR in the same way as `router`.
+    /// The IPv6 gateway of the pods. It is the first address of the node's IPv6 pod CIDR, or `::`
+    /// if the node has no such CIDR.
     pub router6: Address,
-    /// The IPv6 address that answers health probes, taken from the IPv6 pod CIDR in the same way as
-    /// `health`.
+    /// The IPv6 address that answers health probes. It is the second address of the node's IPv6 pod
+    /// CIDR, or `::` if the node has no such CIDR.
     pub health6: Address,
     /// The interfaces to other nodes and external hosts, with unused entries at the end. The first
     /// uplink is the fallback for packets whose route does not lead through any uplink.
@@ -71,8 +72,8 @@ pub struct NodeConfig {
     pub overlay_port: u32,
     /// ID of the node's cluster.
     pub cluster: u32,
-    /// Number of identity bits below the cluster ID: 16 in a mesh of up to 255 clusters, 15 in one of up to
-    /// 511.
+    /// The bit position at which the cluster ID starts within a numeric security identity: 16 in a
+    /// mesh of up to 255 clusters, and 15 in a mesh of up to 511.
     pub cluster_shift: u32,
     /// A bit set of datapath options, such as [`NodeConfig::DIRECT`].
     pub flags: u32,
@@ -103,7 +104,8 @@ impl NodeConfig {
     /// kube-proxy also runs on the node, and keeps handling the existing external TCP connections
     /// that the BPF programs do not track.
     pub const BESIDE_KUBE_PROXY: u32 = 8;
-    /// The node may have pods of another CNI. The network stack forwards between them and the tunnel.
+    /// The node is migrating from another CNI plugin and may still have pods of that plugin. The
+    /// kernel's network stack forwards packets between those pods and the overlay tunnel.
     pub const MIGRATION: u32 = 16;
     /// Another CNI manages pod addresses and routes. The network stack forwards all pod traffic to
     /// and from the uplinks, where no BPF programs are attached. Requires [`NodeConfig::DIRECT`].

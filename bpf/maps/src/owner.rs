@@ -13,8 +13,9 @@ use crate::ConnectionKey;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Owner {
     pub connection: ConnectionKey,
-    /// When the translation was created, in the unit of [`ConnectionEntry::expires_at`](crate::ConnectionEntry::expires_at).
-    /// The value is 0 if this array entry was never used.
+    /// When the NAT entry was created, in eighths of a second like
+    /// [`ConnectionEntry::expires_at`](crate::ConnectionEntry::expires_at). The value is 0 if this
+    /// array entry was never used.
     pub created_at: u32,
     /// Reserved, always 0.
     pub reserved: u32,

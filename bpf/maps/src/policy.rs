@@ -58,11 +58,12 @@ impl PolicyKey {
     /// The [port prefix length](Self::port_prefix_len) of a rule that matches exactly one port.
     pub const ONE_PORT: u8 = 16;
 
-    /// Returns the `POLICY` key that marks an identity as known, meaning that its labels were taken
-    /// into account when the rules were computed. The key belongs to no rule set.
+    /// Returns the key of a marker entry in the `POLICY` map. The marker tells the BPF programs
+    /// that the agent knew the labels of this security identity when it computed the rules. It
+    /// belongs to no rule set.
     ///
-    /// Such keys exist only for clusters for which some rule matches pods with an unknown identity
-    /// ([`identity::FIRST_UNKNOWN_POD`]).
+    /// Markers are written for a cluster only if some rule applies to those of its pods whose
+    /// labels are not known yet ([`identity::FIRST_UNKNOWN_POD`]).
     #[inline]
     #[must_use]
     pub const fn known(identity: u32) -> Self {
@@ -127,17 +128,19 @@ impl BlockKey {
     }
 }
 
-/// The value of the `IP_BLOCKS` map: the synthetic identities that stand for a CIDR in policy
-/// lookups ([`PolicyKey::peer`]), or 0 if the CIDR has no rules.
+/// The value of the `IP_BLOCKS` map. Policy rules are keyed by security identity
+/// ([`PolicyKey::peer`]), so this map assigns synthetic identities to each CIDR. An identity of 0
+/// means that the CIDR has no rules.
 ///
 /// The values start at [`identity::FIRST_BLOCK`], and CIDRs with the same rules share a value.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BlockEntry {
-    /// The identity under which a CIDR's rules are looked up for an address outside the mesh.
+    /// The identity to use in policy lookups if the address that matched the CIDR is outside the
+    /// mesh.
     pub outside: u32,
-    /// The identity under which a CIDR's rules are looked up for a pod or node address. Only the
-    /// CIDRs of Kubernetes policies select such addresses.
+    /// The identity to use in policy lookups if the address that matched the CIDR belongs to a pod
+    /// or node. Only the CIDR rules of Kubernetes policies apply to such addresses.
     pub mesh: u32,
 }
 
@@ -162,12 +165,13 @@ impl KeyForms {
     pub const NAMES: Self = Self(1 << 13);
     /// Flags policy rules that redirect to the proxy or require mTLS.
     pub const PROXY: Self = Self(1 << 12);
-    /// Each [`PeerKind`] has three flags, for rules that match a single port, a whole protocol, or
-    /// all protocols.
+    /// The number of bits for each way of selecting peers ([`PeerKind`]): one each for rules that
+    /// match a single port, a whole protocol, or all protocols.
     const PER_PEER: u8 = 3;
 
-    /// Returns the flags for the kinds of lookup that are needed to find the policy rule `key`.
-    /// Port ranges have no flag, because they are tracked separately.
+    /// Returns the flags that tell the BPF programs which map lookups they must perform to find the
+    /// policy rule `key`. Port ranges have no flag, because each endpoint tracks them in its
+    /// `port_prefixes`.
     #[inline]
     #[must_use]
     pub const fn of(key: &PolicyKey) -> Self {
@@ -186,28 +190,32 @@ impl KeyForms {
         }
     }
 
-    /// Returns the bit for policy rules that match this [`PeerKind`] and a single port.
+    /// Returns the flag for policy rules that match a single port. `kind` says how the rules select
+    /// their peers, as a [`PeerKind`].
     #[inline]
     #[must_use]
     pub const fn of_port(kind: u8) -> Self {
         Self(1 << (kind * Self::PER_PEER))
     }
 
-    /// Returns the bit for policy rules that match this [`PeerKind`] and all ports of a protocol.
+    /// Returns the flag for policy rules that match all ports of a protocol. `kind` says how the
+    /// rules select their peers, as a [`PeerKind`].
     #[inline]
     #[must_use]
     pub const fn of_protocol(kind: u8) -> Self {
         Self(Self::of_port(kind).0 << 1)
     }
 
-    /// Returns the bit for policy rules that match this [`PeerKind`] and all protocols.
+    /// Returns the flag for policy rules that match all protocols. `kind` says how the rules select
+    /// their peers, as a [`PeerKind`].
     #[inline]
     #[must_use]
     pub const fn of_all(kind: u8) -> Self {
         Self(Self::of_port(kind).0 << 2)
     }
 
-    /// Returns the combinations of peer kind and port match that none of the policy `keys` uses.
+    /// Returns the policy map lookups that the BPF programs can skip, because they could not find
+    /// any of the rules in `keys`.
     #[must_use]
     pub fn unused_by<'a>(keys: impl IntoIterator<Item = &'a PolicyKey>) -> Self {
         Self(keys.into_iter().fold(Self::ALL.0, |unused_bits, key| {
@@ -236,8 +244,9 @@ pub enum PolicyVerdict {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyEntry {
-    /// A [`PolicyVerdict`], plus the flags [`PolicyEntry::PROXY`] and [`PolicyEntry::AUTHENTICATION`].
-    /// The bits of all rules that match a packet are combined.
+    /// Whether the rule allows or denies traffic ([`PolicyVerdict`]), redirects it to the proxy
+    /// ([`PolicyEntry::PROXY`]) or requires mTLS ([`PolicyEntry::AUTHENTICATION`]). The bits of all
+    /// rules that match a packet are combined.
     pub verdict: u8,
     /// Reserved for later use, always 0.
     pub reserved: [u8; 3],

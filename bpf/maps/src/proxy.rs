@@ -34,11 +34,13 @@ impl Proxy {
     pub const MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 1];
     /// MAC address of the node's end of the veth pair to the proxy.
     pub const HOST_MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 2];
-    /// The destination MAC address that the proxy uses when it acts on behalf of the server of a
-    /// connection.
+    /// The destination MAC address by which the proxy tells the BPF programs that a packet belongs
+    /// to a connection that it handles for the server (ingress) rather than for the client
+    /// (egress).
     pub const INGRESS_MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 3];
-    /// The destination MAC address with which the proxy reinjects a packet that it has held back, so
-    /// that the packet is then delivered to the proxy's socket.
+    /// Some packets, such as SYNs, are first diverted to the proxy's packet socket. The proxy
+    /// reinjects them with this destination MAC address to have them delivered to its regular
+    /// socket.
     pub const RELEASE_MAC: [u8; 6] = [2, 0x4c, 0x42, 0, 0, 4];
     /// The EtherType that diverts a packet to the proxy's packet socket, where it waits until the
     /// proxy reinjects it. This applies to a SYN, and to the first packet with a new security
@@ -132,7 +134,7 @@ impl ProxyBudget {
     #[must_use]
     pub const fn index_of_pod(address: Address) -> u32 {
         /// The multiplier for Fibonacci hashing, 2^32 divided by the golden ratio. It spreads
-        /// neighbouring addresses evenly over the counters.
+        /// neighbouring pod IPs evenly over the rate limit counters.
         const MULTIPLIER: u32 = 0x9e37_79b9;
 
         let [first, second, third, fourth] = address.words();
@@ -162,16 +164,16 @@ pub struct NameEntry {
     /// The time until which new connections to the address are allowed, in the unit of
     /// [`Proxy::alive_until`]. The BPF programs extend this time while packets flow.
     pub expires_at: u32,
-    /// The pseudo-identities under which the policy map holds the rules of the matching `toFQDNs`
-    /// selectors (see [`identity::FIRST_NAME`]). Selectors with the same ports need only one
-    /// element. Unused elements at the end are 0.
+    /// The IDs of the `toFQDNs` selectors that match the address. Policy lookups use them in place
+    /// of a security identity (see [`identity::FIRST_NAME`]). Selectors with the same ports need
+    /// only one element. Unused elements at the end are 0.
     pub selectors: [u32; Self::SELECTORS],
 }
 
 impl NameEntry {
     pub const SELECTORS: usize = 7;
     /// An address learned from DNS stays allowed for a minute after its TTL and after its last
-    /// packet. Java caches each DNS answer for 30 s.
+    /// packet. Clients may keep using an expired answer: Java caches each DNS answer for 30 s.
     pub const GRACE: u32 = 448;
 }
 

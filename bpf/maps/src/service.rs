@@ -117,8 +117,9 @@ pub struct ServiceSettings {
     /// How many times the initial SYN retransmission timeout of one second is halved for pods, at
     /// most [`ServiceSettings::MAX_TIMEOUT_SHIFT`].
     pub timeout_shift: u8,
-    /// Whether the connection [limits](crate::BackendKey::limit) of the backends apply to this
-    /// service. This flag keeps one service from limiting the backends of another service.
+    /// Whether this service enforces per-backend connection [limits](crate::BackendKey::limit).
+    /// Services can share a backend, and a service without this flag ignores the limit that another
+    /// service has set.
     pub has_limit: bool,
     /// Whether the service uses L7 load balancing. While the node's proxy is running, connections
     /// from pods then go to the proxy, which selects a backend for each request.
@@ -131,7 +132,8 @@ impl ServiceSettings {
     pub const MAX_TIMEOUT_SHIFT: u8 = 3;
 }
 
-/// A client of a service that accepts only certain source ranges.
+/// A service ID and a client address, used to check the client against the service's
+/// `loadBalancerSourceRanges`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Source {
@@ -257,8 +259,8 @@ pub struct Backend {
     /// The backend's load balancing weight, relative to the other backends. With a weight of 0, the
     /// backend serves only the clients that are already bound to it by session affinity.
     pub weight: u16,
-    /// 1 for a standby backend, which gets only connection retries and the connections that are
-    /// diverted from ejected backends.
+    /// 1 for a standby backend. It gets only connection retries, and the connections that are
+    /// diverted from backends that outlier detection has ejected.
     pub is_standby: u8,
     /// 1 if the backend replies directly to external clients (direct server return).
     pub has_dsr: u8,
@@ -387,8 +389,8 @@ pub struct ConnectedSocket {
     /// The socket cookie, or 0 if this map entry is free.
     pub socket_cookie: u64,
     pub translation: SocketTranslation,
-    /// The number of sockets that collided with this array entry and overflowed into
-    /// `SOCKET_SERVICE`. While it is 0, lookups can skip that map.
+    /// The number of sockets that found this array entry occupied, and are stored in the
+    /// `SOCKET_SERVICE` hash map instead. While it is 0, lookups can skip that map.
     pub overflow: u32,
 }
 
@@ -417,8 +419,9 @@ pub struct UdpPeerKey {
     pub address: Address,
     /// Port of the backend in network byte order.
     pub port: [u8; 2],
-    /// Numbers the entries in which a UDP socket remembers its backend for each service, starting
-    /// at 1. It is 0 in the entries that map a backend back to its service address.
+    /// A UDP socket has one map entry per service to remember the selected backend, and this is the
+    /// number of that entry, starting at 1. It is 0 in the entries that map a backend back to its
+    /// service address.
     pub session: u16,
     /// Reserved, always 0.
     pub reserved: [u8; 4],
@@ -442,8 +445,9 @@ impl UdpPeerKey {
         }
     }
 
-    /// Returns the key under which a socket remembers its backend for one service. `session` numbers
-    /// the socket's services from 1 to [`UdpPeerKey::SESSIONS`].
+    /// Returns the map key under which a UDP socket remembers the backend selected for one service.
+    /// Each service that the socket uses has its own `session` number, from 1 to
+    /// [`UdpPeerKey::SESSIONS`].
     #[inline]
     #[must_use]
     pub const fn session(socket_cookie: u64, session: u16) -> Self {

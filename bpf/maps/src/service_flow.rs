@@ -43,9 +43,9 @@ pub struct ServiceFlow {
     pub address: Address,
     /// The translated server port, in network byte order.
     pub port: [u8; 2],
-    /// The port that replaces [`ServiceFlowKey::client_port`], or [`ServiceFlow::SAME_PORT`]. The
-    /// request entry holds the port that the backend sees, and the reply entry holds the client's
-    /// original port.
+    /// The port to which NAT rewrites [`ServiceFlowKey::client_port`], or
+    /// [`ServiceFlow::SAME_PORT`] to leave it unchanged. For requests this is the port that the
+    /// backend sees, and for replies the client's original port.
     pub client_port: [u8; 2],
     /// The index that the backend had in the service's backend list when it was selected, optionally
     /// with the flags [`ServiceFlow::DSR`] and [`ServiceFlow::STANDBY`]. A redirected connection has
@@ -57,22 +57,23 @@ impl ServiceFlow {
     /// The value of `client_port` which means that the client's port is not translated.
     pub const SAME_PORT: [u8; 2] = [0; 2];
 
-    /// A special value of `position`, used instead of an index into the service's backend list. The
-    /// connection was moved to another backend during its handshake, or another node forwarded it
-    /// here for direct server return.
+    /// Takes the place of the backend index in `position` if the connection was retried on another
+    /// backend during its handshake, or if another node selected the backend and forwarded the
+    /// connection here for direct server return.
     pub const REDIRECTED: u32 = u32::MAX;
 
-    /// A flag in `position` that marks a connection as using direct server return, where replies
-    /// bypass this node. It is stored per connection, so that changing the service does not reroute
-    /// open connections.
+    /// A flag, stored with the backend index in `position`, that marks a connection as using direct
+    /// server return, where replies bypass this node. It is stored per connection, so that changing
+    /// the service does not reroute open connections.
     pub const DSR: u32 = 1 << 30;
 
-    /// A flag in `position` that marks a connection as using a
-    /// [standby](crate::Backend::is_standby) backend, because outlier detection has ejected the
-    /// regular backend.
+    /// A flag, stored with the backend index in `position`, that marks a connection as having
+    /// fallen back to a [standby](crate::Backend::is_standby) backend because outlier detection
+    /// ejected the regular backend.
     pub const STANDBY: u32 = 1 << 29;
 
-    /// Returns whether the connection uses a standby backend in place of an ejected backend.
+    /// Returns whether the connection uses a fallback backend because the regular backend was
+    /// ejected as unhealthy.
     #[inline]
     #[must_use]
     pub const fn is_standby(&self) -> bool {

@@ -141,14 +141,14 @@ fn check<T: Rules + Ipcache + Connections>(
         return Ok(ConntrackStatus::default());
     }
 
-    // Track the allowed packet. The connection key is rebuilt here, so that it can share its stack
-    // space with the policy query.
+    // Record the allowed packet in the connection tracking map. The map key is rebuilt rather than
+    // kept from earlier, so that it can share BPF stack space with the policy lookup.
     let connection = reloaded(flow).connection(direction, endpoint.tag());
     let flags =
         closed_flags(flow, ConnectionEntry::CLOSED_BY_SOURCE) | translated_flag(flow, direction);
 
-    // Update the existing entry, except for a SYN, which starts a new connection even if it reuses
-    // the ports of an old connection.
+    // Update the packet's connection tracking entry, unless the packet is a SYN. A SYN starts a new
+    // connection even if it reuses the ports of an old one.
     if !is_syn(flow) {
         if let Some(status) = tables.update_connection(&connection, flags, now) {
             let kept_flags = ConntrackStatus::UPDATED.union(ConntrackStatus::PROXIED);
@@ -159,8 +159,8 @@ fn check<T: Rules + Ipcache + Connections>(
         }
     }
 
-    // The connection is new. It must not overwrite a service connection with the same addresses
-    // and ports.
+    // A new connection must not overwrite the tracking entry of a connection to a service, which
+    // may have the same addresses and ports after translation to a backend.
     if may_need_alias(reloaded(flow), direction) && tables.needs_alias(&connection, now) {
         return Err(Reason::CONNECTION_CONFLICT);
     }
@@ -178,17 +178,20 @@ fn check<T: Rules + Ipcache + Connections>(
     }
 }
 
-/// Returns the endpoint's audit mode flags that would let a denied packet from or to `peer` pass.
+/// Returns a mask of the endpoint flags that enable audit mode for traffic from or to the identity
+/// `peer`. In audit mode, packets pass even if policy denies them.
 #[inline(always)]
 fn audit_flags(direction: Direction, peer: u32) -> u32 {
     let is_from_world = matches!(direction, Direction::Ingress) && peer == identity::WORLD;
     Endpoint::AUDIT | (Endpoint::AUDIT_WORLD * u32::from(is_from_world))
 }
 
-/// Whether a packet must be checked for a collision with a translated service connection.
+/// Whether to check that a packet's addresses and ports are not already used by a connection that
+/// was translated from a service address to a backend.
 ///
-/// On a collision, a packet from a pod gets a different source port. That is impossible for packets
-/// to a pod: a SYN is dropped, and a datagram is not checked and replaces the tracked connection.
+/// If they are, a packet from a pod gets a different source port. A packet to a pod cannot get a
+/// different port, so a colliding SYN is dropped, while a datagram is not checked and replaces the
+/// tracked connection.
 #[inline(always)]
 fn may_need_alias(flow: &Flow, direction: Direction) -> bool {
     let is_from_pod = matches!(direction, Direction::Egress)

@@ -10,8 +10,8 @@ use landbridge_bpf_maps::{ConnectionEntry, Direction, identity};
 use crate::conntrack::{Connections, closed_flags, is_syn, to_nanoseconds};
 use crate::packet::Flow;
 
-/// Whether a packet belongs to a tracked connection from a pod to the proxy. `tag` identifies the
-/// pod's endpoint.
+/// Whether a pod's packet belongs to a tracked connection that was redirected to the proxy. `tag`
+/// identifies the pod by the low 16 bits of its interface index.
 #[inline(always)]
 pub fn is_with_proxy(tables: &impl Connections, flow: &Flow, tag: u16) -> bool {
     let flags = tables.connection_flags(

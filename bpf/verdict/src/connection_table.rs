@@ -51,8 +51,9 @@ pub struct Location {
 #[must_use]
 #[expect(clippy::cast_possible_truncation, reason = "words are taken apart")]
 pub fn locate(key: &ConnectionKey, groups: u32, hash: impl Fn(&Address, u32) -> u64) -> Location {
-    // From its lowest bits, the connection key's last word holds the source port (16 bits), the
-    // destination port (16), the protocol (8), the direction (8) and a tag for the local pod (16).
+    // Starting at the lowest bit, the connection key's last word holds the source port (16 bits),
+    // the destination port (16), the protocol (8), the direction (8) and a tag that identifies the
+    // local pod (16).
     let [.., last_word] = key.words();
     let source_hash = hash(&key.source, last_word as u32 & HASHED_PORT_BITS);
     let destination_hash = hash(
@@ -64,8 +65,9 @@ pub fn locate(key: &ConnectionKey, groups: u32, hash: impl Fn(&Address, u32) -> 
         .wrapping_add((last_word >> PROTOCOL_OFFSET) & 0xff);
     let mixed_hash = (hash_sum ^ (hash_sum >> 32)).wrapping_mul(MULTIPLIERS[0]);
 
-    // Scale the hash to a bucket (group) index without a division. Then add the XOR of the unhashed
-    // bits of both ports, which is the same in both directions.
+    // Scale the hash to a bucket index without a division. Then add the port bits that were left
+    // out of the hash, so that consecutive ports use nearby buckets. The XOR of both ports gives
+    // both directions of a connection the same bucket.
     let first_group = (((mixed_hash >> 32) * u64::from(groups)) >> 32) as u32;
     let source_port_bits = (last_word >> PORT_SHIFT) as u32 & (ADJACENT_GROUPS - 1);
     let group = first_group
@@ -121,9 +123,9 @@ const POD_TAG_OFFSET: u32 = 48;
 /// The number of adjacent hash buckets that hold a client's connections from consecutive source
 /// ports, for CPU cache locality.
 pub const ADJACENT_GROUPS: u32 = 64;
-/// The shift that extracts the port bits which choose among adjacent hash buckets. Eight bits reach
-/// the low byte of the big-endian port. One more skips its lowest bit, because kernels give clients
-/// every second port.
+/// The position, within a big-endian port, of the bits that choose among adjacent hash buckets.
+/// Shifting by 8 reaches the port's low byte. Shifting by 9 also skips its lowest bit, which rarely
+/// varies because kernels give clients every second port.
 const PORT_SHIFT: u32 = 9;
 /// The mask of the port bits that are included in the hash of a connection.
 const HASHED_PORT_BITS: u32 = 0xffff & !((ADJACENT_GROUPS - 1) << PORT_SHIFT);
@@ -313,8 +315,9 @@ pub fn slot_to_reuse<G: Group + ?Sized>(group: &G, now: u64) -> usize {
         if state < now {
             return slot;
         }
-        // Packed connection states sort by expiry time. Put each entry's index into the lowest
-        // bits, so that the minimum also says which entry expires first.
+        // Each entry's state is an integer that sorts by expiry time. Put the entry's index into
+        // the lowest bits, so that the smallest integer also identifies the entry that expires
+        // first.
         earliest = group.smaller(earliest, state & !SLOT_MASK | slot as u64);
         slot = group.next_slot(slot);
     }

@@ -35,8 +35,9 @@ pub trait Connections {
         self.update_connection_as(key, key.protocol, flags, now)
     }
 
-    /// Updates a tracked connection for a packet, but lets the caller choose which protocol's idle
-    /// timeouts apply. TCP with direct server return, for example, has timeouts of its own.
+    /// Updates a tracked connection's flags and expiry time, using the idle timeouts of `protocol`
+    /// instead of those of the protocol in `key`. This lets TCP connections with direct server
+    /// return have their own timeouts.
     fn update_connection_as(
         &self,
         key: &ConnectionKey,
@@ -128,7 +129,8 @@ impl ConntrackStatus {
     pub const REPLY: Self = Self(2);
     /// The packet changed or refreshed the tracked connection, so it is worth a trace event.
     pub const UPDATED: Self = Self(4);
-    /// The connection went to a service: a reply has to get the service's address as its source.
+    /// The connection's destination was translated from a service address to a backend, so replies
+    /// need their source rewritten to the service address.
     pub const TRANSLATED: Self = Self(8);
     /// Policy denies the packet, but it is let through because the endpoint is in [audit
     /// mode](landbridge_bpf_maps::Endpoint::AUDIT).
@@ -143,8 +145,9 @@ impl ConntrackStatus {
         self.0 & (Self::TRANSLATED.0 | Self::PROXIED.0) != 0
     }
 
-    /// Extracts [`ConntrackStatus::TRANSLATED`] and [`ConntrackStatus::PROXIED`] from the flags of a
-    /// tracked connection.
+    /// Reads from a tracked connection's flags whether it uses service NAT
+    /// ([`ConntrackStatus::TRANSLATED`]) and whether it passes through the proxy
+    /// ([`ConntrackStatus::PROXIED`]).
     ///
     /// The code avoids branches, because the verifier would have to explore both paths.
     #[inline(always)]
@@ -170,7 +173,8 @@ impl ConntrackStatus {
 #[inline(always)]
 #[must_use]
 pub fn reply_flags(flow: &Flow) -> u32 {
-    // A reply with the SYN bit is a SYN-ACK, so shift that bit into the `HANDSHAKE` flag.
+    // Set `HANDSHAKE` if the reply is a SYN-ACK, which must not establish the connection yet.
+    // Shifting the SYN bit into place does this without a branch.
     const _: () = assert!((tcp::SYN as u32) << 3 == HANDSHAKE);
     let handshake = u32::from(flow.tcp_flags & tcp::SYN) << 3;
     ConnectionEntry::REPLIED
@@ -230,8 +234,9 @@ pub fn new_entry(protocol: u8, peer: u32, flags: u32, now: u64) -> ConnectionEnt
 #[derive(Clone, Copy)]
 pub struct Lifetimes(usize);
 
-/// The idle timeouts of connections. The rows are for other protocols, TCP, SCTP and
-/// [`ONE_WAY_TCP`]. The column is the connection's flags, including [`HANDSHAKE`].
+/// The idle timeouts of connections, indexed by protocol and then by the connection's flags,
+/// including [`HANDSHAKE`]. Row 0 is the default, and rows 1 to 3 are for TCP, SCTP and TCP with
+/// direct server return ([`ONE_WAY_TCP`]).
 static LIFETIMES: [[u32; 32]; 4] = {
     let mut lifetimes = [[0; 32]; 4];
     let mut flags = 0;
@@ -284,19 +289,21 @@ impl Lifetimes {
 
     #[inline(always)]
     const fn get(self, flags: u32) -> u32 {
-        // `black_box` forces the mask to be applied last. Otherwise the compiler masks the parts of
-        // `flags` first, and the Linux 6.1 verifier loses the index bounds when they are combined.
+        // `black_box` keeps `& 31` as the last operation on the array index. Otherwise the compiler
+        // masks the values that make up `flags` before combining them, and the Linux 6.1 verifier
+        // cannot prove that the index is in bounds.
         LIFETIMES[self.0 & 3][black_box(flags) as usize & 31]
     }
 }
 
-/// Returns the stored flags of a connection, plus [`REPLACEABLE`] if the connection expires soon.
+/// Returns the stored flags of a connection. Adds [`REPLACEABLE`] if the connection expires so soon
+/// that its masquerading port may be given to a new connection.
 #[inline(always)]
 #[must_use]
 pub const fn visible_flags(entry: &ConnectionEntry, now: u64) -> u32 {
     let remaining_lifetime = entry.expires_at.wrapping_sub(coarse_time(now));
-    // The sign bit of the difference is 1 if the connection expires soon enough to be replaced.
-    // Unlike a comparison, this needs no branch.
+    // Test `remaining_lifetime < LIFETIME_OPENING - PORT_LIFETIME` without a branch, by subtracting
+    // and taking the sign bit.
     let is_replaceable = remaining_lifetime.wrapping_sub(LIFETIME_OPENING - PORT_LIFETIME) >> 31;
     entry.flags | (is_replaceable * REPLACEABLE)
 }
@@ -312,9 +319,9 @@ pub const fn is_alive(entry: &ConnectionEntry, now: u64) -> bool {
 #[inline(always)]
 #[must_use]
 pub const fn is_established(entry: &ConnectionEntry, now: u64) -> bool {
-    // Only an established connection can have more time left than the timeout for opening
-    // connections. Add a margin of one second, because the CPU that wrote the entry may have read
-    // the clock later.
+    // Infer the state from the expiry time: only established connections get a timeout longer than
+    // `LIFETIME_OPENING`. Add a margin of one second, because another CPU may have refreshed the
+    // entry after this CPU read the clock.
     entry.expires_at > coarse_time(now) + LIFETIME_OPENING + REFRESH_INTERVAL
 }
 
@@ -368,17 +375,17 @@ pub fn update_entry(
     flags: u32,
     now: u64,
 ) -> Option<UpdatedEntry> {
-    // A client's packet belongs to the tracked connection only if both went through a service
-    // address, or neither did. A reply does not carry that information, so it always counts as the
-    // same connection.
+    // After DNAT, a connection through a service can have the same addresses and ports as a direct
+    // connection to the backend. Tell them apart by the `TRANSLATED` flag. Replies do not carry
+    // that flag, so they always match the tracked connection.
     let is_same_connection = flags & ConnectionEntry::REPLIED != 0
         || (entry.flags ^ flags) & ConnectionEntry::TRANSLATED == 0;
     if !is_alive(entry, now) || !is_same_connection {
         return None;
     }
 
-    // The first reply does not establish the connection, so ignore this packet's `REPLIED` flag when
-    // choosing the timeout.
+    // A connection gets the longer timeout of an established connection only with the packet after
+    // its first reply. So use the stored `REPLIED` flag, and ignore that of the current packet.
     let lifetime_flags = entry.flags | flags & !ConnectionEntry::REPLIED;
     let expires_at = coarse_time(now) + lifetimes.get(lifetime_flags);
     let flags = (entry.flags | flags) & !HANDSHAKE;

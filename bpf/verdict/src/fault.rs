@@ -11,7 +11,8 @@ use crate::packet::tcp;
 
 /// Access to the injected network faults in the `FAULTS` and `FAULT_TARGETS` maps.
 pub trait Faults {
-    /// Returns the faults that apply to a cluster, node or backend, as a bit set of fault numbers.
+    /// Returns the injected faults that target a cluster, node or backend, as a bit set. Bit `n`
+    /// stands for entry `n` of the `FAULTS` map.
     fn of_target(&self, target: &FaultTarget) -> u32;
 
     fn fault(&self, number: u32) -> Option<Fault>;
@@ -22,7 +23,8 @@ pub trait Faults {
 pub enum Effect {
     None,
     Lost,
-    /// The connection is refused, as if nothing were listening on the destination port.
+    /// An injected fault refuses the connection, as if nothing were listening on the destination
+    /// port.
     Refused,
     /// The packet is sent to the agent, which holds it for the injected delay.
     Delayed {
@@ -94,8 +96,9 @@ pub fn effect(
                 return Effect::Refused;
             }
 
-            // A fault that applies both to and from the target adds its delay twice.
-            // Each term is 1 if its flag is set, and 0 otherwise.
+            // Add the injected delay once for each direction in which the fault applies: to its
+            // target, and from its target. Each term of the sum is 1 if that direction's flag is
+            // set, and 0 otherwise.
             let direction_count =
                 (fault.flags & Fault::TO) + (fault.flags & Fault::FROM) / Fault::FROM;
             millis += fault.delay_millis * direction_count;

@@ -189,7 +189,8 @@ pub const fn slot_index(key: &FlowKey) -> u32 {
     let mixed = both ^ ((ports & !ADJACENT_PORTS) as u64).wrapping_mul(MULTIPLIERS[1]);
     // This is a multiplicative hash, so keep the upper 32 bits, which depend on all input bits.
     let hash = (mixed.wrapping_mul(MULTIPLIERS[0]) >> 32) as u32;
-    // A packet may pass two hooks, so offset the index to give each hook its own cache entry.
+    // The same packet may be looked up in the flow cache at two BPF hooks. Offset the index by
+    // hook, so that their entries do not evict each other.
     let hook = (key.hook as u32) << (ADJACENT_PORTS.count_ones() + 1);
     let connection = hash.wrapping_add((ports & ADJACENT_PORTS) as u32 + hook);
     (connection & !1 | (source > destination) as u32) % KNOWN_FLOWS_LEN

@@ -53,9 +53,11 @@ const _: () = assert!(MAX_TRIES as u64 <= TRY_MASK + 1);
 /// Set if the connection is redirected, which means that its current backend is not the address
 /// that the client sends to, or is not the backend that was selected first.
 const REDIRECTED: u64 = 1 << 4;
-/// The SYN was not sent to the current backend, which is ejected or at its connection limit.
+/// Set if the SYN was withheld from the current backend, because outlier detection has ejected that
+/// backend or it is at its connection limit.
 const SKIPPED: u64 = 1 << 5;
-/// A policy on this node dropped the SYN, so the missing answer does not count against the backend.
+/// Set if a network policy on this node dropped the SYN, so that the backend is not blamed for
+/// failing to answer.
 const DENIED: u64 = 1 << 6;
 /// The client retransmitted its SYN before the current backend accepted the connection.
 const OVERDUE: u64 = 1 << 7;
@@ -91,8 +93,8 @@ impl State {
         Self((tries.saturating_sub(1) as u64) << LAST_SHIFT)
     }
 
-    /// Returns the number of the current attempt, counted from 0. Once the connection is accepted,
-    /// this is the attempt that succeeded.
+    /// Returns the number of the current connection attempt, counted from 0. Once a backend has
+    /// accepted the connection, this is the attempt that succeeded.
     #[inline(always)]
     #[must_use]
     pub const fn present(self) -> u32 {
@@ -147,7 +149,9 @@ impl State {
         !self.has_tries_left() && (!may_be_late || self.has(REFUSED_AGAIN))
     }
 
-    /// Whether the SYN has to go to another backend.
+    /// Whether the client's SYN must go to another backend, either because the current backend is
+    /// ejected or at its connection limit, or because the client has retransmitted the SYN and
+    /// attempts are left.
     #[inline(always)]
     #[must_use]
     pub const fn wants_other_backend(self) -> bool {
@@ -159,8 +163,8 @@ impl State {
     #[inline(always)]
     #[must_use]
     pub const fn differs(self, previous_state: Self, attempt: u32) -> bool {
-        // Each kind of result has four bits, one per attempt, so the results of a single attempt
-        // are in every fourth bit.
+        // The state stores each kind of result, such as "refused", in four bits, one per connection
+        // attempt. Every fourth bit therefore belongs to the same attempt.
         (self.0 ^ previous_state.0) >> (8 + (attempt & 3)) & 0x11_1111 != 0
     }
 
@@ -192,23 +196,25 @@ impl State {
 
         Self(match event {
             Event::Accepted(attempt) => {
-                // A late answer takes back the earlier result that the attempt was unanswered.
+                // The backend has answered, so clear the "unanswered" result that an earlier SYN
+                // retransmission may have recorded for this attempt.
                 let answered = self.0 & !bit(ConnectResult::Unanswered, attempt);
                 if self.is_accepted() {
                     answered
                 } else {
-                    // The first SYN-ACK wins: make its attempt the current attempt, and clear any
-                    // recorded failure.
+                    // The connection goes to the first backend that sends a SYN-ACK. Make that
+                    // backend's attempt the current one, and clear any recorded failure.
                     let kept_bits =
                         answered & !TRY_MASK & !bits_of_all_attempts(ConnectResult::Failed);
                     kept_bits | bit(ConnectResult::Accepted, attempt) | (attempt as u64 & TRY_MASK)
                 }
             }
-            // A RST on an open connection is not a refusal, so the state does not change.
+            // A RST from the backend that has already accepted the connection does not refuse the
+            // SYN, so the handshake state does not change.
             Event::Refused(attempt) if self.is_accepted() && attempt == current_attempt => self.0,
             Event::Refused(attempt) => {
-                // A refusal is an answer too. Only a refusal of the current attempt can fail the
-                // connection.
+                // Record the attempt as refused rather than unanswered. A late refusal from an
+                // earlier backend never marks the whole connection as failed.
                 let refused = (self.0 & !bit(ConnectResult::Unanswered, attempt))
                     | bit(ConnectResult::Refused, attempt);
                 if attempt != current_attempt {
@@ -220,8 +226,8 @@ impl State {
                 }
             }
             _ if self.is_accepted() => self.0,
-            // A retransmitted SYN makes the attempt overdue. The attempt counts as unanswered only
-            // if neither a policy drop nor a refusal explains the retransmission.
+            // The client has retransmitted its SYN, so the backend's SYN-ACK is overdue. Count the
+            // attempt as unanswered, unless a policy dropped the SYN or the backend refused it.
             Event::Repeated if self.has(DENIED | bit(ConnectResult::Refused, current_attempt)) => {
                 self.0 | OVERDUE
             }
@@ -230,12 +236,15 @@ impl State {
             }
             Event::Denied => self.0 | DENIED,
             Event::Skipped => self.0 | SKIPPED,
-            // Leaving a backend that never received the SYN does not use up an attempt.
+            // Switching backends does not use up a connection attempt if the SYN was never sent to
+            // the previous backend.
             Event::Moved if self.is_skipped() => (self.0 & !SKIPPED) | REDIRECTED,
-            // Increment the attempt number in the lowest bits, and reset the per-attempt flags.
+            // Start the next connection attempt: increment the attempt number in the lowest bits of
+            // the state, and clear the flags of the previous attempt.
             Event::Moved => ((self.0 + 1) & !PER_ATTEMPT_FLAGS) | REDIRECTED,
-            // No other backend exists, so make the current attempt the last. `REDIRECTED` is set
-            // because the packet is already on the path for translated packets.
+            // There is no other backend to retry with, so make the current attempt the last. Set
+            // `REDIRECTED` anyway, because the SYN has already entered the code path that
+            // translates packets.
             Event::Stayed => {
                 (self.0 & !LAST_ATTEMPT_BITS)
                     | ((current_attempt as u64) << LAST_SHIFT)
@@ -259,7 +268,8 @@ impl State {
     }
 }
 
-/// An event during a handshake. `Accepted` and `Refused` carry the number of the attempt.
+/// An event that updates the retry state of a TCP handshake. `Accepted` and `Refused` carry the
+/// number of the connection attempt that the backend has answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     Accepted(u32),
@@ -268,8 +278,8 @@ pub enum Event {
     Repeated,
     /// A policy of this node has dropped the SYN.
     Denied,
-    /// The SYN is not sent to the initially selected backend, because that backend is ejected or at
-    /// its connection limit.
+    /// The SYN is not sent to the initially selected backend, because outlier detection has ejected
+    /// that backend or it is at its connection limit.
     Skipped,
     /// The connection has switched to another backend, which now receives the SYN.
     Moved,
@@ -337,8 +347,9 @@ pub fn syn_sequence<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> Option<u32> 
     }
 
     let transport = usize::from(flow.transport);
-    // In a TCP header, these words are the ports, the sequence number and the acknowledgment
-    // number. In an ICMP error, they are the ICMP header and the start of the quoted IP header.
+    // Read the first three 32-bit words after the IP header. In TCP, they are the ports, the
+    // sequence number and the acknowledgment number. In an ICMP error, they are the ICMP header and
+    // the start of the quoted IP header.
     let [first, second, third]: [u32; 3] = packet.words(transport)?;
     if !flow.is_error() {
         // A SYN-ACK or a RST-ACK acknowledges the SYN's sequence number plus 1.
@@ -351,7 +362,8 @@ pub fn syn_sequence<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> Option<u32> 
         };
     }
 
-    // An ICMP "destination unreachable" error refuses the SYN, and quotes its TCP header.
+    // "Destination unreachable" is the only ICMP error that counts as refusing a connection. It
+    // quotes the TCP header of the refused SYN.
     if !is_unreachable(flow.version, first) {
         return None;
     }
@@ -387,7 +399,7 @@ pub const fn is_unreachable(ip_version: u8, header: u32) -> bool {
     }
 }
 
-/// Whether a TCP segment has data, or cannot be read.
+/// Whether a TCP segment has a payload. A segment with unreadable headers is assumed to have one.
 #[inline(always)]
 pub fn has_data<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> bool {
     let transport = usize::from(flow.transport);
@@ -409,8 +421,8 @@ pub fn has_data<P: Packet + ?Sized>(packet: &P, flow: &Flow) -> bool {
     ETHERNET_LEN + len != transport + usize::from(offset >> 4) * 4
 }
 
-/// How suitable a backend is for the next attempt. The rank is a set of flags in which higher bits
-/// matter more. An unusable backend has rank 0.
+/// How suitable a backend is for retrying a connection. The rank is a set of flags in which higher
+/// bits matter more. An unusable backend has rank 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank(pub u32);
 
@@ -424,9 +436,10 @@ impl Rank {
     const OTHER_NODE: u32 = 1;
     pub const BEST: Self = Self(31);
 
-    /// Returns the rank of a backend before failed attempts are taken into account.
+    /// Ranks a backend as a target for a connection retry, without considering which backends have
+    /// already failed.
     ///
-    /// A connection stays in the preferred clusters of its service, except for its last attempt.
+    /// Backends in the service's preferred clusters rank higher, except on the last attempt.
     #[inline(always)]
     #[must_use]
     pub const fn new(is_ejected: bool, is_standby: bool, is_last_try: bool) -> Self {

@@ -44,7 +44,8 @@ pub fn ipcache_entry<O: Ipcache + ?Sized>(ipcache: &O, address: &Address) -> Opt
 }
 
 /// Whether a security identity is in the range that clusters allocate from, as opposed to being
-/// reserved or node-local. The range includes the placeholder identity of each cluster.
+/// reserved or node-local. The range includes each cluster's placeholder for pods whose identity is
+/// not known yet.
 #[inline(always)]
 pub const fn is_allocated(identity: u32) -> bool {
     identity >= identity::FIRST_ALLOCATED && identity <= identity::MAX

@@ -90,11 +90,12 @@ pub fn find(address: &Address, read: impl Fn(usize) -> u64) -> Lookup {
         let state = read(slot);
         let slot_entry = read(slot + ENTRY);
 
-        // `differing_bits` stays 0 only if the slot is occupied and holds the requested address.
+        // Collect all differences between this slot of the bucket and the requested address. The
+        // result stays 0 only if the slot is occupied and holds that address.
         let mut differing_bits = (state ^ expected_state) & (ADDRESS_SUFFIX | OCCUPIED);
-        // An IPv6 entry spans two IPv4 slots, and keeps the first 12 address bytes in the second
-        // slot. For IPv6, compare these bytes too, and force a mismatch when the loop reaches a
-        // second slot.
+        // An IPv6 entry spans two IPv4-sized slots, and keeps its first 12 address bytes in the
+        // second slot. An IPv6 lookup must compare these bytes too, and must never treat such a
+        // second slot as an entry of its own.
         differing_bits |= ipv6_mask
             & if slot.is_multiple_of(IPV6_SLOT) {
                 folded(
@@ -107,15 +108,16 @@ pub fn find(address: &Address, read: impl Fn(usize) -> u64) -> Lookup {
         // Read the sequence counter again, and reject the entry if a writer has changed it meanwhile.
         differing_bits |= (read(slot) ^ state) & SEQUENCE;
 
-        // Each mask has all bits set or none, so only the first matching slot contributes its
-        // entry.
+        // Select the entry of the first slot that holds the address, without a branch. `match_mask`
+        // has all bits set for that slot, and is 0 for all other slots.
         let match_mask = all_if_zero(differing_bits) & !found_mask;
         entry |= slot_entry & match_mask;
         found_mask |= match_mask;
         slot += IPV4_SLOT;
     }
 
-    // On a miss, the bucket's first word tells whether addresses have spilled into the overflow map.
+    // If the address is not in this bucket, the count in the bucket's first word tells whether the
+    // overflow map has to be searched too.
     if found_mask != 0 {
         Lookup::Found(entry_of(entry))
     } else if read(0) & OVERFLOW == 0 {
@@ -161,12 +163,13 @@ pub trait Storage {
     /// # Errors
     /// Fails if the hash map cannot be read.
     fn is_in_rest(&self, address: &Address) -> Result<bool, Self::Error>;
-    /// Inserts or replaces an entry of `IPCACHE_REST`.
+    /// Inserts or replaces an address in the `IPCACHE_REST` overflow map.
     ///
     /// # Errors
     /// Fails if the hash map cannot be written.
     fn put_into_rest(&mut self, address: &Address, entry: IpcacheEntry) -> Result<(), Self::Error>;
-    /// Removes an entry of `IPCACHE_REST`; returns whether there was one.
+    /// Removes an address from the `IPCACHE_REST` overflow map, and returns whether the address was
+    /// present.
     ///
     /// # Errors
     /// Fails if the entry cannot be deleted from the hash map.
@@ -295,8 +298,8 @@ const fn changed(state: u64) -> u64 {
     state & !SEQUENCE | ((state & SEQUENCE) + ONE_SEQUENCE) & SEQUENCE
 }
 
-/// Returns the bits that mark an ipcache slot as holding this address: the last four address bytes,
-/// and an odd sequence counter.
+/// Returns the first word of an ipcache slot that holds `address`. It consists of the last four
+/// address bytes and a sequence counter of 1, because an odd counter marks a slot as occupied.
 #[inline(always)]
 const fn taken_by(address: &Address) -> u64 {
     let [.., last] = address.words();

@@ -19,7 +19,8 @@ const LENGTHS: [u32; 9] = [251, 509, 1021, 2039, 4093, 8191, 16_381, 32_749, 65_
 /// The minimum average number of Maglev table slots per backend. It keeps each backend's share of
 /// traffic accurate to within a percent.
 const SLOTS_PER_BACKEND: u64 = 100;
-/// The minimum number of Maglev table slots for the backend with the smallest weight.
+/// A Maglev table is sized so that the backend with the smallest weight gets at least this many
+/// slots, if the largest table size allows it.
 const SLOTS_OF_SMALLEST: u64 = 10;
 /// Marks a Maglev table slot that has not been assigned to a backend yet.
 const FREE: u16 = u16::MAX;
@@ -57,13 +58,14 @@ pub struct Permutation {
     next: u32,
     step: u32,
     weight: u32,
-    /// The weight that the backend has accumulated. Claiming a table slot costs as much as the largest
-    /// weight of all backends.
+    /// The credit with which the backend pays for table slots. In each round of filling the table,
+    /// the backend earns its own weight, and a slot costs the largest weight of all backends.
     credit: u32,
 }
 
 impl Permutation {
-    /// Creates the Maglev permutation of the backend with index `place`, for a table of `len` slots.
+    /// Computes the order in which `backend` claims the slots of a Maglev table of length `len`.
+    /// `place` is the backend's index within its service.
     pub fn new(backend: &Backend, place: u16, len: u32) -> Self {
         let hash = Hash::new()
             .address(&backend.address)

@@ -65,8 +65,8 @@ pub struct PortSearch {
 /// attempts may also take the port of a half-open or closed connection. The remote host lets a new
 /// connection replace a closed connection (RFC 6191).
 const TRIES: u32 = 32;
-/// The step between the ports that are tried. It is the golden ratio as a fraction of 2^32, whose
-/// multiples spread evenly over the range.
+/// The step between attempts in the search for a free masquerade port. It is 2^32 divided by the
+/// golden ratio, which spreads the attempts evenly over the port range.
 const STRIDE: u32 = 0x9e37_79b9;
 
 /// Returns the remote port for a masquerade key. It is 0 for an ICMP echo, which has a single
@@ -76,8 +76,8 @@ const fn remote_port(protocol: u8, port: [u8; 2]) -> [u8; 2] {
     if has_ports(protocol) { port } else { [0; 2] }
 }
 
-/// Returns the masquerade key for a pod's outgoing packet. Replacing the local address and port with
-/// the node's gives the key for replies.
+/// Returns the key under which a pod's outgoing packet is looked up in the masquerade map. The key
+/// for replies has the node's address and port in place of the pod's.
 #[inline(always)]
 const fn key_of(flow: &Flow) -> MasqueradeKey {
     MasqueradeKey {
@@ -109,7 +109,8 @@ pub fn existing_mapping<T: MasqueradeMappings>(
     endpoint_tag: u16,
     node: &Address,
 ) -> Option<MasqueradeEntry> {
-    // Reuse one variable for the outgoing key and the reply key, because the BPF stack is small.
+    // Reuse one key variable to look up both directions of the connection in the masquerade map,
+    // because the BPF stack is small.
     let mut key = key_of(flow);
     let entry = tables.mapping(&key)?;
     key.local = entry.address;
@@ -139,8 +140,8 @@ pub fn keeps_source<T: Connections>(tables: &T, flow: &Flow, endpoint_tag: u16, 
 
 /// Masquerades a new connection: finds a free port, and stores the mappings for both directions.
 ///
-/// The caller sets the node IP and the pod's endpoint tag in `source`. This function fills in the
-/// selected port.
+/// The caller fills `source` with the node IP and the tag that identifies the pod. This function
+/// fills in the selected port.
 ///
 /// # Errors
 /// [`Reason::NO_MASQUERADE_PORT`]; [`Reason::CONNECTION_NOT_TRACKED`] if the map is full; or
@@ -185,8 +186,9 @@ pub fn create_mapping<T: MasqueradeMappings + Connections>(
 /// Tries to reserve the masquerade port in `source` for a packet's connection. Returns false if a
 /// live connection owns the port, or if the map is full.
 ///
-/// If `replaces` is true, a new connection may take the port of a [replaceable](REPLACEABLE)
-/// connection. An existing TCP connection that has lost its port may not.
+/// If `replaces` is true, a new connection may take the port of a [half-open or
+/// closed](REPLACEABLE) connection. An existing TCP connection that has lost its own port is not
+/// allowed to do so.
 #[inline(always)]
 pub fn take_port<T: MasqueradeMappings + Connections + ?Sized>(
     tables: &T,
@@ -216,8 +218,8 @@ pub fn take_port<T: MasqueradeMappings + Connections + ?Sized>(
     tables.replace_mapping(reply_key, &port_holder(reloaded(flow), source.endpoint_tag))
 }
 
-/// Returns the tracking key of the connection that owns a masquerade port. `reply_key` and `holder`
-/// are the key and the value of the port's reply mapping.
+/// Returns the connection tracking key of the connection that owns a masquerade port. `reply_key`
+/// and `holder` are the key and the value of the map entry that translates replies to that port.
 #[inline(always)]
 const fn connection_of(holder: &MasqueradeEntry, reply_key: &MasqueradeKey) -> ConnectionKey {
     ConnectionKey {
@@ -245,7 +247,8 @@ pub fn store_mapping<T: MasqueradeMappings + ?Sized>(
     tables.replace_mapping(&key_of(flow), source)
 }
 
-/// Deletes the masquerading entries of a connection, unless another connection has taken them over.
+/// Deletes the masquerade mappings for both directions of a connection. A mapping is kept if it now
+/// belongs to another connection.
 #[inline(always)]
 pub fn forget_mapping<T: MasqueradeMappings>(tables: &T, connection: &ConnectionKey) {
     let mut key = MasqueradeKey {
@@ -257,7 +260,8 @@ pub fn forget_mapping<T: MasqueradeMappings>(tables: &T, connection: &Connection
         reserved: [0; 3],
     };
 
-    // Delete the outgoing mapping, unless it belongs to another pod that has reused the address.
+    // Delete the masquerade mapping for outgoing packets, unless it belongs to another pod that has
+    // reused this pod's IP.
     let Some(entry) = tables
         .mapping(&key)
         .filter(|entry| entry.endpoint_tag == connection.endpoint_tag)
@@ -266,7 +270,8 @@ pub fn forget_mapping<T: MasqueradeMappings>(tables: &T, connection: &Connection
     };
     tables.remove_mapping(&key);
 
-    // Delete the reply mapping of the masquerade port, if it still points to this connection.
+    // Delete the mapping that translates replies back to the pod, unless another connection now
+    // owns the masquerade port.
     key.local = entry.address;
     key.local_port = entry.port;
     let ConnectionKey {
@@ -309,8 +314,9 @@ pub fn reverse_mapping<T: MasqueradeMappings + Connections>(
     let reply_key = reloaded(&reply_key);
     let holder = tables.mapping(reply_key)?;
     if is_syn_ack(flow) && !tables.has_connection(&connection_of(&holder, reply_key), now) {
-        // The pod no longer has this connection, so the SYN-ACK is for the node's network stack,
-        // which may masquerade to any port with kube-proxy. Delete the pod's stale mapping.
+        // The pod's connection on this masquerade port has ended, so delete its stale mapping. The
+        // SYN-ACK is for the node's network stack, where kube-proxy may have masqueraded another
+        // connection to the same port.
         tables.remove_mapping(reply_key);
         return None;
     }

@@ -32,8 +32,9 @@ const PROBES_FOR_ENDED: u32 = 8;
 /// About 1 % of new connections are refused if 87 % of the entries belong to established
 /// connections.
 const PROBES: u32 = 32;
-/// The remaining lifetime at or below which a NAT entry may be evicted right away. A TCP connection
-/// reaches it one second after closing, when its last packets have passed.
+/// A NAT entry with at most this much lifetime left counts as unused and may be evicted right away.
+/// For TCP, this is the case one second after the connection closes, which leaves time for its last
+/// packets.
 const ENDED: u32 = LIFETIME_TCP_CLOSED - coarse_seconds(1);
 /// The grace period of a new NAT entry. The entry is created just before its tracked connection, so
 /// the connection may briefly be missing.

@@ -3,8 +3,9 @@
 //! Until then the packet counts against its socket, so that TCP slows down without a loss or a long queue (Jacobson, "Evolving
 //! from AFAP: Teaching NICs about time", Netdev 0x12).
 
-/// The longest time that a packet may wait, in nanoseconds. Packets that would wait longer are
-/// dropped, so the bandwidth limit also holds on a path without `fq`.
+/// The longest time by which a pod's bandwidth limit may delay a packet, in nanoseconds. Packets
+/// that would wait longer are dropped, which enforces the limit even if no `fq` qdisc applies the
+/// delays.
 pub const HORIZON: u64 = 500_000_000;
 
 const BIT_NANOSECONDS: u64 = 8 * 1_000_000_000;

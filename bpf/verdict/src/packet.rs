@@ -69,8 +69,9 @@ pub trait Packet {
         self.words(offset)
     }
 
-    /// Returns 0. The BPF implementation hides the value from the verifier. A constant combined with
-    /// this zero becomes unknown, so subsequent code is verified once instead of once per constant.
+    /// Returns 0 in a way that the BPF verifier cannot predict. The verifier rechecks code for each
+    /// known value that a variable can have, so combining constants with this zero lets it check
+    /// that code only once.
     #[inline(always)]
     fn zero(&self) -> u32 {
         0
@@ -94,7 +95,8 @@ pub enum Scope {
 /// Returns the drop reason if the frame is malformed or uses an unsupported protocol.
 #[inline(always)]
 pub fn parse<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> Result<Scope, Reason> {
-    // Read the last word of the Ethernet header and a minimal IPv4 header. No packet is shorter.
+    // Read the last four bytes of the Ethernet header, which include the EtherType, and as many
+    // bytes as a minimal IPv4 header has. Every valid frame is at least that long.
     let [link, header @ ..]: [u32; 1 + ipv4::WORDS] = packet
         .first_words(ETHERNET_LEN - 4)
         .ok_or(Reason::INVALID_PACKET)?;
@@ -105,8 +107,8 @@ pub fn parse<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> Result<Scope, R
         _ => return Err(Reason::UNSUPPORTED_PROTOCOL),
     }
 
-    // Zero the ports and flags. Hiding the zero from the BPF verifier saves it from checking the
-    // subsequent code again for this constant.
+    // Reset the ports and TCP flags with a zero whose value the BPF verifier does not know. With a
+    // literal 0, the verifier would check all subsequent code once more for that specific value.
     let zero = half(packet.zero());
     flow.origin = flow.source;
     flow.source_port = zero;
@@ -149,8 +151,9 @@ fn read_transport<P: Packet + ?Sized>(packet: &P, flow: &mut Flow) -> Result<Sco
         protocol::UDP | protocol::SCTP => {
             let [ports, tag] = packet.words(offset).ok_or(truncated)?;
             set_ports(flow, ports);
-            // Set `SCTP_INIT` for an SCTP packet with verification tag 0, which only an INIT has (RFC
-            // 9260, section 8.5.1). The subtraction underflows only then, which avoids a branch.
+            // Flag SCTP INIT packets, which alone have the verification tag 0 (RFC 9260, section
+            // 8.5.1). To avoid a branch, compute a value that is 0 only for such a packet, so that
+            // subtracting 1 sets its top byte.
             let differences = u64::from(tag | u32::from(flow.protocol ^ protocol::SCTP));
             flow.tcp_flags = differences.wrapping_sub(1).to_be_bytes()[0] & SCTP_INIT;
             Ok(Scope::Network)
@@ -196,8 +199,8 @@ pub const fn has_ports(protocol: u8) -> bool {
     protocol == protocol::TCP || protocol == protocol::UDP || protocol == protocol::SCTP
 }
 
-/// Converts the result of [`Packet::zero`] to two bytes, without revealing to the BPF verifier that
-/// they are zero.
+/// Narrows the 32-bit zero from [`Packet::zero`] to the size of a port. Unlike a literal, the
+/// result stays unknown to the BPF verifier, which reduces the number of paths to verify.
 #[inline(always)]
 const fn half(zero: u32) -> [u8; 2] {
     first(zero)

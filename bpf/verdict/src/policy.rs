@@ -46,7 +46,8 @@ pub trait Rules {
         range_verdict(self, key, bits)
     }
 
-    /// Combines the verdicts of the matching port range rules for one [`PeerKind`].
+    /// Combines the verdicts of the matching port range rules that select their peer in the way
+    /// given by `kind`, a [`PeerKind`] such as by identity or by cluster.
     #[inline(always)]
     fn range_verdicts(&self, query: &PolicyQuery, kind: u8) -> u8 {
         range_verdicts(self, query, kind)
@@ -103,8 +104,9 @@ pub struct PolicyQuery {
 }
 
 impl PolicyQuery {
-    /// Returns the policy map key for the exact port and the given [`PeerKind`]. Returns `None` if
-    /// rules of that kind cannot match the peer, such as cluster rules for an external address.
+    /// Returns the policy map key of a rule for the exact port. The [`PeerKind`] says how the rule
+    /// selects its peer, for example by cluster. Returns `None` if no such rule can match, as with
+    /// a cluster rule and an external address.
     #[inline(always)]
     const fn key(&self, kind: u8) -> Option<PolicyKey> {
         let Self {
@@ -151,8 +153,9 @@ pub fn decide<R: Rules + ?Sized>(
 
 /// Returns the combined [`PolicyEntry::verdict`] bits of all policy rules that match a query.
 ///
-/// The peer is looked up under up to three identities, each of which overwrites `query.peer`.
-/// `block` looks up the peer's address among the policy's CIDRs; see [`decide`].
+/// Rules are looked up for the peer's own identity and, where needed, for the identities that stand
+/// for its cluster's unknown pods and for its CIDR. Each lookup overwrites `query.peer`. `block`
+/// looks up the peer's address among the policy's CIDRs; see [`decide`].
 #[inline(always)]
 pub fn matching<R: Rules + ?Sized>(
     rules: &R,
@@ -180,7 +183,8 @@ pub fn matching<R: Rules + ?Sized>(
         verdict_bits |= all_verdicts(rules, query);
     }
 
-    // Apply CIDR rules. A CIDR has one identity for external peers and another for peers in the mesh.
+    // Apply the rules that select the peer by CIDR. They are stored under identities assigned to
+    // the CIDR: one for peers outside the mesh, and another for peers inside it.
     if !query.unused_forms.has(KeyForms::BLOCKS) && peer != identity::WORLD {
         let BlockEntry { outside, mesh } = block(query.set);
         query.peer = if peer == identity::FIRST_LOCAL {
@@ -214,8 +218,9 @@ impl Decision {
 /// Whether the matching policy rules require redirecting a packet to the proxy. This applies to
 /// connections that do not go through the proxy yet.
 ///
-/// If the proxy would allow everything, it only observes and must not break connections. It then
-/// gets the packet only if `may_join` is true: the proxy is running and the connection is new.
+/// If the traffic is allowed regardless of L7 rules, or the policy is in audit mode, the proxy only
+/// observes and must not break connections. It then gets the packet only if `may_join` is true: the
+/// proxy is running and the connection is new.
 #[inline(always)]
 #[must_use]
 pub const fn takes_proxy(verdicts: u8, is_audited: bool, may_join: bool) -> bool {
@@ -237,8 +242,8 @@ pub const fn is_plain(direction: Direction, peer: u32, client_port: u16) -> bool
         || matches!(direction, Direction::Ingress) && client_port < Proxy::FIRST_PORT
 }
 
-/// Whether a packet violates an mTLS requirement: a matching policy rule requires mTLS, but the
-/// packet's peer or source port shows that the connection does not use it.
+/// Whether a matching policy rule requires mTLS for a connection that cannot be using it, because
+/// the peer is not a pod or did not connect from a proxy's source port.
 #[inline(always)]
 #[must_use]
 pub const fn lacks_authentication(
@@ -251,7 +256,8 @@ pub const fn lacks_authentication(
         && is_plain(direction, peer, u16::from_be_bytes(flow.source_port))
 }
 
-/// Combines the verdicts of all rules that match.
+/// Combines the verdicts of all policy rules that match the query's peer identity, protocol and
+/// port.
 #[inline(always)]
 fn all_verdicts<R: Rules + ?Sized>(rules: &R, query: &PolicyQuery) -> u8 {
     if query.set == PolicySet::NOT_ENFORCED {
@@ -288,7 +294,8 @@ pub fn verdicts<R: Rules + ?Sized>(rules: &R, query: &PolicyQuery) -> u8 {
     verdict_bits
 }
 
-/// Combines the verdicts of the rules with a port range that match, for one [`PeerKind`].
+/// Combines the verdicts of the matching port range rules that select their peer in one way: by
+/// identity, by cluster, as the whole mesh or as anyone. `kind` is that [`PeerKind`].
 #[inline(always)]
 pub fn range_verdicts<R: Rules + ?Sized>(rules: &R, query: &PolicyQuery, kind: u8) -> u8 {
     let Some(key) = query.key(kind) else {

@@ -18,7 +18,8 @@ use crate::packet::{Flow, Packet, tcp};
 /// A FIN takes up one sequence number.
 const FIN_LEN: u32 = 1;
 
-/// The sequence number and the acknowledgement number of a TCP segment, in one word so that global functions can take them.
+/// The sequence number and the acknowledgement number of a TCP segment, packed into 64 bits so that
+/// they can be passed to a global BPF function as one argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SequenceNumbers(pub u64);
 
@@ -76,8 +77,9 @@ pub const fn begin(service: u32, syn: SequenceNumbers) -> Progress {
     }
 }
 
-/// Updates an observed connection with a client segment, and returns what the segment reveals about
-/// the backend. `now` is in [`millis`](crate::handshake::millis).
+/// Updates the state of an external client's connection with a TCP segment from that client, and
+/// returns whether the segment shows that the backend has accepted the connection, sent data or
+/// stalled. `now` is in [`millis`](crate::handshake::millis).
 ///
 /// The caller must pass the first segment after the SYN and the segment that closes the connection.
 /// Other segments may be skipped.
@@ -95,8 +97,9 @@ pub fn advance(
     progress.service = if is_closing { 0 } else { service };
 
     if progress.established_at == 0 {
-        // Any segment after the SYN shows that the backend answered, even a health checker's RST. The
-        // lowest bit keeps the timestamp from being 0, which means "not established".
+        // Any client segment after the SYN, even a health checker's RST, shows that the client has
+        // received the backend's SYN-ACK. Set the lowest bit of the timestamp, because 0 means "not
+        // established".
         progress.established_at = now | 1;
         progress.first_acknowledgement = numbers.acknowledgement();
         return Finding::Answered;
@@ -105,7 +108,8 @@ pub fn advance(
         return Finding::Nothing;
     }
 
-    // If the client acknowledges more than a FIN accounts for, the backend has sent data.
+    // The backend has sent data if the client's acknowledgement number has advanced by more than 1
+    // since the handshake. An advance of 1 may be just the backend's FIN.
     let received_bytes = numbers
         .acknowledgement()
         .wrapping_sub(progress.first_acknowledgement);

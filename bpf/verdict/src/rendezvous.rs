@@ -14,8 +14,8 @@ use crate::hash::Hash;
 use crate::selection::Services;
 use crate::stack::reloaded;
 
-/// The length of each of the two nested loops that score the backends. The search is split because
-/// the verifier follows every iteration of a loop.
+/// The number of iterations in each of the two nested loops that score a service's backends. A
+/// single long loop would be too costly for the BPF verifier, which follows every iteration.
 const ROW_LEN: u32 = 64;
 /// The largest number of backends for which a service uses rendezvous hashing.
 pub const MAX_BACKENDS: u32 = ROW_LEN * ROW_LEN;
@@ -23,7 +23,8 @@ pub const MAX_BACKENDS: u32 = ROW_LEN * ROW_LEN;
 /// The number of low bits in a backend's rank that hold its index within the service. The higher
 /// bits hold its rendezvous hashing score.
 const POSITION_BITS: u32 = MAX_BACKENDS.ilog2();
-/// The worst possible rank, which means that no eligible backend has been found.
+/// The initial value in the search for the backend with the lowest rank. It means that no eligible
+/// backend has been found.
 const UNRANKED: u64 = u64::MAX;
 
 /// The number 1 in fixed-point format with 32 fractional bits.
@@ -53,8 +54,8 @@ pub fn best_position<S: Services>(
 
     let mut best = UNRANKED;
     for row in 0..ROW_LEN {
-        // Reload the backend count in each iteration. Otherwise the compiler removes the constant loop
-        // bound, which the verifier needs.
+        // Reload the backend count in each iteration. Otherwise the compiler makes that count the
+        // loop's only bound, but the BPF verifier needs a constant bound.
         let first = row * ROW_LEN;
         if first >= reloaded(service).backend_count {
             break;
@@ -68,8 +69,9 @@ pub fn best_position<S: Services>(
     u32::try_from(best % u64::from(MAX_BACKENDS)).ok()
 }
 
-/// Scores up to 64 backends of a service, starting at index `first`. Returns the lowest rank (score
-/// and index) among these backends and `best`.
+/// Scores up to 64 backends of a service, starting at index `first`, and returns the lowest rank
+/// found so far. A rank packs a backend's score and index into one number. `best` is the lowest
+/// rank from earlier calls.
 #[inline(always)]
 pub fn rank_row<S: Services + ?Sized>(
     maps: &S,
@@ -134,7 +136,8 @@ fn negative_logarithm(fraction: u64) -> u64 {
         doublings += is_small * bits;
     }
 
-    // Use the first two terms of the series -ln(m) = 2 (z + z³ / 3 + …), where z = (1 - m) / (1 + m).
+    // Approximate the logarithm of the mantissa m with the first two terms of the series -ln(m) = 2
+    // (z + z³ / 3 + …), where z = (1 - m) / (1 + m).
     let ratio = (ONE.wrapping_sub(mantissa) << 32) / (ONE | mantissa);
     let cube = (((ratio * ratio) >> 32) * ratio) >> 32;
     doublings * LN_2 + 2 * (ratio + cube / 3)

@@ -28,12 +28,14 @@ pub trait Services {
     /// go to a different backend.
     fn store_affinity(&self, key: &AffinityKey, entry: &AffinityEntry);
 
-    /// Replaces the IP of a local pod by its network namespace, which is all that socket programs know about a client.
+    /// If the client is a local pod, replaces its IP in the session affinity key with its network
+    /// namespace. Packet programs then use the same key as socket programs, which know only the
+    /// namespace.
     #[inline(always)]
     fn identify_pod(&self, _service: &ServiceEntry, _client: &mut AffinityKey) {}
 
-    /// Runs one step of the binary search for `target` in a service's backend list. See
-    /// [`search_step`].
+    /// Runs one step of a binary search for the backend of the connection `target` in a service's
+    /// backend list. See [`search_step`].
     #[inline(always)]
     fn search_step(
         &self,
@@ -63,7 +65,8 @@ pub trait Services {
         rank_backend(self, service, connection, position, best)
     }
 
-    /// Whether `target` is among the 32 backends of a service that start at index `first`.
+    /// Whether the backend of the connection `target` is among the 32 backends of a service that
+    /// start at index `first`.
     #[inline(always)]
     fn is_in_row(&self, service: &ServiceEntry, target: &ServiceFlow, first: u32) -> bool {
         is_in_row(self, service, target, first)
@@ -78,7 +81,7 @@ pub struct Request {
     /// The service's round-robin counter, which is the number of connections assigned so far.
     pub turn: u32,
     /// The index in the service's backend list that [consistent hashing](crate::rendezvous) has
-    /// already selected, if any. It takes precedence over the random number or hash.
+    /// already selected, if any. If set, it is used instead of deriving an index from `number`.
     pub position: Option<u32>,
     /// The monotonic clock in nanoseconds.
     pub now: u64,
@@ -194,11 +197,13 @@ pub fn choose<S: Services>(
     (position < service.backend_count).then_some(service.first_backend.wrapping_add(position))
 }
 
-/// The number of backends that are sampled by weight when a connection needs a replacement backend.
-/// The search then examines `IN_A_ROW` consecutive backends, and finally the standby backends.
+/// How many candidate backends are sampled by weight when a TCP handshake has to be retried with
+/// another backend. The search then examines `IN_A_ROW` consecutive backends, and finally the
+/// standby backends.
 const DRAWN: u32 = 8;
 const IN_A_ROW: u32 = 16;
-/// The number of candidates that the search for a replacement backend examines.
+/// The total number of candidates that are examined to find another backend for a failed TCP
+/// handshake.
 #[expect(clippy::cast_possible_truncation, reason = "there are a few")]
 pub const SUBSTITUTE_STEPS: u32 = DRAWN + IN_A_ROW + Backend::MAX_STANDBY as u32;
 
@@ -280,7 +285,8 @@ pub fn tuple_hash(
 /// removed, until this ratio is exceeded.
 pub const MAX_POSITIONS_PER_BACKEND: usize = 4;
 
-/// Returns how many blocks ([`SlotGroup`]s) are needed to store a Maglev table of this length.
+/// Returns how many BPF array entries a Maglev lookup table with `table_len` slots needs. Each
+/// entry is a [`SlotGroup`] that holds several slots.
 #[must_use]
 pub const fn groups_of(table_len: u32) -> u32 {
     table_len.div_ceil(SLOTS_PER_GROUP)

@@ -62,15 +62,16 @@ pub fn check<O: Ipcache>(
         return Err(Reason::UNKNOWN_SENDER);
     }
 
-    // A node uses its own address for its own traffic and for external clients that it forwards to a
-    // service, so accept both identities.
+    // A packet from a node's address may claim `REMOTE_NODE` for the node's own traffic, or `WORLD`
+    // for an external client's traffic that the node forwards to a service.
     let is_node_address = entry.identity == identity::REMOTE_NODE;
     if is_node_address && (claimed == identity::REMOTE_NODE || claimed == identity::WORLD) {
         return Ok(());
     }
 
-    // Any other sender must be a pod. Both its claimed identity and its ipcache identity must belong
-    // to the sending node's cluster.
+    // If the packet is not from a node or an external client, it must be from a pod. The identity
+    // in the tunnel header and the ipcache identity of the source IP must both belong to the
+    // sending node's cluster.
     if !is_allocated(claimed) || cluster_of(claimed, shift) != node.cluster {
         return Err(Reason::INVALID_IDENTITY);
     }

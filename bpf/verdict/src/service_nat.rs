@@ -102,8 +102,8 @@ pub struct Candidate {
     pub is_new: bool,
 }
 
-/// The candidate set for a connection that does not go to a service. Its only backend is the
-/// connection's original destination.
+/// Presents the destination of a direct (non-service) connection as its only possible backend, so
+/// that the connection can use the same NAT code as service connections.
 #[derive(Clone, Copy, Debug)]
 pub struct Direct<'a>(pub &'a ServiceFlowKey);
 
@@ -162,8 +162,9 @@ const ATTEMPTS: u32 = 4;
 /// The first port and the size of the range for replacement source ports (aliases). The range is
 /// below the ephemeral ports of Linux and Windows.
 const ALIASES: (u16, u64) = (10_000, 20_000);
-/// The number of backends that the binary search covers, a power of two. A backend beyond this limit
-/// is found only if its index within the service has not changed.
+/// The maximum number of backends that are binary-searched to check that a connection's backend
+/// still belongs to its service. It is a power of two. A backend beyond this limit is found only if
+/// it is still at the index stored in the connection's NAT entry.
 const MOST_BACKENDS: u32 = 1 << 16;
 
 /// The number of iterations of each of the two nested loops that search a service's backends
@@ -207,7 +208,8 @@ pub const fn request_key(flow: &Flow, endpoint_tag: u16) -> ServiceFlowKey {
     }
 }
 
-/// Returns the NAT key that replies would have if the packet's destination were a service backend.
+/// For a packet sent directly to a backend, returns the NAT map key that its replies would match.
+/// An entry under that key may stem from a service connection with the same addresses and ports.
 #[inline(always)]
 #[must_use]
 pub const fn direct_reply_key(flow: &Flow, endpoint_tag: u16) -> ServiceFlowKey {
@@ -233,8 +235,8 @@ pub const fn reply_key(flow: &Flow, client: Address, endpoint_tag: u16) -> Servi
     }
 }
 
-/// Returns the service map key for a connection's destination. For `scope`, see
-/// [`ServiceKey::scope`].
+/// Returns the service map key for a connection's destination. `scope` selects the frontend for
+/// internal or external clients; see [`ServiceKey::scope`].
 #[inline(always)]
 #[must_use]
 pub const fn service_key(flow_key: &ServiceFlowKey, scope: u8) -> ServiceKey {
@@ -264,7 +266,8 @@ pub fn consistent_position<S: Services>(
     best_position(maps, service, connection.wrapping_add(attempt))
 }
 
-/// Selects a backend of `service` for a connection. `key` is the service's key.
+/// Selects a backend of `service` for a new connection. `key` holds the service's address, port and
+/// protocol.
 #[inline(always)]
 pub fn select_candidate<S: Services>(
     maps: &S,
@@ -311,9 +314,9 @@ pub const fn entry_of(service: &ServiceEntry, index: u32, backend: &Backend) -> 
 /// Whether the backend in a NAT entry still belongs to a service. Checks the backend's recorded index
 /// first, and then falls back to a binary search.
 ///
-/// Standby backends only stand in for ejected backends. They count only for flows that selected
-/// them in that role, and only at their recorded index. Other flows leave a backend when it becomes
-/// a standby.
+/// A standby backend takes traffic only while regular backends are ejected. It is accepted only if
+/// it was already a standby when the flow selected it, and is still at the recorded index. A flow
+/// whose regular backend becomes a standby therefore has to select another backend.
 #[inline(always)]
 pub fn has_backend<S: Services>(maps: &S, service: &ServiceEntry, entry: &ServiceFlow) -> bool {
     if entry.is_standby() {
@@ -565,7 +568,8 @@ pub const fn alias(flow_key: &ServiceFlowKey, attempt: u32) -> [u8; 2] {
     let hash = Hash::new()
         .address(&flow_key.server)
         .ports(flow_key.client_port, flow_key.server_port);
-    // Multiplying and shifting scales the 32-bit hash to the alias range without a division.
+    // Map the 32-bit hash to a port in the range of replacement source ports. Multiplying and
+    // shifting avoids a division.
     let (first, count) = ALIASES;
     (first + (((hash.word(attempt as u64).end() >> 32) * count) >> 32) as u16).to_be_bytes()
 }
@@ -679,7 +683,8 @@ pub fn track_request<T: Connections>(
         } else {
             flow.protocol
         };
-        // With direct server return, a packet after the first is taken as a sign of a reply.
+        // With direct server return, replies bypass this node. Assume that the backend has replied
+        // once the client sends a further packet.
         let flags = flags | (dsr * ConnectionEntry::REPLIED);
         if let Some(status) = tables.update_connection_as(&connection, timeout_protocol, flags, now)
         {
@@ -739,8 +744,9 @@ pub fn is_backend_free<T: ServiceFlows + Connections + ?Sized>(
     // client is a local pod, such a connection is tracked as ingress at that pod.
     let mut backend_to_client_direction = Direction::Ingress;
     if reloaded(flow_key).endpoint_tag == 0 {
-        // The client is external, so its direct connections are tracked only at the backend. Look
-        // there if the backend is a local pod.
+        // Check for a direct connection from this external client to the backend with the same
+        // ports. Only the backend's endpoint would track it, so this works only if the backend is a
+        // local pod.
         let Some(backend_tag) = tables.endpoint_tag(&connection.destination) else {
             return true;
         };
@@ -832,7 +838,8 @@ pub fn forget_service_flow<T: ServiceFlows>(tables: &T, connection: &ConnectionK
     key.direction = ServiceFlowKey::TO_SERVICE;
     key.client_port = service.client_port_or(key.client_port);
 
-    // Keep the request's NAT entry if it has moved to another backend or source port in the meantime.
+    // Delete the client-to-service NAT entry only if it still points to this connection's backend
+    // and source port. It may have been overwritten in the meantime.
     let belongs_to_connection = |entry: ServiceFlow| {
         let connection = reloaded(connection);
         let original_port = reloaded(&key).client_port;

@@ -2,10 +2,10 @@
 
 use core::hint::black_box;
 
-/// Makes the compiler read a value from memory again.
+/// Saves BPF stack space by making the compiler read a struct's fields from memory again.
 ///
-/// Otherwise it remembers each field that it has read or written. BPF has four registers that survive a call, so the
-/// fields end up on the stack a second time, with 8 bytes for each.
+/// Otherwise the compiler keeps a copy of each field that it has read or written. Only four BPF
+/// registers survive a call, so these copies are spilled to the stack, at 8 bytes each.
 #[inline(always)]
 #[must_use]
 pub const fn reloaded<T>(value: &T) -> &T {

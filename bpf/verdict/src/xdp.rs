@@ -152,8 +152,9 @@ fn add_to_checksum<P: PacketMut>(packet: &mut P, offset: usize, change: u64) -> 
     packet.set_words(offset, [checked(first(word), old_sum + change)])
 }
 
-/// Returns a header word that consists of `leading_bytes` and the checksum for `sum`. The checksum is
-/// never 0, which means "no checksum" in UDP (RFC 768).
+/// Folds `sum` into a 16-bit Internet checksum, and returns a 32-bit word with `leading_bytes`
+/// followed by that checksum. The checksum is never 0, because 0 means "no checksum" in UDP (RFC
+/// 768).
 #[inline(always)]
 fn checked(leading_bytes: [u8; 2], sum: u64) -> u32 {
     let [a, b, c, d] = with_checksum(leading_bytes, sum);
@@ -298,8 +299,9 @@ impl Inner {
         const CONGESTED: u8 = 3;
         const ECN_MASK: u8 = 0b11;
 
-        // Read the end of the Ethernet header and five 32-bit words of the IP header. The last two
-        // words are the addresses only in IPv4. `first` and `second` return the halves of a word.
+        // Read the last 32-bit word of the Ethernet header and the first five words of the IP
+        // header. `source` and `destination` are only meaningful for IPv4. The helpers `first` and
+        // `second` extract the 16-bit halves of a word.
         let [
             ethernet_end,
             first_word,
@@ -312,8 +314,9 @@ impl Inner {
         let ether_type = second(ethernet_end);
 
         let (ecn, ip_header_sum, pseudo_header_sum) = if ether_type == TYPE_IPV4 {
-            // An IPv4 header with a correct checksum adds up to 0, so only the pseudo-header is summed:
-            // the addresses, the transport length and the protocol.
+            // A valid inner IPv4 header sums to 0, so it adds nothing to the tunnel's UDP checksum.
+            // Sum only the inner pseudo-header: the addresses, the transport length and the
+            // protocol.
             let [len_high, len_low] = u16::from_be_bytes(second(first_word))
                 .wrapping_sub(IPV4_LEN as u16)
                 .to_be_bytes();

@@ -17,7 +17,8 @@ pub struct Flow {
     /// The source port in network byte order. For an ICMP echo, this is the identifier. It is 0 for
     /// protocols without ports.
     pub source_port: [u8; 2],
-    /// Port at `destination`, with the same encoding as `source_port`.
+    /// The destination port in network byte order. For an ICMP echo, this is the identifier. It is
+    /// 0 for protocols without ports.
     pub destination_port: [u8; 2],
     /// The port that policy checks: the destination port of TCP, UDP and SCTP, the type of ICMP.
     pub policy_port: [u8; 2],
@@ -56,10 +57,12 @@ pub struct Translated(pub u8);
 
 impl Translated {
     pub const NOT: Self = Self(0);
-    /// A local pod sent the packet to a service. The pod's tracked connection is marked as translated.
+    /// A local pod sent the packet to a service. The pod's connection tracking entry is marked, so
+    /// that replies get the service address as their source.
     pub const FOR_POD: Self = Self(Direction::Egress as u8);
-    /// An external client sent the packet to a service. The client has no endpoint on this node, so
-    /// the backend's connection tracking entry is also marked for translating replies back.
+    /// An external client sent the packet to a service. There is no client pod at which replies
+    /// could be translated back to the service address, so the backend's connection tracking entry
+    /// is marked for that translation.
     pub const FOR_EXTERNAL: Self = Self(Direction::Egress as u8 | Direction::Ingress as u8);
 
     /// Returns 1 if the connection tracking entry for `direction` must be marked for translating
@@ -81,7 +84,8 @@ impl Translated {
 pub struct IcmpKind(pub u8);
 
 impl IcmpKind {
-    /// The packet is an ICMP reply, or is not an ICMP message.
+    /// Any packet that is neither an ICMP request nor an ICMP error, such as an echo reply or a TCP
+    /// segment.
     pub const OTHER: Self = Self(0);
     /// An ICMP echo or timestamp request. Its replies carry the same identifier.
     pub const REQUEST: Self = Self(1);
@@ -135,7 +139,8 @@ impl Flow {
             && self.source_port != [0; 2]
     }
 
-    /// Whether the destination port is in the range of [`NodeConfig::node_ports`].
+    /// Whether the destination port lies in `range`, the node's `NodePort` range from
+    /// [`NodeConfig::node_ports`].
     #[inline(always)]
     pub fn is_for_node_port(&self, range: [u16; 2]) -> bool {
         has_ports(self.protocol) && NodeConfig::is_node_port(range, self.destination_port)

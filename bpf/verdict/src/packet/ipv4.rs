@@ -68,7 +68,8 @@ pub(super) fn read_quoted<P: Packet + ?Sized>(
     }
 
     flow.origin = destination;
-    // A quoted later fragment has no ports, so use protocol 0, which matches no connection.
+    // If the ICMP error quotes a fragment other than the first, the ports are missing. Use protocol
+    // 0 in that case, which matches no connection.
     [_, flow.protocol] = if fragment(&header) == Fragment::LATER {
         [0; 2]
     } else {
