@@ -1,6 +1,7 @@
 //! The command line of Landbridge. Each subcommand has a file of its own.
 
-// Layers, from the top. A module uses only lower layers, and `cargo xtask check` enforces that.
+// The modules are grouped into layers, highest first. A module may import only from lower layers,
+// which `cargo xtask check` enforces.
 
 mod commands;
 mod help;

@@ -43,7 +43,8 @@ impl Format {
         matches!(self, Self::Table | Self::Wide)
     }
 
-    /// Whether the format omits parts of the document, such as the list of unreachable clusters.
+    /// Whether this output format prints only part of a command's result, and so may hide details
+    /// such as which clusters were unreachable.
     pub const fn is_excerpt(self) -> bool {
         matches!(self, Self::Name | Self::Ndjson | Self::JsonPath(_))
     }

@@ -34,8 +34,9 @@ impl Template {
         );
 
         let mut parts = Vec::new();
-        // `parts` collects the innermost template block. Each `{range}` saves its path and the
-        // enclosing block on this stack, and the matching `{end}` restores them.
+        // This stack tracks nested `{range}` blocks. Each `{range}` pushes its JSON path and the
+        // template parts parsed so far, and the matching `{end}` pops them to continue the
+        // enclosing block.
         let mut open_ranges = Vec::new();
         while let Some((literal, rest)) = text.split_once('{') {
             parts.push(Part::Text(literal.to_owned()));
@@ -71,7 +72,8 @@ impl Template {
     }
 }
 
-/// Splits template text at the first unquoted `}`, into the action and the remaining text.
+/// Splits the template text that follows a `{` at the first unquoted `}`. Returns the expression
+/// inside the braces and the text after them.
 fn split_action(text: &str) -> Option<(&str, &str)> {
     let mut quote = None;
     let mut chars = text.char_indices();

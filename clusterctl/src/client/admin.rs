@@ -31,7 +31,8 @@ use self::port_forward::ApiserverPod;
 use crate::client::contexts::{Access, ClusterContext};
 use crate::client::kubernetes::client;
 
-/// Timeout for one admin API call. No call makes a cluster wait longer than this for a peer.
+/// The timeout for one admin API call. It also suffices for calls in which the apiserver has to
+/// wait for a peer cluster.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -40,7 +41,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Cluster {
     pub(crate) context: ClusterContext,
     pub(crate) api: AdminClient<Channel>,
-    /// The channel behind `api`, for other gRPC services such as the flow relay.
+    /// The gRPC channel of the admin API client, which clients of the apiserver's other services
+    /// can share.
     pub(crate) channel: Channel,
 }
 

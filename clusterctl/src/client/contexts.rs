@@ -173,7 +173,8 @@ impl Contexts {
             return Ok(local());
         }
 
-        // No source knows the name, so tell the user which clusters each source has.
+        // The cluster name is unknown, so list the clusters of the configuration file, the demo and
+        // the kubeconfig in the error.
         let configured_names = list(entries.iter().flatten().map(|entry| &entry.name));
         let demo_hint = match &demo {
             Ok(Some((_, demo))) => {

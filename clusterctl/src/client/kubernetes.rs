@@ -135,7 +135,8 @@ impl std::fmt::Display for NotInstalled {
     }
 }
 
-/// Returns the namespace of the program with this `ClusterRoleBinding`, if it is installed.
+/// Finds the namespace in which Landbridge or Cilium is installed, from the first subject of its
+/// `ClusterRoleBinding`. Returns `None` if the binding does not exist.
 ///
 /// The binding is trustworthy because only a cluster administrator can write it, whereas any user
 /// can choose the name or labels of a pod or `ConfigMap`.

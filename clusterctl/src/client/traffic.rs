@@ -17,7 +17,7 @@ use crate::client::admin::Cluster;
 /// Timeout for a traffic query. It is short because nodes answer from memory, and commands can
 /// continue without traffic data.
 const TIMEOUT: Duration = Duration::from_millis(1500);
-/// The maximum number of missing nodes that a warning lists by name.
+/// The maximum number of node names in the warning about nodes whose traffic data is missing.
 const MAX_NAMES: usize = 5;
 
 /// The measured connections, packet drops and latencies of one service.
@@ -28,7 +28,8 @@ pub(crate) struct ServiceTraffic {
     pub(crate) connections: BTreeMap<String, u64>,
     /// The number of dropped packets, keyed by drop reason.
     pub(crate) drops: BTreeMap<String, u64>,
-    /// The service's edges in the traffic graph, kept to compute latency percentiles.
+    /// The measurements between the service's clients and backends, kept to compute latency
+    /// percentiles.
     #[serde(skip)]
     edges: Vec<Edge>,
 }

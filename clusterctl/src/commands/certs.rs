@@ -108,7 +108,8 @@ fn renewal(cluster: &GetStatusResponse, certificate: &CertificateStatus, now: i6
         return Tone::Bad.paint("overdue");
     }
 
-    // Certificates for users and for Cilium peers are renewed manually, so name the command.
+    // Certificates for users and for Cilium peers are not renewed automatically, so show the
+    // command that renews them.
     let is_cilium_peer = |peer_name: &str| {
         cluster
             .peers

@@ -56,8 +56,8 @@ use crate::terminal::signals::Signals;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum number of cluster pairs to connect concurrently. A full mesh of 12 clusters has 66.
 const PAIRS_AT_ONCE: usize = 66;
-/// The extra time, beyond the timeout, for which a cluster keeps an unconfirmed peer. It covers the
-/// steps before and after the connection is verified.
+/// A cluster removes a new peer unless this command confirms the connection within the verification
+/// timeout plus this margin. The margin covers the steps before and after verification.
 const CONFIRM_MARGIN: Duration = Duration::from_mins(1);
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for connecting a Cilium cluster. It is long because a kubelet needs up to two
@@ -307,7 +307,8 @@ pub(crate) async fn join(
         );
     }
 
-    // The inviting cluster has to confirm last, because its confirmation uses up the invite.
+    // Pass the inviting cluster second, so that it is the last to make the connection permanent.
+    // That step uses up the invite.
     connect(
         near,
         far,
@@ -400,7 +401,7 @@ struct Side {
     confirming: bool,
 }
 
-/// The state of a cluster that is shared by all pairs that include the cluster.
+/// The state of one cluster that all concurrent attempts to connect it to other clusters share.
 #[derive(Default)]
 struct Shared {
     status: Mutex<Option<CachedStatus>>,
@@ -461,7 +462,7 @@ async fn run_preflight(
     preflight::check_encryption([&near.description, &far.description], options.encryption)?;
     preflight::check_flows([&near.description, &far.description], options.share_flows)?;
 
-    // Each cluster responds with the node CIDRs that it would accept for the other cluster.
+    // Each cluster's dry run returns the CIDRs in which it would accept the other cluster's nodes.
     let far_node_cidrs = near_dry_run.node_cidrs;
     let near_node_cidrs = far_dry_run.node_cidrs;
     print_preflight(near, far, &near_node_cidrs, &far_node_cidrs, progress)?;
@@ -595,7 +596,8 @@ fn agree_to_cilium(
     // The user is prompted only when a single pair of clusters is connected. With several pairs,
     // missing consent must already fail the dry run, before any cluster is changed.
     let is_only_pair = progress == Progress::Steps;
-    // An explicit `--encryption off`, or an existing connection, counts as consent.
+    // An explicit `--encryption off`, or an existing connection, counts as the user's consent to
+    // unencrypted traffic.
     let has_consent = options.encryption.is_some() || is_connected;
     if has_consent || (options.dry_run && is_only_pair) {
         return Ok(());
@@ -667,7 +669,8 @@ async fn change_both(
     let proof = wait_until_verified(near, far, Deadline::now() + timeout).await?;
     print_proof(&proof, progress)?;
 
-    // Confirm both peers last, because a cluster removes an unconfirmed peer by itself.
+    // Make the connection permanent only as the last step. If this command dies earlier, each
+    // cluster removes its new peer by itself.
     near.confirm(&far.description.name, share_flows).await?;
     far.confirm(&near.description.name, share_flows).await
 }

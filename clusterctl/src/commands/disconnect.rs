@@ -113,7 +113,8 @@ impl Disconnect {
 
         let mut is_safe = true;
         for result in results {
-            // With --force, a failed check counts as unsafe but does not stop the command.
+            // If the check whether one cluster needs the other's backends fails, `--force` assumes
+            // that it does and continues instead of returning the error.
             let is_peer_needed = if self.force {
                 result.unwrap_or(true)
             } else {
@@ -221,8 +222,8 @@ pub(super) async fn needs_peer(cluster: Option<&Cluster>, peer: &str) -> anyhow:
         return Ok(false);
     };
 
-    // A dry run of draining the peer lists the services whose last healthy backends are in the
-    // peer.
+    // Find the services whose last healthy backends are in the peer cluster. A dry run of draining
+    // that cluster returns exactly this list.
     let request = DrainRequest {
         peer: peer.to_owned(),
         dry_run: true,
@@ -230,7 +231,8 @@ pub(super) async fn needs_peer(cluster: Option<&Cluster>, peer: &str) -> anyhow:
     };
     let services = match cluster.api.clone().drain(request).await {
         Ok(response) => response.into_inner().last_backends,
-        // Ignore an unknown peer here, because the attempt to remove the peer reports it later.
+        // Ignore the error if this cluster does not know the peer cluster. The later attempt to
+        // remove the peer reports that.
         Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument) => {
             Vec::new()
         }

@@ -226,7 +226,8 @@ impl Drain {
             return Ok(REFUSED);
         }
 
-        // The result is only partial if some cluster has not said whether it needs the backends.
+        // Report a partial success if a connected cluster has not said whether its clients depend
+        // on the backends that are being drained.
         let is_fully_checked = responses
             .iter()
             .all(|response| response.unchecked.is_empty());
@@ -248,7 +249,8 @@ impl Drain {
         let member_count = members.len();
         let mut started_drains = Vec::new();
         for (member, response) in members.into_iter().zip(responses) {
-            // With a single cluster, the first request has already started the drain.
+            // Start the drain if only a dry run has been sent so far. A drain in a single cluster
+            // skips the dry run, and has already started.
             if first_request.dry_run {
                 match self.start_after_dry_run(&member, request).await {
                     Ok(new_response) => *response = new_response,
@@ -366,7 +368,7 @@ fn may_begin(part: &Part, responses: &[DrainResponse], force: bool) -> bool {
         .flat_map(|response| &response.needed_by)
         .map(|user| user.cluster.clone());
     let clients = match names(&clusters.collect()).as_str() {
-        // A dash means that the list of client clusters is empty, so omit it from the message.
+        // `names` formats an empty list as a dash. Do not mention client clusters in that case.
         "-" => String::new(),
         clusters => format!(" for clients in {clusters}"),
     };
@@ -592,8 +594,9 @@ impl Target {
     /// drained cluster.
     async fn clients(&self, part: &Part) -> anyhow::Result<(Mesh, String)> {
         let mesh = Mesh::of(self.contexts.find_all(&self.from)?, *self.timeout).await;
-        // The drained cluster is probably down, so ask it for its name only if no client cluster
-        // knows it by the given name.
+        // The name on the command line may differ from the drained cluster's name in the mesh. That
+        // cluster is probably down, so ask it only if no `--from` cluster has a peer with the given
+        // name.
         let is_known_peer = mesh
             .members
             .iter()

@@ -210,8 +210,8 @@ fn state(answers: &Answers, previous_state: &State) -> State {
     state
 }
 
-/// Removes words that start with a digit, such as the constantly changing age of a problem. Names
-/// such as `b1` are kept.
+/// Removes the words that start with a digit from a problem's message, so that a changing age or
+/// count does not look like a new problem. Names such as `b1` are kept.
 fn without_digits(text: &str) -> String {
     let is_number = |word: &&str| word.starts_with(|char: char| char.is_ascii_digit());
     text.split(' ')

@@ -340,7 +340,8 @@ fn checked_values(
     Ok(values)
 }
 
-/// Reports that all nodes are Ready, and lists the nodes that the command did not wait for.
+/// Prints that the nodes are Ready, and lists as exceptions the nodes that do not respond or that
+/// get no agent because of a taint.
 fn print_node_readiness(skipped_nodes: &SkippedNodes) -> anyhow::Result<()> {
     let mut exceptions = Vec::new();
     for (nodes, reason) in [
@@ -460,8 +461,9 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Applies the installation's Kubernetes objects in order. The `DaemonSet`s of the replaced
-    /// network are deleted as late as possible, right before the agents' `DaemonSet` is applied.
+    /// Applies the installation's Kubernetes objects in order. The networking `DaemonSet`s that
+    /// Landbridge replaces are deleted as late as possible, right before the agents' `DaemonSet` is
+    /// applied.
     async fn apply(
         &self,
         objects: &[DynamicObject],
@@ -521,8 +523,8 @@ impl Rollout<'_> {
     ) -> anyhow::Result<()> {
         let is_current =
             |object: &DynamicObject| objects.iter().any(|new| describe(new) == describe(object));
-        // Ignore rendering errors, because an interrupted installation may have left incomplete
-        // values.
+        // Render the Helm chart with the previous values to find the old objects. Ignore errors,
+        // because an interrupted installation may have left incomplete values.
         let previous_objects = installed
             .and_then(|installed| Values::new(std::slice::from_ref(installed)).ok())
             .and_then(|values| chart::objects(&values, self.namespace).ok())
@@ -582,7 +584,7 @@ fn values_object(
     Ok(serde_json::from_value(object)?)
 }
 
-/// Who has created a namespace.
+/// Whether `clusterctl` or the user created the namespace in which Landbridge is installed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Owner {
     /// The namespace does not exist, or is being deleted.

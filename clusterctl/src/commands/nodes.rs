@@ -99,8 +99,9 @@ fn cells(cluster: &GetStatusResponse, node: &NodeStatus) -> Vec<String> {
     ]
 }
 
-/// Formats the number of nodes that answer the health probes of this node, including nodes that the
-/// status counts but does not list.
+/// Formats how many other nodes answer the health probes of `node`, as `reachable/total`. In a
+/// large mesh, the status lists only some nodes and gives totals for the rest, so both are added
+/// up.
 fn reachable_nodes_cell(node: &NodeStatus) -> String {
     let mut reachable_count = node.paths.iter().filter(|path| path.reachable).count();
     let mut total_count = node.paths.len();

@@ -32,7 +32,7 @@ use crate::client::admin::{Cluster, relay_metadata};
 use crate::client::contexts::Contexts;
 use crate::{PARTIAL, runtime};
 
-/// The number of recent flows to show if no selection flag is given.
+/// The number of recent flows that `clusterctl observe` shows by default.
 const DEFAULT_LAST: u64 = 20;
 
 /// Show flows: forwarded and dropped packets, policy verdicts and service calls

@@ -64,8 +64,8 @@ pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
 fn lag_cell(peer: &PeerStatus) -> String {
     match peer.revision - peer.mirrored_revision {
         _ if peer.revision == 0 => "-".to_owned(),
-        // Most writes to a store are not shared with peers, so the revisions can differ even though
-        // a healthy watch has delivered every shared write.
+        // A peer with a healthy watch is up to date even if its store's revision is ahead of the
+        // local copy. Most writes raise the revision without changing any record that is copied.
         _ if peer.state == "synced" => "up to date".to_owned(),
         ..=0 if peer.state == "unreachable" => "unknown".to_owned(),
         ..=0 => "up to date".to_owned(),
@@ -84,7 +84,8 @@ fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
     };
     let link = cluster.links.iter().find(|link| link.cluster == peer.name);
     let encryption_state = match (peer.encryption.as_str(), link) {
-        // "prepared" is the intermediate mode while encryption is being turned on or off.
+        // Show the encryption mode "prepared" as "switching", because it is the intermediate step
+        // of turning encryption on or off.
         ("prepared", _) => Tone::Bad.paint("switching"),
         (mode, None) => escaped(mode),
         (_, link) => encryption(link.into_iter()),

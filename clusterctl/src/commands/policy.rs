@@ -99,7 +99,8 @@ impl Lint {
         let responses = match self.lint_in_clusters(&request)? {
             Some(responses) => responses,
             None => Responses {
-                // An empty cluster name marks the result of an offline check.
+                // Lint the files locally. No cluster is involved, so the result has an empty
+                // cluster name.
                 clusters: vec![(String::new(), lint_files(&request.files))],
                 unreachable: Vec::new(),
             },

@@ -82,7 +82,7 @@ Exit codes:
 /// A text file in the report archive.
 #[derive(Clone)]
 struct ReportFile {
-    /// The path below the archive's top-level folder.
+    /// The file's path, relative to the top-level folder of the report archive.
     path: String,
     text: String,
 }

@@ -286,7 +286,8 @@ impl Weight {
         for (member, response) in all_members.into_iter().zip(responses) {
             match response {
                 Ok(_) => members.push(member),
-                // Skip a cluster that lacks the service. This is an error only if no cluster is left.
+                // Skip a cluster that lacks the service. A missing service is an error only if
+                // there is no other cluster in which the weights can be set.
                 Err(status) if status.code() == Code::FailedPrecondition => {
                     skip_reasons.push(member.cluster.error(&status).to_string());
                 }
@@ -374,7 +375,8 @@ struct WeightUpdate {
     errors: Vec<anyhow::Error>,
     /// The service's previous weights, keyed by cluster name.
     replaced: HashMap<String, u32>,
-    /// When the last cluster finishes its gradual weight change, as Unix time in milliseconds.
+    /// The time at which all clusters will have finished gradually shifting traffic to the new
+    /// weights, as Unix time in milliseconds.
     complete_millis: i64,
 }
 

@@ -270,7 +270,8 @@ impl Why {
             hop.steps.push(NodeStep { node, step });
         }
 
-        // A hop without a service, such as a redirect or an invalid backend, ends the trace.
+        // Continue the trace only if the route forwards to a service. A redirect or an invalid
+        // backend leaves nothing to trace.
         if !service.is_empty() {
             let pod = if gateway.is_empty() {
                 request.pod.clone()
@@ -339,8 +340,8 @@ impl Why {
         Ok(answer)
     }
 
-    /// Resolves the server to a pod, service, node or IP address. If the server does not exist or
-    /// is not running, records the obstacle in `answer` and returns `None`.
+    /// Resolves the destination that the user has named to a pod, service, node or IP address. If
+    /// it does not exist or is not running, records that in `answer` and returns `None`.
     async fn destination(
         &self,
         client_cluster: &str,
@@ -370,7 +371,8 @@ impl Why {
             Name::Object { cluster, name } => (cluster, name),
         };
 
-        // The name may refer to a pod or a service, unless `--pod` rules out the service.
+        // The destination name may refer to a pod or a service. With `--pod`, it always refers to a
+        // pod.
         let has_pod_flag = self.pod;
         let server_cluster = match context {
             None => Ok(client_cluster.to_owned()),
@@ -530,8 +532,8 @@ async fn prefilter_steps(
 const ECHO_REQUEST: u32 = 8;
 const SOURCE_ADVICE: &str = "check the name of the client, and that it runs";
 
-/// The node on which a traced connection starts, and the backends to which Gateway API routes
-/// forward it.
+/// The result of tracing a connection on the client's node: the node's name, and any Gateway API
+/// route backends that remain to be traced.
 #[derive(Default)]
 struct Departure {
     /// The name of the client's node.

@@ -88,11 +88,11 @@ pub(crate) struct Answers {
     pub(crate) unreachable: Vec<Unreachable>,
     /// The combined traffic of all clusters. Empty if no traffic was requested.
     pub(crate) traffic: WatchResponse,
-    /// The clusters that returned a status but not the requested traffic.
+    /// The clusters that answered the status query, but not the query for traffic statistics.
     pub(crate) without_traffic: Vec<String>,
 }
 
-/// A cluster that does not respond.
+/// A cluster whose status could not be fetched, and the reason why.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Unreachable {
@@ -301,8 +301,8 @@ impl Answers {
     }
 }
 
-/// Fetches a cluster's status and traffic. If no other cluster is queried, the traffic also covers
-/// the connected clusters.
+/// Fetches a cluster's status and traffic statistics. If the command queries only this cluster, the
+/// statistics include the traffic of its peer clusters.
 async fn answer(
     context: ClusterContext,
     question: Question,

@@ -39,8 +39,9 @@ impl ApiserverPod {
     /// Finds a running apiserver pod. Fails with [`NotInstalled`] if the cluster has no Landbridge.
     pub(super) async fn find(client: Client) -> anyhow::Result<Self> {
         let Some(namespace) = namespace_of(&client, BINDING).await? else {
-            // Errors in looking for Cilium are ignored, because the user may not be allowed to read
-            // its `ClusterRoleBinding`.
+            // Landbridge is not installed, so let the error say whether Cilium is. Ignore a failure
+            // of that lookup, because the user may not be allowed to read Cilium's
+            // `ClusterRoleBinding`.
             return Err(NotInstalled {
                 cilium: namespace_of(&client, "cilium").await.unwrap_or_default(),
             }
@@ -55,7 +56,8 @@ impl ApiserverPod {
             .await
             .map_err(api_error)?;
 
-        // Prefer a ready replica, because an unready replica may still be waiting for the others.
+        // Prefer a ready apiserver pod, because an unready pod may still be waiting for the other
+        // apiserver replicas.
         let running_pods = pods
             .into_iter()
             .filter(|pod| pod.metadata.deletion_timestamp.is_none());

@@ -114,7 +114,8 @@ impl Api {
         }
     }
 
-    /// Returns the admin API client, or `None` for an inviting cluster or a Cilium cluster.
+    /// Returns the cluster's admin API client, or `None` if the cluster runs Cilium or is only
+    /// accessible with an invite token.
     pub(super) const fn cluster(&self) -> Option<&Cluster> {
         if let Self::Admin(cluster) = self {
             Some(cluster)

@@ -114,8 +114,8 @@ impl Apply {
         mesh.with_context(|| format!("cannot read the mesh {}", self.file.display()))
     }
 
-    /// Prints the planned changes. Returns how much progress output may follow, which is none after a
-    /// machine-readable document.
+    /// Prints how the cluster connections differ from the mesh file. Returns the verbosity for
+    /// later progress messages, which are suppressed if they would corrupt machine-readable output.
     fn print_differences(&self, differences: &[Difference]) -> anyhow::Result<Progress> {
         let document =
             json!({"apiVersion": API_VERSION, "kind": "MeshDifference", "items": differences});
@@ -170,8 +170,8 @@ impl Apply {
 
     /// Returns the options for connecting one pair of clusters with the settings from the mesh file.
     fn connect_options(&self, settings: Settings, action: Action, progress: Progress) -> Options {
-        // Repairing a one-sided connection needs no confirmation from the user, because the printed
-        // plan has announced the repair.
+        // Do not prompt before repairing a connection that only one of the two clusters has,
+        // because the plan that was printed to the user already lists the repair.
         let consent = if action == Action::Repair {
             Consent::Given
         } else {
@@ -211,8 +211,9 @@ impl Apply {
 
             // `|` runs both checks, so that the affected services of both clusters are printed.
             if !self.force && (needs(near, far).await? | needs(far, near).await?) {
-                // A refused disconnect does not fail a dry run, which has skipped the new cluster
-                // connections that may provide other backends.
+                // The clusters stay connected, because a service would lose its last healthy
+                // backends. This does not fail a dry run: a real run would first connect new
+                // clusters, which may provide other backends.
                 is_complete = self.dry_run;
             } else if !self.dry_run {
                 disconnect(near, far).await?;

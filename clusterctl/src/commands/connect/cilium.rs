@@ -58,8 +58,8 @@ pub(crate) struct Cilium {
     namespace: String,
     installation: Installation,
     options: CiliumOptions,
-    /// The private keys for reading the stores of new peers, by peer name. The lock also serializes
-    /// changes to Cilium's user list.
+    /// The TLS client keys with which Cilium will read the stores of new peer clusters, by peer
+    /// name. The lock also serializes changes to Cilium's list of remote etcd users.
     keys: Mutex<BTreeMap<String, String>>,
 }
 
@@ -109,8 +109,8 @@ impl Cilium {
             .describe(&self.options.cilium_pod_cidr, SystemTime::now())
     }
 
-    /// Returns the status of the Cilium cluster, which lists only its nodes. A node that is ready in
-    /// Kubernetes counts as having a reporting agent.
+    /// Returns a Landbridge status response for the Cilium cluster, which lists only its nodes.
+    /// Cilium's agents send no status reports, so a node's readiness in Kubernetes is used instead.
     pub(super) fn status(&self) -> GetStatusResponse {
         self.installation.status()
     }

@@ -122,8 +122,8 @@ async fn take_steps(
     if !previous_modes.contains(&EncryptionMode::On) {
         apply_mode(sides, EncryptionMode::Prepared, target, timeout).await?;
 
-        // Check again that all agents are running. An agent that died just before the switch began
-        // still appeared to be alive then.
+        // Check again that all agents are running before turning encryption on. The first check
+        // misses an agent that had only just died.
         let (near, far) = tokio::try_join!(sides[0].status(), sides[1].status())?;
         check_ready([&near, &far])?;
         progress.success(format_args!(
@@ -160,8 +160,8 @@ async fn apply_mode(
     })
 }
 
-/// Checks that all paths between the nodes work without encryption. `paths_worked` tells whether
-/// all paths worked before the switch.
+/// Checks that the nodes of the two clusters can reach each other after encryption was turned off.
+/// `paths_worked` tells whether they all could before.
 async fn check_plain_paths(
     sides: [&Side; 2],
     paths_worked: bool,
@@ -180,8 +180,8 @@ async fn check_plain_paths(
         .await
         .is_ok();
 
-    // Fail immediately if the switch broke a path between two nodes. Otherwise, give the paths that
-    // were already down time to recover.
+    // Fail immediately if turning encryption off broke the connectivity between two nodes.
+    // Otherwise, give the paths that were already down time to recover.
     let recovery_time = if has_broken {
         Duration::ZERO
     } else {

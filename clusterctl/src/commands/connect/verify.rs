@@ -352,7 +352,7 @@ struct ProbeResults<'a> {
     round_trips: Vec<u32>,
     /// The remote nodes that do not reply to health probes.
     silent_nodes: Vec<&'a str>,
-    /// The remote nodes that the probing node's status report does not list.
+    /// The remote nodes for which the probing node has reported no individual health probe result.
     unlisted_nodes: Vec<&'a str>,
     /// The remote nodes that reply to health probes, but that full-size packets have not reached.
     nodes_with_unverified_mtu: Vec<&'a str>,

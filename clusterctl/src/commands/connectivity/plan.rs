@@ -18,7 +18,7 @@ pub(super) struct TestCluster {
     pub(super) local_service_name: String,
     pub(super) local_service_ips: Vec<IpAddr>,
     pub(super) global_service: Vec<IpAddr>,
-    /// The node port of the global service.
+    /// The `NodePort` of the test service that is shared across clusters.
     pub(super) node_port: u16,
 }
 
@@ -93,8 +93,8 @@ pub(super) struct Check {
     /// The source of the check, as `CLUSTER/NODE`.
     pub(super) from: String,
     pub(super) to: String,
-    /// The probe that a test pod runs for this check, or `None` if the result comes from the node's
-    /// status.
+    /// The test traffic that a pod sends for this connectivity check, or `None` if the check only
+    /// inspects the status that a node reports.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) probe: Option<Probe>,
 }
@@ -255,8 +255,9 @@ fn answer_probe(to: SocketAddr, clusters: &[&TestCluster]) -> Probe {
     Probe::Answer { to, clusters }
 }
 
-/// Checks that every node encrypts the paths that require encryption. An encrypting node drops
-/// plaintext packets, so any probe that passes was encrypted.
+/// Checks in a cluster's status that every node encrypts its traffic to the clusters that require
+/// encryption. Such a node drops plaintext packets, so any test traffic that got through was
+/// encrypted.
 pub(super) fn encryption(status: &GetStatusResponse) -> Vec<Outcome> {
     let modes = status
         .peers

@@ -238,7 +238,8 @@ impl Wait {
 }
 
 impl Watched<'_> {
-    /// Returns the message suffix ", as before" if the same drain was already in effect.
+    /// Returns ", as before", to be appended to the command's output, if the requested drain was
+    /// already in effect. Returns an empty string otherwise.
     const fn unchanged_note(&self) -> &'static str {
         if self.response.changed {
             ""
@@ -247,7 +248,8 @@ impl Watched<'_> {
         }
     }
 
-    /// Prints that all nodes have confirmed the drain, and lists the Cilium clusters, which cannot.
+    /// Prints that all nodes have stopped sending new connections to the drain target. Also lists
+    /// the connected Cilium clusters, whose nodes cannot report this.
     fn print_confirmation(&self, effect: &DrainEffect) -> anyhow::Result<()> {
         let Self {
             part, from, output, ..
@@ -384,7 +386,8 @@ impl Watched<'_> {
     }
 }
 
-/// Explains why a drain that has finished ramping down is not confirmed.
+/// Explains why a drain target may still get new connections, although its traffic should have
+/// reached zero by now.
 pub(crate) fn doubts(drain: &DrainStatus) -> String {
     let Some(effect) = &drain.effect else {
         return "this version of the apiserver cannot confirm it".to_owned();

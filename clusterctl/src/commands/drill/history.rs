@@ -131,7 +131,8 @@ impl Folder {
     }
 }
 
-/// Creates the file for the next report of a day, and returns its ID.
+/// Reserves and returns the first unused drill report ID of the form `DAY-NUMBER`, by creating an
+/// empty file with that name.
 fn reserve_id(folder: &Path, day: &str) -> anyhow::Result<String> {
     for id in (1..MAX_PER_DAY).map(|number| format!("{day}-{number}")) {
         let json = folder.join(&id).with_extension("json");

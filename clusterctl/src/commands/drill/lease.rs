@@ -159,8 +159,8 @@ impl Timestamp {
 }
 
 impl Lease {
-    /// Prepares the lease without injecting anything. `faults` is keyed by the name of the
-    /// injecting cluster, and `clusters` lists all known clusters.
+    /// Creates the handle for a drill's faults without injecting them yet. `faults` is keyed by the
+    /// name of the injecting cluster, and `clusters` lists all known clusters.
     pub(super) fn new(
         faults: BTreeMap<String, Fault>,
         clusters: Vec<Cluster>,
@@ -282,7 +282,8 @@ impl Lease {
         let renewals =
             try_join_all(injections.map(|(injection, nodes)| injection.keep_renewing(nodes)));
 
-        // Look for other drills again: two drills that start together both pass the earlier check.
+        // Check again that no other drill is running, because two drills that start together can
+        // both pass the check before either has injected its fault.
         match tokio::try_join!(self.look_for_other_drills(false), renewals) {
             Err(error) => error,
             Ok(_) => anyhow!("no cluster injects the fault"),

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 /// Traffic counts as moved after this long without a new connection to the faulty cluster or node,
 /// and as recovered after this long without an error.
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
-/// The interval between two data points in the report charts of a short drill.
+/// The minimum interval between two data points in the charts of a failure drill's report.
 const SHORTEST_STEP: Duration = Duration::from_millis(500);
 /// The maximum number of data points in a time series of the drill report.
 const MAX_POINTS: u32 = 300;
@@ -72,9 +72,9 @@ impl Call {
         *self.cluster == *place || *self.node == *place
     }
 
-    /// Returns the time that assigns the call to the baseline, fault or recovery phase. This is the
-    /// start of the call, except that a call in flight when the fault begins may be hit by the
-    /// fault, and belongs to the fault phase.
+    /// Returns the timestamp that decides which drill phase a test call belongs to. This is
+    /// normally the call's start time. A call in flight when the fault is injected may be affected,
+    /// so it gets the fault's start time instead.
     pub(crate) fn counts_at(&self, phases: Phases) -> Duration {
         phases
             .fault_on
@@ -244,8 +244,8 @@ impl Latency {
     }
 }
 
-/// Evaluates the calls of a drill, which may be in any order. `target` is the `CLUSTER[/NODE]` that
-/// the calls should avoid during the fault, if any.
+/// Computes statistics and failover times from a drill's test calls, which may be in any order.
+/// `target` is the faulty `CLUSTER[/NODE]` that traffic should move away from, if any.
 pub(crate) fn measure(calls: &[Call], phases: Phases, target: Option<&str>) -> Measurement {
     let fault_off = phases.fault_off.unwrap_or(phases.end);
     let mut measured_phases = Vec::new();
@@ -288,9 +288,9 @@ pub(crate) fn times(calls: &[Call], phases: Phases, target: Option<&str>) -> Tim
         target,
     );
 
-    // Returns the time from the start of the fault to `last_event`. The event must precede the end
-    // of the fault by a quiet period, or else it may have been the last only because the fault
-    // ended.
+    // Returns how long after the fault was injected a symptom, such as failed calls, last occurred.
+    // Returns `None` if that was shortly before the fault was removed, because the removal may have
+    // ended the symptom instead of a failover.
     let time_until_quiet = |last_event: Duration| {
         let stayed_quiet = fault_end.saturating_sub(last_event) >= QUIET_PERIOD;
         stayed_quiet.then(|| last_event.saturating_sub(fault_start))
@@ -365,10 +365,11 @@ struct CallStart {
     is_to_target: bool,
 }
 
-/// Returns when the node first let a call through to an ejected backend to test for recovery.
+/// Estimates when outlier detection first let a test call through to an ejected backend to check
+/// whether it has recovered.
 ///
-/// Calls to the faulty cluster or node count as such trials if they follow a long pause, and make
-/// up only a small part of all calls since the pause began.
+/// These trial calls are recognized by their pattern: the faulty cluster or node gets no calls for
+/// several seconds, and then only a small fraction of all calls.
 fn first_trial(mut calls: Vec<CallStart>) -> Option<Duration> {
     const MIN_PAUSE: Duration = Duration::from_secs(5);
     const MAX_PERCENT: usize = 2;
@@ -389,8 +390,8 @@ fn first_trial(mut calls: Vec<CallStart>) -> Option<Duration> {
     (trials.len() * 100 <= calls_since_pause * MAX_PERCENT).then(|| trials[0])
 }
 
-/// Returns the test calls that belong to the period `start..end` of a drill. [`Call::counts_at`]
-/// defines the time of a call.
+/// Returns the test calls whose timestamp ([`Call::counts_at`]) lies within the period `start..end`
+/// of a drill.
 fn counted_in(
     calls: &[Call],
     phases: Phases,
@@ -460,8 +461,8 @@ pub(crate) struct PhaseLoad {
     pub(crate) duration: Duration,
 }
 
-/// Returns the rate of test calls that the load generator achieves, in calls per second. This is
-/// the `planned` rate, unless the node has clearly fallen behind.
+/// Returns how many test calls per second the load generator makes. This is the `planned` rate,
+/// unless the measured rate is clearly lower.
 ///
 /// The drill phase with the highest rate is used, because a single stall can distort a short phase.
 pub(crate) fn achieved_rate(planned: u32, phases: [PhaseLoad; 2]) -> u32 {

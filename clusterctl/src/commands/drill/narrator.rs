@@ -9,8 +9,8 @@ use super::measure::{Call, Phases, Summary, Times, times};
 use super::report::{latency, seconds};
 use crate::commands::services::shares;
 
-/// The minimum interval at which the test calls of a running drill are evaluated for events to
-/// print.
+/// The minimum time between two checks of a failure drill's test calls for new events to print,
+/// such as a first error or a failover.
 const EVALUATION_INTERVAL: Duration = Duration::from_millis(500);
 /// If a drill has printed nothing for this long, it prints a summary of the recent test calls.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
@@ -99,8 +99,8 @@ impl Narrator {
         if let Some(fault_start) = phases.fault_on {
             self.announce_first_error(now, fault_start, calls);
 
-            // Measure the failover only up to one call timeout ago, because newer test calls may
-            // still be in flight.
+            // When measuring the failover, leave out the most recent period of length `timeout`,
+            // because test calls from that period may still be in flight.
             let settled_phases = Phases {
                 end: now.saturating_sub(timeout),
                 ..phases

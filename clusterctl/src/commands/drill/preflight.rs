@@ -85,7 +85,8 @@ impl Plan {
             .members
             .iter()
             .all(|member| contexts.is_demo(&member.cluster.context));
-        // The lease is the handle that later injects the fault. Nothing is injected yet.
+        // Create the handle through which the drill later injects its fault. Nothing is injected
+        // yet.
         let lease = prepare_lease(&mesh, faults)?;
 
         let target_node = target_node(&mesh, &fault).await?;
@@ -241,7 +242,8 @@ fn source(
         | DrillFault::Backends { cluster, .. } => known
             .iter()
             .find(|known| known.name != *cluster && known.peers.contains(cluster)),
-        // If a node or the store leader fails, send the test calls from the same cluster.
+        // If the drill targets a node or the store leader, send the test calls from the target's
+        // cluster.
         DrillFault::Packets {
             place: Where::Place(Place { cluster, .. }),
             ..
@@ -266,7 +268,8 @@ async fn status(mesh: &Mesh, cluster: &str) -> anyhow::Result<GetStatusResponse>
         .into_inner())
 }
 
-/// Looks up the addresses of the faulty node. Returns `None` unless the fault targets one node.
+/// Looks up the addresses of the node whose failure the drill simulates. Returns `None` unless the
+/// drill targets a single node.
 async fn target_node(mesh: &Mesh, fault: &DrillFault) -> anyhow::Result<Option<TargetNode>> {
     let DrillFault::Packets {
         place: Where::Place(Place {
@@ -326,8 +329,8 @@ fn find_service<'a>(
     );
 }
 
-/// Returns a healthy node to call the service from, if a node of the source cluster has the fault.
-/// Otherwise returns an empty name, which selects any node.
+/// Chooses the node that sends the drill's test calls. If the drill targets a node of the calling
+/// cluster, returns another, healthy node. Otherwise returns an empty name, which selects any node.
 fn other_node(fault: &DrillFault, status: &GetStatusResponse) -> anyhow::Result<String> {
     match fault {
         DrillFault::Packets {
@@ -394,7 +397,8 @@ async fn outages(
 async fn store_outages(mesh: &Mesh, cluster: &str) -> anyhow::Result<Vec<String>> {
     let replicas = status(mesh, cluster).await?.replicas;
     let total = replicas.len();
-    // An empty list also means a single member, because a lone apiserver reports no replicas.
+    // An apiserver that runs alone reports an empty list of replicas, so 0 also means that the
+    // store has a single member.
     if total <= 1 {
         bail!(
             "the store of cluster {} has a single member, so no other can take over; run 3 apiservers",
@@ -427,7 +431,8 @@ async fn lost_services(
         return Ok(only_in_peers(&status(mesh, failed_cluster).await?));
     }
 
-    // A dry run of the equivalent drain reports the services that would lose their last backends.
+    // To find the services that the fault would leave without backends, ask the apiserver for a dry
+    // run of draining the affected backends.
     let Some(mut request) = equivalent_drain(member, fault, measured_service, failed_cluster)
     else {
         return Ok(Vec::new());
@@ -438,7 +443,8 @@ async fn lost_services(
     let response = member.cluster.api.clone().drain(request).await;
     match response {
         Ok(response) => Ok(response.into_inner().last_backends),
-        // This error means that the cluster does not use the service, so its clients lose nothing.
+        // `FailedPrecondition` means that the cluster does not use the tested service, so the drill
+        // does not affect its clients.
         Err(status) if is_for_one_service && status.code() == Code::FailedPrecondition => {
             Ok(Vec::new())
         }
@@ -446,8 +452,9 @@ async fn lost_services(
     }
 }
 
-/// Returns the drain request that takes the same backends away from the clients in cluster `member`
-/// as the fault does. Returns `None` if there is nothing to check in that cluster.
+/// Returns a request to drain the backends that the drill's fault would make unavailable to clients
+/// in cluster `member`. A dry run of this request predicts the fault's effect. Returns `None` if
+/// there is nothing to check in that cluster.
 fn equivalent_drain(
     member: &Member,
     fault: &DrillFault,
@@ -488,7 +495,8 @@ fn equivalent_drain(
             }
         }
         DrillFault::Backends { .. } | DrillFault::RemovedBackends { .. } => {
-            // A drain request without a peer applies to the cluster that receives it.
+            // If a request names no peer cluster, the cluster that receives it drains its own
+            // backends.
             let request = if is_failed {
                 Some(DrainRequest::default())
             } else {

@@ -39,7 +39,8 @@ const MARGIN: Duration = Duration::from_secs(25);
 /// The longest time by which the fault is postponed while no test call has reached the target
 /// cluster. That cluster may still be recovering from another drill.
 const MAX_BASELINE_EXTENSION: Duration = Duration::from_secs(5);
-/// The report notes an overloaded node if it achieves less than this percentage of `--rate`.
+/// If the node that makes the test calls achieves less than this percentage of the requested
+/// `--rate`, the drill report warns that the node was overloaded.
 const OVERLOADED_RATE_PERCENT: u64 = 90;
 
 /// Inject a fault and measure its impact on clients
@@ -536,7 +537,8 @@ impl Run {
     }
 }
 
-/// Returns the time to recover, or the length of the fault phase if the errors never ended.
+/// Returns how many milliseconds the service took to recover from the injected fault. If the test
+/// calls never stopped failing, returns the duration of the fault.
 fn recovery_millis(measurement: &Measurement) -> u64 {
     let fault_millis = measurement
         .phases
@@ -601,7 +603,7 @@ struct Running {
     /// The number of calls, including failed calls. The count restarts when the fault is injected.
     calls: u32,
     baseline_calls: u32,
-    /// The progress bar, which is removed after the last phase.
+    /// The drill's progress bar, or `None` once the drill has finished.
     progress: Option<Progress>,
     /// The planned total duration of the drill's baseline, fault and recovery phases.
     planned_duration: Duration,
@@ -696,8 +698,8 @@ impl Running {
         self.baseline_calls = std::mem::take(&mut self.calls);
         self.phases.fault_on = Some(self.load.start.elapsed());
 
-        // Require every node to inject the fault, unless the user has overridden the drill's safety
-        // checks with `--force`.
+        // Fail the drill if any node does not apply the fault, unless the user has already
+        // overridden a failed safety check with `--force`.
         let needs_all_nodes = plan.dangers.is_empty();
         let stop = match plan.lease.inject(needs_all_nodes).await {
             Ok(missing_nodes) => {

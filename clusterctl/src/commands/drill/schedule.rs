@@ -108,8 +108,9 @@ impl Schedule {
         Ok(())
     }
 
-    /// Returns the name of the CronJob or the units. The default name depends on the fault and the
-    /// service, so that different drills do not replace each other.
+    /// Returns the name of the `CronJob` or systemd units that run the failure drill. The default
+    /// name depends on the injected fault and the tested service, so that different drills do not
+    /// replace each other.
     fn name(&self) -> anyhow::Result<String> {
         let mut checksum = Crc::new();
         checksum.update(self.check_drill()?.subject()?.as_bytes());

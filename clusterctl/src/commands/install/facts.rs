@@ -125,7 +125,8 @@ impl Facts {
         let installation = installation(client, namespace).await?;
         let mut old_pods = old_pods(client, installation.as_ref()).await?;
         if installation.is_none() {
-            // Pods that got their IP from a since deleted Landbridge installation need no restart.
+            // Existing pods must be restarted to join the Landbridge network. Leave out pods that
+            // already got their IP from an earlier, now deleted Landbridge installation.
             old_pods.retain(|pod| !has_landbridge(pod, &nodes));
         }
 
@@ -247,8 +248,8 @@ const HOST_IP: &str = "hostIP";
 
 /// Returns the container image of the Landbridge agents that are installed in `namespace`, if any.
 fn agent_image(daemon_sets: &[DaemonSet], namespace: &str) -> Option<String> {
-    // Match the namespace too, because a tenant can create a `DaemonSet` of the same name
-    // elsewhere.
+    // Find the agents' `DaemonSet` by both name and namespace, because a tenant can create a
+    // `DaemonSet` of the same name in another namespace.
     let agents = daemon_sets.iter().find(|daemon_set| {
         daemon_set.name_any() == AGENTS && daemon_set.namespace().as_deref() == Some(namespace)
     })?;

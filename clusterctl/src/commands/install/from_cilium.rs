@@ -69,7 +69,8 @@ impl FromCilium {
         })?;
         let Assessment { findings, values } = cluster.assess();
 
-        // Parse the generated chart values only to check that `clusterctl install` can read them.
+        // Check that `clusterctl install` can parse the Helm chart values that were derived from
+        // Cilium's settings.
         Values::new(std::slice::from_ref(&values))
             .context("Cilium's settings have no counterpart")?;
 

@@ -39,7 +39,8 @@ const CORDONED: &str = "landbridge.io/cordoned";
 /// for minutes while a disruption budget blocks the eviction.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The timeout of the upgrade that ends the migration.
+/// The timeout for redeploying Landbridge with `migration.enabled=false`, the last step of a
+/// migration from another CNI.
 const FINISH_TIMEOUT: Duration = Duration::from_mins(30);
 
 const POLICIES: &str = "\
@@ -213,7 +214,8 @@ impl Cluster {
                     .count()
                     .to_string()
             };
-            // The pods that would have to move to one network are the pods that use the other.
+            // Count the pods on each CNI. The pods on the former CNI are those that would have to
+            // move to Landbridge, and vice versa.
             let former_pods = count_to_move(Network::Landbridge);
             let landbridge_pods = count_to_move(Network::Former);
 

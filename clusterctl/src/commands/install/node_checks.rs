@@ -23,8 +23,8 @@ use crate::client::short_lived_pods::wait_for_service_account;
 const NAME: &str = "landbridge-check";
 /// The agent's volumes that are also mounted in the preflight check pods.
 const VOLUMES: [&str; 3] = ["bpf", "cgroup", "cni-conf"];
-/// The minimum time allowed for deleting the namespace after failed preflight checks, even if the
-/// command has timed out.
+/// The minimum time allowed for deleting the namespace that was created for the preflight checks,
+/// if they fail. It applies even if the command has timed out.
 const CLEANUP_TIMEOUT: Duration = Duration::from_mins(1);
 /// The maximum number of node names listed in the message about one preflight problem.
 const SHOWN_NODES: usize = 5;
@@ -280,7 +280,8 @@ fn matches_taint(toleration: &Toleration, taint: &Taint) -> bool {
 /// Returns the problems that a preflight check pod has found, or `None` if it has not finished.
 fn outcome(pod: &Pod) -> Option<Vec<String>> {
     let status = pod.status.as_ref()?;
-    // Report no problems if the kubelet has rejected the pod, for example because the node is full.
+    // If the kubelet rejected the check pod, for example because the node is full, the checks never
+    // ran. Do not treat that as a failed check.
     if status.reason.is_some() {
         return Some(Vec::new());
     }
@@ -305,7 +306,8 @@ fn outcome(pod: &Pod) -> Option<Vec<String>> {
         return Some(Vec::new());
     }
 
-    // The agent lists its problems as bullet points. Report any other output as a single problem.
+    // `landbridge-agent --check` prints one bullet point per problem. If its output has no bullet
+    // points, report the whole output as a single problem.
     let output = termination
         .message
         .clone()

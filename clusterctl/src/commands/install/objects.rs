@@ -110,7 +110,8 @@ pub(super) async fn apply(
 
     let current = api.get_opt(&name).await.map_err(with_context)?;
     let Some(current) = current else {
-        // The object's namespace may not exist yet, so a server-side dry run is not possible.
+        // In a dry run, report a new object as created without sending it to Kubernetes, which
+        // would reject it if its namespace does not exist yet.
         if !dry_run {
             patch(&api, object, false).await.map_err(with_context)?;
         }

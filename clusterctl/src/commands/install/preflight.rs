@@ -111,7 +111,8 @@ const EXCLUSIVE: [&str; 3] = ["anetd", "cilium", "ovnkube-node"];
 fn may_stay(daemon_set: &str, values: &Values) -> bool {
     match daemon_set {
         "kube-proxy" => !values.replaces_kube_proxy(),
-        // Landbridge can be chained to these CNIs, because they add a route for each pod.
+        // These CNIs may keep running in CNI chaining mode, because they add the route to each pod
+        // that Landbridge needs in that mode.
         "aws-node" | "azure-cns" | "calico-node" | "kindnet" if values.is_chained() => true,
         _ => values.migration.enabled && !EXCLUSIVE.contains(&daemon_set),
     }
@@ -178,9 +179,9 @@ pub(super) fn check_installed(
 /// Returns only the preflight problems that new chart values introduce. Problems that the
 /// installation already has must not prevent an upgrade.
 pub(super) fn new_problems(facts: &Facts, values: &Values) -> Vec<String> {
-    // The upgrade that ends a CNI migration must not be blocked by the previous CNI, which is only
-    // removed afterwards. Compute the existing problems with migration disabled, so that they
-    // include that CNI.
+    // The previous CNI is still installed during the upgrade that ends a migration, and must not
+    // block that upgrade. Check the installed chart values as if migration were already off, so
+    // that the conflict with that CNI counts as an existing problem.
     let without_migration = serde_json::json!({"migration": {"enabled": false}});
     let known_problems = Values::new(&[facts.installed_layer(), without_migration])
         .map(|installed| problems(facts, &installed))

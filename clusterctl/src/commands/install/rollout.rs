@@ -106,7 +106,8 @@ fn is_component(pod: &Pod, component: &str) -> bool {
         .is_some_and(|name| name == component)
 }
 
-/// The names of the nodes that were ignored while waiting for a rollout to finish.
+/// The names of the nodes that a rollout did not wait for, because no agent can become ready on
+/// them.
 pub(super) struct SkippedNodes {
     /// Nodes whose kubelet has stopped reporting.
     pub(super) lost: Vec<String>,
@@ -228,10 +229,11 @@ pub(super) async fn release_lost_pods(client: &Client, namespace: &str) -> anyho
     Ok(())
 }
 
-/// Shortens the grace period of terminating proxies.
+/// Shortens the termination grace period of proxy pods after their `DaemonSet` has been deleted.
 ///
-/// When their `DaemonSet` is deleted, each agent starts a proxy of its own. The old proxies take that for an upgrade, and would
-/// drain their connections for up to `proxy.drainTimeoutSeconds`.
+/// Without the `DaemonSet`, each agent starts its own proxy process. The old proxy pods mistake the
+/// new process for an upgrade, and would drain their connections for up to
+/// `proxy.drainTimeoutSeconds`.
 ///
 /// # Errors
 /// If the Kubernetes API does not respond, or refuses the request.
@@ -380,8 +382,9 @@ fn count_agents(observed: &Observed) -> Option<AgentCounts> {
     }
 
     let lost_agents = observed.pods_on_lost_nodes("landbridge-agent");
-    // An agent pod on an unresponsive node is up to date unless it is terminating, because
-    // Kubernetes immediately deletes outdated pods that are not ready.
+    // Exclude unresponsive nodes from the number of updated agent pods. A pod on such a node must
+    // be up to date unless it is terminating, because Kubernetes immediately deletes outdated pods
+    // that are not ready.
     let updated_lost = lost_agents
         .iter()
         .filter(|pod| pod.metadata.deletion_timestamp.is_none())

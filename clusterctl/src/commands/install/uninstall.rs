@@ -128,7 +128,8 @@ impl Uninstall {
         self.print_result(&lost_nodes)
     }
 
-    /// Refuses to clean up the nodes during a CNI migration if any node already uses Landbridge.
+    /// Fails if a migration from another CNI has already moved a node to Landbridge, because
+    /// cleaning up that node would disconnect its pods.
     async fn check_no_migrated_nodes(
         &self,
         client: &Client,
@@ -227,8 +228,9 @@ async fn clean_up_nodes(
         apply(client, &config_map, false).await?;
     }
 
-    // Apply the service accounts first, because the agents need theirs. Applying the Deployment in
-    // cleanup mode stops the apiserver, which must happen before the agents delete its data.
+    // Apply the service accounts first, because the agents that clean up the nodes need theirs.
+    // Applying the apiserver's Deployment with the cleanup chart values stops the apiserver, which
+    // must happen before the agents delete its data.
     let objects = chart::objects(values, namespace)?;
     for object in objects
         .iter()

@@ -623,8 +623,8 @@ pub(super) fn normalized(mut values: Value) -> Normalized {
         .collect();
 
     if let Some(values) = values.as_object_mut() {
-        // Drop an `auto` host and an empty port, so that they do not override the Kubernetes API
-        // address that was detected in the cluster.
+        // Drop `k8sServiceHost: auto` and an empty `k8sServicePort`, so that they do not override
+        // the Kubernetes API address that was detected in the cluster.
         values.retain(|name, value| name != "k8sServiceHost" || *value != "auto");
         values.retain(|name, value| name != "k8sServicePort" || *value != "");
         values.retain(|name, _| !PARENT_CHART_VALUES.contains(&name.as_str()));
@@ -724,7 +724,8 @@ fn parse(assignment: &str) -> anyhow::Result<Value> {
         None => scalar(value),
     };
 
-    // Replace escaped dots with line breaks while splitting the path. No name contains a line break.
+    // A `--set` path must not be split at escaped dots, so temporarily replace them with line
+    // breaks, which no value name contains.
     let path = path.replace("\\.", "\n");
     Ok(path.rsplit('.').fold(
         value,

@@ -30,12 +30,14 @@ pub(super) struct MeshService {
     /// The number of new connections within the last minute, keyed by the cluster of their backend.
     connections: BTreeMap<String, u64>,
     health: Health,
-    /// The cluster preference orders in effect. Each client cluster may use a different order.
+    /// The service's failover orders, each of which lists backend clusters from most to least
+    /// preferred. Clients in different clusters may use different orders.
     orders: BTreeSet<Vec<String>>,
     cluster_addresses: BTreeSet<String>,
     external_addresses: BTreeSet<String>,
     node_ports: BTreeSet<u32>,
-    /// The single points of failure: clusters and nodes that hold all healthy backends.
+    /// The service's single points of failure: any cluster or node that runs all of its healthy
+    /// backends.
     pub(super) depends_on: Vec<String>,
 }
 
@@ -48,8 +50,8 @@ pub(super) struct Backends {
     on_drained_nodes: u32,
     /// The number of backends, healthy or not. `None` if their cluster did not respond.
     total: Option<u32>,
-    /// How far these backends are drained: they receive this many thousandths of their usual new
-    /// connections.
+    /// The fraction of their usual new connections that these backends receive, in thousandths.
+    /// Draining the backends lowers it from 1000.
     share: u32,
     /// The node that runs all healthy backends. Empty if they run on several nodes.
     only_node: String,
@@ -123,7 +125,8 @@ impl MeshService {
                 .copied()
                 .unwrap_or_default();
             if backend_cluster == cluster {
-                // Only the backends' own cluster knows their total, including unhealthy backends.
+                // The cluster is reporting on its own backends. Take the total number of backends
+                // from this report, because other clusters do not know about the unhealthy ones.
                 let total = Some(service.own_backends.max(*healthy));
                 let only_node = service.only_node.clone();
                 let backends = Backends {
@@ -137,8 +140,8 @@ impl MeshService {
                 continue;
             }
 
-            // The reporting cluster uses another cluster's backends, so list it as an importer of
-            // the service, and the other cluster as an exporter.
+            // The cluster that sent this status uses backends in another cluster. List the sender
+            // as an importer of the service, and the backends' cluster as an exporter.
             self.exported_by.insert(backend_cluster.clone());
             self.imported_by.insert(cluster.to_owned());
             // What a cluster reports about its own backends takes precedence over what other
@@ -164,9 +167,8 @@ impl MeshService {
         self.node_ports.extend(ports.filter(|port| *port > 0));
     }
 
-    /// Records that a drain reduces the new connections to this service's backends in the drained
-    /// cluster. Ignores drains of a single node, and drains that apply only to one cluster's
-    /// clients.
+    /// Records that this service's backends in a drained cluster receive fewer new connections.
+    /// Does nothing if `drain` covers only a single node, or only the clients of one cluster.
     fn apply(&mut self, drain: &DrainStatus) {
         let covers_service = drain.service.is_empty()
             || drain.service == format!("{}/{}", self.namespace, self.name);

@@ -17,8 +17,9 @@ const FULL_SHARE: u32 = 1000;
 /// The maximum number of drains or degraded services listed per cluster.
 const MAX_ROWS: usize = 20;
 
-/// Returns the rows for the drains that `cluster` reports. A peer's drain is skipped if that peer
-/// is in `clusters`, because the peer lists the drain itself.
+/// Returns a table row for each traffic drain in the status of `cluster`. To avoid duplicates, a
+/// drain that another cluster has published is omitted if that cluster's own status is in
+/// `clusters`.
 pub(super) fn drain_rows(
     clusters: &[GetStatusResponse],
     cluster: &GetStatusResponse,

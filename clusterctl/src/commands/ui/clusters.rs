@@ -52,7 +52,8 @@ pub(super) struct State {
 }
 
 impl State {
-    /// Returns the request metadata for querying all flow relays.
+    /// Returns the gRPC metadata for flow queries. If several clusters are queried, it asks each
+    /// cluster to report only the flows of its own nodes.
     pub(super) fn metadata(&self) -> MetadataMap {
         relay_metadata(self.servers.len())
     }
@@ -109,7 +110,8 @@ impl Clusters {
                 .to_string()
                 .into();
 
-            // Always store the current flow relays, but notify browsers only if the status changed.
+            // Always store the current connections for flow queries, but notify browsers only if
+            // the clusters' status has changed.
             self.state.send_if_modified(|state| {
                 let is_new = state.status != status;
                 *state = State { servers, status };

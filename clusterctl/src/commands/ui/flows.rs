@@ -49,13 +49,14 @@ pub(super) fn request(query: &str) -> anyhow::Result<GetFlowsRequest> {
     };
     let whitelist = whitelist.iter().map(FlowFilter::encode_to_vec).collect();
 
-    // Exclude replies so that more connections fit into the response. Selecting non-replies instead
-    // would lose drops whose direction is unknown.
+    // Exclude the flows of reply packets, so that more connections fit into the response. An
+    // include filter for `reply = false` would miss dropped packets whose direction is unknown.
     let replies = FlowFilter {
         reply: vec![true],
         ..FlowFilter::default()
     };
-    // A packet that a policy drops causes two events, so exclude the policy verdict event.
+    // A packet that a policy denies causes both a drop event and a policy verdict event. Exclude
+    // the verdict event, so that the packet is shown only once.
     let verdicts = FlowFilter {
         verdict: vec![Verdict::Dropped.into()],
         event_type: vec![EventTypeFilter {

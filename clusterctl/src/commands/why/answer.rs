@@ -33,8 +33,8 @@ pub(super) struct Answer {
     pub(super) ways: Vec<WayAnswer>,
     /// The number of additional service backends that were left out of the trace.
     pub(super) omitted: u32,
-    /// If a Gateway API route handles the connection, the traces of the onward connections to the
-    /// route's backends. They start at the Gateway or at the client.
+    /// If a Gateway API route handles the connection, this holds the traces of the onward
+    /// connections from the Gateway, or from the client, to the route's backends.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) next_hops: Vec<Self>,
     /// The reasons why parts of the connection could not be traced.

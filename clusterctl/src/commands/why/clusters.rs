@@ -65,7 +65,8 @@ impl<'a> Clusters<'a> {
         self.members.get(name)
     }
 
-    /// Finds a cluster by its mesh name, connecting to it if necessary.
+    /// Returns the connection to the cluster that is called `name` in the mesh, and opens it if
+    /// necessary.
     pub(super) async fn find(&mut self, name: &str) -> anyhow::Result<&Member> {
         if self
             .members
@@ -79,7 +80,8 @@ impl<'a> Clusters<'a> {
 
         if !self.members.contains_key(name) && self.open(name).await.is_err() && !self.has_tried_all
         {
-            // The cluster's context may have a different name, so try all configured clusters.
+            // The `clusterctl` configuration may list the cluster under a name other than its name
+            // in the mesh, so connect to all configured clusters to find it.
             self.has_tried_all = true;
             for member in Mesh::open(self.contexts, &[], CALL_TIMEOUT).await.members {
                 self.members.entry(member.name.clone()).or_insert(member);

@@ -99,8 +99,8 @@ pub(super) fn policy(answer: &Answer) -> anyhow::Result<()> {
         }
     };
 
-    // Users apply this manifest with their own permissions, and the node that sent it may be
-    // compromised. Parsing guarantees that it is nothing but a `NetworkPolicy`.
+    // Parse the suggested policy to guarantee that it is nothing but a `NetworkPolicy`. The node
+    // that suggested it may be compromised, and users will apply it with their own permissions.
     let policy: NetworkPolicy =
         serde_json::from_str(policy).context("the node sent no valid NetworkPolicy")?;
     let manifest = serde_saphyr::to_string(&policy).context("cannot print the policy")?;

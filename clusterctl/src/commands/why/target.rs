@@ -17,7 +17,8 @@ pub(crate) struct Target {
 pub(crate) enum Name {
     /// A pod or a service that the user has named as the client or the server.
     Object {
-        /// The context of the object's cluster, or `None` for the default cluster.
+        /// The name of the `clusterctl` context for the cluster that contains the pod or service,
+        /// or `None` for the default cluster.
         cluster: Option<String>,
         /// The object's name, as `NAMESPACE/NAME`.
         name: String,

@@ -255,8 +255,8 @@ impl Mesh {
 }
 
 impl Settings {
-    /// Lists the settings that differ in any of the peer records. For a new connection, which has
-    /// no records, lists every setting that is specified.
+    /// Lists the settings in the mesh file that differ from what either cluster of a connection
+    /// reports. If the clusters are not connected yet, lists every setting that the file specifies.
     fn changes(self, peers: &[&PeerStatus]) -> Vec<String> {
         let differs = |is_same: &dyn Fn(&PeerStatus) -> bool| {
             peers.is_empty() || !peers.iter().all(|peer| is_same(peer))

@@ -28,7 +28,8 @@ const MAX_NODE_URLS: usize = 5;
 struct UnsupportedSetting {
     key: &'static str,
     value: &'static str,
-    /// Explains the problem, and names the value of Cilium's chart that fixes it.
+    /// A message that explains why the Cilium setting prevents a connection, and which Helm value
+    /// to change.
     problem: &'static str,
 }
 
@@ -79,7 +80,8 @@ pub(super) struct Installation {
     pub(super) has_users: bool,
     pub(super) service: Option<Service>,
     pub(super) nodes: Vec<Node>,
-    /// The router IPs of the nodes, which come from their pod CIDRs.
+    /// The `CiliumInternalIP` addresses of the nodes. Cilium allocates them from the pod CIDRs, so
+    /// they reveal whether the assumed pod CIDRs are wrong.
     pub(super) routers: Vec<IpAddr>,
 }
 
@@ -134,7 +136,8 @@ impl Installation {
         Ok(CaPem { certificate, key })
     }
 
-    /// Returns Cilium's CA, after checking that a certificate from this CA could read the store.
+    /// Returns Cilium's CA certificate, after checking that it is a valid root CA and has signed
+    /// the server certificate of Cilium's store, if that is known.
     fn usable_ca(&self, now: SystemTime) -> anyhow::Result<Certificate> {
         let first_certificate = |chain: &str| {
             Certificate::from_pem(chain.split_inclusive(PEM_END).next().unwrap_or_default())
@@ -161,8 +164,8 @@ impl Installation {
         }
     }
 
-    /// Describes the cluster as the admin API would. If `pod_cidrs` is not empty, it overrides the
-    /// pod CIDRs in Cilium's settings.
+    /// Describes the Cilium cluster in the format that Landbridge's admin API uses for its own
+    /// cluster. If `pod_cidrs` is not empty, it overrides the pod CIDRs in Cilium's settings.
     ///
     /// # Errors
     /// Fails with a list of all Cilium settings that prevent a connection.

@@ -95,7 +95,8 @@ impl<'a> Access<'a> {
         json!({"clustermesh": {"config": {"clusters": {self.peer: cluster}}}})
     }
 
-    /// Returns the content of the peer's client configuration, followed by its [`CREDENTIALS`].
+    /// Returns the contents of the files that Cilium needs to connect to the peer: the etcd client
+    /// configuration, followed by the TLS files in [`CREDENTIALS`].
     fn files(&self) -> [String; 4] {
         let mut config = client_config(
             &format!("{}:{}", self.host, self.port),
@@ -172,8 +173,8 @@ pub(super) fn with_user(text: &str, peer: &str, is_wanted: bool) -> anyhow::Resu
         users.push(json!({"name": user(peer), "role": "remote"}));
     }
 
-    // The text has to match the output of Cilium's chart, because Helm 4 refuses to upgrade a field
-    // that another program has set to a different value.
+    // Format the user list exactly as Cilium's Helm chart does, because Helm 4 refuses to upgrade a
+    // field that another program has set to a different value.
     Ok(if users.is_empty() {
         "users:\n".to_owned()
     } else {

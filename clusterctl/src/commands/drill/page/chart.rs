@@ -55,7 +55,8 @@ impl Chart {
         round_up(values.map(|(_, value)| *value).fold(0.0, f64::max))
     }
 
-    /// Returns the x coordinate and the width of the rectangle that marks the fault.
+    /// Returns the x coordinate and the width of the rectangle that marks the period in which the
+    /// drill injected its fault.
     fn fault_span(&self) -> Option<(f64, f64)> {
         let fault = self.fault.as_ref()?;
         let start_x = self.x(fault.start);

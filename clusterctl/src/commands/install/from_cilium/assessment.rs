@@ -82,7 +82,8 @@ pub(super) const UNREAD_KINDS: [UnreadKind; 10] = [
 /// A rule that adds a line to the migration report if a Cilium setting has certain values.
 struct SettingRule {
     key: &'static str,
-    /// The values of the Cilium setting that trigger the rule. An empty list matches every value.
+    /// The values of the Cilium setting for which the migration report includes this rule's text.
+    /// An empty list matches every value.
     values: &'static [&'static str],
     outcome: Outcome,
     text: &'static str,
@@ -450,7 +451,8 @@ fn chart_value(key: &str, text: &str) -> Option<Value> {
         ("devices", _) => Some(json!(words().join(","))),
         ("node-port-range", _) => Some(json!(words().join("-"))),
         ("cluster-name" | "labels", _) => Some(json!(text)),
-        // Parse other settings as JSON if possible, so that numbers and booleans get their type.
+        // Cilium stores all settings as strings. Try to parse the remaining ones as JSON, so that
+        // they become numbers and booleans in the chart values.
         _ => Some(serde_json::from_str(text).unwrap_or_else(|_| json!(text))),
     }
 }
@@ -623,7 +625,8 @@ impl CiliumCluster {
     }
 }
 
-/// Returns a finding for each part of a policy that Landbridge cannot read or does not support.
+/// Returns a line of the migration report for each part of a network policy that Landbridge cannot
+/// parse or does not support.
 fn policy_gaps(policy: &DynamicObject) -> Vec<Finding> {
     let file = File {
         name: String::new(),

@@ -63,9 +63,9 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
-    /// Starts a server pod on `node` that uses the `destination` CNI. With `checks_connectivity`,
-    /// also tests traffic to and from pods on other nodes. Returns a suffix for the progress
-    /// message.
+    /// Verifies that a test server pod on `node` gets its IP from the CNI that the node is
+    /// migrating to. If `checks_connectivity` is true, also tests traffic to and from pods on other
+    /// nodes. Returns a summary to append to the progress message.
     async fn run(
         &self,
         node: &str,
@@ -145,7 +145,8 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Starts test server pods on a node until one of the pods gets an IP from `network`.
+    /// Recreates a test server pod on `node` until it gets an IP from the expected CNI, `network`.
+    /// Fails after `MAX_WRONG_PODS` attempts.
     async fn server_in(&self, node: &str, network: Network) -> anyhow::Result<Pod> {
         for _ in 0..MAX_WRONG_PODS {
             let server = self.server(node).await?;

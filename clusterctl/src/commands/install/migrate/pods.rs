@@ -47,7 +47,8 @@ impl Network {
         })
     }
 
-    /// The subcommand of `clusterctl migrate` that moves a node to this network.
+    /// Returns the subcommand of `clusterctl migrate` that switches a node to this CNI, which is
+    /// either Landbridge or the former CNI.
     pub(super) const fn subcommand(self) -> &'static str {
         match self {
             Self::Former => "back",
