@@ -30,7 +30,8 @@ impl Setting {
     }
 }
 
-/// The `landbridge-agent` flags that are replaced with Helm chart values in messages.
+/// Maps `landbridge-agent` flags to the Helm chart values that set them, so that log and status
+/// messages can name the chart value instead of the flag.
 pub const AGENT_SETTINGS: &[Setting] = &[
     Setting::new("acceleration", &["loadBalancer.acceleration"]),
     Setting::new("bandwidth-manager", &["bandwidthManager.enabled"]),

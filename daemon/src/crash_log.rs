@@ -60,7 +60,8 @@ struct RunId {
 }
 
 impl CrashLog {
-    /// Creates a crash log in the folder that the program shares with the agent.
+    /// Creates a crash log that records a program's crashes in `folder`, where the node's agent can
+    /// read them.
     pub fn new(folder: &Path) -> Self {
         Self {
             folder: folder.to_owned(),
@@ -165,7 +166,8 @@ impl CrashLog {
         Ok(())
     }
 
-    /// Records a clean stop for the active process, if it is alive and in the caller's PID namespace.
+    /// Records a clean stop for the process that currently serves the node, if it is alive and in
+    /// the caller's PID namespace.
     ///
     /// A container's first process calls this before it exits. The kernel then kills all other
     /// processes in the container, which must not count as a crash.
@@ -324,8 +326,8 @@ impl RunId {
         }
     }
 
-    /// Reads the ID of a process run from a marker file. Returns `None` if the file is empty or
-    /// invalid.
+    /// Reads the start time, PID namespace and PID that a process wrote to its marker file. Returns
+    /// `None` if the file is empty or invalid.
     fn read(marker: &File) -> Option<Self> {
         let text = io::read_to_string(marker.take(MAX_MARKER_BYTES)).ok()?;
         let mut numbers = text.split('-');
@@ -345,7 +347,8 @@ impl fmt::Display for RunId {
 
 /// Returns whether a marker file is locked, which means that the process that wrote it is alive.
 fn is_locked(marker: &File) -> io::Result<bool> {
-    // Probe with a shared lock, so that concurrent readers do not mistake each other for the owner.
+    // Test for the writer's exclusive file lock by taking a shared lock, so that concurrent readers
+    // do not mistake each other for the writer.
     match marker.try_lock_shared() {
         Ok(()) => Ok(false),
         Err(TryLockError::WouldBlock) => Ok(true),

@@ -20,8 +20,9 @@ use tokio::time::timeout;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of connections that a listener serves at the same time.
 pub const MAX_CONNECTIONS: usize = 64;
-/// At the connection limit, the server waits this long for a connection to end, and then closes all
-/// connections. Legitimate clients get their response immediately.
+/// How long the server waits for a free slot at its connection limit before it closes all
+/// connections. Legitimate requests finish at once, so the connections still open by then are
+/// stalled.
 const FULL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Serves one request per connection, until the future is dropped.

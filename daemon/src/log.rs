@@ -87,8 +87,9 @@ struct LogWriter;
 
 impl Write for LogWriter {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        // Flag names can be replaced with Helm chart values without buffering, because each log
-        // event arrives in a single write.
+        // Replace the command-line flags that the message mentions with the names of their Helm
+        // chart values. Each log event arrives in a single write, so a flag is never split across
+        // calls.
         let text = String::from_utf8_lossy(event);
         io::stderr().write_all(translate_flags(&text).as_bytes())?;
         Ok(event.len())

@@ -179,8 +179,9 @@ pub async fn accept(
             };
             user.address = Some(address);
 
-            // Users who are not preferred trade their connection permit for one from a separate
-            // pool, and are disconnected if that pool is exhausted.
+            // Users for whom `preferred` returns false have a separate connection limit, so that
+            // they cannot lock out the other users. Count their connection against that limit
+            // instead of the main one, or close it if the limit is reached.
             let permit = if preferred(user.name()) {
                 permit
             } else if let Ok(other_permit) = other_permits.try_acquire_owned() {
@@ -270,7 +271,8 @@ pub fn until_revoked<T: Send + Sync + 'static>(
                     "closing the connection of a client with a revoked certificate"
                 );
             } else {
-                // The program is shutting down. Let the server finish its calls gracefully.
+                // The channel with the revocation list has closed, so the program is shutting down.
+                // Keep the connection open, so that the server can finish its calls gracefully.
                 std::future::pending::<()>().await;
             }
         })

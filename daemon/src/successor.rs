@@ -17,7 +17,8 @@ pub fn take_over_socket(socket: &Path) -> io::Result<tokio::net::UnixListener> {
     fs::set_permissions(folder, Permissions::from_mode(0o700))?;
 
     let temporary_path = socket.with_extension("new");
-    // A crash may have left the temporary socket behind.
+    // Remove any temporary socket file that a crashed process left, because it would make `bind`
+    // fail.
     let _ = fs::remove_file(&temporary_path);
     let listener = UnixListener::bind(&temporary_path)?;
     listener.set_nonblocking(true)?;
