@@ -93,7 +93,8 @@ pub(crate) async fn accept_loop<C: Send + 'static>(
     let mut handshakes = JoinSet::new();
 
     loop {
-        // Take a permit first, so that connections over the limit wait in the kernel's backlog.
+        // Wait for a free handshake slot before accepting, so that excess connections wait in the
+        // kernel's listen backlog.
         let accept = async {
             let permit = Arc::clone(&permits)
                 .acquire_owned()

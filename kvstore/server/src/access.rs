@@ -29,8 +29,8 @@ use crate::auth_token::AuthToken;
 /// roles in the store.
 #[derive(Clone, Debug)]
 pub enum Access {
-    /// Rules that the embedding program sets and may change at any time. A change applies to the
-    /// next request, and to running watches.
+    /// Access rules from the program that runs this server as a library. It may change them at any
+    /// time, and a change applies to the next request and to running watches.
     Rules(watch::Receiver<AccessRules>),
     /// Users and roles in the store, as in etcd. Clients change them through the Auth service.
     Store(AuthOptions),
@@ -39,8 +39,8 @@ pub enum Access {
 /// Settings for password and token authentication.
 #[derive(Clone, Debug)]
 pub struct AuthOptions {
-    /// The kind of token that a password is exchanged for; etcd's `--auth-token`. How long simple tokens live
-    /// is a setting of the engine.
+    /// The kind of token that a client gets for its password, as in etcd's `--auth-token`. The
+    /// lifetime of tokens of the kind `simple` is configured separately, in the engine's options.
     pub token: AuthToken,
     /// Cost of checking a password, as a power of two from 4 to 31; etcd's `--bcrypt-cost`.
     pub bcrypt_cost: u32,

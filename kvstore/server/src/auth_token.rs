@@ -29,7 +29,7 @@ pub enum AuthToken {
     None,
     /// Random auth tokens, which every cluster member keeps in memory.
     Simple,
-    /// Signed tokens (JSON Web Tokens).
+    /// Auth tokens are signed JSON Web Tokens, which members can verify without storing them.
     Jwt(Arc<Jwt>),
 }
 

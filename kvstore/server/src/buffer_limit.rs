@@ -77,9 +77,11 @@ struct Connection {
 /// Whether a response is built all at once, or piece by piece as the client reads it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Built {
-    /// The response is built in one piece, after [`ConnectionBuffers::wait_for_room`].
+    /// The whole response is built at once, after waiting for buffer space with
+    /// [`ConnectionBuffers::wait_for_room`].
     AtOnce,
-    /// The response is built part by part, while [`ConnectionBuffers::has_room_on_demand`] is true.
+    /// The response is streamed, and each part is built only when
+    /// [`ConnectionBuffers::has_room_on_demand`] reports free buffer space.
     OnDemand,
 }
 
@@ -214,8 +216,8 @@ impl ConnectionBuffers {
         }
 
         if self.0.response_bytes.fetch_add(len, Relaxed) == 0 {
-            // The client had nothing to read until now, so the time before this response must not
-            // count as a stall.
+            // Restart the timer that detects clients that have stopped reading, because this client
+            // had nothing to read until now.
             self.note_progress();
         }
         self.0.shared.response_bytes.fetch_add(len, Relaxed);

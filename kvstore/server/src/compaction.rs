@@ -19,7 +19,8 @@ const MAX_INTERVAL: Duration = Duration::from_hours(1);
 /// How many times per compaction interval the current revision is recorded, to find out later which
 /// revisions are old enough to compact. The value is etcd's.
 const SAMPLES_PER_INTERVAL: u32 = 10;
-/// Time between two compactions in revision mode, as in etcd.
+/// The time between two compactions when the history is limited by a number of revisions rather
+/// than by age. The value is etcd's.
 const REVISION_MODE_INTERVAL: Duration = Duration::from_mins(5);
 
 /// How much history is kept; etcd's `--auto-compaction-mode`.

@@ -142,8 +142,8 @@ struct Inner {
     /// Wakes the task that raises the NOSPACE alarm.
     quota_exceeded: Arc<Notify>,
     counters: Arc<Counters>,
-    /// Set once the Raft log or another member has confirmed that this member is not rejoining its
-    /// cluster with a wiped data directory.
+    /// Set once it is certain that this member has not lost its data directory since it last ran in
+    /// the cluster. Either its own Raft log or another member confirms this.
     is_start_confirmed: AtomicBool,
     /// Set once the cluster knows the name and the client URLs of this member.
     published: SetOnce<()>,

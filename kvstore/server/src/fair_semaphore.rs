@@ -33,8 +33,8 @@ impl<Holder: Ord + Clone> FairSemaphore<Holder> {
         }
     }
 
-    /// Returns a permit, or `None` if all permits are taken or `holder` has reached the per-holder
-    /// limit.
+    /// Acquires a semaphore permit for `holder`, such as a user or an IP address. Returns `None` if
+    /// all permits are taken, or if `holder` already has its maximum share.
     pub(crate) fn try_acquire(&self, holder: Holder) -> Option<FairPermit<Holder>> {
         let mut acquired = self.acquired();
         let total: usize = acquired.values().sum();

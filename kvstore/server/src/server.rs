@@ -353,7 +353,8 @@ fn run_until_stop(
     });
 }
 
-/// A listening socket with its URLs.
+/// A listening socket, and the listen URLs that it serves. A plaintext URL and a TLS URL can share
+/// one socket.
 struct BoundListener {
     urls: Vec<ListenUrl>,
     listener: Listener,
@@ -364,7 +365,8 @@ struct BoundListener {
 #[derive(Clone, Copy)]
 struct Port<'a> {
     url: &'a ListenUrl,
-    /// Whether a second URL has the same address, so that the port serves both plaintext and TLS.
+    /// Whether the port serves both plaintext and TLS, because a listen URL of each kind names the
+    /// same address.
     is_shared: bool,
 }
 

@@ -90,7 +90,8 @@ impl Drop for Listener {
         if let Self::Unix { path, inode, .. } = self
             && fs::symlink_metadata(&*path).is_ok_and(|metadata| metadata.ino() == *inode)
         {
-            // If the removal fails, the next listener replaces the stale socket file.
+            // Ignore a failure to delete the socket file, because the next listener on this path
+            // replaces it.
             let _ = fs::remove_file(path);
         }
     }

@@ -137,9 +137,9 @@ impl Authorizer {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         let permissions = cache.permissions(&identity.user)?;
 
-        // Mark the permissions as stale if users or roles have changed since the token was issued.
-        // This never happens if the program that embeds the server sets the access rules, or if the
-        // store has no users, because the permissions then have version 0.
+        // Mark the permissions as stale if users or roles have changed since the client's token was
+        // issued. If the store has no users, or the embedding program sets the access rules, the
+        // permissions have version 0, so no token is older than they are.
         if identity
             .revision
             .is_some_and(|revision| revision < permissions.version())
@@ -182,7 +182,7 @@ impl Identity {
         }
     }
 
-    /// The name of the user, or an empty string.
+    /// Returns the user name, or an empty string if the client is anonymous.
     pub(crate) fn name(&self) -> &str {
         self.user.name.as_deref().unwrap_or_default()
     }

@@ -19,7 +19,8 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    /// Returns the credentials that were stored with a request.
+    /// Returns the client's credentials from a request's extensions, or empty credentials if there
+    /// are none.
     pub(crate) fn of(extensions: &Extensions) -> Self {
         extensions.get::<Self>().cloned().unwrap_or_default()
     }

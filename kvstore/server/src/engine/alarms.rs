@@ -87,7 +87,8 @@ impl FromIterator<Alarm> for Alarms {
     }
 }
 
-/// Whether a command may increase the size of the store. Both branches of a transaction count.
+/// Returns whether a command may increase the size of the store. A transaction may do so if its
+/// success or failure branch contains a put.
 pub(super) fn grows(command: &Command) -> bool {
     match command {
         Command::Put(_) | Command::LeaseGrant { .. } => true,

@@ -276,7 +276,8 @@ fn verify_checksum(
     let damaged = || BackupError::Checksum {
         path: path.to_owned(),
     };
-    // A complete backup consists of a whole number of aligned blocks, followed by the checksum.
+    // The data before the checksum is always a multiple of `ALIGNMENT_BYTES` long, so any other
+    // file size means that the backup is damaged.
     if size_bytes % ALIGNMENT_BYTES != HASH_BYTES {
         return Err(damaged());
     }
@@ -363,7 +364,8 @@ impl RestoreOptions {
             };
             members.insert(member_id(token, peer_urls, 0), member);
         }
-        // Member IDs are derived from the peer URLs, so duplicate URLs result in fewer members.
+        // Member IDs are derived from the peer URLs, so members with the same URLs have overwritten
+        // each other in the map.
         if members.len() != initial.len() {
             return Err(invalid(
                 "two members of the new cluster have the same URLs".to_owned(),
@@ -480,7 +482,8 @@ fn create_member(
     let meta: SnapshotMeta = state.meta();
     snapshot::write(&*disk, &snapshot_dir, identity.cluster_id, &meta, &state)?;
 
-    // Record a vote, because a member must have voted in a Raft term to apply that term's entries.
+    // Record that the restored member voted for itself in the snapshot's Raft term, because a
+    // member must have voted in a term to apply that term's entries.
     let vote = Some(Vote::new(RESTORED_TERM, identity.member_id));
     let durable = Durable {
         vote,
@@ -574,7 +577,8 @@ pub fn import_etcd(options: &EngineOptions) -> Result<Option<BackupFile>, Backup
         return Err(BackupError::Unapplied { path });
     }
 
-    // Unlike a backup, etcd's database has no cluster ID or checksum, so both are set to zero.
+    // Import etcd's database by restoring it like a backup. It has no cluster ID or checksum, so
+    // use zero for both.
     let backup = BackupFile::new(database.into(), 0, size_bytes, [0; 32]);
     create_member(disk, &backup, &single_member_options(options)).inspect_err(|_| {
         // Remove the snapshot of the failed import. The next start would otherwise find a snapshot

@@ -28,7 +28,8 @@ pub(super) struct Origin {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Request {
     pub(super) command: Command,
-    /// The auth revision under which the command was authorized, or 0 if it needs no authorization.
+    /// The revision of the store's users and roles at the time when the command was authorized, or
+    /// 0 if it needs no authorization.
     pub(super) auth_revision: u64,
 }
 
@@ -67,7 +68,8 @@ pub(super) fn weight(command: &Command) -> usize {
         | Command::LeaseGrant { .. }
         | Command::LeaseRevoke { .. }
         | Command::Alarm { .. }
-// Auth and member commands are rare and small, so their contents are not counted.
+// Commands that change auth settings or member attributes are rare and small, so the size estimate
+// ignores their contents.
         | Command::Auth(_)
         | Command::MemberAttributes { .. } => 0,
     }

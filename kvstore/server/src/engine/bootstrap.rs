@@ -217,7 +217,8 @@ pub(super) async fn ask_cluster(
         }
         drop(results);
 
-        // The leader has not responded, so continue with the members listed in the responses.
+        // No member list came from the leader, so next ask the members that the received lists
+        // name.
         asked_urls.append(&mut pending_urls);
         pending_urls = responses
             .iter()
@@ -341,7 +342,8 @@ fn data_lost(options: &EngineOptions, member_id: u64) -> OpenError {
 }
 
 impl Engine {
-    /// Whether this member may have lost its data without knowing it.
+    /// Whether this member cannot yet tell if it is starting for the first time, or has run before
+    /// and lost its data directory.
     ///
     /// Data loss is ruled out once an initial member has voted for another member or has stored an
     /// entry from a leader.

@@ -18,7 +18,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use landbridge_kvstore_store::{Changes, Event, Store};
 
 const MAX_REVISIONS: usize = 16 << 10;
-/// The maximum total size of the queued keys and values.
+/// The maximum total size of the changed keys and values that are waiting to be dispatched to
+/// watches.
 const MAX_BYTES: usize = 64 << 20;
 
 /// A queue of newly applied store revisions whose changes have not been dispatched to watches yet.
@@ -72,8 +73,8 @@ impl ChangeFeed {
         queue.newest
     }
 
-    /// Queues the last revision of `store`, if it is new. Called after each command, before the store can be
-    /// read.
+    /// Queues the changes of the store's latest revision for dispatch to watches, if that revision
+    /// is new. Called after each applied command, before readers can see its result.
     pub(crate) fn record(&self, store: &Store) {
         let mut queue = self.queue();
         let newest = store.revision();

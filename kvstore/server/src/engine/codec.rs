@@ -31,7 +31,8 @@ pub(super) mod proto {
     tonic::include_proto!("landbridge.raft.v1");
 }
 
-/// Why a message cannot be decoded even though its bytes are not damaged.
+/// An error in decoding a protobuf message from disk or from another member. It means that the
+/// content is invalid or unsupported, not that the bytes were corrupted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     #[error("not a message of the store's log")]

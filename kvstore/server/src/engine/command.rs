@@ -85,7 +85,8 @@ impl Command {
                 )
                 .map(Outcome::Txn),
             Self::Compact { revision } => {
-                // This only marks the history as compacted. A background task frees it later.
+                // Compaction only marks the old revisions as unreadable. A background task frees
+                // their memory later.
                 store.compact(*revision)?;
                 Ok(Outcome::Compacted)
             }
@@ -150,7 +151,8 @@ pub enum Outcome {
     LeaseRevoked,
     Auth(AuthOutcome),
     MemberPublished,
-    /// False only if the command tried to disarm an alarm that was not raised.
+    /// The result of raising or disarming an alarm. It is false only if the alarm to disarm was not
+    /// active.
     Alarm(bool),
 }
 

@@ -24,7 +24,8 @@ use super::{Alarm, AlarmKind, Command, Engine, Inner, OpenError};
 /// Returns the members whose checksum differs from the majority's, or all members if there is no
 /// majority.
 ///
-/// Ignores checksums whose revision or compacted revision differs from the first checksum's.
+/// Checksums are comparable only if they cover the same history, so this ignores those whose
+/// revision or compacted revision differs from that of the first element.
 fn differing(checksums: &[(u64, HashKv)]) -> Vec<u64> {
     let Some((_, first)) = checksums.first() else {
         return Vec::new();
@@ -72,14 +73,14 @@ pub(super) async fn run(engine: Weak<Inner>, interval: Duration, stop: Cancellat
 impl Engine {
     /// The checksum of the keys at `revision`. Waits until this member has applied that revision.
     pub(super) async fn checksum(&self, revision: i64) -> Result<HashKv, RangeError> {
-        // Waiting for the revision cannot fail, because the channel's sender lives as long as this
-        // engine.
+        // Ignore the result, because waiting fails only if the channel of applied revisions closes,
+        // and the channel stays open as long as `self` exists.
         let _ = self
             .revisions()
             .wait_for(|applied| *applied >= revision)
             .await;
-        // Always compute the checksum instead of using one cached at a compaction, because a
-        // restarted member has no cached checksum to compare it with.
+        // Compute the store checksum afresh instead of using one that was cached at a compaction.
+        // Members lose that cache when they restart, so others might have no comparable checksum.
         self.compute_hash(revision).await
     }
 
@@ -108,12 +109,13 @@ impl Engine {
             .platform()
             .blocking(move || store.hash_kv(revision))
             .await;
-        // The hashing task is cancelled only on exit. Report the revision as unavailable then.
+        // The task that computes the checksum is cancelled only when the process exits. In that
+        // case, report that the requested revision is not available yet.
         hashed.unwrap_or(Err(RangeError::Future))
     }
 
-    /// Collects the checksums of all members at the current revision, starting with the local
-    /// member. Members that do not answer are left out.
+    /// Collects each member's checksum of the stored data at the current revision, starting with
+    /// the local member. Members that do not answer are left out.
     async fn checksums(&self, request_timeout: Duration) -> Vec<(u64, HashKv)> {
         let local_id = self.0.identity.member_id;
         let revision = self.read(Store::revision);

@@ -22,8 +22,9 @@ pub(super) async fn run(engine: Weak<Inner>, election_timeout: Duration, stop: C
     let random_timeout = || election_timeout.mul_f64(1.0 + fastrand::f64() / 4.0);
     let mut silence_timeout = random_timeout();
     let mut next_check_delay = election_timeout;
-    // The time of the last leader message whose timeout has already expired. Remembering it limits
-    // each period of silence to one election.
+    // When the leader had last been heard from, as of the most recent election timeout. No further
+    // election is started until a newer message arrives, so each period of silence causes at most
+    // one.
     let mut expired_contact_time = None;
 
     while stop
@@ -44,7 +45,8 @@ pub(super) async fn run(engine: Weak<Inner>, election_timeout: Duration, stop: C
             continue;
         }
 
-        // Contact times are measured as this member's uptime. Sleep until the timeout would expire.
+        // Sleep until the leader has been silent for the whole election timeout. The time of its
+        // last message is relative to this member's start, so compare it with the uptime.
         let time_left = (last_contact_time + silence_timeout).saturating_sub(peers.uptime());
         if !time_left.is_zero() {
             next_check_delay = time_left;
@@ -54,7 +56,8 @@ pub(super) async fn run(engine: Weak<Inner>, election_timeout: Duration, stop: C
         expired_contact_time = Some(last_contact_time);
         silence_timeout = random_timeout();
 
-        // Only a follower starts an election. Without a known leader, one is already in progress.
+        // Start an election only if this member follows a known leader. If it knows no leader, an
+        // election is already in progress.
         let is_follower = engine.leader().is_some() && !engine.leads();
         if is_follower && !engine.is_disk_full() {
             // The result is ignored: triggering an election fails only if openraft has stopped, and

@@ -186,8 +186,8 @@ impl ProposeError {
     pub fn may_be_carried_out(&self) -> bool {
         match self {
             Self::NoLeader | Self::NotLeader { .. } | Self::NoSpace => false,
-            // A removed leader may have replicated the command to the other members before its
-            // removal.
+            // The command may take effect even if this member was removed from the cluster, because
+            // it may have replicated the command while it was still the leader.
             Self::LeaderChanged
             | Self::TimedOut { .. }
             | Self::Stopped

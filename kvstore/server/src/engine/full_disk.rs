@@ -64,8 +64,8 @@ impl Engine {
     /// Transfers leadership to the member with the newest log among those that have space.
     async fn hand_over(&self) {
         for successor in self.successors() {
-            // Skip a member that lacks log entries, because it cannot win the election. It may
-            // catch up before the next disk space check.
+            // Do not transfer leadership to a member whose Raft log is behind, because it cannot
+            // win the election. It is considered again at the next disk space check.
             let progress = self.replication_progress(successor);
             if progress.member_index < Some(progress.leader_index)
                 || !self.has_space(successor).await

@@ -39,8 +39,8 @@ pub(super) async fn add_itself(
 ) -> Result<Identity, OpenError> {
     let deadline = Instant::now() + JOIN_TIMEOUT;
     let mut last_refusal = String::new();
-    // Members that the leader refused to remove. They are assumed to be running, even though they
-    // are not among this member's initial members.
+    // The members that looked obsolete because this member's initial configuration does not list
+    // them, but that the leader refused to remove. They are assumed to be running.
     let mut running_members = BTreeSet::new();
 
     loop {
@@ -258,9 +258,11 @@ impl Engine {
         Ok(true)
     }
 
-    /// Returns the member count of a different cluster that runs at `urls`, if there is one.
+    /// Checks whether a Raft cluster other than this member's runs at `urls`, and returns its
+    /// member count if so.
     ///
-    /// A cluster is different if its leader is unknown to this member, or has this member's ID.
+    /// Another cluster is recognized by its leader, which is either missing from this member's
+    /// member list or uses this member's own ID.
     pub async fn other_cluster(&self, urls: Vec<Vec<String>>) -> Option<usize> {
         let local_id = self.0.identity.member_id;
         let answers = ask_cluster(
@@ -273,8 +275,8 @@ impl Engine {
 
         let members = self.members();
         let is_known = |id: u64| id != local_id && members.iter().any(|member| member.id == id);
-        // Only a leader proves that a different cluster is running, because members without a
-        // leader may be waiting for this cluster.
+        // Only an answer from a leader proves that a separate Raft cluster is running. Members
+        // without a leader may just be waiting to join this member's cluster.
         let is_other =
             |answer: &&MembersResponse| answer.is_linearizable && !is_known(answer.member_id);
         answers

@@ -123,8 +123,8 @@ impl Engine {
                 _ => Err(ReadError::NoLeader),
             },
             Err(status) => {
-                // `call_error` is called for its side effect: it notes if the error says that this
-                // member was removed from the cluster.
+                // If the error says that this member was removed from the cluster, `call_error`
+                // records the removal. Its return value is not needed.
                 peers.call_error(&status);
                 Err(ReadError::NoLeader)
             }

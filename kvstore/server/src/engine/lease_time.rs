@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use crate::platform::Clock;
 
-/// The clock must be read at least this often, so that normally elapsed time is not mistaken for a
-/// clock jump and ignored.
+/// The clock for lease expiry must be read at least this often, because a long gap between two
+/// reads is treated as a clock jump and does not count towards expiry.
 pub(super) const MAX_READ_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest plausible gap between two clock reads on a busy member. A longer gap is treated as a
 /// clock jump, which must not make leases expire.

@@ -139,8 +139,8 @@ async fn revoke_expired(raft: &Raft, shared: &Shared, term: u64) {
 }
 
 /// Waits until the next lease may have expired, or until the lease deadlines change. While a lease
-/// exists, the wait is capped, because the lease clock would mistake a long gap between two
-/// readings for a jump in time.
+/// exists, this returns often enough for the clock to be read regularly. A long gap between
+/// readings would be treated as a clock jump, and would not count towards lease expiry.
 async fn wait_for_next_expiry(shared: &Shared, time_to_next_expiry: Option<Duration>) {
     let deadline = async {
         match time_to_next_expiry {

@@ -41,7 +41,8 @@ const QUEUE_LEN: usize = 1024;
 /// The size in bytes at which no more log entries are added to a replication message.
 const MESSAGE_BYTES: usize = 1 << 20;
 
-/// The reason why the engine failed. It is unset as long as the engine has not failed.
+/// A shared cell for the error that stopped this member's Raft engine. It is empty until such an
+/// error occurs.
 pub(super) type Failure = Arc<OnceLock<String>>;
 
 /// Handles that the writer of the log shares with the rest of the engine.

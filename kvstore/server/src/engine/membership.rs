@@ -37,7 +37,8 @@ use super::{ClusterMember, Engine};
 /// A learner can be promoted once it has replicated this percentage of the leader's log.
 const IN_SYNC_PERCENT: u64 = 90;
 
-/// Tells the quorum check that a membership change adds one voting member.
+/// The number of new voters to assume when checking whether adding a member would endanger the
+/// quorum.
 const ONE_NEW_VOTER: usize = 1;
 
 /// An ID that is never assigned to a member.
@@ -65,8 +66,8 @@ impl Engine {
         if state.membership.nodes().next().is_some() {
             return state.members.list(&state.membership);
         }
-        // Right after a start, no entry may have been applied yet, so use the membership from the
-        // log.
+        // Right after startup, the state machine may not have applied a membership entry yet, so
+        // use the membership from the Raft log.
         state
             .members
             .list(&self.0.server_metrics.borrow_watched().membership_config)
@@ -325,8 +326,8 @@ impl Engine {
             .check_change(change.clone())
             .is_err_and(|error| error == MemberError::Unhealthy)
         {
-            // A new leader may not have heard from all members yet, so wait for one heartbeat
-            // before checking the change again.
+            // The cluster may look unhealthy only because a new leader has not heard from all
+            // members yet. Wait for one heartbeat before validating the membership change again.
             sleep(self.0.options.heartbeat).await;
         }
         let CheckedChange { member, change } = self.check_change(change)?;
@@ -594,8 +595,9 @@ fn refused(error: &ClientWriteError<TypeConfig>) -> MemberError {
     }
 }
 
-/// Checks, as etcd does, that a quorum of voters will have started after `added` voters join and
-/// the member `removed` leaves. A member counts as started if it has a name.
+/// Checks, as etcd does, that the voters that have already started still form a quorum after
+/// `added` new voters join and the member `removed` leaves. A member has no name until it first
+/// starts.
 fn enough_started(
     members: &[ClusterMember],
     added: usize,

@@ -222,8 +222,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
     {
         let interrupted = match self.class {
             TrafficClass::Log => self.peers.replication_token(self.target),
-            // Heartbeats and snapshots do not depend on purged log entries, so their cancellation
-            // token never fires.
+            // The token interrupts a stream when the log entries that it needs have been purged.
+            // Heartbeats and snapshots need no entries, so they get a token that never fires.
             TrafficClass::Control | TrafficClass::Snapshot => CancellationToken::new(),
         };
 

@@ -140,7 +140,8 @@ async fn start(
         snapshot_damaged: Arc::clone(&snapshot_damaged),
     };
 
-    // If Raft fails to start, the log is dropped, which also stops the log writer.
+    // A failure to start Raft needs no cleanup of the log: openraft drops it, which stops its
+    // background writer.
     let raft = Raft::new(
         identity.member_id,
         Arc::new(config),
@@ -287,7 +288,8 @@ async fn raise_alarm(
                 command,
                 auth_revision: 0,
             };
-            // If the proposal fails, the next refused write requests the alarm again.
+            // Ignore a failure to raise the alarm, because the next write that the store refuses
+            // triggers another attempt.
             drop(proposals.propose(request).await);
         }
     };
@@ -310,8 +312,9 @@ impl Engine {
     /// Creates the cluster if it is new, and starts serving other members. If this member is the
     /// only voter, also waits until it has become the leader.
     async fn join_cluster(&self, listeners: Vec<PeerListener>) -> Result<(), OpenError> {
-        // Append the initial membership entry before serving other members. `may_have_lost_data`
-        // recognizes a possibly wiped member by a log that contains only this entry.
+        // Append the initial membership entry before serving other members, because
+        // `may_have_lost_data` depends on it: a log that contains only this entry indicates that
+        // the member's disk may have been wiped.
         self.append_initial_members().await?;
         self.spawn_peer_tasks(listeners);
         if self.is_only_voter().await? {
@@ -402,7 +405,8 @@ impl Engine {
 
     async fn is_only_voter(&self) -> Result<bool, OpenError> {
         let local_id = self.0.identity.member_id;
-        // Read the Raft state directly, because the metrics lag slightly behind it.
+        // Read the membership from the Raft state, because the copy in openraft's metrics may be
+        // slightly out of date.
         let is_only_voter = move |state: &RaftState<TypeConfig>| {
             state
                 .membership_state

@@ -8,8 +8,9 @@ use crate::tls_settings::PeerTls;
 use crate::wal::disk::RealDisk;
 use crate::wal::{Wal, WalOptions};
 
-// These are etcd's defaults for the store's size limit, and for how long a leader must have run
-// before it accepts membership changes that could cost the quorum.
+// Both defaults match etcd. The first limits the size of the store. The second is how long a new
+// leader observes which members are connected before it accepts membership changes that could break
+// quorum.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 

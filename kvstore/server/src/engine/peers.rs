@@ -55,8 +55,9 @@ const FROM: &str = "landbridge-from";
 const NO_MEMBER: u64 = 0;
 /// The error message returned to a caller that has been removed from the cluster.
 const REMOVED: &str = "the member has been permanently removed from the cluster";
-/// The number of election timeouts for which a snapshot connection may be silent before it is
-/// closed. A keep-alive may be queued behind up to [`STREAM_WINDOW`] bytes of the snapshot.
+/// The number of election timeouts for which a connection that carries Raft snapshots may be silent
+/// before it is closed. It needs extra time because a keep-alive may be queued behind up to
+/// [`STREAM_WINDOW`] bytes of a snapshot.
 const SNAPSHOT_SILENCE: u32 = 5;
 /// HTTP/2 flow control windows in bytes.
 const STREAM_WINDOW: u32 = 4 << 20;
@@ -65,7 +66,7 @@ const CONNECTION_WINDOW: u32 = 8 << 20;
 /// A category of calls between members. Calls in the same category share a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TrafficClass {
-    /// Short and urgent calls: heartbeats, votes, read indexes, leases.
+    /// Small, latency-sensitive calls: Raft heartbeats, votes, read index requests and lease calls.
     Control,
     /// Calls that replicate log entries or forward batches of requests to the leader.
     Log,
@@ -249,8 +250,8 @@ impl Peers {
         tokens.entry(member).or_default().clone()
     }
 
-    /// Ends the log replication stream to a member. Returns false if no stream has been started
-    /// since the last interruption.
+    /// Cancels the Raft log replication stream to `member`. Returns false if there is nothing to
+    /// cancel, because no stream has been started since the previous call.
     pub(super) fn interrupt_replication(&self, member: u64) -> bool {
         let token = self
             .0
@@ -415,7 +416,8 @@ pub(super) async fn ask_members(
         .map_err(|status| status.message().to_owned())
 }
 
-/// Asks the leader at `urls` to change the membership on behalf of a member that has no ID yet.
+/// Sends a membership change to the Raft leader at `urls`. This is used by a member that has not
+/// joined the cluster yet, and so has no member ID.
 pub(super) async fn change_members_of(
     urls: &[String],
     tls: Option<&PeerTls>,

@@ -197,7 +197,8 @@ pub(super) async fn run(
                 continue;
             }
             new_leader = submit.other_leader(leader), if !has_room => {
-                // The former leader may never answer, so stop counting its batches toward the limit.
+                // The former Raft leader may never answer, so stop counting the batches sent to it
+                // toward the limit on batches in flight.
                 leader = new_leader;
                 current_leader_batches.clear();
                 continue;

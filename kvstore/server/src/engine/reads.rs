@@ -170,7 +170,8 @@ impl Engine {
     /// Makes one attempt to obtain a read index from the leader, which first confirms its leadership
     /// with a quorum. Returns `NoLeader` for failures that the caller should retry.
     async fn ask_leader(&self) -> ReadIndex {
-        // Check for removal first, because openraft may still report a leader on a removed member.
+        // First check whether this member has been removed from the cluster, because openraft may
+        // still report a leader in that case.
         if self.0.peers.is_removed() {
             return Err(ReadError::Removed);
         }
@@ -199,7 +200,8 @@ impl Engine {
             },
             // The failed call can be retried, because repeating a read is safe.
             Err(status) => {
-                // Classify the error only to detect whether this member has been removed.
+                // Call `call_error` only for its side effect: if the leader replied that this
+                // member has been removed from the cluster, it records the removal.
                 peers.call_error(&status);
                 Err(ReadError::NoLeader)
             }

@@ -97,7 +97,8 @@ impl Followers {
                 index,
                 transfer,
             } = member;
-            // A follower whose log index has not changed keeps the time of its last progress.
+            // If a follower has replicated nothing new, keep its old timestamp, which shows how
+            // long it has been stalled.
             let unchanged_follower = self.0.get(&id).filter(|follower| follower.index == index);
             let follower = match transfer {
                 Some(transfer) => Follower {
@@ -153,7 +154,8 @@ struct PendingPurge {
 impl SnapshotSchedule {
     /// Takes snapshots and purges the log until `stop` is cancelled or openraft has stopped.
     pub(super) async fn run(self, mut applied: watch::Receiver<u64>, stop: CancellationToken) {
-        // The replacement for a corrupt snapshot need not cover any particular log entry.
+        // The minimum log index for a snapshot that replaces a corrupt one. It is 0 because any new
+        // snapshot will do.
         const ANY_INDEX: u64 = 0;
 
         // Log entries that already exist at startup count toward the next snapshot, because every

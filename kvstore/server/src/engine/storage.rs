@@ -95,7 +95,8 @@ pub(super) async fn open_storage(
 
     let has_existing_log = new_identity.is_none();
     if options.cluster.force_new && has_existing_log {
-        // If forcing a new cluster fails, `log` is dropped, which also stops the log writer.
+        // An error from `--force-new-cluster` needs no cleanup here, because returning drops `log`,
+        // which stops the log writer thread.
         force_new_cluster(
             &mut log,
             &shared_log,
@@ -151,8 +152,8 @@ async fn recover_on_blocking_thread(
         })?
 }
 
-/// Runs the log writer on its own thread. Returns the shared writer, through which callers of
-/// `append` write small entries inline, or `None` in a simulation.
+/// Runs the log writer on its own thread. Returns a handle with which other threads can write small
+/// log entries directly, or `None` in a simulation test, which has no writer thread.
 #[cfg_attr(
     not(test),
     expect(clippy::unnecessary_wraps, reason = "simulated members have no thread")
@@ -206,7 +207,8 @@ pub(super) fn recover(
     let new_prologue = new_identity.map(|identity| encode_prologue(identity, &Durable::default()));
     let new_prologue = new_prologue.unwrap_or_default();
 
-    // Rebuild the Raft log from the write-ahead log while the latter is being opened.
+    // Opening the write-ahead log reads all of its records. Use them to rebuild the in-memory Raft
+    // log.
     let mut replay = Replay::default();
     let mut visit = |location: &FrameLocation, payload: &[u8]| {
         replay.frame(location.number(), payload, Some(location));
@@ -289,8 +291,9 @@ fn read_snapshot(
         .open(&path, Access::Read)
         .map_err(OpenError::io("open", &path))?;
     let loaded = snapshot::read(&path, &*file)?;
-    // Reject a snapshot of another cluster, unless the log has no Raft vote. Such a log was just
-    // created to replace a lost log, and `check_fit` reports the loss instead.
+    // Reject a snapshot whose cluster ID differs from the log's. The exception is a log without a
+    // Raft vote, which was just created because the original log was lost. `check_fit` reports that
+    // loss, which is the more accurate error.
     if loaded.cluster_id != identity.cluster_id && log.vote.is_some() {
         return Err(OpenError::ForeignSnapshot {
             path,
@@ -315,8 +318,8 @@ pub(super) fn dir_bytes(disk: &dyn Disk, dir: &Path) -> u64 {
         .sum()
 }
 
-/// Checks that there is no gap between the snapshot and the log, and that the log is not older than
-/// the snapshot.
+/// Detects a lost snapshot or Raft log: the snapshot must cover all entries that were purged from
+/// the log, and must not be from a later term than the log.
 fn check_fit(
     log: &MemoryLog,
     state: &State,

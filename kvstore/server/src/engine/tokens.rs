@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use landbridge_kvstore_store::auth::AuthOutcome;
 
-/// The maximum number of tokens, each of which takes about 200 bytes. A client that creates more
-/// tokens within one TTL loses its oldest tokens, and has to pass a password check for each token
-/// it creates.
+/// The maximum number of auth tokens, each of which takes about 200 bytes. Beyond this limit, the
+/// tokens closest to expiry are evicted. Filling the table is costly for a client, because each new
+/// token requires a password check.
 const CAPACITY: usize = 1 << 15;
 
 #[derive(Debug)]

@@ -61,7 +61,8 @@ pub(super) struct Member {
     /// The member name, which is empty for a member that was added after the cluster was created.
     pub(super) name: String,
     pub(super) peer_urls: Vec<String>,
-    /// Whether the member is a learner. Any other member becomes a voter once it has caught up.
+    /// Whether the member stays a non-voting learner until it is promoted explicitly. If false, it
+    /// becomes a voter automatically once it has caught up with the log.
     pub(super) is_learner: bool,
 }
 

@@ -156,8 +156,9 @@ fn health_and_reflection_routes() -> Routes {
     routes.prepare()
 }
 
-/// Returns whether a gRPC method is one of the frequent KV calls that bypass tonic. Their responses
-/// are built in one piece, once the limit on buffered response bytes allows it.
+/// Returns whether a gRPC method is one of the frequent KV calls that the server handles without
+/// tonic. Their responses are not streamed, but built in full as soon as the memory limit for
+/// buffered responses leaves room.
 pub(crate) fn is_unary_kv(service: &str, method: &str) -> bool {
     service == "etcdserverpb.KV" && matches!(method, "Range" | "Put" | "Txn" | "DeleteRange")
 }

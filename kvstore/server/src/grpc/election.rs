@@ -172,7 +172,8 @@ struct Observer {
     name: bytes::Bytes,
     needs_leader: bool,
     revisions: watch::Receiver<i64>,
-    /// The revisions of the election leader's key that was last sent, used to skip duplicates.
+    /// The create and modification revisions of the leader's key when it was last sent to the
+    /// client. They keep an unchanged leader and value from being sent twice.
     last_sent: Option<KeyVersion>,
 }
 

@@ -308,8 +308,9 @@ impl pb::kv_server::Kv for Service {
             self.read_txn(&permissions, &request, limits)?
         } else {
             let (header, response) = self.propose_txn(&credentials, check, &request).await?;
-            // Waiting for buffer space costs little memory, because the transaction result shares
-            // its keys and values with the store until the response is built.
+            // Wait until the memory limit for unsent responses allows another response. Holding the
+            // transaction's result meanwhile is cheap, because it shares its keys and values with
+            // the store.
             wait_for_room(buffers.as_ref()).await;
             (header, response)
         };

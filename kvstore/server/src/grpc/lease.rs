@@ -166,7 +166,8 @@ impl pb::lease_server::Lease for Service {
             return Ok(Response::new(unknown_lease_response()));
         };
 
-        // Only the leader tracks the remaining time. The granted TTL and the keys are read locally.
+        // Ask the Raft leader for the lease's remaining time, which only the leader tracks. The
+        // granted TTL and the attached keys come from this member's store.
         let time_left = self.engine().lease_time_left(lease).await?;
         let read = |store: &Store| {
             let keys = if with_keys {

@@ -194,7 +194,8 @@ impl pb::maintenance_server::Maintenance for Service {
             (Ok(action), Some(kind)) => {
                 self.change_alarm(Alarm { kind, member_id }, action).await?
             }
-            // An unknown action, or a change without an alarm type, succeeds without any effect.
+            // An alarm request succeeds without any effect if its action is unknown, or if it does
+            // not say which type of alarm to raise or clear.
             (Ok(_), None) | (Err(_), _) => (self.header_now(), Vec::new()),
         };
 
@@ -224,7 +225,8 @@ impl pb::maintenance_server::Maintenance for Service {
         }
         errors.extend(self.engine().alarms().into_iter().map(alarm_to_text));
 
-        // The quota limits the size of the data, not of the files. 0 means that there is no quota.
+        // The storage quota limits the size of the store's data, rather than of its files on disk.
+        // Report 0 if there is no quota.
         let quota = self.engine().quota_bytes().unwrap_or(0);
         let revision = self.engine().read(Store::revision);
 

@@ -28,8 +28,8 @@ use super::{ServiceSettings, convert, kv, status};
 use crate::access::{AccessError, AccessRules, Authorizer, Credentials, Permissions};
 use crate::engine::ClusterMember;
 
-/// Returns all proxies of the store. Clients see the proxies as the cluster members, and never
-/// learn the addresses of etcd.
+/// A callback that lists all proxies in front of the external etcd. Clients see these proxies as
+/// the cluster members, and never learn etcd's own addresses.
 pub type ProxyMembers = Arc<dyn Fn() -> Vec<ClusterMember> + Send + Sync>;
 
 type Responses<T> = BoxStream<'static, Result<T, Status>>;

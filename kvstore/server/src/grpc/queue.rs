@@ -55,8 +55,8 @@ pub(super) struct QueueEntry {
     pub(super) header: pb::ResponseHeader,
     /// The value stored under the caller's key: a candidate's announcement, or empty for a lock.
     pub(super) value: Bytes,
-    /// Whether the caller's key was first in the wait queue when it was added. Always false unless
-    /// `ask_for_first` was set.
+    /// Whether the caller's key was first in the wait queue when it was added, so that the caller
+    /// need not wait. Always false unless this check was requested with `ask_for_first`.
     is_first: bool,
     /// Whether this lock or campaign call created the caller's key, rather than finding it.
     is_new: bool,
@@ -216,8 +216,8 @@ impl Caller {
         new_entry: NewEntry,
         finish: impl FnOnce(Self, QueueEntry, bool) -> F + Send + 'static,
     ) -> Result<T, Status> {
-        // A client disconnect drops this future, and the guard then cancels the token. The waiting
-        // happens in a separate task, which survives the disconnect and can clean up.
+        // Wait for the lock or election in a separate task, which can still clean up after a client
+        // disconnect has dropped this future. A drop guard notifies the task of the disconnect.
         let disconnected = CancellationToken::new();
         let disconnect_guard = disconnected.clone().drop_guard();
         let tracker = self.service.tracker().clone();
@@ -328,7 +328,8 @@ impl Caller {
         let mut has_waited = false;
         let mut renewals = interval_at(Instant::now() + RENEWAL_INTERVAL, RENEWAL_INTERVAL);
         loop {
-            // Find the key directly ahead in the wait queue. If there is none, the caller is first.
+            // Find the key directly ahead of the caller's key in the wait queue. If there is none,
+            // the caller holds the lock or has won the election.
             revisions.borrow_and_update();
             let Some(predecessor) = self.last_before(name, entry.revision).await? else {
                 return Ok(has_waited);

@@ -289,7 +289,8 @@ impl Service {
     /// Returns the error with which a gRPC stream should then end.
     pub(super) async fn stream_end(&self, needs_leader: bool) -> Status {
         let mut losses = self.0.leader_losses.clone();
-        // Ignore leader losses that happened before this call.
+        // End the stream only if the Raft cluster loses its leader from now on, not for an earlier
+        // loss.
         losses.mark_unchanged();
         tokio::select! {
             biased;

@@ -60,7 +60,8 @@ impl Service {
         self.engine().counters()
     }
 
-    /// Returns the peer traffic counters, by member ID.
+    /// Returns the counters of the Raft traffic between this member and each other member, by
+    /// member ID.
     pub(crate) fn traffic(&self) -> BTreeMap<u64, Arc<Traffic>> {
         self.engine().traffic()
     }

@@ -154,7 +154,8 @@ pub(super) fn respond<M: Message>(outcome: Result<tonic::Response<M>, Status>) -
     response
 }
 
-/// A body of one message, followed by trailers with the status OK.
+/// The HTTP body of a successful unary gRPC response: one message, followed by trailers with the
+/// status OK.
 #[derive(Debug)]
 enum UnaryBody {
     Message(Bytes),

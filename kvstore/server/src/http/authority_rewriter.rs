@@ -61,7 +61,7 @@ const SCHEMES: [Scheme; 2] = [
 struct Scheme {
     text: &'static [u8],
     replacement: &'static [u8],
-    /// The length in bits of both `code` and `replacement_code`.
+    /// The length in bits of the Huffman-coded URL scheme. Its replacement has the same length.
     bits: u32,
     code: u64,
     replacement_code: u64,
@@ -159,8 +159,8 @@ fn rewrite_headers(payload: &mut [u8], flags: u8) -> Option<bool> {
     }
 
     while fields.offset < fields.block.len() {
-        // The high bits of a field's first byte give its type. The remaining 4 to 7 bits start an
-        // integer, which `number` consumes.
+        // The high bits of an HPACK field's first byte give the field's type. The remaining 4 to 7
+        // bits start a variable-length integer, so inspect the byte without consuming it.
         let first_byte = *fields.block.get(fields.offset)?;
         if first_byte & INDEXED_FIELD > 0 {
             // Skip an indexed header field (RFC 7541, 6.1).

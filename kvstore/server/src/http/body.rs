@@ -13,8 +13,8 @@ use super::calls::Call;
 use super::gzip::{Compressor, Decompressor};
 use crate::buffer_limit::{Built, ConnectionBuffers};
 
-/// A large response is passed to hyper in chunks of this size, so that each chunk shows that the
-/// client is still reading.
+/// The size of the chunks in which a large response is passed to hyper. Each time hyper takes a
+/// chunk, the server knows that the client is still reading.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The body of a gRPC request.

@@ -96,7 +96,8 @@ impl Decompressor {
         }))
     }
 
-    /// Returns the incomplete message at the end of the body, so that the service rejects it.
+    /// Returns the leftover bytes of a request body that ended in the middle of a gRPC message.
+    /// They are passed on, so that the gRPC service rejects the truncated request.
     pub(super) fn take_partial(&mut self) -> Bytes {
         self.buffer.take_partial()
     }

@@ -54,7 +54,7 @@ impl Text {
         self.histogram(name, "", durations);
     }
 
-    /// Writes a histogram. `label` has no braces, and may be empty.
+    /// Writes a Prometheus histogram. `label` is a `name="value"` pair without braces, or is empty.
     ///
     /// The buckets may grow while they are read. The cumulative counts are computed here, so that
     /// no bucket is smaller than the previous bucket or larger than the total count.
@@ -367,7 +367,8 @@ fn disk(text: &mut Text, service: &Service) {
         u8::from(service.is_disk_full()),
     );
 
-    // As in etcd, no quota is reported as -1, so that alerts on quota usage do not fire.
+    // As in etcd, report -1 if there is no storage quota, so that alerts on quota usage do not
+    // fire.
     let quota = service.quota_bytes().map_or(-1, i128::from);
     text.gauge(
         "etcd_server_quota_backend_bytes",

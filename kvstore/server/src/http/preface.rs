@@ -30,7 +30,8 @@ pub(super) struct DetectedConnection<T> {
     /// Received bytes that are held back from the HTTP server, because they may contain an
     /// `:authority` header that must be rewritten.
     buffer: BytesMut,
-    /// The number of buffered bytes that the `:authority` rewriter has released to the HTTP server.
+    /// The number of bytes at the start of `buffer` that the HTTP server may read, because any
+    /// `:authority` headers in them have already been rewritten.
     ready: usize,
 }
 

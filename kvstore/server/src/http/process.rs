@@ -59,8 +59,8 @@ impl ProcessStats {
             None => Vec::new(),
         };
 
-        // The parsed fields start with the process state, so shift proc(5)'s field numbers to
-        // match.
+        // Look up a field of `/proc/<pid>/stat` by its number in proc(5). The parsed list omits the
+        // PID and the program name, so index 0 is the process state.
         let field = |number: usize| fields.get(number - stat_field::STATE).copied().unwrap_or(0);
         let seconds = |ticks: u64| {
             Duration::from_millis(ticks.saturating_mul(1000) / ticks_per_second.max(1))

@@ -117,8 +117,8 @@ impl Task {
         self.is_polling.store(true, Ordering::SeqCst);
     }
 
-    /// Marks the end of a poll. The caller must then check the wake flags again, or a wake-up may
-    /// be lost.
+    /// Records that the connection's task is no longer being polled. Wake-ups during the poll have
+    /// only set flags, so the caller must check those flags afterwards, or a wake-up may be lost.
     fn end_poll(&self) {
         self.is_polling.store(false, Ordering::SeqCst);
     }

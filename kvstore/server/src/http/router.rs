@@ -1,4 +1,5 @@
-//! Routes requests to gRPC, the gateway, or one of the HTTP pages.
+//! Routes client requests to the store's gRPC services, its JSON API, or HTTP endpoints such as
+//! metrics and health checks.
 
 use std::sync::Arc;
 

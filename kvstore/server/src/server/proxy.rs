@@ -75,8 +75,8 @@ impl Proxy {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         let (connection_sender, accepted_connections) = mpsc::channel(READY_CONNECTIONS);
-        // Clients get half of the file descriptors, because each user also needs a connection to
-        // etcd.
+        // Client connections may use only half of the file descriptors, because the proxy also
+        // opens a connection to etcd for each user.
         let connection_permits = FairSemaphore::new(open_files::max_connections() / 2);
         let close = stop.clone();
         let admit = move |stream| Connection::admit(stream, &connection_permits, close.clone());

@@ -143,7 +143,7 @@ pub(crate) fn read_exact_at(file: &dyn DiskFile, bytes: &mut [u8], offset: u64) 
     Ok(())
 }
 
-/// Reads until `bytes` is full or the file ends. Returns the number of bytes.
+/// Reads from a file until `bytes` is full or the file ends. Returns the number of bytes read.
 fn fill(file: &dyn DiskFile, bytes: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut filled = 0;
     while filled < bytes.len() {

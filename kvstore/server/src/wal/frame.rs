@@ -135,10 +135,10 @@ pub(super) fn scan(salt: u64, first_number: u64, offset: usize, bytes: &[u8]) ->
     }
 }
 
-/// Whether a complete frame numbered `expected_number` or later begins in the first `written_len`
-/// bytes.
+/// Whether an intact log record with a sequence number of at least `expected_number` begins within
+/// the first `written_len` bytes.
 ///
-/// `bytes` also includes the zeros after the written part, because a frame may end in zeros.
+/// `bytes` also includes the segment's trailing zeros, because a record may itself end in zeros.
 fn has_frame(salt: u64, expected_number: u64, bytes: &[u8], written_len: usize) -> bool {
     let max_frames = (bytes.len() / HEADER_LEN) as u64;
     let has_plausible_number = |offset: &usize| {
@@ -152,7 +152,8 @@ fn has_frame(salt: u64, expected_number: u64, bytes: &[u8], written_len: usize) 
         })
     };
 
-    // Compute a checksum only at offsets that contain a plausible frame number.
+    // To keep the search for an intact record cheap, verify the checksum only at offsets where the
+    // header would have a plausible sequence number.
     let mut offsets = (0..written_len)
         .step_by(ALIGNMENT)
         .filter(has_plausible_number);

@@ -120,7 +120,8 @@ impl Segment {
             len,
         } = ready;
 
-        // The salt is random so that a client cannot store bytes that pass as a valid frame.
+        // Frame checksums include a random salt, so that a client cannot store a value that crash
+        // recovery would mistake for a valid frame of the log.
         let salt = fastrand::u64(..);
         let mut segment = Self {
             source: Arc::new(SegmentFile { path, file, salt }),
@@ -173,7 +174,8 @@ impl Segment {
             .map_err(WalError::io("open", &path))?;
         let bytes = read_all(&*file).map_err(WalError::io("read", &path))?;
 
-        // A segment consists of a header, a prologue with the caller's state, and the frames.
+        // A segment file holds a header, then a prologue in which the user of the log saves its own
+        // state, and then one frame per log record.
         let Some((header, body)) = bytes.split_first_chunk::<HEADER_LEN>() else {
             return Err(damaged(0));
         };
@@ -200,7 +202,8 @@ impl Segment {
         // Measure the partial frame that a crash may have left after the last intact frame.
         let torn_bytes = match scan.rest {
             Rest::Empty => 0,
-            // Tests can inject a bug here that leaves the partial frame in the log.
+            // Tests can inject a bug here that makes recovery keep a partly written frame instead
+            // of erasing it.
             Rest::Torn(_) if is_last && planted(PlantedBug::TornTailKept) => 0,
             Rest::Torn(written_end) if is_last => (written_end - scan.end) as u64,
             Rest::Torn(_) | Rest::Damaged => return Err(damaged(end)),

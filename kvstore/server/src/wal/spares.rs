@@ -26,7 +26,8 @@ use super::{Preallocation, WalError};
 
 /// The number of zero bytes written between two syncs while a log segment is preallocated.
 const PIECE_BYTES: u64 = 1 << 20;
-/// The longest time that log segment preallocation pauses after a sync to make way for log writes.
+/// The longest pause between two chunks while a new log segment is filled with zeros. The pauses
+/// leave the disk free for log writes.
 const PAUSE: Duration = Duration::from_millis(20);
 /// The time between two attempts to preallocate a log segment while the disk is full.
 const RETRY: Duration = Duration::from_millis(200);
@@ -40,7 +41,8 @@ pub(super) struct Ready {
     pub(super) len: u64,
 }
 
-/// The reusable files that an earlier run left in the log directory.
+/// The files that an earlier run left in the write-ahead log's directory, and that can be reused as
+/// log segments.
 pub(super) struct SpareFiles {
     pub(super) ready: Option<Ready>,
     /// Spare files that must be overwritten with zeros before they become log segments.
@@ -57,7 +59,8 @@ struct DiskSpaceState {
     disk_is_full: AtomicBool,
     /// The number of bytes that are still free in the active log segment.
     left: AtomicU64,
-    /// The number of bytes reserved for writes that were accepted before the disk filled up.
+    /// How many bytes of the active log segment are set aside when the disk is full, so that writes
+    /// that were already accepted can still complete.
     reserve: AtomicU64,
 }
 
@@ -119,8 +122,8 @@ struct State {
 }
 
 impl Spares {
-    /// Takes over the spare files of an earlier run, and starts the background thread if
-    /// `preallocation` asks for it.
+    /// Creates the pool of spare log segment files from the files that an earlier run left behind.
+    /// Starts a thread to prepare segments if background preallocation is enabled.
     pub(super) fn new(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -179,17 +182,20 @@ impl Spares {
                 return Ok(ready);
             }
 
-            // The prepared file, if any, is too short. Delete it unless it has the full segment
-            // size: successive log segments grow up to that size, so it would never be used.
+            // The preallocated file, if any, is too short for this log segment. Segments only grow
+            // until they reach the full size, so a file below that size would never be used. Delete
+            // such a file.
             let full_segment_len = self.shared.len;
             if let Some(outgrown) = state.ready.take_if(|ready| ready.len < full_segment_len) {
-                // If the removal fails, the file is removed when the log is next opened.
+                // Ignore errors, because leftover files are deleted when the write-ahead log is
+                // next opened.
                 drop(self.shared.disk.remove(&outgrown.path));
                 state.requested_len = None;
             }
 
-            // Create the file on this thread unless the background thread is preparing a file that
-            // is long enough. The background thread is idle while any file is ready.
+            // Create the log segment on this thread, unless the preallocation thread is working on
+            // a file that is long enough. That thread does no work while a finished file is still
+            // unused.
             let has_background_thread = self.helper.is_some();
             let is_being_prepared = has_background_thread
                 && state.ready.is_none()
@@ -239,8 +245,8 @@ impl Spares {
         state.raw.len() + usize::from(state.ready.is_some())
     }
 
-    /// Adds the file of an obsolete log segment to the spare files. The removal of the file's old
-    /// name must already be durable.
+    /// Makes the file of an obsolete log segment available for reuse. The caller must already have
+    /// renamed the file to `path`, and synced the rename to disk.
     pub(super) fn recycle(&self, path: PathBuf) {
         self.shared.state().raw.push(path);
         self.shared.changed.notify_all();

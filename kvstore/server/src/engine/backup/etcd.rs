@@ -254,7 +254,8 @@ pub(super) struct Database {
     pub(super) cluster_id: u64,
     /// Index of the last log entry that the database contains.
     pub(super) index: u64,
-    /// The number of cluster members, or 0 if Landbridge wrote the database.
+    /// The number of etcd members that the database lists. It is 0 for a Landbridge backup, which
+    /// omits the membership.
     pub(super) members: usize,
 }
 
@@ -353,9 +354,9 @@ fn read_store(bolt: &Bolt, compacted: i64) -> Result<Store, EtcdError> {
         last_revision,
     } = read_key_history(bolt)?;
 
-    // The latest revision has no entry in the database if it was a deletion that has been
-    // compacted, or if the snapshot's revision was bumped. The compacted revision is therefore a
-    // lower bound.
+    // The store's current revision is at least the compacted revision. The newest key version can
+    // be older than that if compaction removed a final deletion, or if a restore bumped the
+    // revision.
     let revision = last_revision.max(compacted);
     if revision == i64::MAX {
         return Err(EtcdError::Entry { bucket: "key" });
@@ -413,7 +414,8 @@ fn read_auth(bolt: &Bolt) -> Result<AuthStore, EtcdError> {
         _ => {}
     })?;
 
-    // The bucket callbacks cannot return an error, so a decoding failure is reported at the end.
+    // The `for_each` callbacks cannot return an error, so remember which bucket has an undecodable
+    // entry, and fail after reading the users and roles.
     let mut invalid_bucket = None;
     let mut users = BTreeMap::new();
     bolt.for_each("authUsers", &mut |name, value| {

@@ -29,7 +29,7 @@ const FAST_SYNC: Duration = Duration::from_micros(500);
 
 #[derive(Debug)]
 pub(in crate::engine) struct SharedWriter {
-    /// The writer, or `None` once the log is closed.
+    /// The writer that appends to the Raft log on disk, or `None` once the log is closed.
     writer: Mutex<Option<Writer>>,
     /// The number of writes that are queued for the writer thread. It is one higher until that
     /// thread has started, which keeps callers from writing directly before then.
@@ -72,10 +72,12 @@ impl SharedWriter {
         self.pending.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Performs a log write on the calling thread if that is fast. Otherwise returns the write,
-    /// which the caller must queue for the writer thread.
+    /// Writes to the Raft log on the calling thread if no other write is pending and the last disk
+    /// sync was fast. Otherwise returns the write, which the caller must queue for the writer
+    /// thread.
     ///
-    /// Only the sender of the queue may call this, so that nothing is queued meanwhile.
+    /// The caller must own the sending end of that queue, so that no write is queued during the
+    /// call.
     pub(super) fn write_now(&self, write: Write) -> Option<Write> {
         if self.pending.load(Ordering::Acquire) > 0 {
             return Some(write);

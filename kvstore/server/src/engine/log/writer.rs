@@ -50,13 +50,14 @@ pub(in crate::engine) struct Writer {
     pub(super) written: Durable,
     /// The index of the last Raft log entry on disk.
     pub(super) last_index: Option<u64>,
-    /// The completed writes to the write-ahead log, starting with the oldest that is still needed.
+    /// The completed writes to the write-ahead log, starting with the oldest that contains a Raft
+    /// entry which has not been purged.
     pub(super) frames: VecDeque<Frame>,
     /// The data that is being collected for the next write to the write-ahead log.
     pub(super) next: NextFrame,
     pub(super) log: SharedLog,
     pub(super) context: LogContext,
-    /// The total size in bytes of the write-ahead log frames that are still needed.
+    /// The size in bytes of the part of the write-ahead log that has not been purged yet.
     pub(super) needed_bytes: Arc<AtomicU64>,
 }
 
@@ -111,8 +112,8 @@ impl Waiter {
 }
 
 impl Writer {
-    /// Returns a shared counter with the total size in bytes of the write-ahead log frames that are
-    /// still needed.
+    /// Returns a shared counter with the size in bytes of the part of the write-ahead log that has
+    /// not been purged yet.
     pub(in crate::engine) fn needed_bytes(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.needed_bytes)
     }
@@ -188,7 +189,7 @@ impl Writer {
         self.wal
     }
 
-    /// Writes a single change to the write-ahead log on the calling thread.
+    /// Lets a test write to the write-ahead log synchronously, bypassing the writer's queue.
     #[cfg(test)]
     pub(in crate::engine) fn write_now(&mut self, write: Write) {
         if self.next.durable == Durable::default() {
@@ -234,15 +235,16 @@ impl Writer {
                 self.next.purges = true;
                 None
             }
-            // There is nothing to add for a write that was postponed by a full disk, because its
-            // data is still in the buffer.
+            // This message only asks to retry a write that was postponed because the disk was full.
+            // The data of that write is still buffered, so there is nothing to add.
             Write::Deferred => None,
         };
         self.next.waiters.extend(waiter);
     }
 
-    /// Adds the commit index to the next frame if the index has advanced and the committed entry
-    /// will be on disk once that frame is written. Returns whether the commit index was added.
+    /// Adds the Raft commit index to the next disk write if the index has advanced and the
+    /// committed entry will be on disk after that write. Returns whether the commit index was
+    /// added.
     fn add_committed(&mut self) -> bool {
         let committed = self.log.lock().committed;
         let is_new = committed > self.next.durable.committed
@@ -258,8 +260,8 @@ impl Writer {
     /// wait for it.
     fn write_frame(&mut self, on_full_disk: OnFullDisk) -> Written {
         let outcome = match self.context.failure.get() {
-            // Report the earlier failure even if there is nothing to write, because callers may be
-            // waiting for entries that were part of the failed write.
+            // The log has failed permanently. Return its error even if there is nothing to write,
+            // because callers may be waiting for entries that were part of the failed write.
             Some(reason) => {
                 self.next.buffer.clear();
                 Err(reason.clone())
@@ -304,7 +306,8 @@ impl Writer {
             Err(error) => {
                 let reason = chain(&error);
                 error!(error = reason, "the log accepts no more writes");
-                // If the engine has already failed, keep the reason for the first failure.
+                // Mark this store member as failed. If it has failed before, keep the original
+                // reason.
                 Err(self.context.failure.get_or_init(|| reason).clone())
             }
         })
@@ -326,8 +329,8 @@ impl Writer {
                 .wal
                 .append(payload, || encode_prologue(identity, &written))
             {
-                // A full disk must not fail the write, because openraft has already accepted the
-                // log entries. New proposals are refused until there is space again.
+                // If the disk is full, retry later instead of failing, because openraft has already
+                // accepted the log entries. New proposals are refused until there is space again.
                 Err(WalError::NoRoom { source, .. })
                     if is_full(&source) && !self.context.stop.is_cancelled() =>
                 {
@@ -345,8 +348,8 @@ impl Writer {
         }
     }
 
-    /// Updates the writer and the in-memory log after the next frame has reached the disk at
-    /// `location`.
+    /// Records in the writer and in the in-memory Raft log that the buffered data has been written
+    /// to disk at `location`.
     fn record_appended_frame(&mut self, location: &FrameLocation, payload: Vec<u8>) {
         let number = location.number();
         let bytes = payload.len() as u64;

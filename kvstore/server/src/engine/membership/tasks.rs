@@ -155,7 +155,8 @@ impl Engine {
                 return;
             }
             let Attributes { name, client_urls } = attributes.clone();
-            // If the proposal fails, the next periodic run of the membership tasks retries it.
+            // Replicate this member's name and client URLs through Raft. Ignore a failure, because
+            // this function runs periodically and will try again.
             let _ = self
                 .propose(Command::MemberAttributes {
                     member_id,

@@ -11,10 +11,11 @@ pub enum Direction {
     From,
 }
 
-/// Blocks data on the connections that this member opens, without closing them.
+/// Simulates a network partition by blocking data on the connections that this Raft member opens,
+/// without closing them.
 ///
-/// Each member calls others over connections that it opened itself. To block a direction completely, cut `To`
-/// at the sender and `From` at the receiver.
+/// Connections that other members open are not affected. To block all traffic from member A to
+/// member B, cut the direction `To` on A and the direction `From` on B.
 #[derive(Clone, Debug, Default)]
 pub struct Partition(Arc<RwLock<BTreeSet<(u64, Direction)>>>);
 

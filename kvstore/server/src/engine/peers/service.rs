@@ -108,8 +108,8 @@ impl PeerService {
     }
 }
 
-/// Refuses a Raft RPC while this member may have lost its data, that is, until the leader has
-/// confirmed that the member is starting for the first time.
+/// Refuses a Raft RPC until the leader has confirmed that this member is new. A member that starts
+/// without data cannot tell by itself whether it is new or has lost its log and votes.
 fn refuse_without_data(engine: &Engine) -> Result<(), Status> {
     if engine.may_have_lost_data() {
         return Err(Status::unavailable(

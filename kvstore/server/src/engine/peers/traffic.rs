@@ -66,8 +66,8 @@ impl ByteCounter {
         Self(Arc::new(OnceLock::from(traffic)))
     }
 
-    /// Attributes the connection's bytes to the remote member's statistics. Only the first call has
-    /// an effect.
+    /// Sets which Raft member is at the other end of the connection, so that further bytes count
+    /// towards that member's statistics. Only the first call has an effect.
     pub(super) fn set_member(&self, traffic: impl FnOnce() -> Arc<Traffic>) {
         self.0.get_or_init(traffic);
     }

@@ -6,8 +6,8 @@ use std::task::Poll;
 
 /// A small set of futures, all of which are polled whenever any of them is woken.
 ///
-/// `FuturesUnordered` is for many futures: it wakes its task again after each future that is pending, to let
-/// others run. That would wake a thread for every batch.
+/// `FuturesUnordered` is not used, because it yields to other tasks by waking its own task again
+/// after polling pending futures. That would cost a thread wake-up for every batch of requests.
 #[derive(Debug)]
 pub(super) struct InFlight<F>(Vec<Pin<Box<F>>>);
 

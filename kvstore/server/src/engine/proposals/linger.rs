@@ -30,8 +30,8 @@ const FEW: usize = 8;
 pub(super) struct ExpectedRequests(usize);
 
 impl ExpectedRequests {
-    /// Sets the expected number of requests to the number that were in flight or queued when the
-    /// last batch completed.
+    /// Sets how many write requests to expect for the next Raft batch. `requests` is the number
+    /// that were in flight or queued when the last batch completed.
     pub(super) fn set(&mut self, requests: usize) {
         self.0 = requests;
     }
@@ -72,8 +72,9 @@ impl Linger {
         }
     }
 
-    /// Waits for the first request, and then waits up to [`MAX_LINGER`] until most of the requests
-    /// expected for the next batch are queued.
+    /// Waits until a batch of writes is ready to be proposed to Raft. Once the first request is
+    /// queued, waits up to [`MAX_LINGER`] for the queue to reach most of the `expected` number of
+    /// requests.
     pub(super) async fn wait<T>(&self, queue: &mpsc::Receiver<T>, expected: &ExpectedRequests) {
         self.wait_for_len(queue, 1).await;
         if expected.batch_size() > 1 {

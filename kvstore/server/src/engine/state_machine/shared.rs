@@ -308,7 +308,8 @@ impl Shared {
     /// Frees the compacted history of at most `max_keys` keys. Returns whether history remains to
     /// be freed.
     ///
-    /// Frees nothing while the checksum of a compaction has yet to be computed.
+    /// Frees nothing until the store checksum for each pending compaction has been computed from
+    /// that history.
     pub(in crate::engine) fn compact_step(&self, max_keys: usize) -> bool {
         let mut state = self
             .state

@@ -67,8 +67,8 @@ pub(in crate::engine) struct DirLock(Arc<Mutex<Released>>);
 struct Released(bool);
 
 impl DirLock {
-    /// Waits for any change to the data directory that is in progress, forbids further changes, and
-    /// then calls `release`.
+    /// Gives up the data directory so that another engine or process can use it. Waits for any
+    /// change in progress, forbids further changes, and then runs the `release` callback.
     pub(in crate::engine) fn release(&self, release: impl FnOnce()) {
         // Lock poisoning is ignored, because a thread that panicked no longer changes the data
         // directory.
@@ -127,7 +127,7 @@ impl Snapshots {
     }
 }
 
-/// Writes a copy of the state to a snapshot file.
+/// Writes a copy of the Raft state machine to a snapshot file.
 #[derive(Debug)]
 pub(in crate::engine) struct SnapshotBuilder {
     pub(super) state: Arc<State>,

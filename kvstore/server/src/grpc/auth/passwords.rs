@@ -62,7 +62,8 @@ impl Passwords {
             .await
             .map_err(|_| Status::cancelled("the server has stopped"))?;
 
-        // The blocking task owns the permit, because it keeps running if the request is canceled.
+        // Move the semaphore permit into the blocking task. bcrypt keeps running if the request is
+        // canceled, and must count toward the concurrency limit until it ends.
         tokio::task::spawn_blocking(move || {
             let _permit = permit;
             work()

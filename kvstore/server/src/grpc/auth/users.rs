@@ -18,8 +18,8 @@ use crate::access::Credentials;
 use crate::auth_token::{AuthToken, random_secret};
 use crate::engine::{Command, Outcome};
 
-/// Returns the error for auth management calls when the embedding program configures the access
-/// rules.
+/// Returns the error that rejects calls to manage users and roles, for a store that runs inside
+/// another program which defines the permissions itself.
 pub(super) fn configured() -> Status {
     status::unimplemented(
         "users and their permissions are configured, and cannot be changed through this API",
@@ -30,8 +30,9 @@ impl Service {
     /// Returns the authentication settings that apply when users are managed through the Auth API.
     ///
     /// # Errors
-    /// Fails if the embedding program configures the access rules. Only users with root permissions
-    /// are told that reason.
+    /// Fails if the Auth API is unavailable because the program that embeds the store defines the
+    /// permissions itself. Callers without root permissions get an access error instead of that
+    /// explanation.
     pub(super) fn auth_options<T>(&self, request: &Request<T>) -> Result<&AuthOptions, Status> {
         if let Some(options) = self.authorizer().options() {
             return Ok(options);
@@ -158,8 +159,8 @@ impl Service {
                 AuthToken::Simple => self.simple_token(&name).await?,
             };
 
-            // Start over if users or roles changed during the check, because the password may have
-            // changed.
+            // Authenticate again if users or roles changed while the password was being verified,
+            // because that password may no longer be valid.
             if self.engine().auth().borrow().revision() == auth.revision() {
                 return Ok(response);
             }

@@ -26,8 +26,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The key that the etcd health check reads. The key does not have to exist.
 const CHECKED_KEY: &str = "cilium/.heartbeat";
-/// HTTP/2 flow control window of a stream, in bytes. A client that stops reading a watch ties up at
-/// most this much of its user's connection window.
+/// The HTTP/2 flow control window of a stream to etcd, in bytes. All streams of a user share one
+/// connection, and a watch that is not being read ties up at most this much of that connection's
+/// window.
 const STREAM_WINDOW: u32 = 256 << 10;
 /// HTTP/2 flow control window of one user's connection, in bytes.
 const CONNECTION_WINDOW: u32 = 64 << 20;
@@ -217,8 +218,8 @@ impl Etcd {
             )))
         };
 
-        // Append `None` as an end marker. Without it, the stream would keep waiting for a failover
-        // after etcd's last response.
+        // Mark the end of etcd's responses with `None`. They are merged with a future that waits
+        // for a failover to another etcd member, which would otherwise keep the stream open.
         let responses = responses.map(Some).chain(stream::iter([None]));
         tokio_stream::StreamExt::map_while(
             stream::select(responses, stream::once(failover)),

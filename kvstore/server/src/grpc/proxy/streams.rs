@@ -126,7 +126,7 @@ impl Session {
             return Err(status::too_many_requests());
         }
 
-        // An empty key stands for the smallest possible key.
+        // In a watch request, an empty start key means `\0`, the smallest possible key.
         let key = if create.key.is_empty() {
             [0].as_slice().into()
         } else {
@@ -152,7 +152,7 @@ struct Watch {
     range: KeyRange,
 }
 
-/// Applies a response from etcd to the watches of a stream.
+/// Updates the list of a stream's active watches when etcd confirms, rejects or cancels a watch.
 fn update_watches(watches: &mut Vec<Watch>, response: &pb::WatchResponse) {
     // etcd answers create requests in order, including those that it rejects.
     if response.created

@@ -233,8 +233,9 @@ impl HubStream {
     /// Takes the events that are buffered for this watch stream. They are complete up to the
     /// returned revision.
     pub(super) fn take(&self) -> (i64, InboxContents) {
-        // Read the last dispatched revision before taking the buffered events. Events that arrive
-        // in between belong to later revisions.
+        // Read the last dispatched revision before taking the buffered events, so that no event up
+        // to that revision is missing. Events that arrive between the two steps belong to later
+        // revisions.
         let position = self.hub.position();
         (position, self.inbox.take(position))
     }

@@ -113,8 +113,8 @@ impl Inbox {
         }
     }
 
-    /// Wakes the watch stream. The revisions of all buffered events must already be recorded as
-    /// dispatched.
+    /// Wakes the watch stream. The caller must first advance the last dispatched revision to cover
+    /// all buffered events, because the stream only takes events up to that revision.
     pub(super) fn wake(&self) {
         self.state().wake_pending = false;
         self.counters.woken();
@@ -131,7 +131,8 @@ impl Inbox {
     pub(super) fn take(&self, revision: i64) -> InboxContents {
         let mut state = self.state();
 
-        // Skip the binary search if even the newest buffered event can be taken.
+        // Count the buffered events up to `revision`. No binary search is needed if that includes
+        // the newest event.
         let is_ready = |(_, event): &(i64, Event)| event.revision() <= revision;
         let count_taken = if state.events.back().is_none_or(is_ready) {
             state.events.len()

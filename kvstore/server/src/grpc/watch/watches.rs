@@ -35,7 +35,8 @@ use crate::planted::{PlantedBug, planted};
 /// The watch ID in responses about the whole stream, or about a watch that was not created.
 pub(super) const NO_WATCH: i64 = -1;
 
-/// Maximum number of watches that a stream advances before it yields to other streams.
+/// The maximum number of watches that a gRPC stream checks for new events before it yields to other
+/// streams.
 const WATCHES_PER_TURN: usize = 128;
 
 /// Gives read access to the store for the duration of a short closure.
@@ -87,9 +88,11 @@ struct Watch {
 enum ProgressNotify {
     /// The client did not ask for progress notifications.
     Disabled,
-    /// No event was sent in the current interval, so the watch is due a progress notification.
+    /// The watch has sent no event since the progress timer last fired, so it gets a progress
+    /// notification at the next tick.
     Idle,
-    /// Events were sent in the current interval, so the next progress notification is skipped.
+    /// The watch has sent events since the progress timer last fired, so it needs no progress
+    /// notification at the next tick.
     EventsSent,
 }
 
@@ -505,8 +508,8 @@ impl Watches {
             };
             watch.due = false;
 
-            // Update the count of caught-up watches with unsent events. Such a watch is queued only
-            // if it has events, and all of them are sent below.
+            // A watch that has caught up with the store is queued only if it has buffered events.
+            // All of them are sent below, so stop counting it among the watches with unsent events.
             if watch.is_synced() {
                 self.with_pending -= 1;
             }

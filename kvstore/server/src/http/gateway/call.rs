@@ -28,8 +28,8 @@ pub(super) fn message(descriptor: &MessageDescriptor, json: &[u8]) -> Result<Byt
         DynamicMessage::deserialize_with_options(descriptor.clone(), &mut fields, &options)
             .map_err(|error| Status::invalid_argument(format!("proto: {error}")))?;
 
-    // Allowing unknown fields also allows unknown enum names, so parse the JSON again to reject
-    // them.
+    // The deserializer option that ignores unknown fields also ignores unknown enum value names.
+    // etcd rejects such names, so look for them in a second pass over the JSON.
     EnumNames(&Kind::Message(descriptor.clone()))
         .deserialize(&mut serde_json::Deserializer::from_slice(json))
         .map_err(|error| Status::invalid_argument(format!("proto: {error}")))?;

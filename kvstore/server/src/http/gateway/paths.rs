@@ -2,8 +2,8 @@
 
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 
-/// The gateway's routes. Each row holds a path relative to `/v3/`, a gRPC service and a method
-/// name.
+/// The routes of the HTTP gateway to the gRPC API. Each row holds a URL path relative to `/v3/`,
+/// and the gRPC service and method that handle it.
 const PATHS: &[(&str, &str, &str)] = &[
     ("kv/range", "etcdserverpb.KV", "Range"),
     ("kv/put", "etcdserverpb.KV", "Put"),

@@ -5,9 +5,11 @@ use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use tonic::Status;
 
-/// Finds where a JSON object ends. Other values are refused: every message is an object.
+/// Splits a byte stream into JSON objects. Other top-level JSON values are rejected, because every
+/// etcd request is an object.
 ///
-/// It only counts braces outside of strings. The parser finds other errors.
+/// The splitter only counts braces outside of strings. Other syntax errors are detected later, when
+/// the object is parsed.
 #[derive(Debug, Default)]
 pub(super) struct Splitter {
     bytes: BytesMut,

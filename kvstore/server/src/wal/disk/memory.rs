@@ -148,7 +148,7 @@ impl MemoryDisk {
         self.state().faults.capacity = capacity;
     }
 
-    /// Fails all modifying operations from now on.
+    /// Simulates a power failure: from now on, every operation that modifies the disk fails.
     pub(crate) fn power_off(&self) {
         self.state().faults.crash_at = Some(0);
     }
@@ -182,8 +182,8 @@ impl MemoryDisk {
         };
         let mut change_survives = || rng.as_mut().is_some_and(fastrand::Rng::bool);
 
-        // Each file starts from its synced content. Its unsynced length and each unsynced sector
-        // survive independently of each other.
+        // Simulate what a crash leaves of each file. Start from its synced content, and decide
+        // separately whether an unsynced resize and each unsynced sector have reached the disk.
         let mut inodes = Vec::new();
         for Inode { written, durable } in &state.inodes {
             let mut content = durable.clone();
@@ -363,8 +363,9 @@ impl DiskFile for MemoryFile {
         );
         let mut state = self.disk.state();
         let outcome = state.operation();
-        // A failed write to a real disk may still change some sectors, so overwrite existing data
-        // despite an injected error. `after_crash` randomly decides which sectors persist.
+        // A failed write to a real disk may still change some sectors. To simulate that, overwrite
+        // existing data even if the test makes this write fail. `after_crash` randomly decides
+        // which sectors persist.
         let from = usize::try_from(offset).unwrap();
         let to = usize::try_from(offset).unwrap() + bytes.len();
         if to > state.inodes[self.inode].written.len() {

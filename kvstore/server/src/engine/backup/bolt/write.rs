@@ -29,7 +29,8 @@ pub(in crate::engine::backup) struct Layout<'a> {
 /// The B+ tree of pages that stores one bbolt bucket.
 struct Tree<'a> {
     entries: &'a [Entry<'a>],
-    /// The pages by level, from the leaves up to the root. Empty if the bucket has no entries.
+    /// The pages of the B+ tree, grouped by level from the leaves up to the root. Empty if the
+    /// bbolt bucket has no entries.
     levels: Vec<Vec<Page>>,
 }
 
