@@ -56,7 +56,8 @@ pub(crate) struct Rotation {
 }
 
 impl Rotation {
-    /// Creates a rotation over the given number of store endpoints, which must be at least 1.
+    /// Creates a round-robin selector for the given number of store endpoints, which must be at
+    /// least 1.
     pub(crate) fn new(endpoints: usize) -> Self {
         Self {
             endpoints,

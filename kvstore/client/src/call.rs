@@ -9,7 +9,8 @@ pub struct Call {
     pub operation: &'static str,
     /// The key, prefix or lease ID that the request refers to.
     pub key: String,
-    /// The selected endpoint, or a list of all endpoints if none has been selected yet.
+    /// The store endpoint that the request is sent to, or a list of all endpoints if none has been
+    /// selected yet.
     pub endpoint: String,
 }
 

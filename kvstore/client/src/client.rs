@@ -376,7 +376,8 @@ impl KvClient {
         start: Vec<u8>,
         options: DeleteOptions,
     ) -> Result<i64, ClientError> {
-        // Only a transaction can make the deletion conditional on the client's lock.
+        // This client may write only while it holds a distributed lock. A plain delete request
+        // cannot check the lock, so use a transaction.
         if self.fence.is_some() {
             let txn = Txn::new().and_then([TxnOp::delete(start, Some(options))]);
             let check =
@@ -402,8 +403,8 @@ impl KvClient {
             .await
     }
 
-    /// Sends a transaction and converts the response with `parse_response`. If the client is
-    /// fenced (may write only while it holds a lock), the store first verifies that lock.
+    /// Sends a transaction and converts the response with `parse_response`. If this client needs a
+    /// distributed lock to write, the store first verifies that the client still holds it.
     pub(crate) async fn txn<T>(
         &self,
         operation: &'static str,
@@ -533,7 +534,8 @@ impl KvClient {
         feed::start(self.clone(), prefix, interval, usize::MAX)
     }
 
-    /// Number of keys that were skipped because they are not UTF-8.
+    /// Returns how many keys the client has ignored in the store's responses because they are not
+    /// valid UTF-8.
     pub fn skipped_keys(&self) -> u64 {
         self.requests.skipped_keys()
     }

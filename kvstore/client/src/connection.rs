@@ -65,7 +65,8 @@ struct State {
 }
 
 impl Connections {
-    /// Creates an unconnected instance. `endpoints` must contain only valid URLs and not be empty.
+    /// Creates the connection manager without contacting the store yet. `endpoints` must contain
+    /// only valid URLs and not be empty.
     pub(crate) fn new(
         mut endpoints: Vec<String>,
         tls: Option<TlsFiles>,
@@ -147,7 +148,8 @@ impl Connections {
 
             let mut state = self.lock();
             match open_result {
-                // Start over if another request has connected or selected a different endpoint.
+                // Discard the new connection and start over if a concurrent request has meanwhile
+                // connected or switched to a different store endpoint.
                 Ok(_) if state.current.is_some() || state.selected() != endpoint => {}
                 Ok(mut connection) => {
                     // Number the connection, so that a late failure report for an older connection
@@ -217,7 +219,8 @@ impl Connections {
         }
     }
 
-    /// Creates the gRPC clients for the endpoint in `call`, with freshly read TLS files.
+    /// Creates the gRPC clients for the store endpoint that `call` names. The TLS files are read
+    /// each time, so that renewed certificates take effect.
     async fn open(&self, call: &Call) -> Result<Connection, ClientError> {
         // Require a leader, because a store member without a leader would serve outdated watches
         // until it rejoins its cluster.

@@ -117,12 +117,14 @@ impl ClientError {
 
     /// Whether the TLS handshake failed because no trusted CA has signed the store's certificate.
     pub fn is_untrusted_server(&self) -> bool {
-        // An I/O error omits the error that it wraps from its sources, so unwrap it explicitly.
+        // Search the error chain for a TLS error. `io::Error::source` skips the error that it
+        // wraps, so use `get_ref` to reach it.
         let tls_error = std::iter::successors(self.source(), |&cause| cause.source())
             .filter_map(|cause| cause.downcast_ref::<io::Error>()?.get_ref())
             .find_map(|wrapped| wrapped.downcast_ref::<rustls::Error>());
 
-        // Count a bad signature too: it results from an unknown CA with the name of a trusted CA.
+        // A bad certificate signature also indicates an untrusted server: rustls reports it when an
+        // unknown CA has the same name as a trusted CA.
         matches!(
             tls_error,
             Some(rustls::Error::InvalidCertificate(

@@ -32,7 +32,8 @@ use crate::page::PageLimit;
 
 /// Capacity of the queue of key events, slightly more than the number of keys in one listing page.
 const QUEUE_LEN: usize = 512;
-/// After queuing this many bytes of events, the task waits for the receiver to drain the queue.
+/// Limits the memory of queued key events. After queuing this many bytes, the list-and-watch task
+/// waits until the receiver has emptied the queue.
 const QUEUE_BYTES: usize = 4 << 20;
 /// How often to poll the store for a new revision while watching is impossible, because the latest
 /// revision's events are too large to receive.
@@ -215,17 +216,17 @@ impl Source {
             Err(ClientError::TooLarge { .. }) => {
                 *watch = None;
 
-                // Wait until the store has moved past the last known revision. Each new watch
-                // replays that revision, so if its events are the ones that are too large, listing
-                // again any earlier would not help.
+                // Wait for a new store revision before listing the keys again. The watch that
+                // follows a listing replays the events of the listed revision, so it could
+                // otherwise hit the same oversized response.
                 let last_known_revision = start_revision - 1;
                 while client.probe().await?.revision == last_known_revision {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
 
                 info!(prefix, "a batch of changes is too large, listing again");
-                // Pretend that the watch history was compacted, which makes `FeedState` list all
-                // keys again.
+                // Report the oversized watch response as a compaction, because the state machine
+                // recovers from a compaction by listing all keys again.
                 Ok(Input::Compacted)
             }
             input => input,
@@ -233,8 +234,9 @@ impl Source {
     }
 }
 
-/// Queues `events` for the receiver, and waits for the queue to drain once `queued_bytes` exceeds
-/// [`QUEUE_BYTES`]. Returns `Break` if the receiver is gone or the final event has been sent.
+/// Queues key events for the receiver, and adds their size to `queued_bytes`. Once that exceeds
+/// [`QUEUE_BYTES`], waits for the queue to drain. Returns `Break` if the receiver is gone, or after
+/// the event that reports too many keys.
 async fn send_events(
     queue: &mpsc::Sender<FeedEvent>,
     events: Vec<FeedEvent>,

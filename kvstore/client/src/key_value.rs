@@ -47,8 +47,9 @@ impl KeyValue {
     }
 }
 
-/// Frees excess capacity, which the size limits do not account for. If a protobuf message repeats a
-/// field, the decoded field keeps the capacity of the longest occurrence.
+/// Shrinks a decoded buffer that is mostly unused, because the client's memory limits count only
+/// its length. Such a buffer results if a protobuf message repeats a field: the decoder keeps the
+/// last value, but the capacity of the longest.
 fn compact(bytes: Vec<u8>) -> Vec<u8> {
     if bytes.capacity() > 2 * bytes.len() {
         bytes.as_slice().to_vec()

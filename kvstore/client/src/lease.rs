@@ -132,7 +132,8 @@ pub(crate) async fn grant(
     })
 }
 
-/// Renews the lease until it is lost. Dropping the guard reports the loss, whatever the reason.
+/// Renews the lease until it is lost. However this task ends, dropping `_reports_loss` notifies the
+/// lease's owner of the loss.
 async fn keep(
     requests: Arc<Requests>,
     id: i64,
@@ -187,8 +188,8 @@ async fn renew(
         async move {
             match lease.keep_alive(id).await {
                 Ok(_) => Ok(true),
-                // `etcd_client` returns this error only for a response without a time to live,
-                // which means that the lease is gone.
+                // `etcd_client` returns `LeaseKeepAliveError` only if the keepalive response has no
+                // time to live, which means that the lease no longer exists.
                 Err(LibraryError::LeaseKeepAliveError(_)) => Ok(false),
                 Err(error) => Err(ResponseError::Library(error)),
             }

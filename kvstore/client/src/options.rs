@@ -73,7 +73,8 @@ fn check_endpoint(endpoint: &str, has_tls_files: bool) -> Result<(), OptionsErro
         .ok_or_else(invalid)?;
 
     let endpoint = endpoint.to_owned();
-    // `etcd_client` matches the same literal prefixes, and treats anything else as a bare host.
+    // Require exactly `http://` or `https://`, because `etcd_client` treats an endpoint with any
+    // other prefix as a host name without a scheme.
     let uses_tls = endpoint.starts_with("https://");
     if !uses_tls && !endpoint.starts_with("http://") {
         return Err(OptionsError::InvalidEndpoint { endpoint });

@@ -24,7 +24,8 @@ pub(crate) enum Effect {
 pub(crate) enum ResponseError {
     Library(etcd_client::Error),
     Malformed(&'static str),
-    /// The client may write only while it holds a lock in the store, and has lost that lock.
+    /// The write was conditional on the client holding a lock in the store, and the client has lost
+    /// that lock.
     LockLost,
 }
 

@@ -18,7 +18,8 @@ pub fn contains(outer: &IpPrefix, inner: &IpPrefix) -> bool {
     outer.len() <= inner.len() && outer.contains(inner.network())
 }
 
-/// Ranges that hold no host addresses (RFC 6890), and IPv4 embedded in IPv6.
+/// The IP ranges that cannot be assigned to hosts: special-purpose ranges such as loopback and
+/// multicast (RFC 6890), and IPv4 addresses embedded in IPv6.
 static SPECIAL_RANGES: LazyLock<Vec<IpPrefix>> = LazyLock::new(|| {
     let v4 = [
         "0.0.0.0/8",

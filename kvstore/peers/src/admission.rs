@@ -50,8 +50,8 @@ pub const fn limit(kind: Kind) -> usize {
         Kind::Ips => 250_000,
         Kind::Services => 20_000,
         Kind::EndpointSlices => 50_000,
-        // The limit is low, because each service that a peer exports consumes a cluster IP in this
-        // cluster.
+        // Allow a peer relatively few service exports, because each one consumes a cluster IP in
+        // this cluster.
         Kind::ServiceExports => 2_000,
     }
 }
@@ -82,7 +82,8 @@ pub fn cidr_count(origin: &Origin, name: &RecordName, value: &[u8]) -> usize {
     }
 }
 
-/// Counts the pod CIDRs and router IPs of a node, each of which takes an entry in the CIDR maps.
+/// Counts the entries that a node takes in the agents' CIDR maps: one for each pod CIDR, and one
+/// for each router IP (`CiliumInternalIP`).
 fn cidrs_of(node: &Node) -> usize {
     node.pod_cidrs().count() + node.addresses.len() - underlay_addresses(node).count()
 }
@@ -98,7 +99,8 @@ pub const fn limit_bytes(kind: Kind) -> usize {
     }
 }
 
-/// Maximum size of a peer's drain record, which is enough for thousands of nodes and services.
+/// Maximum size of the record in which a peer cluster lists the nodes and services that it is
+/// draining of traffic. This is enough for thousands of them.
 const MAX_DRAINS_BYTES: usize = 256 << 10;
 
 /// Validates a peer's drain record and returns the value to copy for agents.
@@ -119,17 +121,18 @@ pub fn admit_drains(value: &[u8]) -> Result<Vec<u8>, RecordError> {
     Ok(Drains::decode(&key, value)?.encode())
 }
 
-/// Decodes a peer's report on how this cluster's drains affect it. Returns `None` if the report is
-/// malformed or too large.
+/// Decodes a peer cluster's report on how its clients are affected when this cluster drains traffic
+/// from its backends. Returns `None` if the report is malformed or too large.
 pub fn admit_client_view(value: &[u8]) -> Option<ClientView> {
     let view = ClientView::decode("", value.get(..MAX_DRAINS_BYTES).unwrap_or(value)).ok()?;
     (view.behind.len() <= ClientView::MAX_NODES).then_some(view)
 }
 
-/// Validates the record in which a peer cluster confirms which epochs (markers in this cluster's
-/// change stream) its nodes have applied. Returns the value to copy to the local store.
+/// Validates the record in which a peer cluster reports how far its nodes have applied this
+/// cluster's changes. Returns the value to copy to the local store.
 ///
-/// False confirmations only misdirect the peer's own clients.
+/// The report need not be trusted, because a false one only misdirects traffic from the peer's own
+/// clients.
 ///
 /// # Errors
 /// [`RecordError`] if the peer's record is malformed.
@@ -162,7 +165,8 @@ pub fn admit_trust_bundle(value: &[u8]) -> Result<Vec<u8>, RecordError> {
     Ok(bundle.encode())
 }
 
-/// Returns the value to copy for a peer's mTLS rules, without excess rules and non-TCP ports.
+/// Validates a peer cluster's mTLS rules, and returns the value to copy to the local store. Drops
+/// non-TCP ports, and the rules beyond the maximum count.
 ///
 /// # Errors
 /// [`RecordError`] if the record is invalid.
@@ -235,7 +239,8 @@ pub fn admit(
             ExportedService::decode(&rules.origin.keyspace, service, value)?;
             Ok(Admitted::default())
         }
-        // Refuse a raw endpoint slice: slices are merged into service records before admission.
+        // A peer's endpoint slices are never copied on their own. They are merged into its service
+        // records first, and validated as part of those.
         RecordName::EndpointSlice(_) => Err(Refusal::Kind { kind: name.kind() }),
     }
 }
@@ -285,8 +290,9 @@ fn admit_service(
         Some(refusal) if service.backends.is_empty() => Err(refusal),
         Some(refusal) => {
             let value = service.encode(&rules.origin).into();
-            // A refused backend IP may belong to a node whose record has not arrived yet, so
-            // recheck the service when the peer's nodes change.
+            // A backend IP that was removed as not belonging to the peer may be the IP of a node
+            // whose record has not arrived yet. So recheck the service when the peer's nodes
+            // change.
             Ok(Admitted {
                 depends_on_nodes: true,
                 reduced: Some((value, refusal)),
@@ -351,7 +357,8 @@ fn check_health_and_ingress_ips(rules: &AdmissionRules, node: &Node) -> Result<(
         node.ipv6_health.map(IpAddr::V6),
     ];
     for health_ip in health_ips.into_iter().flatten() {
-        // Allow a node IP as the health IP: with CNI chaining, a node is probed at its node IP.
+        // The address for health probes must normally be in a pod CIDR. Allow the node's own IP
+        // too, because nodes are probed there with CNI chaining.
         let is_node_ip = underlay_addresses(node).any(|node_ip| node_ip == health_ip);
         if !is_node_ip {
             rules.check_pod_range("HealthIP", &IpPrefix::host(health_ip))?;
@@ -453,8 +460,8 @@ impl AdmissionRules {
                 agreed,
             });
         }
-        // Check for overlaps again, although that was done when the peer was connected, because
-        // other clusters may have added nodes since.
+        // The peer's pod CIDRs were checked for overlaps with other clusters when it was connected.
+        // Check this range again, because those clusters may have added nodes since.
         self.check_unused(field, range)
     }
 
@@ -589,8 +596,8 @@ pub enum Refusal {
     NodeInUse {
         address: IpAddr,
         cluster: ClusterName,
-        /// All IP addresses that the refused node claims. Its record is admitted once no other peer
-        /// cluster owns any of them.
+        /// All IP addresses in the node record that was refused for an address conflict. The record
+        /// is admitted once no other peer cluster owns any of them.
         claimed: BTreeSet<IpAddr>,
     },
     /// A node IP lies in the peer's pod CIDR. It is refused because packets for a pod with the same

@@ -39,14 +39,16 @@ const MAX_INVALID_KEYS: usize = 1_000;
 /// ignored.
 const MAX_INVALID_KEY_BYTES: usize = 1_000;
 
-/// All records of one peer, each with the result of its admission.
+/// All records read from one peer cluster's store. Each record is validated, and then either
+/// admitted to the local store or refused.
 #[derive(Debug)]
 pub struct Mirror {
     rules: AdmissionRules,
     /// The keyspace in the local store to which the peer cluster's records are copied.
     copy: Keyspace,
     records: BTreeMap<Kind, BTreeMap<RecordName, Record>>,
-    /// The names of the peer cluster's records that failed admission, completely or in part.
+    /// The names of the peer cluster's records that failed validation, and are either not copied or
+    /// copied without some of their addresses.
     refused: BTreeSet<(Kind, RecordName)>,
     /// The total size in bytes of the peer cluster's record values, per record kind.
     bytes: BTreeMap<Kind, usize>,
@@ -54,10 +56,11 @@ pub struct Mirror {
     /// `total_cidrs` is the sum.
     cidrs: BTreeMap<RecordName, usize>,
     total_cidrs: usize,
-    /// The addresses of the admitted nodes, each with the number of nodes that use it.
+    /// The IPs of the peer cluster's nodes that passed validation, each with the number of nodes
+    /// that use it.
     nodes: BTreeMap<IpAddr, usize>,
-    /// For each node IP, the number of admitted pod IP records that name it as their host. The
-    /// node's own record may be missing or refused.
+    /// For each node IP, how many of the peer cluster's accepted pod IPs are hosted on that node.
+    /// They are counted even if the node's own record is missing or refused.
     hosts: BTreeMap<IpAddr, usize>,
     /// A counter that increases whenever one of the peer cluster's node records changes.
     node_changes: u64,
@@ -70,8 +73,8 @@ pub struct Mirror {
     changes: u64,
     /// The peer's endpoint slices, or `None` if the peer publishes service records.
     slices: Option<Slices>,
-    /// The latest epoch (a marker in the change stream) of the peer cluster. `None` if the peer
-    /// publishes no epochs, as with Cilium.
+    /// The latest marker that the peer cluster has published so that readers can tell which of its
+    /// changes they have received. `None` if the peer publishes no such markers, as with Cilium.
     epoch: Option<Epoch>,
 }
 
@@ -86,9 +89,9 @@ pub struct Counts {
     pub admitted: BTreeMap<Kind, usize>,
     /// The number of refused records per [`Refusal::reason`].
     pub refused: BTreeMap<&'static str, u64>,
-    /// Messages for a sample of the refused records, each with the key and the reason. Harmless
-    /// notices about a node address that is left unused come last, and are not counted in
-    /// `refused`.
+    /// Messages for a sample of the peer records that failed validation, each with the key and the
+    /// reason. Messages that merely report an ignored node address come last, and are not counted
+    /// in `refused`.
     pub refusals: Vec<String>,
 }
 
@@ -233,9 +236,9 @@ impl Mirror {
         let old_rules = std::mem::replace(&mut self.rules, rules);
         let rules = &self.rules;
 
-        // The admission rules of every peer cluster are replaced whenever a node or a peer is added
-        // or removed. Recheck all records only if the peer's own settings or the pod CIDRs of other
-        // clusters have changed, which is rare.
+        // The validation rules change whenever any node or peer cluster is added or removed, which
+        // is too often to revalidate every record. Do so only in the rare case that this peer's
+        // settings or the pod CIDRs of other clusters have changed.
         let affects_all = old_rules.origin != rules.origin
             || old_rules.pod_cidrs != rules.pod_cidrs
             || old_rules.node_cidrs != rules.node_cidrs
@@ -276,8 +279,9 @@ impl Mirror {
         };
 
         if lost_node_ips.is_empty() {
-            // The peer has lost no node IP to another cluster, so its admitted records stay valid.
-            // Only the refused records need to be checked again.
+            // No other cluster has taken over any of this peer's node IPs, so the records that
+            // passed validation stay valid. Only previously refused records need to be checked
+            // again.
             let refused_records = self
                 .refused
                 .iter()
@@ -303,8 +307,8 @@ impl Mirror {
         claimed.flatten().copied().collect()
     }
 
-    /// Returns a counter that increases whenever the result of [`Mirror::claimed_nodes`] may have
-    /// changed.
+    /// Returns a counter that increases whenever the node IPs that the peer cluster publishes
+    /// ([`Mirror::claimed_nodes`]) may have changed.
     pub const fn node_changes(&self) -> u64 {
         self.node_changes
     }
@@ -336,8 +340,8 @@ impl Mirror {
             key: (*key).to_owned(),
         });
 
-        // Write the peer's epoch last, because it tells readers that the local copy contains all
-        // earlier changes.
+        // Write the peer cluster's progress marker last, because readers that see it assume that
+        // all of the peer's earlier changes have been copied.
         puts.chain(deletions).chain(self.epoch_write()).collect()
     }
 
@@ -373,8 +377,9 @@ impl Mirror {
         counts
     }
 
-    /// Adds the refused records to `counts`, and subtracts the completely refused records from the
-    /// admitted counts. Returns the messages for harmless refusals, which are not counted.
+    /// Updates the statistics in `counts` with the peer records that failed validation. A record
+    /// that is not copied at all no longer counts as admitted. Cases in which only a node address
+    /// is ignored are not counted, and their messages are returned instead.
     fn count_refused_records(&self, counts: &mut Counts) -> Vec<String> {
         let mut harmless_refusals = Vec::new();
         for (kind, name) in &self.refused {
@@ -441,8 +446,9 @@ impl Mirror {
         }
     }
 
-    /// Whether records were ignored because of a limit and usage is now below 90% of that limit.
-    /// Ignored records are not kept, so only a relist can recover them.
+    /// Whether the peer's records should be listed again, to fetch those that were discarded for
+    /// exceeding a count or size limit. This is the case once usage has dropped below 90% of that
+    /// limit.
     pub fn needs_relist(&self) -> bool {
         let len = |kind| self.records.get(&kind).map_or(0, BTreeMap::len);
         let bytes = |kind| self.bytes.get(&kind).copied().unwrap_or_default();
@@ -464,7 +470,7 @@ impl Mirror {
         );
         let key = self.copy.key(&name);
 
-        // A record that was admitted without some of its addresses is also listed as refused.
+        // Track the record as refused even if validation has only removed some of its addresses.
         let is_fully_admitted = result
             .as_ref()
             .is_ok_and(|admitted| admitted.reduced.is_none());
@@ -495,7 +501,8 @@ impl Mirror {
         let old_copy = old_record.as_ref().and_then(Record::copy);
         let write = write_for_change(key, old_copy, new_copy);
 
-        // If the record is a node, recheck the services whose admission depends on node IPs.
+        // If the record changes a node's IPs, revalidate the affected services, because a backend
+        // outside the peer's pod CIDRs is accepted only at one of its node IPs.
         let old_node_ips = old_record
             .as_ref()
             .map(Record::node_addresses)
@@ -577,7 +584,8 @@ fn values_of<'a>(
         .collect()
 }
 
-/// Updates the reference counts of addresses when a record changes from `old` to `new` addresses.
+/// Updates `counts`, the number of records that use each IP address, when one record's addresses
+/// change from `old` to `new`.
 fn recount<'a>(
     counts: &mut BTreeMap<IpAddr, usize>,
     old: impl IntoIterator<Item = &'a IpAddr>,
@@ -606,7 +614,8 @@ impl Record {
         }
     }
 
-    /// Returns the IP of the pod's node if the record is an admitted pod IP.
+    /// If this record describes a pod IP and has passed validation, returns the IP of the node that
+    /// hosts the pod.
     fn host(&self) -> Option<IpAddr> {
         self.result.as_ref().ok()?.host
     }

@@ -41,8 +41,8 @@ pub fn is_private(cidr: &IpPrefix) -> bool {
     PRIVATE.iter().any(|private| contains(private, cidr))
 }
 
-/// Returns the shortest prefix length that the default CIDR for the node IP `address` can have.
-/// Only an administrator can allow a wider CIDR.
+/// Returns the prefix length of the widest CIDR around the node IP `address` in which a peer
+/// cluster may have nodes by default. Only an administrator can allow a wider CIDR.
 pub fn min_len(address: IpAddr) -> u8 {
     match address {
         IpAddr::V4(_) if is_private(&IpPrefix::host(address)) => 16,
@@ -51,7 +51,8 @@ pub fn min_len(address: IpAddr) -> u8 {
     }
 }
 
-/// Returns the default CIDR for a node IP. `subnets` lists the subnets of the node, if known.
+/// Returns the CIDR around a node IP in which the node's cluster is allowed to have nodes by
+/// default. `subnets` lists the subnets of the node, if known.
 pub fn default_cidr(address: IpAddr, subnets: &[IpPrefix]) -> IpPrefix {
     let host = IpPrefix::host(address);
     let subnet = subnets

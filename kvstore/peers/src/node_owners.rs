@@ -40,7 +40,7 @@ struct Owner {
 }
 
 impl NodeOwners {
-    /// Returns the peer that `address` belongs to.
+    /// Returns the peer cluster that owns the node IP `address`.
     pub fn get(&self, address: IpAddr) -> Option<&ClusterName> {
         self.0.get(&address).map(|owner| &owner.peer)
     }

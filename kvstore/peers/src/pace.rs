@@ -18,8 +18,9 @@ pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum idle time of a watch before a progress notification is requested from the peer's store.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
-/// Upper bound for all polling intervals. A certificate renewal takes two checks, and the
-/// shortest-lived certificates (10 minutes) leave 200 s for the renewal.
+/// The maximum interval between polls of a peer cluster's store. Renewing a certificate takes two
+/// polls, which must fit into the 200 s renewal window of the shortest-lived (10-minute)
+/// certificates.
 const MAX_INTERVAL: Duration = Duration::from_mins(1);
 /// A polling interval grows by its base value for each additional group of this many peers.
 const GROUP_LEN: usize = 25;
@@ -39,7 +40,8 @@ impl Pace {
         self.next_turn(last, self.scaled(PROBE_INTERVAL))
     }
 
-    /// Returns when to check the peer next, if the previous check began at `last`.
+    /// Returns when to check the peer cluster's config, addresses and certificates next, if the
+    /// previous check began at `last`.
     pub fn next_check(&self, last: Instant) -> Instant {
         self.next_turn(last, self.scaled(CHECK_INTERVAL))
     }
@@ -62,7 +64,8 @@ impl Pace {
     }
 }
 
-/// Scales the interval of a periodic task to the number of `peers`. A small mesh uses `shortest`.
+/// Returns a polling interval that starts at `shortest` and grows with the number of peer clusters,
+/// to limit the total request rate.
 pub fn interval_for(peers: usize, shortest: Duration) -> Duration {
     let groups = u32::try_from(peers.div_ceil(GROUP_LEN).max(1)).unwrap_or(u32::MAX);
     shortest.saturating_mul(groups).min(MAX_INTERVAL)

@@ -24,7 +24,8 @@ const MAX_VALUE_BYTES: usize = 2 << 20;
 /// Minimum delay before a peer cluster's shared records are listed again after their watch was
 /// interrupted.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(200);
-/// A watch that ends within this time counts as failed and increases the backoff.
+/// How long a watch on a peer's store must last to count as successful. If it ends sooner, the
+/// delay before the next attempt increases.
 const STABLE_TIME: Duration = Duration::from_secs(10);
 /// Maximum pause before a relist. This pause also applies when the peer has too many keys.
 const RELIST_INTERVAL: Duration = Duration::from_mins(1);
@@ -62,8 +63,8 @@ pub fn current(view: &SharedView) -> Option<SharedRecords> {
     view.borrow().clone().filter(|records| records.is_current)
 }
 
-/// Waits until the view of a peer cluster's shared records is up to date, or until those records
-/// are no longer watched.
+/// Waits until the in-memory copy of the records that a peer shares with this cluster is up to
+/// date, or until the task that watches them has stopped.
 pub async fn wait_until_current(view: &mut SharedView) {
     let _ = view
         .wait_for(|records| records.as_ref().is_some_and(|records| records.is_current))
@@ -210,8 +211,9 @@ impl<'a> Reader<'a> {
                     }));
                 }
             }
-            // Relist instead of resuming. A resumed watch would miss writes if the peer's store was
-            // restored in the meantime, and a certificate request is written only once.
+            // List the records again instead of resuming the watch, which would miss writes if the
+            // peer's store was restored in the meantime. A missed certificate request would never
+            // be answered, because the peer writes it only once.
             FeedEvent::Interrupted { .. } if self.listed.is_none() => {
                 return Some(self.end(SHORTEST_PAUSE));
             }

@@ -7,7 +7,8 @@ use landbridge_kvstore_schema::ClientView;
 
 use super::mirror::Counts;
 
-/// State of the connection to a peer. Only its watcher writes it.
+/// The state of the connection to a peer cluster. Only the task that watches that cluster's store
+/// updates it.
 #[derive(Clone, Debug)]
 pub struct PeerState {
     pub phase: Phase,
@@ -15,7 +16,8 @@ pub struct PeerState {
     pub outage: Option<Outage>,
     /// Latest known revision of the peer's store.
     pub revision: i64,
-    /// Revision of the peer's store up to which its records are in the local store.
+    /// The revision of the peer cluster's store up to which all changes have been copied to the
+    /// local store.
     pub mirrored_revision: i64,
     /// Whether this replica has compared all of the peer cluster's records with their local copy,
     /// and written the differences.
@@ -24,18 +26,21 @@ pub struct PeerState {
     /// The round-trip time of the last request to the peer cluster's store.
     pub round_trip: Option<Duration>,
     pub counts: Counts,
-    /// Why the peer cluster's drain record was refused, or `None` if it was not refused.
+    /// Why this cluster rejected the record in which the peer lists what it is draining, or `None`
+    /// if the record was not rejected.
     pub refused_drains: Option<String>,
     /// The peer's latest report on how the drains of this cluster affect its clients.
     pub clients: Option<Arc<ClientView>>,
-    /// Whether the peer has more keys below `landbridge/shared/` than this cluster reads.
+    /// Whether the peer's store exceeds the limit on keys below `landbridge/shared/`. If so, this
+    /// cluster cannot follow the peer's drains, addresses and certificates.
     pub shares_too_much: bool,
 }
 
 /// How far the copying of a peer cluster's records has progressed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// The peer has not yet confirmed the name and ID that it was connected with.
+    /// It has not yet been verified that the remote store belongs to a cluster with the configured
+    /// name and ID.
     Connecting { waiting_for: String },
     /// The copy of the peer's records is not complete yet.
     Syncing { waiting_for: String },
@@ -73,8 +78,9 @@ impl PeerState {
         }
     }
 
-    /// Backdates the current outage to `last_response`, a time before this watcher started. Does
-    /// nothing if the peer has already responded to this watcher.
+    /// Moves the start of the peer's current outage back to `last_response`, a saved time at which
+    /// the peer last responded, so that a restart does not reset the outage's duration. Does
+    /// nothing if the peer has responded since the restart.
     pub fn extend_outage(&mut self, last_response: Instant) {
         if self.last_response.is_none()
             && let Some(outage) = &mut self.outage

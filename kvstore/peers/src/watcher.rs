@@ -55,7 +55,7 @@ const MAX_CANARIES: usize = 1_000;
 /// Prefix of all records that a cluster publishes about itself.
 const STATE_PREFIX: &str = "cilium/state/";
 
-/// Watches one peer and copies its records.
+/// Watches the store of one peer cluster, and keeps a local copy of its records.
 pub struct PeerWatcher<D> {
     pub name: ClusterName,
     pub peer_store: KvClient,
@@ -106,8 +106,8 @@ impl<D: Destination> PeerWatcher<D> {
                 }
             });
 
-            // A larger mesh probes healthy stores less often, but a failing store is always probed
-            // at the shortest interval.
+            // The probe interval for a healthy peer store grows with the size of the mesh. After a
+            // failed probe, always use the shortest interval.
             let next_probe = if result.is_ok() {
                 self.pace.next_probe(started)
             } else {
@@ -266,7 +266,8 @@ impl<D: Destination> PeerWatcher<D> {
                 event = feed.next() => {
                     let Some(event) = event else { return };
                     if let Err(TooManyRecords { limit }) = records.apply_available(event, &mut feed) {
-                        // Free the memory of the peer's records before the long wait to retry.
+                        // The peer has too many records. Free their memory now, because the next
+                        // attempt to read them follows a long wait.
                         drop((records, feed));
                         return self.wait_for_fewer_records(limit).await;
                     }

@@ -154,7 +154,8 @@ impl<A: Family> Prefix<A> {
         }
     }
 
-    /// Parses an address and a mask in Go's form. Clears the host bits.
+    /// Builds a CIDR from an address and a base64 network mask, which is how Go writes a
+    /// `net.IPMask` in JSON. Clears the host bits.
     ///
     /// # Errors
     /// [`InvalidPrefix`] if the mask has the length of the other family or is not contiguous, or like
@@ -357,7 +358,7 @@ impl FromStr for IpOrPrefix {
     }
 }
 
-/// A string, or an address with a mask, that is not a CIDR in canonical form.
+/// The error for input that is not a valid IP address or CIDR in canonical form.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0} is not an IP address or a CIDR without host bits")]
 pub struct InvalidPrefix(pub Excerpt);

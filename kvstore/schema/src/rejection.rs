@@ -30,7 +30,7 @@ impl RecordError {
 /// also skip the record and log a warning. Where Cilium lacks a rule, the variant's comment says so.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    /// The value exceeds the size limit for its kind. Cilium has no such limit.
+    /// The record's value exceeds the size limit for that kind of record. Cilium has no such limit.
     #[error("value of {size_bytes} bytes is larger than {max_bytes}")]
     TooLarge { size_bytes: usize, max_bytes: usize },
     /// The record's value is not valid JSON, or a field has the wrong type.
@@ -41,14 +41,14 @@ pub enum Rejection {
     },
     #[error("value {value} is not UTF-8")]
     NotUtf8 { value: Excerpt },
-    /// The name in the record differs from the name in its key.
+    /// The record's value names a different object than its store key does.
     #[error("{field} is {value}, but the key says {expected}")]
     KeyMismatch {
         field: &'static str,
         value: Excerpt,
         expected: String,
     },
-    /// The record contains the name of another cluster.
+    /// The cluster name in the record is not that of the cluster from which the record was read.
     #[error("{field} is {value}, but the record comes from cluster {expected}")]
     ClusterMismatch {
         /// The name of the field or label that contains the wrong cluster name.
@@ -57,7 +57,7 @@ pub enum Rejection {
         /// The cluster that the record was read from.
         expected: ClusterName,
     },
-    /// The record contains the ID of another cluster.
+    /// The cluster ID in the record is not that of the cluster from which the record was read.
     #[error("{field} is {value}, but the record comes from cluster {expected}")]
     ClusterIdMismatch {
         field: &'static str,
@@ -88,11 +88,12 @@ pub enum Rejection {
     /// A field is not a valid CIDR, because the prefix is too long or the mask is not contiguous.
     #[error("{field} holds {value}, which is not a CIDR")]
     InvalidPrefix { field: &'static str, value: Excerpt },
-    /// The record has two spellings of the same address. Cilium keeps an arbitrary one of the two.
+    /// The record lists the same IP address twice, in different notations. Cilium keeps an
+    /// arbitrary one of the two entries.
     #[error("{field} holds {value} twice")]
     DuplicateAddress {
         field: &'static str,
-        /// The second spelling of the IP address that occurs twice in the record.
+        /// The duplicate IP address, as it is written at its second occurrence in the record.
         value: Excerpt,
     },
     #[error("{field} holds protocol {value}, not one of TCP, UDP, SCTP and ANY")]
@@ -127,22 +128,22 @@ pub enum Rejection {
     },
     #[error("label k8s:io.cilium.k8s.policy.cluster is missing")]
     MissingClusterLabel,
-    /// The label that names an identity's cluster has a source prefix other than `k8s`.
+    /// The label that names a security identity's cluster does not start with `k8s:`.
     #[error("label io.cilium.k8s.policy.cluster has source {value}, not k8s")]
     ClusterLabelSource {
         /// The source prefix that the cluster name label has instead of `k8s`.
         value: Excerpt,
     },
-    /// An identity has a label whose source prefix is only meaningful on a single node, and which
-    /// must not be shared between clusters. Cilium does not check this.
+    /// A security identity has a label, such as a `cidr:` label, that is only meaningful on a
+    /// single node and must not be shared between clusters. Cilium does not check this.
     #[error("label {value} has a node-local source")]
     NodeLocalLabel { value: Excerpt },
     #[error("{value} is not a label")]
     InvalidLabel { value: Excerpt },
-    /// Two labels have the same key.
+    /// A security identity has two labels with the same key.
     #[error("label {value} has the same key as an earlier label")]
     DuplicateLabel {
-        /// The second of the two labels that have the same key.
+        /// The label that repeats the key of an earlier label of the identity.
         value: Excerpt,
     },
     /// The label list of an identity record does not end in `;`, so the record may be truncated.

@@ -81,7 +81,7 @@ impl From<anyhow::Error> for Failure {
     }
 }
 
-/// The type of a flag's value.
+/// The kind of value that a command-line flag takes, which determines how it is validated.
 #[derive(Clone, Copy, Debug)]
 enum ValueKind {
     /// The value is validated like the server flag of the same name.
@@ -236,7 +236,8 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Task, Failure> {
     Ok(match command.as_str() {
         "verify" => Task::Verify { file },
         "status" => {
-            // All flags of `snapshot status` are aliases for the output format, so use any of them.
+            // The only option of `snapshot status` is the output format, which has several flag
+            // names. Take the value of whichever flag was given.
             let format = flag_values.into_values().next();
             Task::Status {
                 file,

@@ -22,7 +22,8 @@ pub(crate) const FIRST_REVISION: i64 = 2;
 pub(crate) struct Sweep {
     /// The next revision whose keys are checked for compacted versions to remove.
     next_revision: i64,
-    /// The number of changes in `next_revision` whose keys have already been compacted.
+    /// How many of the keys changed in `next_revision` have had their old versions freed, so that
+    /// compaction can resume in the middle of a revision.
     visited_changes: usize,
     /// The most recent compaction revision whose obsolete versions have all been freed.
     completed_revision: i64,
@@ -85,22 +86,24 @@ impl Store {
             for change in &unvisited_changes[..batch_len] {
                 self.compact_key(change.key());
             }
-            // Count a revision without changes as one key, so that a single call cannot walk an
-            // unlimited number of revisions.
+            // Each revision uses up at least one of the `max_keys` that a call may process, so that
+            // the call cannot walk an unlimited number of empty revisions.
             remaining_keys -= batch_len.max(1);
 
             if batch_len < unvisited_changes.len() {
-                // The limit of keys per call was reached within this revision. Remember where the
-                // next call must resume.
+                // This call has compacted `max_keys` keys before finishing the revision. Remember
+                // where the next call must resume.
                 self.sweep.visited_changes += batch_len;
             } else if revision < compacted {
-                // This revision is done and can no longer be watched, so free its history too.
+                // All keys changed in this revision have been compacted. Watches can no longer
+                // start at it, so remove it from the change history.
                 drop(changes);
                 self.history.remove(revision);
                 self.sweep.next_revision = revision + 1;
                 self.sweep.visited_changes = 0;
             } else {
-                // The compaction is complete. The compacted revision stays watchable, so keep it.
+                // The compaction has reached its target revision. Keep that revision in the change
+                // history, because watches may still start at it.
                 self.sweep = Sweep::new(compacted);
             }
         }

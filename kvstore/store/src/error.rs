@@ -38,7 +38,8 @@ pub enum StoreError {
     LeaseExists,
     #[error("etcdserver: too large lease TTL")]
     TtlTooLarge,
-    /// The transaction exceeds [`TxnLimits`](crate::TxnLimits).
+    /// The transaction has more comparisons or operations than [`TxnLimits`](crate::TxnLimits)
+    /// allows.
     #[error("etcdserver: too many operations in txn request")]
     TooManyOps,
     /// The store exceeds its quota, or did so and the alarm is still active.

@@ -91,7 +91,8 @@ pub struct StoreBuilder {
     revision: i64,
     /// The versions read so far of the most recent key, which is not in the store yet.
     pending_key: Option<Versions>,
-    /// The changes from which the history is rebuilt, not yet sorted by revision.
+    /// The puts and deletes read from the snapshot so far. They are later sorted by revision to
+    /// rebuild the watch history.
     changes: Vec<HistoryEntry>,
 }
 
@@ -159,15 +160,17 @@ impl StoreBuilder {
                 events.push(entry.event);
             }
 
-            // Every revision must have at least one change. The exception is the compacted
-            // revision, which has none if a restore raised the store's revision.
+            // A revision without changes means that the snapshot is incomplete. The compacted
+            // revision is exempt, because restoring a backup can advance the store to that revision
+            // without changing a key.
             if events.is_empty() && !may_be_incomplete {
                 return Err(BuildError::UnknownVersion { revision });
             }
             store.history.push(Changes::new(events));
         }
 
-        // A leftover change is newer than the revision in the snapshot header, which is invalid.
+        // All revisions up to the one in the snapshot header have been rebuilt. Any remaining
+        // change has a later revision, so the snapshot is invalid.
         if changes.next().is_some() {
             Err(BuildError::OutOfOrder)
         } else {

@@ -37,8 +37,9 @@ impl Store {
             revision
         };
 
-        // Among the versions up to the compacted revision, etcd hashes only the versions that are
-        // still current at `revision`. If no key exists at `revision`, etcd hashes all of them.
+        // Reproduce a quirk of etcd's checksum. It normally skips key versions up to the compacted
+        // revision that are no longer current at `revision`, but includes them if no key exists at
+        // `revision`.
         let none_exists = self
             .keys
             .iter()
@@ -51,8 +52,9 @@ impl Store {
     ///
     /// [`Store::compact_step`] must not have run since the compaction to `revision`.
     pub fn hash_compaction(&self, previous_compaction: i64, revision: i64) -> HashKv {
-        // etcd also hashes superseded key versions if no version survives the compaction, so check
-        // for that case. A tombstone written exactly at `revision` counts as surviving.
+        // etcd's checksum includes superseded key versions if the compaction leaves the store
+        // empty, so detect that case. A tombstone written exactly at `revision` is kept, and makes
+        // the store non-empty.
         let is_kept =
             |change: &KeyValue| !change.is_deletion() || change.mod_revision() == revision;
         let none_is_kept = self

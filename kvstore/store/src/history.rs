@@ -170,7 +170,8 @@ impl History {
         range: &KeyRange,
         max_comparisons: usize,
     ) -> Option<i64> {
-        // The number of key comparisons needed to find both ends of the range in a chunk's index.
+        // The number of key comparisons for two binary searches, one for each end of the key range,
+        // in one chunk of the history.
         const COMPARISONS_PER_CHUNK: usize = 2 * CHUNK_LEN.ilog2() as usize;
 
         let bounds = range.bounds()?;
@@ -178,7 +179,8 @@ impl History {
         let mut comparisons = 0;
         let mut growth = 0;
         for chunk in self.chunks(first_revision) {
-            // The key index of a chunk can be used only if the whole chunk is after `revision`.
+            // The index of a history chunk counts the key changes of all its revisions, so it can
+            // be used only if all of them are after `revision`.
             if chunk.first() >= first_revision
                 && let Some(chunk_growth) = chunk.growth(bounds)
             {
@@ -187,7 +189,8 @@ impl History {
                 continue;
             }
 
-            // Without a usable index, scan the revisions that create or delete a key.
+            // This chunk of the history cannot be counted by binary search, so scan those of its
+            // revisions that create or delete a key.
             if comparisons > max_comparisons {
                 return None;
             }

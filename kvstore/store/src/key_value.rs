@@ -47,8 +47,8 @@ pub struct InvalidKeyValue;
 /// The first byte of an encoded key version that is prefixed with its sub revision (the index of
 /// the change within its revision). No protobuf message starts with 0, because there is no field 0.
 const SUB_REVISION: u8 = 0;
-/// Length in bytes of the optional prefix of an encoded key version: a marker byte and the index of
-/// the change within its revision.
+/// The length in bytes of the optional header before an encoded key-value pair. It holds a marker
+/// byte, and the position of this change among the changes made at the same revision.
 const PREFIX_LEN: usize = 5;
 
 impl KeyValue {
@@ -120,7 +120,8 @@ impl KeyValue {
         }
     }
 
-    /// Prefetches the start of the allocation into the CPU cache by reading two bytes from it.
+    /// Prefetches the start of the encoded key-value pair into the CPU cache by reading two of its
+    /// bytes.
     pub(crate) fn first_bytes(&self) -> u8 {
         let byte = |offset: usize| self.0.get(offset).copied().unwrap_or(0);
         byte(0) ^ byte(40)

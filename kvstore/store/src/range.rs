@@ -194,7 +194,8 @@ impl Store {
             return RangeResponse::default();
         };
 
-        // `None` stands for the current revision.
+        // A request without a positive revision reads the current state, which is represented as
+        // `None`.
         let revision = (request.revision > 0).then_some(request.revision);
         if request.count_only {
             let count = count_to_i64(self.count_at(&request.range, bounds, revision, pending));

@@ -87,7 +87,8 @@ impl std::ops::Add for Count {
 impl std::ops::Sub for Count {
     type Output = Self;
 
-    /// Subtracts item counts, saturating at 0 because the bounds of a key range may be inverted.
+    /// Subtracts item counts, saturating at 0 so that a key range whose start is after its end
+    /// counts as empty.
     fn sub(self, other: Self) -> Self {
         Self {
             items: self.items.saturating_sub(other.items),

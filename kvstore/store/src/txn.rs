@@ -370,7 +370,8 @@ impl<'r> Changes<'r> {
         Ok(changes)
     }
 
-    /// Combines the changes of alternative branches, which cannot conflict.
+    /// Merges the keys changed by a transaction's success and failure branches. They cannot
+    /// conflict, because only one branch runs.
     fn or(mut self, other: Self) -> Self {
         self.puts.extend(other.puts);
         self.deletes.extend(other.deletes);

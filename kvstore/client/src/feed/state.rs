@@ -57,7 +57,7 @@ pub(crate) enum Input {
     Progress { header: Header, requested: bool },
     /// The requested revision is compacted or does not exist.
     Compacted,
-    /// The request or the watch has failed.
+    /// A list request to the store or the watch has failed.
     Failed(ClientError),
 }
 
@@ -75,8 +75,9 @@ enum Phase {
     Listing {
         /// The start key and revision of the next listing page, or `None` before the first page.
         next_page: Option<Position>,
-        /// Whether the list was started on the mere suspicion that the store was replaced. The list
-        /// is abandoned if its first page shows that a member was only lagging behind.
+        /// Whether this key listing was started because the store seems to have been replaced, for
+        /// example because its revision decreased. The listing is abandoned if its first page shows
+        /// that a store member was only lagging behind.
         in_doubt: bool,
     },
     Watching,
@@ -173,7 +174,8 @@ impl FeedState {
             }
             Input::Failed(error) => {
                 self.failures = self.failures.saturating_add(1);
-                // Report only the first failure of an interruption to the receiver.
+                // Tell the receiver only once per outage that the store cannot be read, instead of
+                // after every failed retry.
                 if self.interrupted {
                     return Vec::new();
                 }
@@ -218,7 +220,8 @@ impl FeedState {
         // All pages of a listing are read at the revision of its first page.
         let revision = match next_page {
             Some(_) if !self.is_same_cluster(page.header) => {
-                // Start over, because the earlier pages came from a different etcd cluster.
+                // Restart the key listing, because this page comes from a different etcd cluster
+                // than the earlier pages.
                 self.relist();
                 return Vec::new();
             }
@@ -275,7 +278,8 @@ impl FeedState {
         self.reached = revision;
     }
 
-    /// Forgets all revisions after the store was replaced, so that every key is delivered again.
+    /// Forgets the recorded revision of each key, because revisions of a replaced store cannot be
+    /// compared with those of the new one. The listing then sends every key to the receiver again.
     fn start_new_history(&mut self, cluster_id: u64) {
         for key in self.delivered.values_mut() {
             key.mod_revision = 0;
@@ -284,8 +288,8 @@ impl FeedState {
         self.highest = 0;
     }
 
-    /// Records the listed keys as delivered, and returns an upsert event for each key that is new
-    /// or has changed.
+    /// Returns an upsert event for each listed key that the receiver lacks or has in another
+    /// version, and records that the receiver now has these keys.
     fn upserts(&mut self, key_values: Vec<KeyValue>) -> Vec<FeedEvent> {
         let list = self.lists;
         let changed = key_values.into_iter().filter(|kv| {
@@ -299,7 +303,8 @@ impl FeedState {
         changed.map(FeedEvent::Upsert).collect()
     }
 
-    /// Turns the key changes from a watch into events, and advances the delivered revision.
+    /// Turns the key changes from a watch into events, and records the revision up to which the
+    /// receiver has all changes.
     fn changes(&mut self, changes: Vec<Change>) -> Vec<FeedEvent> {
         let mut events = Vec::new();
         let reached = self.reached;
@@ -327,8 +332,9 @@ impl FeedState {
             }
         }
 
-        // Advance the highest known revision only as far as the delivered changes. The response
-        // header may be ahead of batches that are still to come (etcd `watchable_store.go`).
+        // Take the highest known store revision from the changes themselves. The revision in a
+        // watch response's header may be ahead of responses that are still to come (etcd
+        // `watchable_store.go`).
         self.highest = self.highest.max(self.reached);
         events
     }
@@ -386,8 +392,8 @@ impl FeedState {
         };
     }
 
-    /// Whether a response comes from the known etcd cluster, at a revision no older than any that
-    /// the store has reported before.
+    /// Returns whether a response shows no sign that the store was replaced: its etcd cluster ID is
+    /// unchanged, and its revision has not decreased.
     fn is_same_history(&self, header: Header) -> bool {
         self.is_same_cluster(header) && header.revision >= self.highest
     }

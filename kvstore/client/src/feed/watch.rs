@@ -52,8 +52,9 @@ impl Watch {
         from: i64,
         silence: Duration,
     ) -> Result<Self, ClientError> {
-        // Start one revision early. Our store and newer etcd versions ignore progress requests for
-        // a watch that starts in the future, so a watch on an idle store would look broken.
+        // Start the watch one revision early, because revision `from` may not exist yet. Our store
+        // and newer etcd versions ignore progress requests for a watch that starts at a future
+        // revision, so a watch on an idle store would time out.
         let options = WatchOptions::new()
             .with_range(range.end.clone())
             .with_start_revision((from - 1).max(1))
@@ -103,9 +104,9 @@ impl Watch {
             Ok((input, skipped)) => {
                 requests.note_skipped(&self.prefix, &skipped);
 
-                // Switch to the normal, longer delay between progress requests only once the
-                // consumer gets an event. Until then, the consumer does not know that an
-                // interrupted watch has recovered.
+                // A new watch requests progress notifications frequently, so that its consumer
+                // quickly learns that the watch works after a reconnect. Return to the normal
+                // interval once the consumer gets an event.
                 if self.produces_event(&input) {
                     self.quiet_time = self.silence;
                 }

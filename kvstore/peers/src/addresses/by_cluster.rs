@@ -11,7 +11,8 @@ use landbridge_kvstore_schema::{Addresses, ClusterName, IpPrefix};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AddressesByCluster {
     clusters: BTreeMap<ClusterName, Addresses>,
-    /// The CIDRs and node IPs that no other CIDR contains, keyed by their first address.
+    /// An index for finding address overlaps between clusters. It holds the CIDRs and node IPs that
+    /// no other CIDR contains, keyed by their first address.
     outermost: BTreeMap<IpAddr, UsedRange>,
 }
 
@@ -79,8 +80,8 @@ impl Deref for AddressesByCluster {
 }
 
 impl From<BTreeMap<ClusterName, Addresses>> for AddressesByCluster {
-    /// Builds the overlap index, which keeps only the outermost address ranges and records for
-    /// each range whether a single cluster uses it.
+    /// Builds the index for finding address overlaps between clusters. Nested ranges are folded
+    /// into their enclosing range, which records whether one cluster or several use it.
     fn from(clusters: BTreeMap<ClusterName, Addresses>) -> Self {
         let mut ranges = Vec::new();
         for (cluster, addresses) in &clusters {

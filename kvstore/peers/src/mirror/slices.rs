@@ -22,7 +22,8 @@ pub(super) struct Slices {
     /// The estimated size of the smallest endpoint slice that was ignored because the peer exceeded
     /// a limit, or `None` if no slice was ignored.
     smallest_ignored_bytes: Option<usize>,
-    /// The first [`MAX_LISTED_REFUSALS`] refused slices, each with the reason.
+    /// The first [`MAX_LISTED_REFUSALS`] endpoint slices that were rejected as invalid or over a
+    /// limit, each with the reason.
     pub(super) refused: BTreeMap<NamespacedName, Refusal>,
 }
 
@@ -60,7 +61,8 @@ impl Slices {
         value: Option<&[u8]>,
     ) -> Vec<(NamespacedName, Option<ClusterService>)> {
         self.refused.remove(name);
-        // Remove the old version first, because the new version may belong to another service.
+        // Remove the old version of the endpoint slice first, because the new version may belong to
+        // another service.
         let mut changed_services = Vec::from_iter(self.remove(name));
 
         match value.map(|value| self.admit(origin, name, value)) {
@@ -81,7 +83,8 @@ impl Slices {
             .collect()
     }
 
-    /// Stores an admitted endpoint slice, and returns the name of its service.
+    /// Stores an endpoint slice that has passed validation and the size limits, and returns the
+    /// name of its service.
     fn insert(&mut self, name: &NamespacedName, slice: ClusterEndpointSlice) -> NamespacedName {
         let service = NamespacedName {
             namespace: name.namespace.clone(),

@@ -66,8 +66,9 @@ impl Destination for KvClient {
             self.apply(writes).await?;
         }
 
-        // The copy is now complete. Remove any marker that says it was lost, and create the canary
-        // keys, which tell agents that each record kind is fully synced.
+        // The local copy of the peer cluster's records is now complete. Delete the key that marks
+        // these records as missing, and create one key per record kind that tells agents that the
+        // kind is fully synced.
         self.delete(&lost_cache_key(peer)).await?;
         for kind in KINDS {
             let now = rfc3339(SystemTime::now());

@@ -47,8 +47,8 @@ pub(super) struct PeerRecords {
 pub(super) enum ListState {
     Incomplete,
     Complete,
-    /// All of the peer's records were listed, but the connection has been lost since, so the peer's
-    /// store may have been wiped.
+    /// All of the peer's records were listed, but they may no longer be valid: the connection was
+    /// lost afterwards, and the peer's store may have been wiped in the meantime.
     Unverified,
 }
 
@@ -123,14 +123,15 @@ impl PeerRecords {
             }
         };
 
-        // Do not advance the revision during the initial listing, which is ordered by key. Its
-        // revision arrives with the final `Synced` event.
+        // The initial listing is ordered by key, so a record's revision does not show how far the
+        // peer's store has been read. The final `Synced` event provides the revision of the whole
+        // listing.
         if self.list != ListState::Incomplete {
             self.revision = self.revision.max(revision);
         }
 
-        // Do not queue individual writes if the whole local copy is about to be synced, because
-        // that covers all changes.
+        // Do not queue individual writes if all of the peer's records are about to be synced to the
+        // local store anyway.
         if !self.needs_full_sync {
             self.pending.extend(writes);
         }

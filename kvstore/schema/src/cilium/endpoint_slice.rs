@@ -77,8 +77,8 @@ impl ClusterEndpointSlice {
                 let hash = data_encoding::BASE32_DNSSEC.encode(&hash.finalize());
                 let name = format!("{}-{cluster}-{}", service.name.name, &hash[..NAME_HASH_LEN]);
 
-                // Skip a slice whose name is too long. That can only happen for a service from a
-                // manifest file.
+                // Skip an endpoint slice whose generated name is too long. Kubernetes Service names
+                // are short enough, so this only affects services read from manifest files.
                 let Ok(name) = NamespacedName::new(service.name.namespace.as_str(), &name) else {
                     continue;
                 };

@@ -80,8 +80,8 @@ pub fn lost_cache_key(cluster: &ClusterName) -> String {
     format!("{LOST_CACHE_PREFIX}{cluster}")
 }
 
-/// Extracts the cluster name from a key that marks the cached records of that cluster as lost. See
-/// [`lost_cache_key`].
+/// Extracts the cluster name from a key built by [`lost_cache_key`], which signals that the
+/// mirrored records of that cluster are missing and have to be fetched again.
 pub fn cluster_of_lost_cache_key(key: &str) -> Option<&str> {
     key.strip_prefix(LOST_CACHE_PREFIX)
 }
@@ -187,8 +187,8 @@ pub enum Layout {
     /// The layout of mirrored records. Every key contains the cluster name, so a store can hold
     /// many clusters.
     Cache,
-    /// The layout of a cluster's records for namespaces that are not global, which other clusters
-    /// must not read. Cilium does not have this layout.
+    /// The key layout for the records of namespaces that are not shared with the mesh. Other
+    /// clusters must not read these records. Cilium does not have this layout.
     Private,
 }
 
@@ -206,9 +206,10 @@ impl Layout {
         KeyPrefix(format!("{}{kind}/{VERSION}", self.prefix()))
     }
 
-    /// Parses the key of a record of any cluster. `None` if it is invalid, or does not contain the cluster.
+    /// Splits a store key into its cluster's keyspace and the record name. Returns `None` if the
+    /// key is invalid or contains no cluster name.
     pub fn parse(self, key: &str) -> Option<(Keyspace, RecordName)> {
-        // The path has the form `<kind>/<version>/<cluster>/<name>`.
+        // After the layout's prefix, a store key has the form `<kind>/<version>/<cluster>/<name>`.
         let path = key.strip_prefix(self.prefix())?;
         let cluster = path.split('/').nth(2)?.parse().ok()?;
 
@@ -333,7 +334,8 @@ impl Keyspace {
     }
 }
 
-/// The key of a canary, which says that all records of one kind were written.
+/// A store key whose existence tells readers that a cluster has published all its records of one
+/// kind, such as nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Canary {
     pub keyspace: Keyspace,

@@ -22,7 +22,8 @@ pub struct Node {
     pub name: ObjectName,
     /// The node IPs. Tunnels use the internal IP.
     pub addresses: Vec<NodeAddress>,
-    /// CIDRs of the node's pods. On the wire, the first is `IPv4AllocCIDR` and the others are secondary.
+    /// The node's IPv4 pod CIDRs. Cilium's JSON format stores the first in `IPv4AllocCIDR`, and the
+    /// others in a separate list of secondary CIDRs.
     pub ipv4_pod_cidrs: Vec<Ipv4Prefix>,
     pub ipv6_pod_cidrs: Vec<Ipv6Prefix>,
     /// The IPv4 address at which the node answers health probes.

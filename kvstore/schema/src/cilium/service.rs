@@ -60,7 +60,7 @@ pub enum Protocol {
     Tcp,
     Udp,
     Sctp,
-    /// Matches every protocol.
+    /// The service port applies to every transport protocol.
     Any,
 }
 

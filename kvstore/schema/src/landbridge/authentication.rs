@@ -29,8 +29,8 @@ const PEER_RULES: &str = "peer-authentication-rules";
 pub struct SpiffeId {
     cluster: ClusterName,
     namespace: ObjectName,
-    /// The service account. This is a string because the account of a Gateway is not a valid object
-    /// name.
+    /// The name of the service account. It is a plain string because the account name used for a
+    /// Gateway is not a valid Kubernetes object name.
     account: String,
 }
 
@@ -206,7 +206,8 @@ impl PolicyRule {
         }
     }
 
-    /// Returns selectors for the pods among the rule's peers. `cluster` is the policy's cluster.
+    /// Returns label selectors for the pods that this policy rule matches at the other end of a
+    /// connection. `cluster` is the policy's cluster.
     fn peer_pod_selectors(&self, cluster: &ClusterName) -> Vec<Selector> {
         self.own_peers()
             .unwrap_or(&[PolicyPeer::Entity(Entity::All)])
@@ -279,7 +280,8 @@ impl WorkloadRequests {
     }
 }
 
-/// The apiserver's response to [`WorkloadRequests`]. The record has a short lease.
+/// The apiserver's response to a node's certificate signing requests ([`WorkloadRequests`]). The
+/// record is attached to a short lease, so the store soon deletes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WorkloadCertificates {

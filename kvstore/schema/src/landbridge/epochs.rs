@@ -26,24 +26,26 @@ const EPOCH_COPIES: &str = "cilium/cache/withdrawals/v1/";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Epoch {
-    /// The sequence number of this change stream marker. It is at least the Unix time in
-    /// milliseconds, so that it keeps increasing after the store is rebuilt.
+    /// The sequence number of this marker in the cluster's stream of record changes. It is never
+    /// less than the Unix time in milliseconds, so that it keeps increasing after the store is
+    /// rebuilt.
     pub number: u64,
-    /// The first epoch that the cluster published after it last removed a node. The removal matters
-    /// because a new node may reuse the removed node's pod CIDR.
+    /// The number of the first epoch that the cluster published after it last removed a node. A
+    /// reader that has reached this number knows of the removal, which matters because a new node
+    /// may reuse the removed node's pod CIDR.
     pub after_node_removal: u64,
 }
 
 impl LandbridgeRecord for Epoch {}
 
 impl Epoch {
-    /// The store key under which a cluster publishes its latest epoch. It is stored among Cilium's
-    /// records so that one watch delivers records and epochs in order, and it sorts after all of
-    /// those records. Cilium does not read this key.
+    /// The store key under which a cluster publishes the epoch that marks its latest changes. The
+    /// key shares the prefix of Cilium's records, so that one watch delivers records and epochs in
+    /// order, and it sorts after all of those records. Cilium does not read this key.
     pub const KEY: &str = "cilium/state/withdrawals/v1/epoch";
 
-    /// Returns the store key of the epoch that marks how up to date the local copy of a peer
-    /// cluster's records is.
+    /// Returns the store key that records how far a peer cluster's changes have been copied into
+    /// the local store.
     pub fn copy_key(peer: &ClusterName) -> String {
         format!("{EPOCH_COPIES}{peer}/epoch")
     }
@@ -60,11 +62,11 @@ impl Epoch {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeEpochs {
-    /// For each cluster, the epoch up to which all of its record changes are in the node's BPF
-    /// maps.
+    /// How far the node has applied each cluster's record changes to its BPF maps, as an epoch
+    /// number.
     pub applied: BTreeMap<ClusterName, u64>,
-    /// The epoch number that the node asks its cluster to publish after releasing a pod IP. By
-    /// confirming that number, other nodes show that they have seen the IP's withdrawal.
+    /// After releasing a pod IP, the node asks its cluster to mark the stream of record changes
+    /// with this epoch number. Any node that reaches the marker knows that the IP was released.
     pub wanted: u64,
 }
 
@@ -83,11 +85,13 @@ impl NodeEpochs {
     }
 }
 
-/// Tells a cluster how far the nodes of a peer, or its own nodes, have applied its record changes.
+/// A report on how far the nodes of one cluster have applied the record changes that a cluster
+/// publishes. Both may be the same cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Confirmations {
-    /// All nodes, except those listed as stalled, have applied the record changes up to this epoch.
+    /// The position in the stream of record changes that all nodes have reached, except those in
+    /// `stalled`.
     pub epoch: u64,
     /// The nodes that have stopped applying record changes, such as nodes without a running agent,
     /// each with the epoch at which it stopped.
@@ -97,8 +101,8 @@ pub struct Confirmations {
 impl LandbridgeRecord for Confirmations {}
 
 impl Confirmations {
-    /// The maximum number of nodes that one record lists as no longer applying changes. The record
-    /// then fits into the store even if all node names have the maximum length.
+    /// The maximum number of lagging nodes that a report lists by name. It keeps the report within
+    /// the store's size limit even if all node names have the maximum length.
     pub const MAX_STALLED: usize = 3_000;
 
     /// Returns the store key under which this cluster tells `peer` how far the local nodes have
@@ -119,12 +123,13 @@ impl Confirmations {
         folder(Area::Local, CONFIRMATIONS)
     }
 
-    /// Returns the epoch up to which `node` has applied all record changes.
+    /// Returns how far `node` has applied the publishing cluster's changes, as an epoch number.
     pub fn epoch_of(&self, node: &ObjectName) -> u64 {
         self.stalled.get(node).copied().unwrap_or(self.epoch)
     }
 
-    /// Returns the epoch up to which even the slowest node has applied all record changes.
+    /// Returns how far the slowest node has applied the publishing cluster's changes, as an epoch
+    /// number.
     pub fn oldest(&self) -> u64 {
         self.stalled.values().copied().fold(self.epoch, u64::min)
     }

@@ -15,10 +15,10 @@ use crate::{
     NamespacedName, ObjectName, TunnelProtocol,
 };
 
-/// State of a node, measured by its agent.
+/// The status report that a node's agent writes to the store.
 ///
-/// The agent writes it when its state changes, and measured values such as round trips less often. It has a
-/// lease, so that the report expires when the agent stops.
+/// The agent rewrites the report when the node's state changes. Measurements such as round-trip
+/// times are refreshed less often. The report has a lease, so that it expires when the agent stops.
 ///
 /// Some sections are flattened, because older versions expect their fields at the top level of the
 /// JSON object.
@@ -131,8 +131,8 @@ pub struct AuditReport {
     /// Whether audit mode is enabled for the host firewall alone.
     #[serde(skip_serializing_if = "is_default")]
     pub host_policy_audit_mode: bool,
-    /// Number of policy verdicts in audit mode that would have denied traffic, since the agent started: one
-    /// for each new connection, and about one a second while it continues.
+    /// How often audit mode has let traffic pass that policies would have denied, since the agent
+    /// started. A connection counts once when it opens, and about once a second while it continues.
     pub audited: u64,
 }
 
@@ -140,7 +140,8 @@ pub struct AuditReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CredentialsReport {
-    /// Request to renew the agent's client certificate for the store (PKCS #10, PEM). Empty if it is not due.
+    /// The signing request to renew the agent's client certificate for the store (PKCS #10, PEM).
+    /// Empty if no renewal is due.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub certificate_request: String,
     /// Validity of the agent's client certificate for the store. `None` without one.
@@ -175,8 +176,8 @@ pub struct EdgeReport {
     pub prefilter_cidrs: u32,
 }
 
-/// The state of the features of an uplink. Each field is `None` if the feature is disabled, `Ok` if
-/// the feature is active, and otherwise the reason why the feature is not active.
+/// The state of XDP and packet pacing on one of a node's external interfaces. Each field is `None`
+/// if the feature is disabled, `Ok` if it is active, and otherwise the reason why it is not active.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UplinkReport {
@@ -238,7 +239,7 @@ pub struct EncryptedPaths {
     pub oldest_handshake_seconds: u32,
 }
 
-/// The state of a node's proxy.
+/// Whether a node's L7 proxy is needed, and whether it is running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum ProxyState {
@@ -386,11 +387,12 @@ impl EjectionCause {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AppliedDrains {
-    /// The version ([`Drains::generation`](crate::Drains::generation)) that the node has applied of
-    /// the record in which a cluster lists its own drained backends.
+    /// The latest version of the cluster's drain record that the node has applied
+    /// ([`Drains::generation`](crate::Drains::generation)). In that record, a cluster lists which
+    /// of its own backends are out of service.
     pub generation: i64,
-    /// The node's own cluster can also drain the backends of another cluster. This is the version
-    /// of that configuration that the node has applied.
+    /// The latest applied version of the drains that the node's own cluster has configured. A
+    /// cluster can use these drains to stop sending connections to another cluster's backends.
     pub own_generation: i64,
     /// The services that still use drained backends because they have no other backends, limited to
     /// a few entries.
@@ -430,8 +432,8 @@ impl Validity {
         !(self.from..renewal_time).contains(&now)
     }
 
-    /// Whether the certificate should already have been renewed. Once due, a renewal has about one
-    /// percent of the validity period to complete.
+    /// Whether the certificate should already have been renewed. Renewal is due when a third of the
+    /// validity period remains, and overdue when less than 32 % remains.
     pub fn is_overdue(self, now: i64) -> bool {
         const MIN_REMAINING_PERCENT: i64 = 32;
         (self.until - now) * 100 < (self.until - self.from) * MIN_REMAINING_PERCENT
@@ -459,7 +461,8 @@ pub struct PathReport {
     pub fault: Option<PathFault>,
 }
 
-/// Why the network path to a reachable node is considered degraded.
+/// Why health probes rate the network path to a reachable node as degraded, which makes new
+/// connections prefer backends on other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum PathFault {
@@ -546,7 +549,8 @@ impl MapUsage {
 impl LandbridgeRecord for NodeReport {}
 
 impl NodeReport {
-    /// Trims the per-node health probe results ("paths") if the report has more than 64 of them.
+    /// Keeps the report small by trimming its health probe results if they cover more than 64
+    /// nodes.
     ///
     /// For each cluster, the report keeps an equal quota of replying nodes and of silent nodes,
     /// preferring nodes with a known problem. The other nodes are only counted, in `omitted_paths`.
@@ -589,8 +593,8 @@ impl NodeReport {
         }
     }
 
-    /// Limits the report to 32 services. Services that need attention are kept first, followed by
-    /// the services with the most connections.
+    /// Limits the report's connection statistics to 32 services. Services with errors or ejected
+    /// backends are kept first, followed by the services with the most connections.
     pub fn limit_services(&mut self) {
         const MAX_SERVICES: usize = 32;
 

@@ -1,4 +1,5 @@
-//! Serde for types that are text in JSON, in the form of their `Display` and `FromStr`.
+//! Serializes names, CIDRs and similar types as JSON strings, using their `Display` and `FromStr`
+//! implementations.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

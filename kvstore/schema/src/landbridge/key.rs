@@ -31,7 +31,8 @@ pub enum Area {
     Local,
     /// Node health reports, which each node's agent writes for this cluster's agents and apiservers.
     Health,
-    /// Certificates of workloads: requested by the agent of a node, and signed by the publisher.
+    /// Workload certificate requests from the agents, and the certificates that the publishing
+    /// apiserver signs in response.
     Workloads,
     /// Reports of how far each node has applied the clusters' changes. The node's agent writes them
     /// for the publishing apiserver.

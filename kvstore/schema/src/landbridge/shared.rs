@@ -57,14 +57,15 @@ impl WantedLabels {
     /// The maximum number of label keys that one cluster may request. Each key enlarges all IP
     /// records of the cluster's peers.
     pub const MAX_KEYS: usize = 8;
-    /// The maximum number of label keys that a cluster publishes for all its peers together.
+    /// The maximum number of pod labels that a cluster adds to its IP records at the request of
+    /// peer clusters, counted across all peers.
     pub const MAX_PUBLISHED_KEYS: usize = 12;
     /// The maximum length of a label key or value in bytes.
     pub const MAX_TEXT_BYTES: usize = 100;
 
-    /// Builds a request for at most `max` pod labels, skipping duplicate and overlong keys. The
-    /// labels that Kubernetes controllers set come first, so that no tenant or peer can displace
-    /// them.
+    /// Builds a list of at most `max` pod label keys to share between clusters, skipping duplicate
+    /// and overlong keys. Labels that Kubernetes controllers set take priority, so that a tenant or
+    /// peer cannot crowd them out by requesting many others.
     pub fn limited(keys: impl IntoIterator<Item = String>, max: usize) -> Self {
         let mut seen_keys = BTreeSet::new();
         let (controller_keys, other_keys): (Vec<_>, Vec<_>) = keys
@@ -109,7 +110,8 @@ pub struct StoreEndpoints {
     /// this field empty.
     #[serde(default)]
     pub ca_certificates: String,
-    /// The cluster's flow relay. `None` if there is no relay, and in records from older versions.
+    /// The server from which peers read this cluster's flow logs. `None` if there is no such
+    /// server, or if an older version wrote the record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flow_relay: Option<FlowRelay>,
 }

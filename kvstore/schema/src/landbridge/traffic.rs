@@ -29,11 +29,13 @@ const MILLIS_PER_SECOND: i64 = 1000;
 pub struct Ramp {
     /// When the gradual traffic shift starts, in milliseconds since the Unix epoch.
     pub start: i64,
-    /// When the gradual traffic shift ends, in milliseconds since the Unix epoch.
+    /// When the share of traffic reaches its final value, in milliseconds since the Unix epoch.
     pub end: i64,
-    /// The fraction of traffic before `start`, in thousandths and at most [`Ramp::ALL`].
+    /// The share of traffic that the affected backends get before the shift starts, in thousandths
+    /// and at most [`Ramp::ALL`].
     pub from: u32,
-    /// The fraction of traffic from `end` on, in thousandths and at most [`Ramp::ALL`].
+    /// The share of traffic that the affected backends get once the shift has ended, in thousandths
+    /// and at most [`Ramp::ALL`].
     pub to: u32,
 }
 
@@ -41,7 +43,8 @@ impl Ramp {
     /// The value that represents 100% of traffic. Traffic fractions are measured in thousandths.
     pub const ALL: u32 = 1000;
 
-    /// Creates a traffic schedule that always yields the same fraction of traffic, in thousandths.
+    /// Creates a schedule under which the backends' share of traffic stays fixed at `share`
+    /// thousandths.
     pub const fn constant(share: u32) -> Self {
         Self {
             start: 0,
@@ -97,8 +100,8 @@ impl Ramp {
             return None;
         }
 
-        // Round the time up, so that the traffic shift has already taken its next step when the
-        // returned time is reached.
+        // Round up to a whole millisecond, so that a caller that wakes at the returned time already
+        // sees the new share of traffic.
         let steps = i128::from(self.steps());
         let next_step = i128::from(self.step(now) + 1);
         let offset_millis = (next_step * self.duration() + steps - 1) / steps;
@@ -106,8 +109,8 @@ impl Ramp {
         Some(i64::try_from(change_time).unwrap_or(self.end).min(self.end))
     }
 
-    /// If the traffic shift has ended, returns a constant schedule with its final fraction of
-    /// traffic. Unlike the original schedule, it is also correct on a node whose clock is behind.
+    /// If the gradual traffic shift has ended, returns a schedule that is fixed at the final value.
+    /// Unlike the original schedule, it yields that value even on a node whose clock is behind.
     pub fn ended(&self, now: i64) -> Option<Self> {
         (now >= self.end).then_some(Self::constant(self.to))
     }
@@ -159,8 +162,8 @@ pub struct Drains {
     /// The author, reason and progress of each drain, keyed by the drained cluster, node or service.
     #[serde(skip_serializing_if = "is_default")]
     pub notes: BTreeMap<DrainedPart, DrainNote>,
-    /// Proposed drains, which begin unless a cluster would lose its last backends. A proposal does
-    /// not move any traffic.
+    /// Drains that have been requested but do not move any traffic yet. Each begins only after a
+    /// check that it leaves no cluster's clients without backends for a service.
     #[serde(skip_serializing_if = "is_default")]
     pub proposals: BTreeMap<DrainedPart, Proposal>,
 }
@@ -241,7 +244,8 @@ pub struct Proposal {
     /// When the proposed drain expires, in milliseconds since the Unix epoch. Expiry cleans up after
     /// an apiserver that stopped while its proposal was pending.
     pub expires: i64,
-    /// Whether this is a dry run. Such a drain never begins, so other drains can ignore it.
+    /// Whether the user only wants to preview the drain's impact. Such a drain never begins, so
+    /// checks of other drains can treat its backends as available.
     pub is_dry_run: bool,
 }
 
@@ -250,14 +254,15 @@ pub struct Proposal {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClientView {
-    /// The version of the peer cluster's drain record ([`Drains::generation`]) for which
-    /// `last_backends` was computed.
+    /// The version of the peer cluster's drains ([`Drains::generation`]) that was checked for
+    /// services that would lose their last backends.
     pub generation: i64,
     /// For each proposed drain, the services that would lose their last healthy backends.
     pub last_backends: BTreeMap<DrainedPart, BTreeSet<NamespacedName>>,
-    /// The nodes that are slowest to apply the drains, each with the drain record version in its BPF
-    /// maps, or `None` if its agent does not report. Unlisted nodes are at least as up to date. If
-    /// fewer than [`ClientView::MAX_NODES`] nodes are listed, all others have applied `generation`.
+    /// The local nodes that lag furthest in applying the peer cluster's drains. Each has the
+    /// version of the drains that it has applied, or `None` if its agent does not report. If fewer
+    /// than [`ClientView::MAX_NODES`] nodes are listed, all others have applied version
+    /// `generation`.
     pub behind: BTreeMap<ObjectName, Option<i64>>,
     /// For each drain, the services that still use drained backends because they have no others.
     pub last_resort: BTreeMap<DrainedPart, BTreeSet<NamespacedName>>,
@@ -370,7 +375,7 @@ impl Drains {
         self.notes
             .retain(|part, _| completion_by_part.contains_key(part));
         for (part, is_complete) in completion_by_part {
-            // Drains started by an older release lack a `DrainNote`, so create a default note.
+            // Older releases did not record who started a drain, when or why, so fill in defaults.
             let note = self.notes.entry(part).or_insert_with(|| DrainNote {
                 since: now,
                 ..DrainNote::default()
@@ -396,8 +401,8 @@ impl Drains {
     /// Replaces finished traffic shifts with constants that do not depend on the clock. Removes
     /// drains whose target is back at full traffic, and proposed drains that have expired.
     pub fn settle(&mut self, now: i64) {
-        // Replaces a finished traffic shift with its final value. Returns false if the drained
-        // backends are back at full traffic, in which case the drain can be removed.
+        // Fixes a drain's schedule at its final value once it has ended. Returns false if the
+        // backends get their full share of traffic again, so that the drain can be removed.
         let settle = |ramp: &mut Ramp| {
             *ramp = ramp.ended(now).unwrap_or(*ramp);
             *ramp != Ramp::constant(Ramp::ALL)
@@ -478,7 +483,8 @@ impl TrafficRecords {
             .unwrap_or(Ramp::ALL)
     }
 
-    /// Whether a forced drain has removed the backends of a service.
+    /// Whether a forced drain forbids new connections to a service's backends in `cluster` and on
+    /// `node`, even if the service has no other backends.
     pub fn removes(
         &self,
         service: &NamespacedName,
@@ -503,8 +509,8 @@ impl TrafficRecords {
                 .any(|(part, proposal)| !proposal.is_dry_run && part.contains(service, node))
     }
 
-    /// Returns the drains that `cluster` publishes, and the drains that the local cluster has set
-    /// for `cluster`.
+    /// Returns the drains that affect the backends in `cluster`: those that it has announced
+    /// itself, and those that the local cluster applies to it for local clients only.
     pub fn drains_of(&self, cluster: &ClusterName) -> impl Iterator<Item = &Drains> {
         self.drains
             .get(cluster)

@@ -25,7 +25,7 @@ const SHORT_NAMES: [(&str, &str); 4] = [
     ("peer-allowed-hostname", "peer-cert-allowed-hostname"),
 ];
 
-/// A YAML value.
+/// A parsed value of the YAML configuration file: either one setting or a section of settings.
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
 enum Node {

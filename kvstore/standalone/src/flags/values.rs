@@ -94,7 +94,8 @@ impl Values {
         parse_duration(self.text(name)).unwrap_or_default()
     }
 
-    /// Checks the flags for the first start of a member.
+    /// Rejects the flags that are unsupported when a store member starts for the first time,
+    /// although they are tolerated on a restart.
     ///
     /// # Errors
     /// [`UsageError::Refused`] if a flag is set that is not supported on the first start.

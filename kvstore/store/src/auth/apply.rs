@@ -229,8 +229,9 @@ impl AuthStore {
             .permissions
             .partition_point(|existing| existing.key < permission.key);
         match role.permissions.get_mut(first_index) {
-            // Like etcd, look for a duplicate only in the first permission with this start key.
-            // If a later permission has the same range, the role ends up with both permissions.
+            // Update the role's existing permission for this key range. Like etcd, compare only the
+            // first permission that has the same start key, even though this can leave two
+            // permissions for one range.
             Some(existing)
                 if existing.key == permission.key && existing.range_end == permission.range_end =>
             {

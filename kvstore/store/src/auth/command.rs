@@ -65,7 +65,8 @@ pub enum AuthChange {
         role: String,
         /// The first key of the range whose permission is revoked.
         key: Bytes,
-        /// The end of the range, which must match the granted permission exactly.
+        /// The end of the key range whose permission is revoked. The range must be exactly the one
+        /// that was granted.
         range_end: Bytes,
     },
 }
@@ -82,7 +83,8 @@ pub enum AuthOutcome {
     /// A user has authenticated and is issued a new token.
     Authenticated {
         user: String,
-        /// The token in etcd's format: the secret, a dot, and the index of the log entry.
+        /// The new auth token in etcd's format: a random secret, a dot, and the Raft log index of
+        /// the login command.
         token: String,
     },
 }

@@ -24,7 +24,8 @@ pub enum AuthError {
     /// Unknown user or wrong password.
     #[error("etcdserver: authentication failed, invalid user ID or password")]
     AuthenticationFailed,
-    /// The user has no password, or the given hash is invalid.
+    /// A client tried to log in as a user that has no password, or to set a password without a
+    /// valid password hash.
     #[error("auth: authentication failed, password was given for no password user")]
     NoPasswordUser,
     #[error("etcdserver: permission not given")]

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use super::{Changes, key_count_change};
 use crate::tree::{Bounds, Item};
 
-/// Number of revisions in a full chunk. Chunks are small, so that copy-on-write is cheap.
+/// The number of store revisions in a full chunk of the change history. Chunks are small, so that
+/// copy-on-write is cheap.
 pub(super) const CHUNK_LEN: usize = 256;
 /// The number of revisions in a full chunk ([`CHUNK_LEN`]), as an `i64` for revision arithmetic.
 pub(super) const CHUNK_REVISIONS: i64 = 256;
@@ -83,8 +84,8 @@ impl Chunk {
         Some(ByKey { revisions, growth })
     }
 
-    /// Returns the net change that the chunk makes to the number of keys within `bounds`, or `None`
-    /// if the chunk has no key index.
+    /// Returns how many keys within `bounds` this chunk's revisions create, minus how many they
+    /// delete. Returns `None` if the revisions are not indexed by key.
     pub(super) fn growth(&self, bounds: Bounds<'_, [u8]>) -> Option<i64> {
         let (start, end) = bounds;
         let by_key = self.by_key.as_ref()?;

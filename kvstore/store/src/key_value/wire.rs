@@ -112,7 +112,8 @@ pub(super) fn key_field(encoded: &[u8]) -> &[u8] {
 pub(super) fn is_deletion(encoded: &[u8]) -> bool {
     let mut reader = Reader(encoded);
     let _key = reader.bytes(tag::KEY);
-    // A create revision directly after the key identifies a put, so skip decoding the rest.
+    // A tombstone has no create revision. If that field follows the key, this is a put, and the
+    // remaining fields need not be decoded.
     if reader.0.first() == Some(&tag::CREATE_REVISION) {
         return false;
     }

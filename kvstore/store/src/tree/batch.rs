@@ -1,4 +1,5 @@
-//! Changes many items in one walk over the tree.
+//! Updates or removes a batch of items in a single tree traversal, instead of looking up each key
+//! from the root.
 
 use std::borrow::Borrow;
 use std::iter::Peekable;
@@ -70,7 +71,8 @@ fn alter_children<'k, T: Item>(
         last_index = index;
     }
 
-    // Merge small children only after all changes, because merging shifts the later children.
+    // Merge underfull child nodes only after all items have been changed, because a merge shifts
+    // the indexes of the following children.
     let mut index = 0;
     while index < inner.children.len() {
         if !inner.merge_small(index) {
@@ -102,7 +104,8 @@ fn alter_leaf<'k, T: Item>(
         change(item)
     });
 
-    // Consume the remaining keys in this leaf's range. They have no matching item.
+    // Any remaining requested keys in this leaf's range are not in the tree. Skip them, so that the
+    // next leaf starts with its own keys.
     while key.is_some() {
         key = next_key();
     }

@@ -7,9 +7,9 @@ use super::{Count, Item, Tree};
 
 /// Tells [`Tree::alter`] whether to keep, replace or remove the item at a key.
 pub(crate) enum Change<T> {
-    /// Keep the item, including any changes that were made to it in place.
+    /// Keep the item in the tree, including any changes that the callback made to it in place.
     Keep,
-    /// Insert the given item, replacing any existing item.
+    /// Insert the given item into the tree, replacing any item with the same key.
     Put(T),
     Remove,
 }
@@ -150,7 +150,8 @@ impl Edit {
             (Change::Keep, _) | (Change::Remove, Err(_)) => {}
         }
 
-        // Look the item up again, because it may have been added, changed or removed.
+        // Count what the leaf holds at `key` after the edit, so that the tree's item counts can be
+        // updated.
         let (Ok(index) | Err(index)) = place;
         let new_item = items.get(index).filter(|item| item.key() == key);
         self.after = new_item.map_or_else(Count::default, Count::of);

@@ -129,7 +129,8 @@ impl<'a, T: Item> Path<'a, T> {
     fn move_to_leaf(&mut self, direction: Direction, live_only: bool) -> bool {
         let has_items = |child: &Child<T>| !live_only || child.count.live > 0;
 
-        // Climb until a node has a suitable sibling, then descend to that sibling's nearest leaf.
+        // Climb the tree until a node has a sibling in `direction`, which must contain live items
+        // if `live_only` is set. Then descend to that sibling's nearest leaf.
         while let Some((inner, index)) = self.parents.pop() {
             let has_items_at = |index: &usize| inner.children.get(*index).is_some_and(has_items);
             let sibling = match direction {

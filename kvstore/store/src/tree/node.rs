@@ -1,4 +1,4 @@
-//! Nodes of the tree: splitting and merging.
+//! The nodes of the store's B+ tree, and the operations that split and merge them.
 
 use std::borrow::Borrow;
 use std::sync::Arc;
@@ -17,7 +17,8 @@ pub(super) enum Node<T: Item> {
 
 #[derive(Clone)]
 pub(super) struct Inner<T: Item> {
-    /// The keys between adjacent children. There is one separator fewer than there are children.
+    /// The keys that mark the boundaries between the key ranges of adjacent child nodes. There is
+    /// one separator fewer than there are children.
     pub(super) separators: Vec<T::Separator>,
     pub(super) children: Vec<Child<T>>,
 }

@@ -63,12 +63,13 @@ pub fn pod_cidr_prefix() -> KeyPrefix {
 /// The records that keep an allocator from reusing a value too soon, even after a restart.
 #[derive(Clone, Copy, Debug)]
 pub enum ReuseRecord {
-    /// The addresses and ports that a standalone cluster has released, as JSON.
+    /// A JSON record of the addresses and ports that a cluster without Kubernetes has released and
+    /// should not reuse too soon.
     Allocations,
     /// The load balancer addresses that a Kubernetes cluster has released, as JSON.
     LoadBalancerIps,
-    /// How far the security identity allocator has advanced through its range, as a count of
-    /// identity numbers.
+    /// The position in the cluster's range of security identities at which the search for a free
+    /// number resumes.
     IdentityCursor,
 }
 

@@ -15,7 +15,8 @@ pub struct Invite {
     pub secret_hash: String,
     /// When the invite expires, in seconds since the Unix epoch.
     pub expires: i64,
-    /// The only cluster that may use the invite. `None` until the first cluster uses the invite.
+    /// The cluster that first used the invite, after which no other cluster may use it. `None`
+    /// while the invite is unused.
     #[serde(default)]
     pub cluster: Option<ClusterName>,
     /// The number of certificates that were issued for this invite.

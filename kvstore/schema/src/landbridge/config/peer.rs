@@ -19,7 +19,8 @@ const READERS: &str = "readers";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Peer {
-    /// The peer's cluster ID. Identities outside of this ID's range are refused.
+    /// The peer's cluster ID. Security identity numbers contain a cluster ID, and the peer may only
+    /// publish identities that contain this one.
     pub id: u16,
     /// The URLs of the peer's store.
     pub endpoints: Vec<String>,
@@ -39,8 +40,9 @@ pub struct Peer {
     /// The peer's node IPs when it was connected. Nodes added later are learned from its store.
     #[serde(default)]
     pub node_addresses: Vec<IpAddr>,
-    /// When the peer is removed unless its connection is confirmed, in seconds since 1970. `None`
-    /// once the connection is confirmed.
+    /// When the peer is removed unless `clusterctl connect` completes, in seconds since 1970. This
+    /// cleans up after an interrupted command. `None` once the command has confirmed the
+    /// connection.
     #[serde(default)]
     pub unconfirmed_until: Option<i64>,
     /// The URLs of the peer's flow relay. Empty if this cluster may not read the peer's flows.
@@ -48,7 +50,8 @@ pub struct Peer {
     pub flow_relays: Vec<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub encryption: EncryptionMode,
-    /// Whether the peer runs Cilium, and so neither reads nor writes `landbridge/shared/`.
+    /// Whether the peer runs Cilium, and so neither reads nor writes the records that Landbridge
+    /// clusters exchange under the store prefix `landbridge/shared/`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_cilium: bool,
     /// The URLs of this cluster's store that a Cilium peer was given. Such a peer does not discover
@@ -74,8 +77,8 @@ impl Peer {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Grantee {
-    /// When the remote cluster loses its store access unless the grant is confirmed, in seconds
-    /// since 1970. `None` once the grant is confirmed.
+    /// When the remote cluster loses access to this cluster's store unless `clusterctl connect`
+    /// completes, in seconds since 1970. `None` once the command has confirmed the connection.
     #[serde(default)]
     pub unconfirmed_until: Option<i64>,
     /// Whether the cluster that was granted store access may also read the flows of all nodes from

@@ -97,7 +97,7 @@ pub struct ExternalAccess {
     pub health_check_port: Option<NonZeroU16>,
 }
 
-/// Which backends a node sends connections to.
+/// Whether a node may send a service's connections to backends on any node, or only to its own.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum TrafficPolicy {

@@ -14,7 +14,7 @@ use crate::{Area, KeyPrefix, LandbridgeKey, LandbridgeRecord, NamespacedName, Ob
 
 const NODES_FOLDER: &str = "node-gateways";
 const LEASES_FOLDER: &str = "gateway-leases";
-/// Separates the Gateway name from the node name in the name of a Gateway's pod.
+/// The separator in `<gateway>.gateway.<node>`, the pod name that represents a Gateway on a node.
 const POD_INFIX: &str = ".gateway.";
 
 /// The store key of a certificate, Gateway or route record, below [`RoutingKey::prefix`]. The keys
@@ -97,8 +97,9 @@ pub struct NodeGateways {
 
 /// A leased store key without a value, which exists while a node's agent runs and serves Gateways.
 ///
-/// While the agent is down, nothing withdraws the node's [`NodeGateways`] record if its proxy dies.
-/// So when this key is missing, another node stands by to take over the load balancer addresses.
+/// Normally, the agent withdraws the node's [`NodeGateways`] record if the proxy dies. While the
+/// agent is down, a dead proxy would keep receiving traffic. So when this key is missing, another
+/// node stands by to take over the Gateways' load balancer addresses.
 #[derive(Clone, Copy, Debug)]
 pub struct GatewayLease;
 
@@ -134,7 +135,8 @@ impl fmt::Display for RoutingKey {
 }
 
 impl Gateway {
-    /// Returns the name of the pod that stands for a Gateway on a node. `None` if it would be too long.
+    /// Returns the pod name that represents a Gateway on `node`, where the Gateway is networked
+    /// like a pod. Returns `None` if the name would be too long.
     pub fn pod(gateway: &NamespacedName, node: &ObjectName) -> Option<NamespacedName> {
         let name = ObjectName::new(&format!("{}{POD_INFIX}{node}", gateway.name)).ok()?;
         Some(NamespacedName {

@@ -98,7 +98,8 @@ impl HttpRule {
 
     /// Returns an upper bound for the memory of the compiled expressions of a list of rules, in bytes.
     pub fn compiled_bytes(rules: &[Self]) -> usize {
-        // The regex crate only reports whether expressions fit a size limit, so try several limits.
+        // The regex crate does not report memory use, only whether compiled expressions fit a size
+        // limit. Use the smallest of these limits that they fit as the upper bound.
         const LIMITS: [usize; 4] = [8 << 10, 32 << 10, 128 << 10, 512 << 10];
 
         let methods = rules.iter().filter_map(|rule| rule.method.as_deref());

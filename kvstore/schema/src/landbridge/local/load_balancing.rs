@@ -113,7 +113,7 @@ pub enum ForwardingMode {
     /// Direct server return: the backend sees the client address, and the backend's node replies
     /// directly to the client.
     Dsr,
-    /// Direct server return for TCP only.
+    /// Uses direct server return for TCP, and source NAT for other protocols.
     Hybrid,
 }
 

@@ -1,8 +1,8 @@
 //! Network policies, in the form that agents evaluate.
 //!
-//! The apiserver has already resolved everything that depends on the cluster and namespace of a policy:
-//! subjects are pods of this cluster, namespaces are explicit, and a selector without a cluster selects the
-//! local one (Cilium 1.19, `policy-default-local-cluster`).
+//! The apiserver has already resolved everything that depends on the cluster and namespace of a
+//! policy: the pods that it applies to are in this cluster, namespaces are explicit, and a selector
+//! without a cluster selects the local one (Cilium 1.19, `policy-default-local-cluster`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -95,8 +95,8 @@ pub struct PolicyRule {
     /// Only egress allow rules set this field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<DnsPattern>,
-    /// Additional ports on which only certain DNS queries may be sent to the peers. Only egress
-    /// allow rules set this field.
+    /// Allows DNS queries for certain names to the rule's destinations, on ports that are listed
+    /// separately from `ports`. Only egress allow rules set this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns: Option<DnsRule>,
     /// The L7 rules that restrict which requests this rule allows over TCP. Such a rule is stored
@@ -258,7 +258,8 @@ pub enum PolicyPeer {
     },
 }
 
-/// A predefined group of peers (Cilium, "Entities Based").
+/// A predefined group of traffic sources or destinations that a policy rule can name, such as
+/// `world` or `host` (Cilium, "Entities Based").
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Entity {

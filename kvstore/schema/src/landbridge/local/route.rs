@@ -28,8 +28,9 @@ pub struct Route {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum RouteParent {
-    /// A Gateway listener. `hostnames` have the format of
-    /// [`Listener::hostname`](super::Listener::hostname), and are covered by the listener's host name.
+    /// Attaches the route to a Gateway listener. `hostnames` lists the hosts that the route serves
+    /// there. Each matches [`Listener::hostname`](super::Listener::hostname) and has the same
+    /// format.
     Listener {
         gateway: NamespacedName,
         listener: String,
@@ -132,7 +133,8 @@ pub struct BackendPort {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BackendTls {
-    /// The server name (SNI). The backend's certificate must contain it if `names` is empty.
+    /// The server name (SNI) that is sent to the backend. The backend's certificate must contain
+    /// it, unless `names` lists the accepted subject alternative names.
     pub hostname: String,
     /// The names of the [`Certificates`](super::Certificates) records with the trusted CAs.
     pub cas: Vec<String>,
