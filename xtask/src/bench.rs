@@ -52,7 +52,8 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
             .any(|name| option == name)
     });
 
-    // Earlier commits are built first, because their binaries overwrite the current binaries.
+    // Prepare the benchmark's baseline first. If it is an earlier commit, building it later would
+    // overwrite the binaries of the current commit.
     if needs_baseline && let Some(baseline) = prepare_baseline(&args)? {
         args.rest.extend(["--peer".into(), baseline.into()]);
     }

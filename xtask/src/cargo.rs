@@ -22,7 +22,7 @@ pub(crate) fn with_cargo_environment(program: &Path) -> Command {
     command
 }
 
-/// The names of the binaries that make up a cluster, the CLI and the demo.
+/// The names of the Landbridge binaries: the cluster components, the CLI and the demo.
 pub(crate) const PROGRAMS: [&str; 8] = [
     "clusterctl",
     "landbridge-agent",
@@ -36,7 +36,8 @@ pub(crate) const PROGRAMS: [&str; 8] = [
 
 /// Builds the named binaries for this machine, with the same profile and features as the tests.
 ///
-/// A debug build is good enough for measurements, because the measured work happens in the kernel.
+/// A debug build is good enough for network benchmarks, because packets are processed in the
+/// kernel.
 pub(crate) fn build_programs(programs: &[&str]) -> anyhow::Result<()> {
     let mut build = cargo();
     // Select the same dependency features as the tests, to avoid a rebuild. That takes
@@ -49,7 +50,8 @@ pub(crate) fn build_programs(programs: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns cargo for `cargo install`. Settings for this workspace do not apply to other crates.
+/// Returns a `cargo` command for installing tools. Build settings in the environment are removed,
+/// because they are meant for this workspace only.
 pub(crate) fn cargo_for_install() -> Command {
     let mut command = Command::new("cargo");
     command.current_dir(workspace::root());

@@ -112,7 +112,8 @@ fn build_release(architecture: Architecture, programs: &[(&str, &str)]) -> anyho
     // An explicit `--target` keeps the static linking flags away from build scripts and procedural
     // macros, which cannot be linked statically.
     cargo.args(["build", "--release", "--bins", "--target", &target]);
-    // Require the web page of `clusterctl ui`, which is optional in development builds.
+    // Fail the build if the web page for `clusterctl ui` cannot be built. Development builds just
+    // leave the page out.
     cargo.env("LANDBRIDGE_REQUIRE_MAP", "1");
     cargo.args(
         programs

@@ -226,7 +226,8 @@ fn run_steps(
 fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
     let start = Instant::now();
     match step {
-        // Nothing is left to do, because `run_steps` updates apt's package lists beforehand.
+        // Refreshing apt's package lists is a no-op here, because `run_steps` does it before all
+        // other steps.
         Step::RefreshPackageLists => {}
         Step::InstallPackages(names) => {
             println!("setup: installing {}", names.join(" "));

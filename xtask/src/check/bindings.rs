@@ -73,7 +73,8 @@ fn packed_bindings(code: TokenStream) -> Vec<usize> {
     lines
 }
 
-/// Whether the expression is a tuple or an array that is written out element by element.
+/// Whether the expression is a comma-separated tuple or array literal, such as `(x, y)` or
+/// `[x, y]`.
 fn is_list(expression: &Group) -> bool {
     let is_comma = |token| matches!(token, TokenTree::Punct(mark) if mark.as_char() == ',');
     expression.delimiter() != Delimiter::Brace && expression.stream().into_iter().any(is_comma)

@@ -146,7 +146,8 @@ impl Release {
             "Acquire::Languages=none".to_owned(),
             "Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false".to_owned(),
             "Acquire::IndexTargets::deb::Contents-deb::DefaultEnabled=false".to_owned(),
-            // Fail if the mirror cannot be reached, instead of using old lists.
+            // Make `apt-get update` fail if the Debian mirror is unreachable, instead of keeping
+            // outdated package lists.
             "APT::Update::Error-Mode=any".to_owned(),
             "APT::Sandbox::User=root".to_owned(),
         ];

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 /// A folder that setup or a build writes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// `/usr`, for packages of the distribution.
+    /// The `/usr` folder, in which the Linux distribution's packages are installed.
     System,
     /// The cache folder for tools and third-party software ([`crate::cache`]).
     Cache,

@@ -19,7 +19,8 @@ use crate::{
     process::{self, CommandError},
 };
 
-/// Debian releases with a newer etcd, the most stable first.
+/// The Debian releases to try for a newer etcd than the host's distribution provides, the most
+/// stable first.
 const NEWER_SUITES: [&str; 3] = ["trixie", "forky", "sid"];
 
 /// Unpacks the distribution's etcd package into the cache, and returns the resulting folder.

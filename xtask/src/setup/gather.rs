@@ -82,8 +82,9 @@ pub(crate) fn offered_packages(installed: &BTreeSet<String>, extras: &[Extra]) -
     )
     .unwrap_or_default();
     let offered = parse_policy(&output);
-    // apt reports installed packages even without package lists. If it reports nothing else, assume
-    // that the lists have not been downloaded.
+    // `apt-cache policy` reports installed packages even if `apt-get update` has never run. If it
+    // reports only those, assume that the package lists are missing, so it is unknown what can be
+    // installed.
     if offered.is_subset(installed) {
         Offered::Unknown
     } else {

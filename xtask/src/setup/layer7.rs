@@ -10,7 +10,8 @@ use crate::{
     process, workspace,
 };
 
-/// The folder name of the L7 test software, both in `tests` and in [`PEERS`].
+/// The subfolder name for the third-party software of the L7 tests. Its dependency lists are under
+/// `tests`, and the downloads are under the cache folder [`PEERS`].
 const FOLDER: &str = "layer7";
 const PIP_REQUIREMENTS: &str = "requirements.txt";
 const INPUTS: [&str; 2] = [PIP_REQUIREMENTS, "pom.xml"];

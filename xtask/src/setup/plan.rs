@@ -98,7 +98,8 @@ impl Step {
             Self::InstallBpfLinker { .. } => (Place::Cache, 500),
             Self::InstallNextest => (Place::Cache, 1500),
             Self::UnpackLinux(..) => (Place::Cache, 700),
-            // The disk space estimate for Kubernetes includes the Go build cache.
+            // The disk space estimate for building Kubernetes from source includes the Go build
+            // cache.
             Self::BuildKubernetes { .. } => (Place::Cache, 6000),
             Self::BuildKubernetesTests { .. } => (Place::Cache, 1000),
             Self::BuildPrograms { .. } => (Place::Cache, 3000),

@@ -57,16 +57,17 @@ fn folder() -> PathBuf {
     workspace::target_dir().join("upgrade")
 }
 
-/// Builds `programs` from a Git commit, after doubling the constants listed in `changes`. Replaces
-/// the folder `destination` with a folder that holds the binaries.
+/// Builds `programs` from a Git commit, and replaces the folder `destination` with one that holds
+/// the binaries. `changes` lists source constants to double first, which simulates a future
+/// version.
 fn build(
     commit: &str,
     changes: &[(&str, &str)],
     programs: &[&str],
     destination: &Path,
 ) -> anyhow::Result<()> {
-    // Keep the sources in the cache, because cargo refuses a workspace that is nested in another
-    // workspace.
+    // Extract the sources into the cache folder outside the repository, because cargo refuses a
+    // workspace that is nested in another workspace.
     let source = Cache::open()?.peers().join("upgrade-source");
     let staging = destination.with_extension("new");
     for directory in [&source, &staging] {
@@ -117,8 +118,8 @@ fn extract_commit(commit: &str, source: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Doubles constants in the source tree `source`. Each of `changes` is a file and the start of a
-/// constant's declaration, up to its value.
+/// Simulates a future version by doubling constants, such as a BPF map size, in the source tree
+/// `source`. Each of `changes` is a file and the text of a constant's declaration up to its value.
 fn double_constants(source: &Path, changes: &[(&str, &str)]) -> anyhow::Result<()> {
     for (file, declaration) in changes {
         let text = fs::read_to_string(source.join(file))?;
