@@ -46,7 +46,12 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     } else {
         &[]
     })?;
-    cargo::build_programs(&cargo::PROGRAMS)?;
+
+    // Only the Kubernetes control plane needs the standalone store.
+    let mut programs = cargo::PROGRAMS.to_vec();
+    programs.retain(|program| args.kubernetes || *program != "landbridge-kvstore");
+    cargo::build_programs(&programs)?;
+
     if args.kubernetes {
         images::write_debug()?;
         command.arg("--kubernetes");
