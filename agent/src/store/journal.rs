@@ -68,7 +68,9 @@ impl JournalWriter {
             complete_feeds.extend(batch.iter().filter_map(StoreEvent::completed_feed));
             let is_complete = complete_feeds.len() == PREFIXES.len();
 
-            file = file.and_then(|file| block_in_place(|| save(file, &batch, is_complete)));
+            // Appending only copies to the page cache. That is much cheaper than the thread handover
+            // of `block_in_place`.
+            file = file.and_then(|file| save(file, &batch, is_complete));
 
             // After a write error, delete the journal only once all store prefixes are read. Until
             // then, the previous agent's journal is still valid and may be needed as a fallback.

@@ -184,7 +184,7 @@ impl OpenJournal {
         match self.next_compaction_bytes {
             Some(limit) if self.len_bytes < limit => return Ok(()),
             Some(_) => {
-                *self = self.journal.compacted_draft()?;
+                *self = tokio::task::block_in_place(|| self.journal.compacted_draft())?;
                 self.file.flush()?;
             }
             None => {}
