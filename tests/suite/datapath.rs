@@ -3,6 +3,7 @@
 //! The tests take the place of the agent: they write the maps and send packets.
 
 mod clsact;
+mod connection_retries;
 mod connections;
 mod direct;
 mod drop_reasons;
@@ -28,7 +29,6 @@ mod packet_services;
 mod packets;
 mod policy;
 mod refusals;
-mod second_tries;
 mod services;
 mod settings;
 mod socket_events;

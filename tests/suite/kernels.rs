@@ -103,8 +103,8 @@ mod full {
     }
 
     #[test]
-    fn second_tries_work_on_6_1() {
-        let script = r#""$0" --list | grep ^datapath::second_tries >/dev/null && "$0" --test-threads 1 datapath::second_tries"#;
+    fn connection_retries_work_on_6_1() {
+        let script = r#""$0" --list | grep ^datapath::connection_retries >/dev/null && "$0" --test-threads 1 datapath::connection_retries"#;
         assert_succeeds("6.1", script, &env::current_exe().unwrap());
     }
 

@@ -8,7 +8,7 @@ use landbridge_lab::{LabName, WAIT_TIMEOUT, try_wait_until, wait_until};
 use serde_json::Value;
 
 /// The shortest wait for a backend.
-const SECOND_TRY: Duration = Duration::from_millis(125);
+const RETRY_DELAY: Duration = Duration::from_millis(125);
 
 /// The output of a command that lists services, for `shop/web`.
 fn web(mesh: &Mesh, args: &[&str]) -> Value {
@@ -56,9 +56,9 @@ fn calls_from_another_cluster_have_the_right_numbers() {
     let in_a = requests()
         .filter(|request| request.cluster() == Some("a"))
         .count();
-    // On a busy machine, a first backend can still win after a second try has begun.
+    // On a busy machine, a first backend can still win after a connection retry has begun.
     let slow = requests()
-        .filter(|request| request.took() >= SECOND_TRY)
+        .filter(|request| request.took() >= RETRY_DELAY)
         .count();
     // Cluster b alone: the node of the client, which knows the service, is in cluster a.
     for clusters in [&["b"][..], &["a", "b"]] {

@@ -9,7 +9,7 @@
 //!    │◄─────────────┼─ as from backend 1 ───── SYN-ACK ───│
 //! ```
 //!
-//! Invariants (`docs/decisions/0007-second-tries.md`):
+//! Invariants (`docs/decisions/0007-connection-retries.md`):
 //! - The first SYN-ACK wins, even if it answers an earlier attempt. A path that has only become
 //!   slower therefore loses no connections.
 //! - The client gets the SYN-ACK of one backend only, and sends no data before it, so no data

@@ -93,7 +93,7 @@ function Calls({ arc }: { arc: Arc }) {
   );
 }
 
-/** Rate, errors and duration of the requests that rules for layer 7 see. */
+/** Rate, errors and duration of the requests that L7 policies see. */
 function Requests({ arc }: { arc: Arc }) {
   const calls = arc.links.length === 1 ? arc.links.flatMap((link) => link.calls) : [];
   const rows = calls.flatMap(({ port, protocol, requests }) => (requests ? [{ port, protocol, ...requests }] : []));

@@ -25,7 +25,7 @@ const CLIENTS: [&str; 2] = ["client-a1", "client-a2"];
 const ECHO: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(10, 96, 200, 1)), 9000);
 const ROUNDS: usize = 9;
 
-/// Count failed requests during outages, beside the build without second tries
+/// Count failed requests during outages, beside the build without connection retries
 ///
 /// 200 new connections a second, with a timeout of 1 s and without retries, for 30 s from the start of each outage. --peer and
 /// --ours are the paths of agents; the CNI plugin is beside them.

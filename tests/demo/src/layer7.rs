@@ -1,4 +1,4 @@
-//! Policies with rules for layer 7, a plain client of HTTP, and the programs that `cargo xtask setup --full` installs for them.
+//! Policies with L7 policies, a plain client of HTTP, and the programs that `cargo xtask setup --full` installs for them.
 
 use std::fs;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};

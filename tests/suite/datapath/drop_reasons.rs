@@ -569,7 +569,7 @@ fn every_drop_reason_occurs() {
     seen.0.insert(Reason::NO_SERVICE_BACKEND);
     // It needs a route into the tunnel; see `encryption`.
     seen.0.insert(Reason::UNENCRYPTED);
-    // It needs allowances; see `second_tries`.
+    // It needs allowances; see `connection_retries`.
     seen.0.insert(Reason::CONNECTION_LIMIT);
     // See `fences`.
     seen.0.insert(Reason::REUSED_ADDRESS);

@@ -443,7 +443,7 @@ fn a_lossy_path_is_used_only_if_there_is_no_better_one() {
 }
 
 #[test]
-fn second_tries_can_reach_the_next_cluster() {
+fn connection_retries_can_reach_the_next_cluster() {
     let contents = mesh_with(&service(failover(&["local", "b"], 0), 4)).desired();
     let key = ServiceKey {
         address: address(VIP),

@@ -32,7 +32,7 @@ impl ForwardedJoin {
     fn client(&self, metadata: &MetadataMap) -> Result<(JoinClient<Channel>, Token), Status> {
         let token = Token::parse(header(metadata, TOKEN)).ok_or_else(|| {
             Status::invalid_argument(
-                "this is no invite; use the text that `clusterctl invite` has printed",
+                "this is not a valid invite; use the text that `clusterctl invite` has printed",
             )
         })?;
 

@@ -297,7 +297,10 @@ async fn an_invite_is_for_one_cluster_and_ends() {
         .await
         .refusal()
         .await;
-    assert!(refused.message().contains("this is no invite"), "{refused}");
+    assert!(
+        refused.message().contains("this is not a valid invite"),
+        "{refused}"
+    );
 
     let (short, _) = invite(&paris, "", 1).await;
     let guest = Guest::new(&lyon, &short, "lyon").await;

@@ -115,7 +115,7 @@ proptest! {
 }
 
 #[test]
-fn a_second_try_prefers_another_cluster_and_then_another_node() {
+fn a_retry_prefers_another_cluster_and_then_another_node() {
     let backend = |last, cluster, node| TriedBackend {
         address: landbridge_bpf_maps::Address::from_ipv4([10, 0, 0, last]),
         port: [0, 80],

@@ -43,7 +43,7 @@ impl Invited {
         let token = token
             .trim()
             .parse()
-            .context("this is no invite; use what `clusterctl invite` has printed")?;
+            .context("this is not a valid invite; use what `clusterctl invite` has printed")?;
         let cluster = name
             .parse()
             .context("a cluster name may contain only letters, digits and '-'")?;

@@ -276,20 +276,20 @@ fn a_reply_names_the_service_whose_packets_were_translated() {
 }
 
 #[test]
-fn a_second_try_moves_its_connection() {
+fn a_retry_moves_its_connection() {
     use TracePoint::{ToEndpoint, ToOverlay};
     let other = || pod("a", "cart-1", [10, 1, 2, 3], 8080);
     // A socket is connected to its first backend. Other clients send packets to the service.
     for (port, called) in [(0, cart(8080)), (40_000, service())] {
-        let mut second_try = call(125_000, web(40_000), Some(other()));
-        let FlowDetails::Socket(socket) = &mut second_try.details else {
+        let mut retry = call(125_000, web(40_000), Some(other()));
+        let FlowDetails::Socket(socket) = &mut retry.details else {
             panic!()
         };
         socket.service = called.clone();
         let edges = count(vec![
             call(0, web(port), Some(cart(8080))),
             trace(10, web(40_000), cart(8080), ToOverlay, Is::Opening),
-            second_try,
+            retry,
             trace(125_010, web(40_000), other(), ToOverlay, Is::Opening),
             trace(125_510, called, web(40_000), ToEndpoint, Is::Reply),
         ]);

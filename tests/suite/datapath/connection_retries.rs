@@ -1,4 +1,4 @@
-//! Second tries, as clients and backends see them. No agent runs.
+//! Connection retries, as clients and backends see them. No agent runs.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -190,22 +190,22 @@ fn connections_end_at_a_healthy_backend(stem: &str, routing: Routing, client: Cl
 }
 
 #[test]
-fn sockets_get_a_second_try() {
+fn sockets_get_a_retry() {
     connections_end_at_a_healthy_backend("trysocket", Routing::Overlay, Client::Socket);
 }
 
 #[test]
-fn sockets_get_a_second_try_with_direct_routing() {
+fn sockets_get_a_retry_with_direct_routing() {
     connections_end_at_a_healthy_backend("trydirect", Routing::Direct, Client::Socket);
 }
 
 #[test]
-fn packets_get_a_second_try() {
+fn packets_get_a_retry() {
     connections_end_at_a_healthy_backend("trypacket", Routing::Overlay, Client::Packet);
 }
 
 #[test]
-fn clients_of_node_ports_get_a_second_try() {
+fn clients_of_node_ports_get_a_retry() {
     connections_end_at_a_healthy_backend("tryoutside", Routing::Overlay, Client::Outside);
 }
 
