@@ -10,7 +10,7 @@ import { view as viewOf } from "./view.ts";
 export function App() {
   const live = useMesh();
   const [state, act] = useReducer(reduce, START);
-  const search = useRef<HTMLInputElement>(null);
+  const searchInput = useRef<HTMLInputElement>(null);
   const { focus, namespace, onlyDrops, idle } = state;
   const view = useMemo(
     () => viewOf(live.mesh, { focus, namespace, onlyDrops, idle }),
@@ -18,23 +18,25 @@ export function App() {
   );
 
   useEffect(() => {
-    const press = (event: KeyboardEvent) => {
+    const handleKeyDown = (event: KeyboardEvent) => {
       const isTyping = event.target instanceof HTMLInputElement || event.target instanceof HTMLSelectElement;
       if (event.ctrlKey || event.metaKey || event.altKey) return;
       if (event.key === "Escape") act({ do: "back" });
       else if (isTyping) return;
-      else if (event.key === "/") search.current?.focus();
+      else if (event.key === "/") searchInput.current?.focus();
       else if (event.key === "f") act({ do: "fit" });
       else return;
+
       event.preventDefault();
     };
-    addEventListener("keydown", press);
-    return () => removeEventListener("keydown", press);
+
+    addEventListener("keydown", handleKeyDown);
+    return () => removeEventListener("keydown", handleKeyDown);
   }, []);
 
   return (
     <ReactFlowProvider>
-      <Toolbar live={live} view={view} state={state} act={act} search={search} />
+      <Toolbar live={live} view={view} state={state} act={act} search={searchInput} />
       <main>
         <MeshMap live={live} view={view} state={state} act={act} />
         <Details live={live} view={view} state={state} act={act} />

@@ -14,21 +14,24 @@ import { Why } from "./why.tsx";
 
 export function ArcDetails({ arc, ...props }: Props & { arc: Arc }) {
   const { view, act } = props;
-  const [source, destination] = [view.cards.get(arc.source), view.cards.get(arc.destination)];
+  const source = view.cards.get(arc.source);
+  const destination = view.cards.get(arc.destination);
   const [flow, setFlow] = useState<Flow | null>(null);
-  const end = (card: typeof source) =>
+
+  const cardButton = (card: typeof source) =>
     card && (
       <button type="button" className="link" onClick={() => act({ do: "select", id: card.id })}>
         {title(card)}
       </button>
     );
+
   return (
     <>
       <h2>
         {source?.name} → {destination?.name}
       </h2>
       <p>
-        {end(source)} → {end(destination)}
+        {cardButton(source)} → {cardButton(destination)}
       </p>
       <Numbers totals={arc.totals} />
       <Drops arc={arc} />
@@ -93,11 +96,12 @@ function Calls({ arc }: { arc: Arc }) {
   );
 }
 
-/** Rate, errors and duration of the requests that L7 policies see. */
+/** Shows the rate, errors and latency of the requests that L7 policies inspect. */
 function Requests({ arc }: { arc: Arc }) {
   const calls = arc.links.length === 1 ? arc.links.flatMap((link) => link.calls) : [];
   const rows = calls.flatMap(({ port, protocol, requests }) => (requests ? [{ port, protocol, ...requests }] : []));
   if (rows.length === 0) return null;
+
   return (
     <Section name="Requests">
       <table>
@@ -132,16 +136,19 @@ function Requests({ arc }: { arc: Arc }) {
 
 const MAX_LINKS = 20;
 
-/** The busiest connections between two namespaces. */
+/** Lists the links that an arc combines, ordered by drop rate and then by connection rate. */
 function Links({ links, live: { mesh }, act, view }: Props & { links: Link[] }) {
-  const found = links.map((link) => ({ link, sum: totals(link.calls) }));
-  found.sort((a, b) => b.sum.dropRate - a.sum.dropRate || b.sum.rate - a.sum.rate);
+  const linkTotals = links.map((link) => ({ link, sum: totals(link.calls) }));
+  linkTotals.sort((a, b) => b.sum.dropRate - a.sum.dropRate || b.sum.rate - a.sum.rate);
+
   return (
     <Section name={`${links.length} connections`}>
       <ul className="list">
-        {found.slice(0, MAX_LINKS).map(({ link, sum }) => {
-          const [source, destination] = [mesh.workloads.get(link.source), mesh.workloads.get(link.destination)];
+        {linkTotals.slice(0, MAX_LINKS).map(({ link, sum }) => {
+          const source = mesh.workloads.get(link.source);
+          const destination = mesh.workloads.get(link.destination);
           if (!source || !destination) return null;
+
           return (
             <li key={link.id}>
               <button type="button" onClick={() => act({ do: "find", workload: destination, view })}>

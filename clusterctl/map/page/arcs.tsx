@@ -4,25 +4,25 @@ import { duration, rate } from "./format.ts";
 import type { Box, Layout } from "./layout.ts";
 import type { Arc, View } from "./view.ts";
 
-/** With more arcs, only those of the selected card have a text. */
+/** When the map has more arcs than this, only the highlighted arcs are labelled. */
 const MAX_LABELS = 30;
-/** Part of an arc before its text. */
-const LABEL_AT = 0.4;
-/** Height of the control points above a row, in pixels. */
+/** A label sits at this position along its arc, where 0 is the source and 1 is the destination. */
+const LABEL_POSITION = 0.4;
+/** An arc that passes over a row of cards has its control points this many pixels above the row. */
 const RISE = 18;
 const VERDICTS = ["allowed", "partly dropped", "dropped", "quiet"];
 
 type Props = {
   view: View;
-  placed: Layout;
-  /** The selection with its neighbours, or null without a selection. */
-  highlighted: Set<string> | null;
+  placement: Layout;
+  /** Holds the IDs of the selection and its neighbours, or null if nothing is selected. */
+  highlightedIds: Set<string> | null;
   select: (id: string) => void;
 };
 
-/** The arcs between all cards, in one drawing behind them. */
-export const Arcs = memo(({ view, placed, highlighted, select }: Props) => {
-  const shown = drawn(view, placed, highlighted);
+/** Draws the arcs in a single SVG element behind the cards. */
+export const Arcs = memo(({ view, placement, highlightedIds, select }: Props) => {
+  const visibleArcs = arcsToDraw(view, placement, highlightedIds);
   return (
     <ViewportPortal>
       <svg className="arcs" aria-hidden="true">
@@ -30,7 +30,7 @@ export const Arcs = memo(({ view, placed, highlighted, select }: Props) => {
           {VERDICTS.map((verdict) => (
             <marker
               key={verdict}
-              id={arrow(verdict)}
+              id={arrowId(verdict)}
               viewBox="0 0 10 10"
               refX="9"
               refY="5"
@@ -43,7 +43,7 @@ export const Arcs = memo(({ view, placed, highlighted, select }: Props) => {
             </marker>
           ))}
         </defs>
-        {shown.map(({ arc, curve, isDimmed }) => (
+        {visibleArcs.map(({ arc, curve, isDimmed }) => (
           <g
             key={arc.id}
             className="arc"
@@ -52,11 +52,16 @@ export const Arcs = memo(({ view, placed, highlighted, select }: Props) => {
             data-arc={arc.id}
             onClick={() => select(arc.id)}
           >
-            <path className="line" d={curve.path} strokeWidth={width(arc)} markerEnd={`url(#${arrow(arc.verdict)})`} />
+            <path
+              className="line"
+              d={curve.path}
+              strokeWidth={width(arc)}
+              markerEnd={`url(#${arrowId(arc.verdict)})`}
+            />
             <path className="target" d={curve.path} />
           </g>
         ))}
-        {shown.map(
+        {visibleArcs.map(
           ({ arc, curve, hasText }) =>
             hasText && (
               <text key={arc.id} x={curve.x} y={curve.y} dy={curve.isSteep ? 4 : -7}>
@@ -69,41 +74,51 @@ export const Arcs = memo(({ view, placed, highlighted, select }: Props) => {
   );
 });
 
-type Drawn = { arc: Arc; curve: Curve; hasText: boolean; isDimmed: boolean };
+type DrawnArc = { arc: Arc; curve: Curve; hasText: boolean; isDimmed: boolean };
 
-function drawn({ arcs, isDense }: View, placed: Layout, highlighted: Set<string> | null): Drawn[] {
-  // Those with traffic are drawn last, above the others.
+function arcsToDraw({ arcs, isDense }: View, placement: Layout, highlightedIds: Set<string> | null): DrawnArc[] {
+  // Arcs with traffic are drawn last, so that idle arcs do not cover them.
   const isActive = (arc: Arc) => Number(arc.verdict !== "quiet");
-  const sorted = [...arcs.values()].sort((a, b) => isActive(a) - isActive(b));
-  return sorted.flatMap((arc) => {
-    const [source, destination] = [placed.cards.get(arc.source), placed.cards.get(arc.destination)];
-    const isRelated = highlighted?.has(arc.id) ?? false;
+  const sortedArcs = [...arcs.values()].sort((a, b) => isActive(a) - isActive(b));
+
+  return sortedArcs.flatMap((arc) => {
+    const source = placement.cards.get(arc.source);
+    const destination = placement.cards.get(arc.destination);
+    const isRelated = highlightedIds?.has(arc.id) ?? false;
     if (!source || !destination || (isDense && !isRelated)) return [];
-    const hasText = isRelated || (arcs.size <= MAX_LABELS && !highlighted);
-    return [{ arc, curve: curve(source, destination), hasText, isDimmed: highlighted !== null && !isRelated }];
+
+    const hasText = isRelated || (arcs.size <= MAX_LABELS && !highlightedIds);
+    return [{ arc, curve: curve(source, destination), hasText, isDimmed: highlightedIds !== null && !isRelated }];
   });
 }
 
-const arrow = (verdict: string) => `arrow-${verdict.replaceAll(" ", "-")}`;
+const arrowId = (verdict: string) => `arrow-${verdict.replaceAll(" ", "-")}`;
 const width = ({ totals }: Arc) => Math.min(1.5 + Math.log10(1 + totals.rate), 5);
 
 type Curve = { path: string; x: number; y: number; isSteep: boolean };
 
-/** A curve, and the place of its text: closer to the source, so that the texts of both directions do not meet. */
+/**
+ * Returns the SVG path between two cards and the position of its label. The label is closer to the source, so that the
+ * labels of opposite arcs do not overlap.
+ */
 function curve(source: Box, destination: Box): Curve {
-  // A straight line would be hidden behind the cards between both.
+  // A straight line would be hidden behind the cards between the source and the destination.
   const skipsCards = source.y === destination.y && Math.abs(destination.x - source.x) > 2 * source.width;
   const points = skipsCards ? overTheRow(source, destination) : sideToSide(source, destination);
   const [start, , , end] = points;
-  const [from, ...others] = points.map(({ x, y }) => `${x} ${y}`);
-  // A cubic Bézier curve at LABEL_AT.
-  const [t, u] = [LABEL_AT, 1 - LABEL_AT];
+  const [startCoordinates, ...curveCoordinates] = points.map(({ x, y }) => `${x} ${y}`);
+
+  // The label must lie on the arc, so evaluate the cubic Bézier curve at `LABEL_POSITION`.
+  const t = LABEL_POSITION;
+  const u = 1 - LABEL_POSITION;
   const weights = [u * u * u, 3 * u * u * t, 3 * u * t * t, t * t * t];
-  const at = (axis: "x" | "y") => points.reduce((sum, point, index) => sum + point[axis] * (weights[index] ?? 0), 0);
+  const labelCoordinate = (axis: "x" | "y") =>
+    points.reduce((sum, point, index) => sum + point[axis] * (weights[index] ?? 0), 0);
+
   return {
-    path: `M${from}C${others.join(" ")}`,
-    x: at("x"),
-    y: at("y"),
+    path: `M${startCoordinates}C${curveCoordinates.join(" ")}`,
+    x: labelCoordinate("x"),
+    y: labelCoordinate("y"),
     isSteep: Math.abs(end.y - start.y) > source.height,
   };
 }
@@ -111,16 +126,22 @@ function curve(source: Box, destination: Box): Curve {
 type Point = { x: number; y: number };
 type ControlPoints = [Point, Point, Point, Point];
 
-/** An arc leaves to the right and arrives from the left. Within a column it returns on the right, and it can lead back. */
+/**
+ * Returns the control points of an arc between the facing sides of two cards. If the cards are in the same column, the
+ * arc connects their right sides.
+ */
 function sideToSide(source: Box, destination: Box): ControlPoints {
-  const [leaves, arrives] = [destination.x < source.x ? -1 : 1, destination.x > source.x ? -1 : 1];
-  const [start, end] = [side(source, leaves), side(destination, arrives)];
+  const sourceSide = destination.x < source.x ? -1 : 1;
+  const destinationSide = destination.x > source.x ? -1 : 1;
+  const start = side(source, sourceSide);
+  const end = side(destination, destinationSide);
   const distance = Math.abs(end.x - start.x);
   const bend = distance > 0 ? Math.max(distance / 2, 30) : Math.min(30 + Math.abs(end.y - start.y) / 5, 130);
-  return [start, { x: start.x + leaves * bend, y: start.y }, { x: end.x + arrives * bend, y: end.y }, end];
+
+  return [start, { x: start.x + sourceSide * bend, y: start.y }, { x: end.x + destinationSide * bend, y: end.y }, end];
 }
 
-/** An arc from top to top, through the gap between two rows. */
+/** Returns the control points of an arc that joins the top edges of two cards through the gap above their row. */
 function overTheRow(source: Box, destination: Box): ControlPoints {
   const top = ({ x, y, width }: Box, rise: number) => ({ x: x + width / 2, y: y - rise });
   return [top(source, 0), top(source, RISE), top(destination, RISE), top(destination, 0)];

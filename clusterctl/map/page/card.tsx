@@ -8,7 +8,7 @@ import type { Card } from "./view.ts";
 
 export type CardNode = Node<{ card: Card; isSelected: boolean; isDimmed: boolean; isTabStop: boolean }, "card">;
 
-/** What screen readers say. */
+/** Returns the description of a card for screen readers. */
 function label(card: Card): string {
   const { incoming, outgoing } = card;
   const parts = [
@@ -19,6 +19,7 @@ function label(card: Card): string {
     incoming.dropRate > 0 ? `${compact(incoming.dropRate)} packets per second to it are dropped` : "",
     verdict(incoming) === "quiet" && verdict(outgoing) === "quiet" ? "no traffic" : "",
   ];
+
   return parts.filter(Boolean).join(", ");
 }
 
@@ -26,13 +27,14 @@ export const CardView = memo(({ data }: NodeProps<CardNode>) => {
   const { card, isSelected, isDimmed, isTabStop } = data;
   const { incoming, outgoing } = card;
   const detail = card.kind === "namespace" ? plural(card.members.length, "workload") : card.namespace || card.kind;
-  const main = verdict(incoming) === "quiet" ? outgoing : incoming;
+  const primaryTotals = verdict(incoming) === "quiet" ? outgoing : incoming;
+
   return (
     <button
       type="button"
       className={`card ${card.kind}`}
       data-card={card.id}
-      data-verdict={verdict(main)}
+      data-verdict={verdict(primaryTotals)}
       data-dimmed={isDimmed || undefined}
       aria-pressed={isSelected}
       aria-label={label(card)}
@@ -45,10 +47,12 @@ export const CardView = memo(({ data }: NodeProps<CardNode>) => {
       <span className="numbers">
         <span className="muted">{detail}</span>
         <span>
-          {main.rate > 0 && rate(main.rate)}
-          {main.dropRate > 0 && <span className="bad"> ✕ {rate(main.dropRate)}</span>}
-          {main.dropRate === 0 && main.p50 > 0 && <span className="muted"> · {duration(main.p50)}</span>}
-          {verdict(main) === "quiet" && <span className="muted">idle</span>}
+          {primaryTotals.rate > 0 && rate(primaryTotals.rate)}
+          {primaryTotals.dropRate > 0 && <span className="bad"> ✕ {rate(primaryTotals.dropRate)}</span>}
+          {primaryTotals.dropRate === 0 && primaryTotals.p50 > 0 && (
+            <span className="muted"> · {duration(primaryTotals.p50)}</span>
+          )}
+          {verdict(primaryTotals) === "quiet" && <span className="muted">idle</span>}
         </span>
       </span>
     </button>

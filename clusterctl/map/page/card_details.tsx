@@ -12,13 +12,16 @@ import type { Arc, Card } from "./view.ts";
 export function CardDetails({ card, ...props }: Props & { card: Card }) {
   const { live, view, state, act } = props;
   const { namespace } = card;
+
   const arcs = [...view.arcs.values()];
-  const callers = arcs.filter((arc) => arc.destination === card.id);
-  const called = arcs.filter((arc) => arc.source === card.id);
-  const ids = new Set(card.members.map((member) => member.id));
+  const incomingArcs = arcs.filter((arc) => arc.destination === card.id);
+  const outgoingArcs = arcs.filter((arc) => arc.source === card.id);
+
+  const memberIds = new Set(card.members.map((member) => member.id));
   const links = [...live.mesh.links.values()];
-  const incoming = links.filter((link) => ids.has(link.destination));
-  const isBackend = incoming.length > 0;
+  const incomingLinks = links.filter((link) => memberIds.has(link.destination));
+  const isBackend = incomingLinks.length > 0;
+
   return (
     <>
       <h2>
@@ -40,21 +43,24 @@ export function CardDetails({ card, ...props }: Props & { card: Card }) {
         )}
       </p>
       <Numbers totals={isBackend ? card.incoming : card.outgoing} />
-      <Chart links={isBackend ? incoming : links.filter((link) => ids.has(link.source))} />
+      <Chart links={isBackend ? incomingLinks : links.filter((link) => memberIds.has(link.source))} />
       <Services card={card} {...props} />
-      <Neighbours name="Called by" arcs={callers} other="source" {...props} />
-      <Neighbours name="Calls" arcs={called} other="destination" {...props} />
-      {(callers.length > 0 || called.length > 0) && <Flows query={{ with: card.id }} />}
+      <Neighbours name="Called by" arcs={incomingArcs} other="source" {...props} />
+      <Neighbours name="Calls" arcs={outgoingArcs} other="destination" {...props} />
+      {(incomingArcs.length > 0 || outgoingArcs.length > 0) && <Flows query={{ with: card.id }} />}
     </>
   );
 }
 
-/** The services that a card is a backend of, with the healthy backends in each cluster. */
+/** Lists the services that a card's workloads back, with the number of healthy backends in each cluster. */
 function Services({ card, live: { mesh } }: Props & { card: Card }) {
-  const names = [...new Set(card.members.flatMap((member) => member.services))].sort();
-  const all = mesh.clusters.get(card.cluster)?.status?.services ?? [];
-  const services = all.filter((service) => names.includes(`${service.namespace}/${service.name}`)).slice(0, 20);
+  const serviceNames = [...new Set(card.members.flatMap((member) => member.services))].sort();
+  const clusterServices = mesh.clusters.get(card.cluster)?.status?.services ?? [];
+  const services = clusterServices
+    .filter((service) => serviceNames.includes(`${service.namespace}/${service.name}`))
+    .slice(0, 20);
   if (services.length === 0) return null;
+
   return (
     <Section name="Services">
       <ul className="list">
@@ -72,7 +78,7 @@ function Services({ card, live: { mesh } }: Props & { card: Card }) {
   );
 }
 
-/** The open connections to a service in one cluster, and the errors that the clients of each cluster see. */
+/** Shows the open connections to a service in one cluster, and the errors that each cluster's clients see. */
 function Connections({ mesh, service, cluster }: { mesh: Mesh; service: string; cluster: string }) {
   const clients = [...mesh.clusters.values()].flatMap(({ name, status }) =>
     (status?.serviceHealth ?? []).filter((health) => health.service === service).map((health) => ({ name, ...health })),
@@ -92,9 +98,10 @@ function Connections({ mesh, service, cluster }: { mesh: Mesh; service: string; 
 }
 
 function backendText(backends: Record<string, number>): string {
-  const healthy = Object.entries(backends).filter(([, count]) => count > 0);
-  if (healthy.length === 0) return "no healthy backend";
-  return `backends: ${healthy
+  const healthyCounts = Object.entries(backends).filter(([, count]) => count > 0);
+  if (healthyCounts.length === 0) return "no healthy backend";
+
+  return `backends: ${healthyCounts
     .sort()
     .map(([cluster, count]) => `${count} in ${cluster}`)
     .join(", ")}`;
@@ -110,11 +117,13 @@ function Neighbours({
   act,
 }: Props & { name: string; arcs: Arc[]; other: "source" | "destination" }) {
   if (arcs.length === 0) return null;
-  const sorted = arcs.sort((a, b) => b.totals.dropRate - a.totals.dropRate || b.totals.rate - a.totals.rate);
+
+  const sortedArcs = arcs.sort((a, b) => b.totals.dropRate - a.totals.dropRate || b.totals.rate - a.totals.rate);
+
   return (
     <Section name={`${name} ${arcs.length}`}>
       <ul className="list">
-        {sorted.slice(0, MAX_NEIGHBOURS).map((arc) => {
+        {sortedArcs.slice(0, MAX_NEIGHBOURS).map((arc) => {
           const card = view.cards.get(arc[other]);
           return (
             <li key={arc.id}>

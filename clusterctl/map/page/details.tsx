@@ -3,11 +3,13 @@ import { CardDetails } from "./card_details.tsx";
 import { Overview } from "./overview.tsx";
 import type { Props } from "./props.ts";
 
-/** The panel beside the map: the selection, or the state of the whole mesh. */
+/** Renders the side panel, which describes the selection, or the whole mesh if nothing is selected. */
 export function Details(props: Props) {
   const { view, state, act } = props;
-  const [card, arc] = [view.cards.get(state.selected ?? ""), view.arcs.get(state.selected ?? "")];
+  const card = view.cards.get(state.selected ?? "");
+  const arc = view.arcs.get(state.selected ?? "");
   const isOverview = !card && !arc;
+
   return (
     <aside className="details" aria-label="Details" data-overview={isOverview || undefined}>
       {state.focus && (

@@ -6,43 +6,53 @@ import { getAll } from "./stream.ts";
 
 const INTERVAL_MILLIS = 3000;
 
-/** IDs of cards: the flows between two of them, or from and to one. */
+/** Selects flows by card ID: either the flows from one card to another, or all flows of a single card. */
 type Query = { from: string; to: string } | { with: string };
 
-/** The last flows, as in `clusterctl observe`. */
+/** Polls and lists the most recent flows, as reported by `clusterctl observe`. */
 export function Flows({ query, onNewest }: { query: Query; onNewest?: (flow: Flow) => void }) {
   const [lines, setLines] = useState<FlowLine[] | null>(null);
   const path = `flows?${new URLSearchParams(query)}`;
+
   useEffect(() => {
-    const stop = new AbortController();
-    const load = async () => {
-      while (!stop.signal.aborted) {
+    const abortController = new AbortController();
+
+    const pollFlows = async () => {
+      while (!abortController.signal.aborted) {
         if (!document.hidden) {
-          const found = await getAll<FlowLine>(path, stop.signal).catch((error: Error) => [{ error: error.message }]);
-          if (stop.signal.aborted) return;
-          found.reverse();
-          setLines([...found.filter((line) => "error" in line), ...found.filter((line) => "flow" in line)]);
-          const newest = found.find((line) => "flow" in line && !line.flow.is_reply);
-          if (newest && "flow" in newest) onNewest?.(newest.flow);
+          const fetchedLines = await getAll<FlowLine>(path, abortController.signal).catch((error: Error) => [
+            { error: error.message },
+          ]);
+          if (abortController.signal.aborted) return;
+
+          fetchedLines.reverse();
+          setLines([
+            ...fetchedLines.filter((line) => "error" in line),
+            ...fetchedLines.filter((line) => "flow" in line),
+          ]);
+          const newestLine = fetchedLines.find((line) => "flow" in line && !line.flow.is_reply);
+          if (newestLine && "flow" in newestLine) onNewest?.(newestLine.flow);
         }
         await new Promise((resolve) => setTimeout(resolve, INTERVAL_MILLIS));
       }
     };
-    void load();
-    return () => stop.abort();
+
+    void pollFlows();
+    return () => abortController.abort();
   }, [path, onNewest]);
+
   return (
     <Section name="Last flows">
       {lines === null && <p className="muted">Loading …</p>}
       {lines?.length === 0 && <p className="muted">No node has a flow of these in memory.</p>}
       <ol className="flows">
-        {lines?.map((line, number) =>
+        {lines?.map((line, index) =>
           "error" in line ? (
             <li key={line.error} className="bad">
               {line.error}
             </li>
           ) : (
-            <FlowRow key={line.flow.uuid ?? number} time={line.time} flow={line.flow} />
+            <FlowRow key={line.flow.uuid ?? index} time={line.time} flow={line.flow} />
           ),
         )}
       </ol>

@@ -1,6 +1,6 @@
-// Numbers for people. Pure.
+// This module formats numbers for display. It has no side effects.
 
-/** Three digits, such as 0.25, 12.4 or 1.2k. */
+/** Formats a number with about three significant digits, such as 0.25, 12.4 or 1.2k. */
 export function compact(number: number): string {
   if (number >= 999_500) return `${digits(number / 1_000_000)}M`;
   if (number >= 999.5) return `${digits(number / 1000)}k`;

@@ -5,7 +5,7 @@ const LINES = [
   ["quiet", "quiet"],
 ] as const;
 
-/** The meaning of the lines, which differ in colour and in form. */
+/** Shows which line colour and style stands for each verdict. A dense map shows a usage hint instead. */
 export function Legend({ isDense }: { isDense: boolean }) {
   if (isDense) return <p className="legend">Select a card to see its connections, or double-click it to look inside</p>;
   return (

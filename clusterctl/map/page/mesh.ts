@@ -1,19 +1,19 @@
-// The state of the mesh, computed from the messages of the server. Pure.
+// This module computes the state of the mesh from the server's messages. It has no side effects.
 import { Kind } from "./protocol.ts";
 import type { ClusterStatus, Drop, Requests, Status, Traffic, TrafficEdge, Workload } from "./protocol.ts";
 
-/** Points of the charts: six minutes with an interval of two seconds. */
-const HISTORY = 180;
-/** Connections without traffic for so long are forgotten. */
+/** Charts keep this many samples, which covers six minutes at an interval of two seconds. */
+const HISTORY_LENGTH = 180;
+/** A link is removed after it has carried no traffic for this long. */
 const FORGET_AFTER_MILLIS = 600_000;
 
 export type Mesh = {
   clusters: Map<string, Cluster>;
-  /** The ends of all links. */
+  /** Holds every workload that is the source or destination of a link, keyed by workload ID. */
   workloads: Map<string, MeshWorkload>;
-  /** Traffic between two workloads. */
+  /** Holds the traffic from one workload to another, keyed by link ID. */
   links: Map<string, Link>;
-  /** When the last traffic was received, in milliseconds. */
+  /** Records when the latest traffic report arrived, in milliseconds since the Unix epoch. */
   updatedAt: number | null;
   missingNodes: string[];
   lostEvents: number;
@@ -24,7 +24,7 @@ export type Cluster = { name: string; status: ClusterStatus | null; unreachable:
 
 export type MeshWorkload = Workload & {
   id: string;
-  /** NAMESPACE/NAME of the services that it is a backend of. */
+  /** Lists the services that this workload is a backend of, as NAMESPACE/NAME. */
   services: string[];
 };
 
@@ -32,9 +32,9 @@ export type Link = {
   id: string;
   source: string;
   destination: string;
-  /** The last interval, by service and port. Without traffic, all numbers are 0. */
+  /** Holds the traffic of the latest interval by service and port. Rates and latencies are 0 on an idle link. */
   calls: Call[];
-  /** Connections per second in each interval, the newest last. */
+  /** Holds the connections per second of each interval, from oldest to newest. */
   rates: number[];
   lastActiveAt: number;
 };
@@ -43,13 +43,13 @@ export type Call = {
   service: string;
   port: number;
   protocol: string;
-  /** New connections per second. */
+  /** The rate is measured in new connections per second. */
   rate: number;
   p50: number;
   p99: number;
-  /** Packets per second. */
+  /** Drops are measured in packets per second. */
   drops: Drop[];
-  /** Per second. A call that has them has no connections. */
+  /** Request counts are per second. A call that reports L7 requests does not report connections. */
   requests?: Requests;
 };
 
@@ -71,33 +71,39 @@ export function workloadId({ cluster, namespace, name, kind }: Workload): string
 
 export const linkId = (source: string, destination: string): string => JSON.stringify([source, destination]);
 
-/** Returns the mesh after an interval. */
+/** Returns a copy of the mesh that includes the traffic report of one more interval. */
 export function withTraffic(mesh: Mesh, traffic: Traffic, now: number): Mesh {
   const seconds = Math.max(traffic.intervalMillis, 1) / 1000;
   const workloads = new Map(mesh.workloads);
-  const active = new Map<string, { source: string; destination: string; edges: TrafficEdge[] }>();
+  const activeLinks = new Map<string, { source: string; destination: string; edges: TrafficEdge[] }>();
+
   for (const edge of traffic.edges) {
     if (!edge.source || !edge.destination) continue;
-    const source = know(workloads, edge.source, "");
-    const destination = know(workloads, edge.destination, edge.service);
+
+    const source = registerWorkload(workloads, edge.source, "");
+    const destination = registerWorkload(workloads, edge.destination, edge.service);
     const id = linkId(source, destination);
-    const known = active.get(id);
-    if (known) known.edges.push(edge);
-    else active.set(id, { source, destination, edges: [edge] });
+    const activeLink = activeLinks.get(id);
+    if (activeLink) activeLink.edges.push(edge);
+    else activeLinks.set(id, { source, destination, edges: [edge] });
   }
+
   const links = new Map<string, Link>();
   for (const [id, link] of mesh.links) {
-    if (active.has(id) || now - link.lastActiveAt < FORGET_AFTER_MILLIS) links.set(id, quiet(link));
+    if (activeLinks.has(id) || now - link.lastActiveAt < FORGET_AFTER_MILLIS) links.set(id, quietLink(link));
   }
-  for (const [id, { source, destination, edges }] of active) {
+
+  for (const [id, { source, destination, edges }] of activeLinks) {
     const calls = edges.map((edge) => call(edge, seconds));
     const rate = calls.reduce((sum, call) => sum + call.rate, 0);
     const rates = links.get(id)?.rates.slice(0, -1) ?? [];
     links.set(id, { id, source, destination, calls, rates: [...rates, rate], lastActiveAt: now });
   }
-  // Without its links, a workload is not drawn. Its services have to count as idle again.
-  const linked = new Set([...links.values()].flatMap((link) => [link.source, link.destination]));
-  for (const id of workloads.keys()) if (!linked.has(id)) workloads.delete(id);
+
+  // A workload without links is not drawn. Remove the workload so that its services count as idle again.
+  const linkedIds = new Set([...links.values()].flatMap((link) => [link.source, link.destination]));
+  for (const id of workloads.keys()) if (!linkedIds.has(id)) workloads.delete(id);
+
   const { missingNodes, lostEvents, omittedEdges } = traffic;
   return { ...mesh, workloads, links, updatedAt: now, missingNodes, lostEvents, omittedEdges };
 }
@@ -115,98 +121,130 @@ function call(edge: TrafficEdge, seconds: number): Call {
   };
 }
 
-/** If both sides have seen the requests, each counts once, with the time of the client. */
+/**
+ * Returns the request rates of an edge. If both sides observed the requests, the client's counts and latencies are
+ * used, so that no request counts twice. Denials from both sides are added up.
+ */
 function requests({ sent, received }: TrafficEdge, seconds: number): Pick<Call, "requests"> {
-  const seen = sent ?? received;
-  if (!seen) return {};
-  const denied = ((sent?.denied ?? 0) + (received?.denied ?? 0)) / seconds;
-  return { requests: { ...seen, count: seen.count / seconds, failed: seen.failed / seconds, denied } };
+  const observedRequests = sent ?? received;
+  if (!observedRequests) return {};
+
+  const deniedRate = ((sent?.denied ?? 0) + (received?.denied ?? 0)) / seconds;
+  return {
+    requests: {
+      ...observedRequests,
+      count: observedRequests.count / seconds,
+      failed: observedRequests.failed / seconds,
+      denied: deniedRate,
+    },
+  };
 }
 
-/** The link after an interval without traffic. */
-function quiet(link: Link): Link {
+/** Returns a copy of the link, advanced by one interval without traffic. */
+function quietLink(link: Link): Link {
   const connections = link.calls.filter((call) => !call.requests);
   const calls = connections.map((call) => ({ ...call, rate: 0, p50: 0, p99: 0, drops: [] }));
-  return { ...link, calls, rates: [...link.rates.slice(1 - HISTORY), 0] };
+  return { ...link, calls, rates: [...link.rates.slice(1 - HISTORY_LENGTH), 0] };
 }
 
-/** Adds a workload, and a service that it is a backend of. Returns its ID. */
-function know(workloads: Map<string, MeshWorkload>, workload: Workload, service: string): string {
+/** Records a workload and, if given, a service that the workload backs. Returns the workload ID. */
+function registerWorkload(workloads: Map<string, MeshWorkload>, workload: Workload, service: string): string {
   const id = workloadId(workload);
-  const known = workloads.get(id);
-  if (!known) {
+  const knownWorkload = workloads.get(id);
+  if (!knownWorkload) {
     workloads.set(id, { ...workload, id, services: service ? [service] : [] });
-  } else if (service && !known.services.includes(service)) {
-    workloads.set(id, { ...known, services: [...known.services, service].sort() });
+  } else if (service && !knownWorkload.services.includes(service)) {
+    workloads.set(id, { ...knownWorkload, services: [...knownWorkload.services, service].sort() });
   }
+
   return id;
 }
 
-/** Returns the mesh with the state of its clusters. */
+/** Returns a copy of the mesh with new cluster statuses. An unreachable cluster keeps its last known status. */
 export function withStatus(mesh: Mesh, status: Status): Mesh {
   const clusters = new Map<string, Cluster>();
   for (const cluster of status.clusters) {
     clusters.set(cluster.cluster, { name: cluster.cluster, status: cluster, unreachable: null });
   }
+
   for (const { name, reason } of status.unreachable) {
     clusters.set(name, { name, status: mesh.clusters.get(name)?.status ?? null, unreachable: reason });
   }
+
   return { ...mesh, clusters };
 }
 
 /** Returns the services that no known workload belongs to, as workloads without traffic. */
 export function idleServices(mesh: Mesh): MeshWorkload[] {
-  const active = new Set<string>();
+  const activeNames = new Set<string>();
   for (const { cluster, namespace, name, services } of mesh.workloads.values()) {
-    active.add(`${cluster}/${namespace}/${name}`);
-    for (const service of services) active.add(`${cluster}/${service}`);
+    activeNames.add(`${cluster}/${namespace}/${name}`);
+    for (const service of services) activeNames.add(`${cluster}/${service}`);
   }
+
   for (const { source, calls } of mesh.links.values()) {
     const cluster = mesh.workloads.get(source)?.cluster;
-    for (const { service } of calls) active.add(`${cluster}/${service}`);
+    for (const { service } of calls) activeNames.add(`${cluster}/${service}`);
   }
-  const found: MeshWorkload[] = [];
+
+  const idleWorkloads: MeshWorkload[] = [];
   for (const { name: cluster, status } of mesh.clusters.values()) {
     for (const { namespace, name } of status?.services ?? []) {
-      if (active.has(`${cluster}/${namespace}/${name}`)) continue;
+      if (activeNames.has(`${cluster}/${namespace}/${name}`)) continue;
+
       const workload = { cluster, namespace, name, kind: Kind.Service };
-      found.push({ ...workload, id: workloadId(workload), services: [`${namespace}/${name}`] });
+      idleWorkloads.push({ ...workload, id: workloadId(workload), services: [`${namespace}/${name}`] });
     }
   }
-  return found;
+
+  return idleWorkloads;
 }
 
-/** The numbers of several calls together. */
+/** Holds the combined metrics of several calls. */
 export type Totals = { rate: number; p50: number; p99: number; drops: Drop[]; dropRate: number; requestRate?: number };
 
-/** Latencies are those of the calls with most connections: percentiles cannot be added. */
+/**
+ * Combines the metrics of several calls. Percentiles cannot be added, so p50 comes from the busiest call that reports a
+ * latency, and p99 is the maximum over all calls.
+ */
 export function totals(calls: Call[]): Totals {
   const drops = new Map<string, Drop>();
-  let [rate, dropRate, busiest] = [0, 0, -1];
-  let [p50, p99] = [0, 0];
+  let rate = 0;
+  let dropRate = 0;
+  let highestRate = -1;
+  let p50 = 0;
+  let p99 = 0;
+
   for (const call of calls) {
     rate += call.rate;
-    if (call.p50 > 0 && call.rate > busiest) [busiest, p50] = [call.rate, call.p50];
+    if (call.p50 > 0 && call.rate > highestRate) {
+      highestRate = call.rate;
+      p50 = call.p50;
+    }
+
     p99 = Math.max(p99, call.p99);
     for (const drop of call.drops) {
       dropRate += drop.packets;
-      const known = drops.get(drop.name) ?? { ...drop, packets: 0, policies: [] };
-      const policies = [...new Set([...known.policies, ...drop.policies])].sort();
-      drops.set(drop.name, { ...known, packets: known.packets + drop.packets, policies });
+      const dropTotal = drops.get(drop.name) ?? { ...drop, packets: 0, policies: [] };
+      const policies = [...new Set([...dropTotal.policies, ...drop.policies])].sort();
+      drops.set(drop.name, { ...dropTotal, packets: dropTotal.packets + drop.packets, policies });
     }
   }
+
   const requestRate = calls.reduce((sum, call) => sum + (call.requests?.count ?? 0), 0);
-  const sorted = [...drops.values()].sort((a, b) => b.packets - a.packets);
-  return { rate, p50, p99, dropRate, drops: sorted, ...(requestRate > 0 && { requestRate }) };
+  const sortedDrops = [...drops.values()].sort((a, b) => b.packets - a.packets);
+  return { rate, p50, p99, dropRate, drops: sortedDrops, ...(requestRate > 0 && { requestRate }) };
 }
 
-/** What happens to connections. It decides colour, line and symbol. */
+/** Classifies the outcome of traffic. The verdict determines the colour, line style and symbol on the map. */
 export type Verdict = "allowed" | "partly dropped" | "dropped" | "quiet";
 
 export function verdict({ rate, dropRate, p50, requestRate }: Omit<Totals, "p99" | "drops">): Verdict {
-  // Requests need no new connection.
+  // Requests can reuse existing connections, so they count as traffic even when the connection rate is 0.
   if (requestRate) return dropRate > 0 ? "partly dropped" : "allowed";
-  // A connection counts when its first packet leaves. Without any response, all of them are dropped.
+
+  // A connection is counted when its first packet is sent, even if that packet is dropped. Only a measured latency
+  // shows that some connections received a response.
   if (dropRate > 0) return rate > 0 && p50 > 0 ? "partly dropped" : "dropped";
   return rate > 0 ? "allowed" : "quiet";
 }

@@ -24,34 +24,42 @@ export function Numbers({ totals: { rate: connections, p50, p99, dropRate } }: {
   );
 }
 
-const [WIDTH, HEIGHT] = [320, 44];
+const WIDTH = 320;
+const HEIGHT = 44;
 
-/** Connections per second over the last minutes. It has its size from the start, so that nothing below it moves. */
+/**
+ * Plots the connections per second over the last few minutes. The chart has its full size from the first sample, so
+ * that the content below does not shift.
+ */
 export function Chart({ links }: { links: Link[] }) {
   const length = Math.max(0, ...links.map((link) => link.rates.length));
   if (length === 0) return null;
-  const sums = Array.from({ length }, (_, index) =>
+
+  const totalRates = Array.from({ length }, (_, index) =>
     links.reduce((sum, { rates }) => sum + (rates[index - length + rates.length] ?? 0), 0),
   );
-  // A line needs two points.
-  if (length === 1) sums.push(...sums);
-  const highest = Math.max(...sums, 1e-9);
-  const points = sums.map((sum, index) => {
-    const x = (index / (sums.length - 1)) * WIDTH;
-    return `${x.toFixed(1)},${(HEIGHT - 1 - (sum / highest) * (HEIGHT - 4)).toFixed(1)}`;
+
+  // A line needs two points, so a single sample is repeated.
+  if (length === 1) totalRates.push(...totalRates);
+
+  const peakRate = Math.max(...totalRates, 1e-9);
+  const points = totalRates.map((sum, index) => {
+    const x = (index / (totalRates.length - 1)) * WIDTH;
+    return `${x.toFixed(1)},${(HEIGHT - 1 - (sum / peakRate) * (HEIGHT - 4)).toFixed(1)}`;
   });
+
   return (
     <figure className="chart">
       <svg
         viewBox={`0 0 ${WIDTH} ${HEIGHT}`}
         preserveAspectRatio="none"
         role="img"
-        aria-label={`Up to ${rate(highest)}`}
+        aria-label={`Up to ${rate(peakRate)}`}
       >
         <polygon points={`0,${HEIGHT} ${points.join(" ")} ${WIDTH},${HEIGHT}`} />
         <polyline points={points.join(" ")} />
       </svg>
-      <figcaption className="muted">Connections, at most {rate(highest)}</figcaption>
+      <figcaption className="muted">Connections, at most {rate(peakRate)}</figcaption>
     </figure>
   );
 }

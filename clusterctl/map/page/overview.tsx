@@ -9,12 +9,13 @@ import { title } from "./view.ts";
 
 const MAX_DROPS = 10;
 
-/** What needs attention in the whole mesh. */
+/** Summarizes the problems of the whole mesh, such as unhealthy clusters and dropped packets. */
 export function Overview(props: Props) {
   const { live, view, act } = props;
   const { clusters, missingNodes, lostEvents, omittedEdges } = live.mesh;
-  const dropped = [...view.arcs.values()].filter((arc) => arc.totals.dropRate > 0);
-  dropped.sort((a, b) => b.totals.dropRate - a.totals.dropRate);
+  const arcsWithDrops = [...view.arcs.values()].filter((arc) => arc.totals.dropRate > 0);
+  arcsWithDrops.sort((a, b) => b.totals.dropRate - a.totals.dropRate);
+
   return (
     <>
       <h2>Mesh</h2>
@@ -38,10 +39,12 @@ export function Overview(props: Props) {
         </ul>
       </Section>
       <Section name="Dropped packets">
-        {dropped.length === 0 && <p className="muted">None between the cards of this map.</p>}
+        {arcsWithDrops.length === 0 && <p className="muted">None between the cards of this map.</p>}
         <ul className="list">
-          {dropped.slice(0, MAX_DROPS).map((arc) => {
-            const [source, destination] = [view.cards.get(arc.source), view.cards.get(arc.destination)];
+          {arcsWithDrops.slice(0, MAX_DROPS).map((arc) => {
+            const source = view.cards.get(arc.source);
+            const destination = view.cards.get(arc.destination);
+
             return (
               <li key={arc.id}>
                 <button type="button" onClick={() => act({ do: "select", id: arc.id })}>
@@ -65,20 +68,24 @@ export function Overview(props: Props) {
 function ClusterState({ cluster }: { cluster: Cluster }) {
   const { text, isGood } = health(cluster);
   const { problems = [], failovers = [], drains = [], serviceHealth = [] } = cluster.status ?? {};
-  const drained = drains.map((drain) => {
+  const drainNotes = drains.map((drain) => {
     const name = [drain.cluster, drain.node, drain.service].filter(Boolean).join("/");
     return `${name} is drained: ${drain.share / 10} % of its usual new connections`;
   });
-  const moved = failovers.map(({ service, shares, reason }) => {
-    const parts = Object.entries(shares).filter(([, share]) => share > 0);
-    return `${service}: new connections go to ${parts.map(([name, share]) => `${name} (${share / 10} %)`).join(", ")}: ${reason}`;
+
+  const failoverNotes = failovers.map(({ service, shares, reason }) => {
+    const activeShares = Object.entries(shares).filter(([, share]) => share > 0);
+    return `${service}: new connections go to ${activeShares.map(([name, share]) => `${name} (${share / 10} %)`).join(", ")}: ${reason}`;
   });
-  const links = cluster.status ? badLinks(cluster.status) : [];
-  const errors = serviceHealth.filter(errorText).map((health) => `${health.service}: ${errorText(health)}`);
-  // Effects come before their causes, of which there may be many.
+
+  const linkNotes = cluster.status ? badLinks(cluster.status) : [];
+  const errorNotes = serviceHealth.filter(errorText).map((health) => `${health.service}: ${errorText(health)}`);
+
+  // Only the first few notes are shown, so effects on traffic come before the possibly long list of causes.
   const notes = cluster.unreachable
-    ? [cluster.unreachable, ...moved, ...drained]
-    : [...links, ...errors, ...moved, ...drained, ...problems];
+    ? [cluster.unreachable, ...failoverNotes, ...drainNotes]
+    : [...linkNotes, ...errorNotes, ...failoverNotes, ...drainNotes, ...problems];
+
   return (
     <li className="cluster">
       <span>

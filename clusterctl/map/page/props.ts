@@ -3,5 +3,5 @@ import type { Action, State } from "./state.ts";
 import type { Live } from "./use_mesh.ts";
 import type { View } from "./view.ts";
 
-/** What all parts of the page get. */
+/** The toolbar, the map and the details panel all receive these props. */
 export type Props = { live: Live; view: View; state: State; act: Dispatch<Action> };

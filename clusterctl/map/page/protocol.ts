@@ -1,7 +1,8 @@
-// What `clusterctl ui` sends: the messages of landbridge.traffic.v1, landbridge.admin.v1 and landbridge.trace.v1 as JSON.
-// Only fields that the page uses.
+// These types describe the JSON that `clusterctl ui` sends: the messages of landbridge.traffic.v1, landbridge.admin.v1
+// and landbridge.trace.v1.
+// Only the fields that the page uses are declared.
 
-/** A line of /events. */
+/** Represents one line of the /events stream. */
 export type Message = { traffic: Traffic } | { status: Status } | { error: string };
 
 export type Traffic = {
@@ -15,7 +16,7 @@ export type Traffic = {
 export type TrafficEdge = {
   source: Workload | null;
   destination: Workload | null;
-  /** NAMESPACE/NAME, or empty. */
+  /** Names the service as NAMESPACE/NAME. The name is empty if the traffic was not addressed to a service. */
   service: string;
   port: number;
   protocol: string;
@@ -23,7 +24,10 @@ export type TrafficEdge = {
   latencyP50Micros: number;
   latencyP99Micros: number;
   drops: Drop[];
-  /** On edges of their own: what the proxy has seen at the source, and at the destination. */
+  /**
+   * The proxy observes `sent` requests at the source and `received` requests at the destination. Requests and
+   * connections are reported on separate edges.
+   */
   sent?: Requests | null;
   received?: Requests | null;
 };
@@ -46,7 +50,7 @@ export type ClusterStatus = {
   problems: string[];
   drains: { cluster: string; node: string; service: string; share: number; target: number }[];
   failovers: Failover[];
-  /** The paths from the nodes of this cluster to those of each other one. */
+  /** Describes the network paths from this cluster's nodes to the nodes of each cluster. */
   links: ClusterLink[];
   serviceHealth: ServiceHealth[];
 };
@@ -58,16 +62,16 @@ export type ClusterLink = {
   lossy: number;
   slow: number;
   lossPercent: number;
-  /** "off", "on" or "partly". */
+  /** The encryption state is "off", "on" or "partly". */
   encryption: string;
-  /** "kernel", "user space", or both. */
+  /** Lists the WireGuard implementations in use: "kernel", "user space", or both. */
   wireguard: string[];
 };
 
-/** The TCP connections of a cluster's clients to a service, in the last ten seconds. */
+/** Summarizes the TCP connections from a cluster's clients to a service over the last ten seconds. */
 export type ServiceHealth = {
   service: string;
-  /** By the cluster of the backend, like `open`. */
+  /** Both `accepted` and `open` count connections per backend cluster. */
   accepted: Record<string, number>;
   refused: number;
   unanswered: number;
@@ -81,13 +85,13 @@ export type ServiceStatus = {
   namespace: string;
   name: string;
   global: boolean;
-  /** Number of healthy backends by cluster. */
+  /** Counts the healthy backends in each cluster. */
   backends: Record<string, number>;
 };
 
 export type Failover = { service: string; shares: Record<string, number>; reason: string };
 
-/** A line of /flows, as `clusterctl observe -o json` prints it. */
+/** Represents one line of the /flows response, in the format of `clusterctl observe -o json`. */
 export type FlowLine = { flow: Flow; node_name: string; time: string } | { error: string };
 
 export type Flow = {
@@ -109,12 +113,12 @@ export type Flow = {
 export type FlowEndpoint = { namespace?: string; pod_name?: string; cluster_name?: string };
 export type FlowPolicy = { kind?: string; namespace?: string; name?: string };
 
-/** The answer of `clusterctl why -o json`. */
+/** Represents the output of `clusterctl why -o json`. */
 export type Answer = {
   from: string;
   to: string;
   protocol: string;
-  /** Null if a part is unknown. */
+  /** The verdict is null if part of the path could not be evaluated. */
   allowed: boolean | null;
   steps: Step[];
   ways: { receiver: string; node: string; allowed: boolean | null; steps: Step[] }[];

@@ -1,11 +1,11 @@
-// What the user has chosen. Pure.
+// This module tracks the user's selection, focus and filters. It has no side effects.
 import type { Options, View } from "./view.ts";
 import type { MeshWorkload } from "./mesh.ts";
 
 export type State = Options & {
-  /** A card or an arc of the map. */
+  /** Holds the ID of the selected card or arc. */
   selected: string | null;
-  /** Changes when the map has to show all cards again. */
+  /** This counter is incremented whenever the map must fit all cards into the viewport again. */
   fits: number;
 };
 
@@ -37,7 +37,8 @@ export function reduce(state: State, action: Action): State {
       return { ...state, ...action.options, focus: null, selected: null, fits };
     case "find": {
       const { id } = action.workload;
-      // What is hidden in a closed namespace or by a filter is shown with its neighbours.
+
+      // If a collapsed namespace or a filter hides the workload, focus on the workload to make it visible.
       if (action.view.cards.has(id)) return { ...state, selected: id };
       return { ...state, namespace: "", onlyDrops: false, focus: id, selected: id, fits };
     }

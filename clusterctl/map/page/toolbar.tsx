@@ -10,7 +10,10 @@ export function Toolbar({ search, ...props }: Props & { search: RefObject<HTMLIn
   const { live, state, act } = props;
   const { workloads, clusters } = live.mesh;
   const services = [...clusters.values()].flatMap((cluster) => cluster.status?.services ?? []);
-  const namespaces = [...new Set([...workloads.values(), ...services].map((named) => named.namespace))].filter(Boolean);
+  const namespaces = [...new Set([...workloads.values(), ...services].map((resource) => resource.namespace))].filter(
+    Boolean,
+  );
+
   return (
     <header className="toolbar">
       <h1>
@@ -49,23 +52,27 @@ function Toggle({ name, isOn, set }: { name: string; isOn: boolean; set: (isOn: 
 
 function Search({ live, view, act, search }: Props & { search: RefObject<HTMLInputElement | null> }) {
   const [query, setQuery] = useState("");
-  const [current, setCurrent] = useState(0);
+  const [activeIndex, setActiveIndex] = useState(0);
   const results = find(live.mesh, query);
-  const choose = ({ workload }: Result) => {
+
+  const chooseResult = ({ workload }: Result) => {
     act({ do: "find", workload, view });
     setQuery("");
     search.current?.blur();
   };
-  const press = (event: KeyboardEvent) => {
+
+  const handleKeyDown = (event: KeyboardEvent) => {
     const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
-    if (step) setCurrent((current + step + results.length) % Math.max(results.length, 1));
-    else if (event.key === "Enter" && results[current]) choose(results[current]);
+    if (step) setActiveIndex((activeIndex + step + results.length) % Math.max(results.length, 1));
+    else if (event.key === "Enter" && results[activeIndex]) chooseResult(results[activeIndex]);
     else if (event.key === "Escape" && query) setQuery("");
     else if (event.key === "Escape") search.current?.blur();
     else return;
+
     event.preventDefault();
     event.stopPropagation();
   };
+
   return (
     <div className="search">
       <input
@@ -75,28 +82,28 @@ function Search({ live, view, act, search }: Props & { search: RefObject<HTMLInp
         aria-label="Find a service or workload"
         aria-expanded={results.length > 0}
         aria-controls="results"
-        aria-activedescendant={results[current] && `result-${current}`}
+        aria-activedescendant={results[activeIndex] && `result-${activeIndex}`}
         placeholder="Find a service  ( / )"
         autoComplete="off"
         spellCheck={false}
         value={query}
         onChange={(event) => {
           setQuery(event.target.value);
-          setCurrent(0);
+          setActiveIndex(0);
         }}
-        onKeyDown={press}
+        onKeyDown={handleKeyDown}
         onBlur={() => setQuery("")}
       />
       {query && (
         <ul id="results" role="listbox" aria-label="Results">
-          {results.map((result, number) => (
+          {results.map((result, index) => (
             <li
               key={result.workload.id}
-              id={`result-${number}`}
+              id={`result-${index}`}
               role="option"
-              aria-selected={number === current}
-              // Before the field loses the focus.
-              onMouseDown={() => choose(result)}
+              aria-selected={index === activeIndex}
+              // A click event would arrive too late, because the list closes when the input loses focus.
+              onMouseDown={() => chooseResult(result)}
             >
               <b>{result.text}</b> <span className="muted">{result.detail}</span>
             </li>
@@ -109,47 +116,51 @@ function Search({ live, view, act, search }: Props & { search: RefObject<HTMLInp
 }
 
 function Summary({ live: { mesh, connection } }: Props) {
-  const sum = totals([...mesh.links.values()].flatMap((link) => link.calls));
-  const texts = {
+  const meshTotals = totals([...mesh.links.values()].flatMap((link) => link.calls));
+  const connectionLabels = {
     connecting: "Connecting …",
     lost: "Connection lost, trying again …",
     refused: "Not signed in",
     live: "Live",
   };
+
   return (
     <p className="summary" role="status">
       {connection === "live" && (
         <>
           <span>{plural(mesh.clusters.size, "cluster")}</span>
-          <span>{rate(sum.rate)}</span>
-          {sum.dropRate > 0 && <span className="bad">✕ {rate(sum.dropRate)}</span>}
+          <span>{rate(meshTotals.rate)}</span>
+          {meshTotals.dropRate > 0 && <span className="bad">✕ {rate(meshTotals.dropRate)}</span>}
         </>
       )}
       <span className="connection" data-state={connection}>
-        {texts[connection]}
+        {connectionLabels[connection]}
       </span>
     </p>
   );
 }
 
-const THEME = "landbridge-theme";
+const THEME_STORAGE_KEY = "landbridge-theme";
 
 function Theme() {
   const root = document.documentElement;
+
   useEffect(() => {
-    root.style.colorScheme = localStorage.getItem(THEME) ?? "";
+    root.style.colorScheme = localStorage.getItem(THEME_STORAGE_KEY) ?? "";
   }, [root]);
-  const toggle = () => {
-    const chosen = root.style.colorScheme;
-    const isDark = chosen ? chosen === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+
+  const toggleTheme = () => {
+    const chosenScheme = root.style.colorScheme;
+    const isDark = chosenScheme ? chosenScheme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
     root.style.colorScheme = isDark ? "light" : "dark";
-    localStorage.setItem(THEME, root.style.colorScheme);
+    localStorage.setItem(THEME_STORAGE_KEY, root.style.colorScheme);
   };
+
   return (
     <button
       type="button"
       className="quiet"
-      onClick={toggle}
+      onClick={toggleTheme}
       aria-label="Switch between light and dark"
       title="Light or dark"
     >

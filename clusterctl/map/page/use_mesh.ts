@@ -7,25 +7,29 @@ import type { Connection } from "./stream.ts";
 
 export type Live = { mesh: Mesh; connection: Connection; error: string | null };
 
-function received(live: Live, message: Message): Live {
+function applyMessage(live: Live, message: Message): Live {
   if ("error" in message) return { ...live, error: message.error };
+
   const { mesh } = live;
   if ("status" in message) return { ...live, mesh: withStatus(mesh, message.status) };
   return { ...live, mesh: withTraffic(mesh, message.traffic, Date.now()), error: null };
 }
 
-/** Follows the state of the mesh. */
+/** Subscribes to the server's event stream and returns the current mesh and connection state. */
 export function useMesh(): Live {
   const [live, setLive] = useState<Live>({ mesh: EMPTY, connection: "connecting", error: null });
+
   useEffect(() => {
-    const stop = new AbortController();
+    const abortController = new AbortController();
     void follow<Message>(
       "events",
-      stop.signal,
-      (message) => setLive((live) => received(live, message)),
+      abortController.signal,
+      (message) => setLive((live) => applyMessage(live, message)),
       (connection) => setLive((live) => (live.connection === connection ? live : { ...live, connection })),
     );
-    return () => stop.abort();
+
+    return () => abortController.abort();
   }, []);
+
   return live;
 }

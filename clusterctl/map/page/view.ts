@@ -1,20 +1,21 @@
-// Decides what the map shows: single workloads, or whole namespaces where there are too many. Pure.
+// This module decides which cards and arcs the map shows. A card stands for one workload, or for a whole namespace when
+// there are too many workloads. The module has no side effects.
 import { Kind } from "./protocol.ts";
 import { idleServices, linkId, totals, verdict } from "./mesh.ts";
 import type { Link, Mesh, MeshWorkload, Totals, Verdict } from "./mesh.ts";
 
-/** With more workloads than this, a namespace is one card. */
+/** When the map has more workloads than this, each namespace is collapsed into one card. */
 const MAX_CARDS = 80;
-/** With more arcs than this, the map is dense: only those of the selected card can be seen. */
+/** A map with more arcs than this is considered dense, and shows only the arcs of the selection. */
 const MAX_ARCS = 120;
 
 export type Options = {
-  /** Show only this card and those it talks to. */
+  /** Restricts the map to the card with this ID and the cards that it exchanges traffic with. */
   focus: string | null;
-  /** Show only this namespace, and what it talks to. Empty for all. */
+  /** Restricts the map to this namespace and its traffic peers. An empty string selects all namespaces. */
   namespace: string;
   onlyDrops: boolean;
-  /** Show services without traffic. */
+  /** Controls whether the map includes services without traffic. */
   idle: boolean;
 };
 
@@ -49,29 +50,33 @@ const KINDS = {
 
 export function view(mesh: Mesh, options: Options): View {
   const links = [...mesh.links.values()].filter((link) => matches(mesh, link, options));
-  const linked = new Set(links.flatMap((link) => [link.source, link.destination]));
-  const idle = options.idle && !options.onlyDrops && !options.focus ? idleServices(mesh) : [];
+  const linkedIds = new Set(links.flatMap((link) => [link.source, link.destination]));
+  const idleWorkloads = options.idle && !options.onlyDrops && !options.focus ? idleServices(mesh) : [];
   const workloads = [
-    ...[...mesh.workloads.values()].filter((workload) => linked.has(workload.id) || workload.id === options.focus),
-    ...idle.filter((service) => !options.namespace || service.namespace === options.namespace),
+    ...[...mesh.workloads.values()].filter((workload) => linkedIds.has(workload.id) || workload.id === options.focus),
+    ...idleWorkloads.filter((service) => !options.namespace || service.namespace === options.namespace),
   ];
+
   const isGrouped = workloads.length > MAX_CARDS;
-  const cardOf = new Map<string, string>();
+  const cardIdByWorkload = new Map<string, string>();
   const members = new Map<string, MeshWorkload[]>();
+
   for (const workload of workloads) {
-    const id = isGrouped && isClosed(workload, options) ? groupId(workload) : workload.id;
-    cardOf.set(workload.id, id);
+    const id = isGrouped && isCollapsed(workload, options) ? groupId(workload) : workload.id;
+    cardIdByWorkload.set(workload.id, id);
     members.set(id, [...(members.get(id) ?? []), workload]);
   }
-  const arcs = arcsOf(links, cardOf);
-  return { cards: cardsOf(members, links, cardOf), arcs, isDense: arcs.size > MAX_ARCS };
+
+  const arcs = arcsOf(links, cardIdByWorkload);
+  return { cards: cardsOf(members, links, cardIdByWorkload), arcs, isDense: arcs.size > MAX_ARCS };
 }
 
 function matches(mesh: Mesh, link: Link, { focus, namespace, onlyDrops }: Options): boolean {
   if (focus && link.source !== focus && link.destination !== focus && !touchesGroup(mesh, link, focus)) return false;
   if (onlyDrops && !link.calls.some((call) => call.drops.length > 0)) return false;
-  const ends = [link.source, link.destination].map((id) => mesh.workloads.get(id)?.namespace);
-  return !namespace || ends.includes(namespace);
+
+  const endpointNamespaces = [link.source, link.destination].map((id) => mesh.workloads.get(id)?.namespace);
+  return !namespace || endpointNamespaces.includes(namespace);
 }
 
 function touchesGroup(mesh: Mesh, link: Link, focus: string): boolean {
@@ -81,7 +86,7 @@ function touchesGroup(mesh: Mesh, link: Link, focus: string): boolean {
   });
 }
 
-function isClosed(workload: MeshWorkload, { focus, namespace }: Options): boolean {
+function isCollapsed(workload: MeshWorkload, { focus, namespace }: Options): boolean {
   return workload.id !== focus && (!namespace || workload.namespace !== namespace);
 }
 
@@ -89,62 +94,72 @@ function groupId({ cluster, namespace, kind }: MeshWorkload): string {
   return namespace ? `namespace:${cluster}/${namespace}` : `${KINDS[kind]}s:${cluster}`;
 }
 
-/** Links between the same cards become one arc. Traffic inside of a closed namespace has none. */
-function arcsOf(links: Link[], cardOf: Map<string, string>): Map<string, Arc> {
-  const grouped = new Map<string, Pick<Arc, "source" | "destination" | "links">>();
+/** Merges the links between the same two cards into one arc. Traffic within a single card gets no arc. */
+function arcsOf(links: Link[], cardIdByWorkload: Map<string, string>): Map<string, Arc> {
+  const linkGroups = new Map<string, Pick<Arc, "source" | "destination" | "links">>();
   for (const link of links) {
-    const [source, destination] = [cardOf.get(link.source), cardOf.get(link.destination)];
+    const source = cardIdByWorkload.get(link.source);
+    const destination = cardIdByWorkload.get(link.destination);
     if (!source || !destination || source === destination) continue;
+
     const id = linkId(source, destination);
-    const known = grouped.get(id);
-    if (known) known.links.push(link);
-    else grouped.set(id, { source, destination, links: [link] });
+    const linkGroup = linkGroups.get(id);
+    if (linkGroup) linkGroup.links.push(link);
+    else linkGroups.set(id, { source, destination, links: [link] });
   }
+
   const arcs = new Map<string, Arc>();
-  for (const [id, arc] of grouped) {
-    const sum = totals(arc.links.flatMap((link) => link.calls));
-    arcs.set(id, { id, ...arc, totals: sum, verdict: verdict(sum) });
+  for (const [id, arc] of linkGroups) {
+    const arcTotals = totals(arc.links.flatMap((link) => link.calls));
+    arcs.set(id, { id, ...arc, totals: arcTotals, verdict: verdict(arcTotals) });
   }
+
   return arcs;
 }
 
-function cardsOf(members: Map<string, MeshWorkload[]>, links: Link[], cardOf: Map<string, string>): Map<string, Card> {
-  const incoming = new Map<string, Link[]>();
-  const outgoing = new Map<string, Link[]>();
+function cardsOf(
+  members: Map<string, MeshWorkload[]>,
+  links: Link[],
+  cardIdByWorkload: Map<string, string>,
+): Map<string, Card> {
+  const incomingLinks = new Map<string, Link[]>();
+  const outgoingLinks = new Map<string, Link[]>();
   for (const link of links) {
-    for (const [id, side] of [
-      [link.source, outgoing],
-      [link.destination, incoming],
+    for (const [id, linksByCard] of [
+      [link.source, outgoingLinks],
+      [link.destination, incomingLinks],
     ] as const) {
-      const card = cardOf.get(id) ?? "";
-      const known = side.get(card);
-      if (known) known.push(link);
-      else side.set(card, [link]);
+      const card = cardIdByWorkload.get(id) ?? "";
+      const cardLinks = linksByCard.get(card);
+      if (cardLinks) cardLinks.push(link);
+      else linksByCard.set(card, [link]);
     }
   }
+
   const cards = new Map<string, Card>();
-  for (const [id, list] of members) {
-    const [first] = list;
-    if (!first) continue;
-    const [received, sent] = [incoming, outgoing].map((side) =>
-      totals((side.get(id) ?? []).flatMap((link) => link.calls)),
-    ) as [Totals, Totals];
-    const isGroup = id !== first.id;
+  for (const [id, workloads] of members) {
+    const [firstWorkload] = workloads;
+    if (!firstWorkload) continue;
+
+    const incomingCalls = (incomingLinks.get(id) ?? []).flatMap((link) => link.calls);
+    const outgoingCalls = (outgoingLinks.get(id) ?? []).flatMap((link) => link.calls);
+    const isGroup = id !== firstWorkload.id;
     cards.set(id, {
       id,
-      cluster: first.cluster,
-      namespace: first.namespace,
-      name: isGroup ? first.namespace || `${KINDS[first.kind]}s` : first.name,
-      kind: isGroup ? "namespace" : KINDS[first.kind],
-      members: list,
-      incoming: received,
-      outgoing: sent,
+      cluster: firstWorkload.cluster,
+      namespace: firstWorkload.namespace,
+      name: isGroup ? firstWorkload.namespace || `${KINDS[firstWorkload.kind]}s` : firstWorkload.name,
+      kind: isGroup ? "namespace" : KINDS[firstWorkload.kind],
+      members: workloads,
+      incoming: totals(incomingCalls),
+      outgoing: totals(outgoingCalls),
     });
   }
+
   return cards;
 }
 
-/** Describes a card for people and screen readers. */
+/** Returns the qualified name of a card, such as CLUSTER/NAMESPACE/NAME. */
 export function title(card: Pick<Card, "cluster" | "namespace" | "name" | "kind">): string {
   const parts = card.kind === "namespace" ? [card.cluster, card.name] : [card.cluster, card.namespace, card.name];
   return parts.filter(Boolean).join("/");

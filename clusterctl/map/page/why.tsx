@@ -5,31 +5,35 @@ import { whyArguments } from "./flow_text.ts";
 import type { Answer, Flow, Step } from "./protocol.ts";
 import { getAll } from "./stream.ts";
 
-/** Asks `clusterctl why` about a connection, by default that of the newest flow. */
+/** Renders a form that runs `clusterctl why` for a connection. The form is prefilled from the newest flow. */
 export function Why({ flow }: { flow: Flow | null }) {
-  const [typed, setTyped] = useState<{ from: string; to: string } | null>(null);
+  const [typedEndpoints, setTypedEndpoints] = useState<{ from: string; to: string } | null>(null);
   const [answer, setAnswer] = useState<Answer | { error: string } | "asking" | null>(null);
-  const { from, to } = typed ?? whyArguments(flow) ?? { from: "", to: "" };
-  const ask = async (event: FormEvent) => {
+  const { from, to } = typedEndpoints ?? whyArguments(flow) ?? { from: "", to: "" };
+
+  const submitQuestion = async (event: FormEvent) => {
     event.preventDefault();
-    // Keeps the names when other flows arrive.
-    setTyped({ from, to });
+
+    // Pin the submitted endpoints, so that newer flows do not overwrite the form.
+    setTypedEndpoints({ from, to });
     setAnswer("asking");
     const path = `why?${new URLSearchParams({ from, to })}`;
-    const found = await getAll<Answer | { error: string }>(path, AbortSignal.timeout(30_000)).catch((error: Error) => [
-      { error: error.message },
-    ]);
-    setAnswer(found[0] ?? { error: "clusterctl has sent no answer" });
+    const responses = await getAll<Answer | { error: string }>(path, AbortSignal.timeout(30_000)).catch(
+      (error: Error) => [{ error: error.message }],
+    );
+
+    setAnswer(responses[0] ?? { error: "clusterctl has sent no answer" });
   };
+
   return (
     <Section name="Why?">
-      <form className="why" onSubmit={ask}>
+      <form className="why" onSubmit={submitQuestion}>
         <label>
           From{" "}
           <input
             value={from}
             placeholder="CLUSTER/NAMESPACE/POD"
-            onChange={(event) => setTyped({ from: event.target.value, to })}
+            onChange={(event) => setTypedEndpoints({ from: event.target.value, to })}
             required
           />
         </label>
@@ -38,7 +42,7 @@ export function Why({ flow }: { flow: Flow | null }) {
           <input
             value={to}
             placeholder="CLUSTER/NAMESPACE/NAME:PORT"
-            onChange={(event) => setTyped({ from, to: event.target.value })}
+            onChange={(event) => setTypedEndpoints({ from, to: event.target.value })}
             required
           />
         </label>
@@ -61,14 +65,15 @@ function Result({ answer }: { answer: Answer }) {
   const title = { true: "✓ The connection is allowed", false: "✕ The connection fails", null: "? A part is unknown" }[
     `${answer.allowed}`
   ];
+
   return (
     <div className="answer">
       <p className={answer.allowed === false ? "bad" : "good"}>
         <b>{title}</b>
       </p>
       <ol>
-        {steps.map((step, number) => (
-          <StepRow key={number} step={step} />
+        {steps.map((step, index) => (
+          <StepRow key={index} step={step} />
         ))}
       </ol>
       {obstacle?.nearest && (
