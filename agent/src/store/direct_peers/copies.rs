@@ -121,6 +121,12 @@ impl Copies {
             Vec::new()
         };
 
+        if Epoch::peer_of(key).is_some()
+            && let Some(records) = copy.outdated_list.take()
+        {
+            events.extend(copy.switch_to_direct(&cluster, records, Vec::new()));
+        }
+
         // Replace the original change with a progress event, so that the reconciler still learns
         // the current store revision.
         let progress = |feed, revision| StoreEvent::Feed(feed, FeedEvent::Progress { revision });
@@ -288,7 +294,7 @@ impl PeerCopy {
     }
 
     /// Adds `writes` to the directly read `records`, and switches to those records unless their
-    /// epoch is older than the epoch that the node has.
+    /// epoch is older than both the node's epoch and the cache's epoch.
     fn switch_to_direct(
         &mut self,
         peer: &ClusterName,
@@ -303,7 +309,17 @@ impl PeerCopy {
         }
 
         let key = Epoch::copy_key(peer);
-        self.is_direct = compare_epochs(records.get(&key), self.applied.get(&key)).is_ge();
+        let applied_epoch = self.applied.get(&key);
+        let cached_epoch = self
+            .cache_differences
+            .get(&key)
+            .map_or(applied_epoch, Option::as_ref);
+
+        // If the cache is no newer than the list, the list does not lag. The peer's store may have
+        // been restored from a backup, and waiting for the node's epoch could then take forever.
+        self.is_direct = [applied_epoch, cached_epoch]
+            .into_iter()
+            .any(|epoch| compare_epochs(records.get(&key), epoch).is_ge());
         if !self.is_direct {
             self.outdated_list = Some(records);
             return Vec::new();
@@ -615,6 +631,36 @@ mod tests {
                     "late: {is_store_late}, epoch: {cached_epoch}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn a_peer_that_is_restored_to_an_older_epoch_is_followed() {
+        for is_cache_first in [true, false] {
+            let mut agent = Agent::default();
+            agent.copied(CONFIG, Some(""));
+            agent.after(|copies, _| copies.filter(PeerChange::Epoch(8).cache_event()));
+            agent.after(|copies, lyon| {
+                copies.update(lyon, Update::List(vec![PeerChange::Epoch(9).write()]))
+            });
+            agent.after(Copies::fall_back);
+
+            let restored = [PeerChange::Publish, PeerChange::Epoch(1)];
+            let mut nodes = String::new();
+            for is_cache in [is_cache_first, !is_cache_first] {
+                nodes = agent.after(|copies, lyon| {
+                    if is_cache {
+                        restored
+                            .iter()
+                            .flat_map(|change| copies.filter(change.cache_event()))
+                            .collect()
+                    } else {
+                        copies.update(lyon, Update::List(restored.map(PeerChange::write).into()))
+                    }
+                });
+            }
+
+            assert_eq!(nodes, "n1=1", "cache first: {is_cache_first}");
         }
     }
 
