@@ -20,7 +20,8 @@ pub trait Ipcache {
     /// A node's router address, as listed in `ROUTERS`, is matched as if it were the node IP.
     fn block_around_peer(&self, set: PolicySet, flow: &Flow, direction: Direction) -> BlockEntry;
 
-    /// Looks up a node IP in the `NODE_ADDRESSES` map, which is empty without host firewall policies.
+    /// Looks up a node IP in the `NODE_ADDRESSES` map. The map lists nodes that have or had a host
+    /// firewall policy, and nodes whose connections stay tunnelled after encryption is turned off.
     #[inline(always)]
     fn node_address(&self, _: &Address) -> Option<NodeAddress> {
         None
