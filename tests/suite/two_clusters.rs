@@ -594,11 +594,29 @@ mod full {
                 .as_array()
                 .is_some_and(|nodes| !nodes.is_empty() && nodes.iter().all(has_read))
         });
-        // Each prefix is listed on its own.
-        wait_until_both_answer(&load, SystemTime::now(), 6 * MIN_REQUESTS);
-        wait_until_both_answer(&load, SystemTime::now(), MIN_REQUESTS);
+
+        // Each prefix is listed on its own, so the load has to continue for a while.
+        let listed_at = SystemTime::now();
+        load.wait_until("further requests", TIMEOUT, |seen: &Requests| {
+            seen.since(listed_at).sent() >= 6 * MIN_REQUESTS
+        })
+        .unwrap();
         let requests = load.requests().unwrap().since(start);
         assert_eq!(requests.failed(), 0, "{requests}");
+
+        // Clients prefer clusters with current records, so cluster a only serves once b cannot.
+        for backend in ["web-b1", "web-b2"] {
+            mesh.b.pod(backend).unwrap().host().kill().unwrap();
+        }
+        let killed_at = SystemTime::now();
+        load.wait_until("cluster a to take over", TIMEOUT, |seen: &Requests| {
+            let seen = seen.since(killed_at);
+            seen.iter()
+                .filter(|request| request.cluster() == Some("a"))
+                .count()
+                >= MIN_REQUESTS
+        })
+        .unwrap();
     }
 
     #[test]
