@@ -1,5 +1,5 @@
 //! Issues the client certificates with which agents on Kubernetes access the store. Agents outside
-//! of Kubernetes use [`renewal`] instead.
+//! of Kubernetes use the `renewal` module instead.
 //!
 //! ```text
 //! agent ── token of its pod, request for its key ──► this port ── TokenReview ──► Kubernetes API
