@@ -55,7 +55,7 @@ pub(crate) async fn start(
     let crashes = helper_crashes(node.settings);
     node.report
         .add(move |report| report.crashes = crashes.recent(SystemTime::now()));
-    proxy_quotas::start(node);
+    proxy_quotas::start(node, datapath.view.clone());
 
     let map_usage = datapath
         .maps

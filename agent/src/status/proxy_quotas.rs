@@ -3,18 +3,19 @@
 use std::time::Duration;
 
 use landbridge_checks::{self as checks, Problem};
-use landbridge_proxy_contract::control::{Folder, Request, TIMEOUT};
+use landbridge_proxy_contract::control::{Request, TIMEOUT};
 use landbridge_proxy_contract::quotas::ExhaustedQuota;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
+use crate::datapath::view::NodeView;
 use crate::node::NodeContext;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum number of namespaces with an exhausted proxy quota that a node report lists.
 const MAX_REPORTED_NAMESPACES: usize = 10;
 
-pub(super) fn start(node: &mut NodeContext<'_>) {
+pub(super) fn start(node: &mut NodeContext<'_>, view: NodeView) {
     let exhausted = watch::Sender::new(Vec::<ExhaustedQuota>::new());
     node.report.follow(exhausted.subscribe(), |report, quotas| {
         for quota in quotas {
@@ -23,10 +24,9 @@ pub(super) fn start(node: &mut NodeContext<'_>) {
         }
     });
 
-    let proxy = node.settings.proxy_folder();
     node.tasks.add("proxy quotas", async move {
         loop {
-            exhausted.send_replace(exhausted_quotas(&proxy).await);
+            exhausted.send_replace(exhausted_quotas(&view).await);
             sleep(POLL_INTERVAL).await;
         }
     });
@@ -34,11 +34,11 @@ pub(super) fn start(node: &mut NodeContext<'_>) {
 
 /// Asks the proxy for its exhausted quotas. Returns one quota for each namespace, so that a tenant
 /// with many pods cannot crowd other tenants out of the node report.
-async fn exhausted_quotas(proxy: &Folder) -> Vec<ExhaustedQuota> {
-    let reply = proxy.ask::<Vec<ExhaustedQuota>>(Request::ExhaustedQuotas);
+async fn exhausted_quotas(view: &NodeView) -> Vec<ExhaustedQuota> {
+    let reply = view.ask_proxy::<Vec<ExhaustedQuota>>(Request::ExhaustedQuotas, TIMEOUT);
 
     // Report no quotas if the proxy does not respond. A missing proxy is reported separately.
-    let Ok(Ok(mut quotas)) = timeout(TIMEOUT, reply).await else {
+    let Ok(mut quotas) = reply.await else {
         return Vec::new();
     };
 
