@@ -27,7 +27,7 @@ use crate::sockets::client_network;
 
 /// A server's resource quota is this many times as large as a client's quota.
 const CLIENTS_PER_SERVER: usize = 4;
-/// The ratio of a namespace's proxy resource quota to that of a single server pod. It is above 1,
+/// The ratio of a namespace's proxy resource quota to a single server pod's quota. It is above 1,
 /// so that one overloaded pod leaves room for the other pods of its namespace.
 const SERVERS_PER_NAMESPACE: usize = 2;
 /// The maximum number of quotas that a connection counts against: client, server and namespace.

@@ -162,7 +162,7 @@ pub(crate) fn identify(stream: &TcpStream) -> Option<(Intercepted, Arrival)> {
 
     // The packet mark normally carries the peer's security identity. A load-balanced connection has
     // no backend yet, so its mark carries a tag that identifies the client pod instead. Extract the
-    // tag, and use `world` as the peer's identity for now.
+    // tag, and use `world` as the peer's identity while there is no backend.
     let tag = std::mem::replace(&mut ends.peer, identity::WORLD);
     Some((ends, Arrival::Balanced(tag)))
 }
