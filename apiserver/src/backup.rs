@@ -393,6 +393,7 @@ fn apply_event(
         FeedEvent::Delete { key, .. } => documents.set(&key, None),
         FeedEvent::Synced { .. } => drop(unsynced_prefixes.remove(prefix)),
         FeedEvent::Progress { .. }
+        | FeedEvent::Relisting
         | FeedEvent::Interrupted { .. }
         | FeedEvent::TooManyKeys { .. } => {}
     }

@@ -444,6 +444,7 @@ impl Reconciler {
             FeedEvent::Delete { revision, .. } | FeedEvent::Progress { revision } => {
                 self.progress.advance(feed, *revision, now);
             }
+            FeedEvent::Relisting => self.progress.relisting(feed),
             &FeedEvent::Synced { revision } => {
                 self.is_dirty = true;
                 if self.progress.synced(feed, revision, now) {

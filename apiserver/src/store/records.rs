@@ -85,7 +85,9 @@ async fn watch_records<K: Ord + Clone, T: Clone>(
                 unreadable.remove(&key);
             }
             FeedEvent::Synced { .. } => is_complete = true,
-            FeedEvent::Progress { .. } | FeedEvent::TooManyKeys { .. } => continue,
+            FeedEvent::Progress { .. } | FeedEvent::Relisting | FeedEvent::TooManyKeys { .. } => {
+                continue;
+            }
             FeedEvent::Interrupted { error } => {
                 warn!(
                     prefix,

@@ -52,6 +52,11 @@ pub enum FeedEvent {
         /// listing that found the key missing.
         revision: i64,
     },
+    /// The watch history is lost, so the keys are listed again.
+    ///
+    /// Until the next [`FeedEvent::Synced`], events are not in the order of the writes: changed keys
+    /// arrive in key order, and deletions arrive last.
+    Relisting,
     /// Applying all events so far yields exactly the watched keys that the store held at
     /// `revision`.
     ///

@@ -218,7 +218,7 @@ impl<'a> Reader<'a> {
                 return Some(self.end(SHORTEST_PAUSE));
             }
             FeedEvent::TooManyKeys { .. } => return Some(self.end(RELIST_INTERVAL)),
-            FeedEvent::Progress { .. } | FeedEvent::Interrupted { .. } => {}
+            FeedEvent::Progress { .. } | FeedEvent::Relisting | FeedEvent::Interrupted { .. } => {}
         }
         None
     }

@@ -27,6 +27,8 @@ pub(super) struct StoreProgress {
     feeds: [Option<Position>; PREFIXES.len()],
     /// The indices of the store watches that are currently disconnected.
     disconnected: BTreeSet<usize>,
+    /// The indices of the store watches that have lost their history and are listing again.
+    relisting: BTreeSet<usize>,
     /// The indices of the store watches that have delivered their initial records, either from the
     /// store or from the copy that the previous agent saved.
     complete: BTreeSet<usize>,
@@ -60,6 +62,7 @@ impl StoreProgress {
         Self {
             feeds: [None; PREFIXES.len()],
             disconnected: BTreeSet::new(),
+            relisting: BTreeSet::new(),
             complete: BTreeSet::new(),
             phase,
         }
@@ -78,6 +81,12 @@ impl StoreProgress {
         self.disconnected.remove(&feed) && self.disconnected.is_empty()
     }
 
+    /// Records that a store watch is listing its records again, so that the agent has a mix of old
+    /// and new records.
+    pub(super) fn relisting(&mut self, feed: usize) {
+        self.relisting.insert(feed);
+    }
+
     /// Records that a store watch has reached `revision`. Revisions are tracked only after the
     /// watch has delivered its initial list.
     pub(super) fn advance(&mut self, feed: usize, revision: i64, now: Instant) {
@@ -92,6 +101,8 @@ impl StoreProgress {
     /// Records that a store watch has listed all its records. Returns true if this completes the
     /// initial read of all watches.
     pub(super) fn synced(&mut self, feed: usize, revision: i64, now: Instant) -> bool {
+        self.relisting.remove(&feed);
+
         // Accept the revision of a new listing even if this watch had reached a higher one, because
         // the store may have been restored from a backup.
         self.feeds[feed] = Some(Position {
@@ -159,10 +170,10 @@ impl StoreProgress {
         self.phase == Phase::Running
     }
 
-    /// Returns whether every watch has read from the store itself, and not only from the copy that
-    /// the previous agent saved.
+    /// Returns whether every watch has a complete list from the store itself. The copy that the
+    /// previous agent saved does not count, and neither does an unfinished relist.
     pub(super) fn has_read_store(&self) -> bool {
-        self.feeds.iter().all(Option::is_some)
+        self.feeds.iter().all(Option::is_some) && self.relisting.is_empty()
     }
 
     /// Returns whether every store watch has delivered its initial list and is still connected.
@@ -207,6 +218,21 @@ mod tests {
             assert!(!progress.synced(feed, 10, now));
         }
         progress
+    }
+
+    #[test]
+    fn a_node_does_not_follow_the_store_while_any_feed_is_relisting() {
+        let now = Instant::now();
+        let mut progress = nearly_synced(false, now);
+        progress.synced(LAST, 10, now);
+
+        for feed in 0..=LAST {
+            progress.relisting(feed);
+            assert!(progress.is_running() && !progress.follows_store());
+
+            progress.synced(feed, 20, now);
+            assert!(progress.follows_store());
+        }
     }
 
     #[test]

@@ -42,9 +42,19 @@ pub(super) enum Update {
 #[derive(Debug, Default)]
 pub(super) struct Copies {
     clusters: BTreeMap<ClusterName, PeerCopy>,
-    /// Whether the node uses the records that the previous agent saved, because the apiserver's
-    /// cache has not been listed yet. The cache's epochs are unknown until then.
-    awaits_cache: bool,
+    cache: CacheState,
+}
+
+/// How much the node knows of the apiserver's cache.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum CacheState {
+    /// The node has every change up to the cache's epochs.
+    #[default]
+    Watched,
+    /// The node uses the records that the previous agent saved, and has not listed the cache yet.
+    Unlisted,
+    /// The node is listing the cache again, so an epoch may arrive before earlier deletions.
+    Relisting,
 }
 
 /// Store records by key.
@@ -105,7 +115,7 @@ impl Copies {
         }
 
         let copy = self.clusters.entry(cluster.clone()).or_default();
-        let follows_cache = !copy.is_direct && !self.awaits_cache;
+        let follows_cache = !copy.is_direct && self.cache != CacheState::Unlisted;
         let is_in_sync_with_cache = follows_cache && copy.cache_differences.is_empty();
         if is_in_sync_with_cache {
             copy.set(key, value);
@@ -115,7 +125,7 @@ impl Copies {
         // The node may be ahead of the cache, so hold the change back. If direct reads have ended,
         // the held changes are released as soon as the cache has caught up.
         copy.hold(key, value);
-        let mut events = if follows_cache {
+        let mut events = if follows_cache && self.cache == CacheState::Watched {
             copy.follow_cache(&cluster)
         } else {
             Vec::new()
@@ -149,10 +159,15 @@ impl Copies {
 
         match event {
             StoreEvent::Restored(feed) if PREFIXES[feed] == CACHE_PREFIX => {
-                self.awaits_cache = true;
+                self.cache = CacheState::Unlisted;
+            }
+            StoreEvent::Feed(feed, FeedEvent::Relisting)
+                if PREFIXES[feed] == CACHE_PREFIX && self.cache == CacheState::Watched =>
+            {
+                self.cache = CacheState::Relisting;
             }
             StoreEvent::Feed(feed, FeedEvent::Synced { .. }) if PREFIXES[feed] == CACHE_PREFIX => {
-                self.awaits_cache = false;
+                self.cache = CacheState::Watched;
                 for (peer, copy) in self.clusters.iter_mut().filter(|(_, copy)| !copy.is_direct) {
                     events.extend(copy.follow_cache(peer));
                 }
@@ -237,7 +252,7 @@ impl Copies {
         copy.is_direct = false;
         copy.outdated_list = None;
 
-        if self.awaits_cache {
+        if self.cache != CacheState::Watched {
             return Vec::new();
         }
         copy.follow_cache(peer)
@@ -572,6 +587,40 @@ mod tests {
                 assert!(states.iter().all(String::is_empty), "{case}");
             }
             assert_eq!(agent.copied("n2", Some("1")), "n2=1", "{case}");
+        }
+    }
+
+    #[test]
+    fn a_relist_of_the_cache_does_not_bring_back_a_withdrawn_record() {
+        let feed = PREFIXES
+            .iter()
+            .position(|prefix| *prefix == CACHE_PREFIX)
+            .unwrap();
+
+        for fallback_step in 0..4 {
+            let mut agent = Agent::default();
+            agent.copied(CONFIG, Some(""));
+            for change in [PeerChange::Publish, PeerChange::Epoch(1)] {
+                agent.after(|copies, _| copies.filter(change.cache_event()));
+            }
+            let list = Update::List(vec![PeerChange::Epoch(2).write()]);
+            agent.after(|copies, lyon| copies.update(lyon, list));
+
+            let relist = [
+                StoreEvent::Feed(feed, FeedEvent::Relisting),
+                PeerChange::Epoch(3).cache_event(),
+                PeerChange::Withdraw.cache_event(),
+                StoreEvent::Feed(feed, FeedEvent::Synced { revision: 7 }),
+            ];
+            for (step, event) in relist.into_iter().enumerate() {
+                if step == fallback_step {
+                    assert_eq!(agent.after(Copies::fall_back), "", "step {step}");
+                }
+                let nodes = agent.after(|copies, _| copies.filter(event));
+                assert_eq!(nodes, "", "step {step}, fallback at {fallback_step}");
+            }
+
+            assert_eq!(agent.copied("n2", Some("1")), "n2=1");
         }
     }
 

@@ -217,6 +217,8 @@ impl FeedState {
             return Vec::new();
         };
 
+        let mut events = Vec::new();
+
         // All pages of a listing are read at the revision of its first page.
         let revision = match next_page {
             Some(_) if !self.is_same_cluster(page.header) => {
@@ -233,12 +235,15 @@ impl FeedState {
                 return Vec::new();
             }
             None => {
+                if self.lists > 0 {
+                    events.push(FeedEvent::Relisting);
+                }
                 self.begin_listing(page.header);
                 page.header.revision
             }
         };
 
-        let mut events = self.upserts(page.key_values);
+        events.extend(self.upserts(page.key_values));
         if let Some(start) = page.next {
             self.phase = Phase::Listing {
                 next_page: Some(Position { start, revision }),

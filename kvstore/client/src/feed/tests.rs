@@ -158,6 +158,7 @@ struct World {
     /// Upserts since the store was last replaced.
     upserts: BTreeSet<(String, i64)>,
     interrupted: bool,
+    is_relisting: bool,
     lists: usize,
 }
 
@@ -171,6 +172,7 @@ impl World {
             received: Keys::new(),
             upserts: BTreeSet::new(),
             interrupted: false,
+            is_relisting: false,
             lists: 0,
         }
     }
@@ -204,7 +206,11 @@ impl World {
                         "deleted an unknown key: {key}"
                     );
                 }
+                FeedEvent::Relisting => self.is_relisting = true,
                 FeedEvent::Synced { revision } => {
+                    let was_announced = std::mem::take(&mut self.is_relisting);
+                    assert!(was_announced || self.lists == 0, "a relist is announced");
+
                     self.lists += 1;
                     self.interrupted = false;
                     assert_eq!(

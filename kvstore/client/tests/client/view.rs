@@ -50,6 +50,7 @@ impl View {
                     );
                     self.deletes.push(key);
                 }
+                FeedEvent::Relisting => {}
                 FeedEvent::Synced { .. } => self.synced += 1,
                 FeedEvent::Progress { revision } => self.progress = revision,
                 FeedEvent::Interrupted { .. } => self.interrupted += 1,

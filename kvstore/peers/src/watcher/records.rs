@@ -4,11 +4,12 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use bytes::Bytes;
 use futures_util::FutureExt;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{Feed, FeedEvent, Write};
 use landbridge_kvstore_schema::{
-    Capabilities, ClusterConfig, ClusterEncryption, ClusterId, EndpointSlicesExportMode,
+    Capabilities, ClusterConfig, ClusterEncryption, ClusterId, EndpointSlicesExportMode, Epoch,
     cluster_config_key,
 };
 
@@ -28,6 +29,7 @@ pub(super) struct PeerRecords {
     /// The revision of the peer cluster's store up to which its records have been read.
     pub(super) revision: i64,
     pub(super) list: ListState,
+    relist: Option<Relist>,
     /// The error that interrupted the watch, or `None` while the watch is working.
     interruption: Option<String>,
     pub(super) needs_full_sync: bool,
@@ -52,6 +54,14 @@ pub(super) enum ListState {
     Unverified,
 }
 
+/// An unfinished listing of the peer's records after the watch history was lost.
+#[derive(Default)]
+struct Relist {
+    /// The listed [`Epoch`]. It tells agents that they have all earlier changes, so it has to wait
+    /// for the deletions at the end of the listing.
+    epoch: Option<Bytes>,
+}
+
 /// The peer cluster's store holds more records than the limit that this cluster will read.
 pub(super) struct TooManyRecords {
     pub(super) limit: usize,
@@ -71,6 +81,7 @@ impl PeerRecords {
             pending: Vec::new(),
             revision: 0,
             list: ListState::Incomplete,
+            relist: None,
             interruption: None,
             needs_full_sync: true,
             can_write: true,
@@ -95,7 +106,20 @@ impl PeerRecords {
     /// whether those records are complete, and queues the resulting writes to the local copy.
     fn apply(&mut self, event: FeedEvent) {
         self.interruption = None;
+
+        if let Some(relist) = &mut self.relist
+            && let FeedEvent::Upsert(record) = &event
+            && record.key == Epoch::KEY
+        {
+            relist.epoch = Some(record.value.clone());
+            return;
+        }
+
         let (writes, revision) = match event {
+            FeedEvent::Relisting => {
+                self.relist.get_or_insert_default();
+                return;
+            }
             FeedEvent::Upsert(record) => (
                 self.mirror.upsert(&record.key, record.value),
                 record.mod_revision,
@@ -108,7 +132,11 @@ impl PeerRecords {
                 // Adopt the listing's revision even if it is lower than the last known revision,
                 // because the peer's store may have been recreated.
                 self.revision = revision;
-                return;
+
+                let Some(epoch) = self.relist.take().and_then(|relist| relist.epoch) else {
+                    return;
+                };
+                (self.mirror.upsert(Epoch::KEY, epoch), revision)
             }
             FeedEvent::Progress { revision } => (Vec::new(), revision),
             // The peer has too many records. The caller, `apply_available`, reports that as an
@@ -224,5 +252,49 @@ pub fn mirrored_config(id: ClusterId, encryption: Option<ClusterEncryption>) -> 
             endpoint_slices_export_mode: EndpointSlicesExportMode::ServicesOnly,
             encryption,
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use landbridge_kvstore_client::KeyValue;
+    use landbridge_kvstore_schema::LandbridgeRecord as _;
+
+    use super::*;
+    use crate::admission::tests::{lyon, service};
+
+    fn upsert(key: &str, value: Vec<u8>) -> FeedEvent {
+        FeedEvent::Upsert(KeyValue {
+            key: key.to_owned(),
+            value: value.into(),
+            create_revision: 7,
+            mod_revision: 7,
+            version: 1,
+            lease: 0,
+        })
+    }
+
+    #[test]
+    fn a_relist_copies_the_epoch_after_the_deletions() {
+        let origin = lyon().origin;
+        let service = service(&["10.2.1.7"]);
+        let key = origin.keyspace.key(&service.record_name());
+        let mut records = PeerRecords::new(lyon(), EndpointSlicesExportMode::ServicesOnly);
+        records.apply(upsert(&key, service.encode(&origin)));
+        records.apply(FeedEvent::Synced { revision: 7 });
+        records.needs_full_sync = false;
+
+        // The listing starts twice, and the feed does not repeat a key that it has delivered.
+        records.apply(FeedEvent::Relisting);
+        records.apply(upsert(Epoch::KEY, Epoch::default().encode()));
+        records.apply(FeedEvent::Relisting);
+        records.apply(FeedEvent::Delete { key, revision: 9 });
+        records.apply(FeedEvent::Synced { revision: 9 });
+
+        let writes = records.pending;
+        assert!(
+            matches!(writes[..], [Write::Delete { .. }, Write::Put { .. }]),
+            "{writes:?}"
+        );
     }
 }

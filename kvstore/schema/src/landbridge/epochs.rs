@@ -21,8 +21,8 @@ const EPOCH_COPIES: &str = "cilium/cache/withdrawals/v1/";
 /// A marker in a cluster's stream of records. A reader that has received an epoch has also received
 /// all earlier changes.
 ///
-/// The exception is a reader that had to relist all records, which sees the deletions shortly after
-/// the epoch.
+/// A relist delivers deletions last, so a reader must not act on an epoch until the relist is
+/// complete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Epoch {
