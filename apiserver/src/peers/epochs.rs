@@ -2,6 +2,7 @@
 //! An epoch is a marker in a cluster's record stream: a node that has received it has also received
 //! all earlier changes.
 
+mod checkpoint;
 mod tally;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use landbridge_kvstore_schema::{
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
+use self::checkpoint::{AppliedEpochs, Checkpoint};
 use self::tally::Tally;
 use super::PeersContext;
 use crate::store::RecordFeed;
@@ -29,6 +31,9 @@ const PAUSE_PER_CLUSTER: Duration = Duration::from_millis(100);
 /// How long to wait before checking the sync progress of nodes again, after an error or if no node
 /// reports progress.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The minimum time between two checkpoints of the nodes' epochs. Each checkpoint is backed up, which
+/// costs a write to the Kubernetes API.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 /// How far in the future an epoch number that a node requests may lie: one century. Epoch numbers
 /// are ever-increasing timestamps, and a node may remember one from a clock that ran ahead. Without
 /// a limit, a request for the largest integer would leave no numbers for later epochs.
@@ -91,11 +96,29 @@ async fn follow_nodes(context: &PeersContext) -> Result<Infallible, ClientError>
         epoch: read(context, Epoch::KEY).await?,
         tallies: BTreeMap::new(),
     };
+    let mut checkpoint: Checkpoint = read(context, &Checkpoint::key()).await?;
+    let mut next_checkpoint_at = Instant::now();
 
     loop {
         let records: Vec<&NodeRecord> = feed.records().values().collect();
         writer.begin_epoch_if_needed(&records).await?;
-        writer.confirm(&records).await?;
+
+        // Agents are admitted to a rebuilt store only when it is complete. Until the first report,
+        // nodes may be missing, and the checkpoint is older than what the peers already know.
+        if !records.is_empty() {
+            let nodes = epochs_by_node(context, &checkpoint, &records);
+            writer.confirm(&nodes).await?;
+
+            if Instant::now() >= next_checkpoint_at
+                && let latest = Checkpoint::new(&nodes)
+                && latest != checkpoint
+            {
+                let store = &context.local_store;
+                store.put(&Checkpoint::key(), latest.encode(), None).await?;
+                checkpoint = latest;
+                next_checkpoint_at = Instant::now() + CHECKPOINT_INTERVAL;
+            }
+        }
 
         let clusters = u32::try_from(writer.tallies.len()).unwrap_or(u32::MAX);
         sleep(MIN_PAUSE.max(PAUSE_PER_CLUSTER * clusters)).await;
@@ -103,6 +126,24 @@ async fn follow_nodes(context: &PeersContext) -> Result<Infallible, ClientError>
         // node may have stalled or been removed.
         let _ = timeout(CHECK_INTERVAL, feed.changed()).await;
     }
+}
+
+/// Returns the epochs that each node has applied. The checkpoint stands in for the reports that
+/// were lost with the store.
+fn epochs_by_node<'a>(
+    context: &PeersContext,
+    checkpoint: &'a Checkpoint,
+    records: &[&'a NodeRecord],
+) -> BTreeMap<&'a ObjectName, &'a AppliedEpochs> {
+    let mut epochs: BTreeMap<_, _> = checkpoint.nodes().collect();
+    if let Some(nodes) = &*context.records.nodes.borrow() {
+        epochs.retain(|node, _| nodes.records.contains_key(*node));
+    }
+
+    for record in records {
+        epochs.insert(&record.node, &record.epochs.applied);
+    }
+    epochs
 }
 
 struct EpochWriter<'a> {
@@ -170,7 +211,10 @@ impl EpochWriter<'_> {
 
     /// Tells each cluster how far the local nodes have applied its changes, by writing a
     /// confirmation record for it. Unchanged records are not written again.
-    async fn confirm(&mut self, records: &[&NodeRecord]) -> Result<(), ClientError> {
+    async fn confirm(
+        &mut self,
+        nodes: &BTreeMap<&ObjectName, &AppliedEpochs>,
+    ) -> Result<(), ClientError> {
         let Some(peers) = self.context.records.peers.borrow().clone() else {
             return Ok(());
         };
@@ -194,9 +238,9 @@ impl EpochWriter<'_> {
                 None => Tally::new(read(self.context, &key).await?),
             };
 
-            let applied_epochs = records
+            let applied_epochs = nodes
                 .iter()
-                .filter_map(|record| Some((&record.node, *record.epochs.applied.get(cluster)?)))
+                .filter_map(|(&node, applied)| Some((node, *applied.get(cluster)?)))
                 .collect();
             if let Some(confirmations) = tally.update(&applied_epochs, Instant::now()) {
                 self.context

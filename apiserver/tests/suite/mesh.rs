@@ -3,6 +3,7 @@
 mod cluster;
 mod connecting;
 mod drains;
+mod epochs;
 mod faults;
 mod invites;
 mod outages;

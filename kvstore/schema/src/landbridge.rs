@@ -54,6 +54,7 @@
 //! landbridge/config/service-addresses6/<ns>/<name> text            IPv6 cluster IP of a service
 //! landbridge/config/load-balancer-ips/<ns>/<name>  text            load balancer addresses of a service
 //! landbridge/config/node-ports/<ns>/<name>/<port>  text            node port for a port of a service
+//! landbridge/config/epochs/checkpoint              JSON            recent epochs of all nodes, for the backup
 //! landbridge/config/reuse/…                        ReuseRecord     what allocators have released
 //! landbridge/config/pod-ranges/<node>              text            pod CIDR of a node
 //! ```
