@@ -525,7 +525,90 @@ mod full {
 
         both_clusters_answer_for_a_global_service(&mesh);
         a_policy_denies_one_client_and_allows_the_other(&mesh);
+        an_address_that_moves_to_another_node_is_fenced(&mut mesh);
         traffic_leaves_a_dead_cluster_and_returns(&mut mesh);
+    }
+
+    /// While cluster b has no apiserver, pods on node a1 get addresses that pods on node a2 had.
+    fn an_address_that_moves_to_another_node_is_fenced(mesh: &mut Mesh) {
+        let host = mesh.lab.host("a1p4").unwrap();
+        let programs = Programs::beside_this().unwrap();
+        let mut last_pod = "first";
+        let mut addresses = mesh.a.add_pod(&programs, &host, "shop", last_pod).unwrap();
+        wait_until("b to reach a new pod", || {
+            reaches(&mesh.b, "client-b2", addresses[0])
+        });
+        mesh.b.kill_replica("b1").unwrap();
+
+        for (name, moved_family, is_agent_restarted) in [
+            ("unused", None, false),
+            ("moved-ipv4", Some(0), false),
+            ("moved-ipv6", Some(1), false),
+            ("moved-before-restart", Some(0), true),
+        ] {
+            // `host-local` allocates addresses in ascending order.
+            for address in &mut addresses {
+                *address = match *address {
+                    IpAddr::V4(address) => IpAddr::V4((address.to_bits() + 1).into()),
+                    IpAddr::V6(address) => IpAddr::V6((address.to_bits() + 1).into()),
+                };
+            }
+            if let Some(family) = moved_family {
+                publish_and_withdraw_on_a2(mesh, addresses[family]);
+            }
+            if is_agent_restarted {
+                mesh.a.restart_agent(0).unwrap();
+            }
+
+            mesh.a
+                .remove_pod(&programs, &host, "shop", last_pod)
+                .unwrap();
+            last_pod = name;
+            let allocated = mesh.a.add_pod(&programs, &host, "shop", name).unwrap();
+            assert_eq!(allocated, addresses);
+
+            let address = addresses[moved_family.unwrap_or_default()];
+            wait_until("a current node to reach the pod", || {
+                reaches(&mesh.a, "client-a2", address)
+            });
+            let is_reached = reaches(&mesh.b, "client-b2", address);
+            assert_eq!(is_reached, moved_family.is_none(), "{name}");
+        }
+
+        mesh.b.restart_replica("b1").unwrap();
+        wait_until("the fence to be lifted", || {
+            reaches(&mesh.b, "client-b2", addresses[0])
+        });
+    }
+
+    fn publish_and_withdraw_on_a2(mesh: &Mesh, address: IpAddr) {
+        let pod = serde_json::json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"namespace": "shop", "name": "predecessor"},
+            "spec": {"nodeName": "a2", "containers": [{"name": "main", "image": "none"}]},
+            "status": {"phase": "Running", "podIPs": [{"ip": address}]},
+        });
+        let target = SocketAddr::new(address, 80).to_string();
+        let is_published = || {
+            let mut why = mesh
+                .clusterctl(&["why", "a/shop/client-a1", &target])
+                .unwrap();
+            String::from_utf8_lossy(&why.output().unwrap().stdout).contains("predecessor")
+        };
+
+        mesh.a.apply("predecessor", &pod.to_string()).unwrap();
+        wait_until("the address to be published", is_published);
+        mesh.a.delete("predecessor").unwrap();
+        wait_until("the address to be withdrawn", || !is_published());
+    }
+
+    /// Whether a pod gets an answer from a closed port of `address`.
+    fn reaches(cluster: &Deployment, pod: &str, address: IpAddr) -> bool {
+        let target = SocketAddr::new(address, 9);
+        let connect = || TcpStream::connect_timeout(&target, Duration::from_secs(4));
+        let outcome = cluster.pod(pod).unwrap().host().inside(connect).unwrap();
+        outcome.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
     }
 
     #[test]

@@ -15,6 +15,7 @@ mod pass;
 mod proxied_services;
 mod service_address;
 mod settings;
+mod withdrawals;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

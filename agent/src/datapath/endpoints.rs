@@ -140,10 +140,7 @@ impl Endpoints {
     pub(crate) fn required_epochs(&self) -> BTreeMap<u32, u64> {
         let epochs = self.iter().filter_map(|record| {
             let interface = *self.interfaces.get(&record.attachment)?;
-            Some((
-                interface,
-                self.table.history().required_epoch(record.address),
-            ))
+            Some((interface, self.table.required_epoch(record)))
         });
         epochs.collect()
     }
@@ -250,7 +247,10 @@ impl Endpoints {
                     };
                     match published_pod {
                         Some(published) => {
-                            drop(reply.send(self.allocate(new_endpoint, published, datapath)));
+                            let attachment = new_endpoint.attachment.clone();
+                            let allocation = self.allocate(new_endpoint, published, datapath);
+                            block_in_place(|| self.table.fence_moved_addresses(&attachment, mesh));
+                            drop(reply.send(allocation));
                         }
                         None => self
                             .pending

@@ -43,7 +43,7 @@ use landbridge_daemon::metrics::metrics::histogram::Histogram;
 use landbridge_kvstore_client::FeedEvent;
 use landbridge_kvstore_schema::unix_time::unix_millis;
 use landbridge_kvstore_schema::{
-    FailoverReport, IpPrefix, NamespacedName, NodeEpochs, WireGuardKind,
+    Epoch, FailoverReport, IpPrefix, NamespacedName, NodeEpochs, WireGuardKind,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
@@ -447,6 +447,10 @@ impl Reconciler {
             FeedEvent::Relisting => self.progress.relisting(feed),
             &FeedEvent::Synced { revision } => {
                 self.is_dirty = true;
+                // Pod IPs arrive on the same watch as the epoch.
+                if Epoch::KEY.starts_with(PREFIXES[feed]) {
+                    self.mesh.note_listed();
+                }
                 if self.progress.synced(feed, revision, now) {
                     info!(revision, "store read completely");
                     self.first_read_completed();
@@ -803,10 +807,12 @@ impl Reconciler {
             return;
         }
 
+        // Request the epoch for unknown addresses in advance, so that a new pod need not wait for it.
+        let base_epoch = self.mesh.base_withdrawal_epoch();
         let report = EpochReport {
             record: NodeEpochs {
                 applied: self.mesh.epochs(),
-                wanted: self.endpoints.wanted_epoch(),
+                wanted: self.endpoints.wanted_epoch().max(base_epoch),
             },
             cluster_size: self.mesh.cluster_size(),
         };

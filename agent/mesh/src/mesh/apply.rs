@@ -132,7 +132,12 @@ impl Mesh {
         let cluster = self.local.cluster.clone();
         let old_backend_node = self.backend_node(&cluster, &name);
         let was_in_rules = self.is_in_rules(&cluster, &name);
+        let movable_address = self.movable_address(&name);
+
         let applied = self.records.own.apply(name.clone(), value);
+        if let Some(earlier) = &movable_address {
+            self.note_if_withdrawn(earlier);
+        }
         self.note_change(&cluster, &name, old_backend_node);
         self.note_rules(&cluster, &name, was_in_rules);
         Ok(applied?)

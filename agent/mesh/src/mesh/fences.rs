@@ -11,9 +11,12 @@ use std::net::IpAddr;
 use landbridge_bpf_maps::{Address, NOT_WITHDRAWN};
 use landbridge_kvstore_schema::{
     ClusterName, Confirmations, Epoch, IpOrPrefix, IpPrefix, LandbridgeRecord as _, NamespacedName,
+    RecordName,
 };
 
 use super::Mesh;
+use super::other_cni::OtherCni;
+use super::withdrawals::Withdrawals;
 use crate::{ApplyError, MeshNode, NodeRef, Problem};
 
 /// Tracks positions (epochs) in each cluster's stream of store updates, in order to find the nodes
@@ -28,6 +31,15 @@ pub(super) struct Epochs {
     /// so that they do not mistake the pod for an earlier pod with the same IP. See
     /// [`Mesh::set_required_epochs`].
     required: BTreeMap<u32, u64>,
+    /// The withdrawn pod IPs of all nodes. They are tracked only with CNI chaining.
+    withdrawals: Withdrawals,
+}
+
+/// A published pod IP that another CNI may later give to a pod on any node.
+#[derive(Debug)]
+pub(super) struct MovableAddress {
+    address: IpAddr,
+    pod: NamespacedName,
 }
 
 /// The contents of the `FENCES` and `STALE_NODES` maps, which block traffic between pods with
@@ -128,6 +140,48 @@ impl Mesh {
             .ips()
             .get(&IpOrPrefix::address(address))?
             .pod()
+    }
+
+    /// Returns an epoch that follows every withdrawal of `address` on any node of this cluster.
+    /// Returns 0 without CNI chaining, because an address then stays on one node.
+    pub fn withdrawal_epoch(&self, address: IpAddr) -> u64 {
+        self.epochs.withdrawals.epoch_of(address)
+    }
+
+    /// Returns the [`Mesh::withdrawal_epoch`] of addresses that this node knows nothing about.
+    pub const fn base_withdrawal_epoch(&self) -> u64 {
+        self.epochs.withdrawals.base_epoch()
+    }
+
+    /// Records that the agent has listed the store. Unlike a watch, a list does not show which
+    /// addresses were withdrawn, so every address counts as withdrawn just now.
+    pub fn note_listed(&mut self) {
+        if self.settings.other_cni == OtherCni::Chained {
+            let next_epoch = self.epochs.own.number.saturating_add(1);
+            self.epochs.withdrawals.assume_all_before(next_epoch);
+        }
+    }
+
+    /// Returns the pod IP that one of this cluster's records publishes, if another CNI manages it.
+    pub(super) fn movable_address(&self, name: &RecordName) -> Option<MovableAddress> {
+        let RecordName::Ip(ip) = name else {
+            return None;
+        };
+        if self.settings.other_cni != OtherCni::Chained {
+            return None;
+        }
+
+        let address = ip.covered().network();
+        let pod = self.published_pod(address)?;
+        Some(MovableAddress { address, pod })
+    }
+
+    /// Records a withdrawal if an address is no longer published for its earlier pod.
+    pub(super) fn note_if_withdrawn(&mut self, earlier: &MovableAddress) {
+        if self.published_pod(earlier.address).as_ref() != Some(&earlier.pod) {
+            let next_epoch = self.epochs.own.number.saturating_add(1);
+            self.epochs.withdrawals.insert(earlier.address, next_epoch);
+        }
     }
 
     /// Sets how far other nodes must have applied this cluster's record changes before they may

@@ -111,6 +111,17 @@ impl AddressHistory {
         }
     }
 
+    /// Requires at least `epoch` for an allocated IP. Returns whether the history changed.
+    pub(super) fn raise_epoch(&mut self, address: IpAddr, epoch: u64) -> bool {
+        for release in &mut self.releases {
+            if release.address == address && release.epoch < epoch {
+                release.epoch = epoch;
+                return true;
+            }
+        }
+        false
+    }
+
     /// Records that a pod has released its IP, although the store may still list it as the owner.
     pub(super) fn release(&mut self, address: IpAddr, pod: NamespacedName) {
         // If the store still lists an earlier pod as the IP's owner, keep that pod in the history.

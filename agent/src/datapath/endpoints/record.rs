@@ -122,6 +122,16 @@ impl EndpointRecord {
         )
     }
 
+    /// Returns the addresses that can be reused independently of each other. Within a pod CIDR, the
+    /// first address determines the second, but another CNI allocates them separately.
+    pub(crate) fn allocated_addresses(&self) -> &[IpAddr] {
+        if self.chained.is_empty() {
+            std::slice::from_ref(&self.address)
+        } else {
+            &self.chained
+        }
+    }
+
     /// Returns the name of the pod with its namespace.
     pub(crate) fn pod(&self) -> NamespacedName {
         NamespacedName {

@@ -69,7 +69,9 @@ impl EndpointTable {
         // history may lack them, because a new allocation is saved only in the endpoint's file.
         let mut history = state.address_history()?;
         for record in &records {
-            history.allocate(record.address, &record.pod());
+            for &address in record.allocated_addresses() {
+                history.allocate(address, &record.pod());
+            }
         }
 
         let records = records
@@ -151,7 +153,9 @@ impl EndpointTable {
             paced_rate: 0,
             activation: None,
         };
-        self.history.allocate(address, pod);
+        for &address in record.allocated_addresses() {
+            self.history.allocate(address, pod);
+        }
         Ok(self.records.entry(attachment.clone()).or_insert(record))
     }
 
@@ -229,7 +233,9 @@ impl EndpointTable {
 
         // Save the pod IP history before deleting the endpoint, so that the IP cannot look as if it
         // had never been used after a crash.
-        self.history.release(record.address, record.pod());
+        for &address in record.allocated_addresses() {
+            self.history.release(address, record.pod());
+        }
         self.save_history();
         self.state.delete_endpoint(id)?;
         Ok(self.records.remove(attachment))
@@ -237,6 +243,50 @@ impl EndpointTable {
 
     pub(super) const fn history(&self) -> &AddressHistory {
         &self.history
+    }
+
+    /// Returns the epoch that other nodes must confirm before they exchange packets with an endpoint.
+    pub(super) fn required_epoch(&self, record: &EndpointRecord) -> u64 {
+        let addresses = record.allocated_addresses().iter();
+        let epochs = addresses.map(|&address| self.history.required_epoch(address));
+        epochs.max().unwrap_or_default()
+    }
+
+    /// Fences a new endpoint if another CNI has given it an address that was used on another node.
+    pub(super) fn fence_moved_addresses(&mut self, attachment: &Attachment, mesh: &Mesh) {
+        let mut has_changed = self.note_other_owners(mesh);
+
+        // A repeated CNI ADD must not fence a pod that is already running.
+        if let Some(record) = self.records.get(attachment)
+            && record.activation.is_none()
+        {
+            for &address in &record.chained {
+                let epoch = mesh.withdrawal_epoch(address);
+                has_changed |= self.history.raise_epoch(address, epoch);
+            }
+        }
+
+        if has_changed {
+            self.save_history();
+        }
+    }
+
+    /// Finds the addresses that another CNI has given to a local pod, while the store lists them for
+    /// a different pod. Returns whether the history changed.
+    fn note_other_owners(&mut self, mesh: &Mesh) -> bool {
+        let mut has_changed = false;
+
+        for record in self.records.values() {
+            for &address in &record.chained {
+                if let Some(owner) = mesh.published_pod(address)
+                    && owner != record.pod()
+                {
+                    has_changed |= self.history.note_published(address, owner);
+                }
+            }
+        }
+
+        has_changed
     }
 
     /// Updates the history of which pods have used each IP, based on the pod IPs that are published
@@ -248,7 +298,11 @@ impl EndpointTable {
         // Add IPs to the pod IP history if no local endpoint uses them but the store still lists
         // them for a pod. The history may lack them if the Pod object got its IP after the pod
         // ended, or if the node lost its state directory.
-        let taken: BTreeSet<IpAddr> = self.iter().map(|record| record.address).collect();
+        let taken: BTreeSet<IpAddr> = self
+            .iter()
+            .flat_map(EndpointRecord::allocated_addresses)
+            .copied()
+            .collect();
         let cidr = self.network.cidr();
         for address in cidr
             .iter()
@@ -261,6 +315,7 @@ impl EndpointTable {
             }
         }
 
+        has_changed |= self.note_other_owners(mesh);
         has_changed |= self
             .history
             .follow_withdrawals(mesh.epoch(), |address| mesh.published_pod(address));

@@ -185,20 +185,7 @@ pub(super) fn add_interface(
 ) -> Result<Vec<IpAddr>, DeploymentError> {
     let mut config = json!({ "type": "landbridge-cni", "agentSocket": agent.socket });
     if let Some(subnets) = &agent.chained_subnets {
-        let ranges = subnets
-            .each_ref()
-            .map(|subnet| json!([{ "subnet": subnet }]));
-        let routes = json!([{ "dst": "0.0.0.0/0" }, { "dst": "::/0" }]);
-        let ipam = json!({ "type": "host-local", "ranges": ranges, "routes": routes, "dataDir": agent.node.data_folder()? });
-        let ptp = Path::new(REFERENCE_PLUGINS).join("ptp");
-        config["prevResult"] = call_plugin(
-            "ADD",
-            agent,
-            host,
-            pod,
-            &ptp,
-            json!({ "type": "ptp", "ipam": ipam }),
-        )?;
+        config["prevResult"] = call_ptp("ADD", agent, host, pod, subnets)?;
         config["chained"] = true.into();
     }
     let result = call_plugin("ADD", agent, host, pod, &programs.cni(), config)?;
@@ -215,15 +202,41 @@ pub(super) fn add_interface(
     addresses.filter(|all| !all.is_empty()).ok_or_else(failed)
 }
 
-/// Deletes the interface of a pod that is not behind another CNI.
+/// Deletes the interface of a pod. Chained plugins are called in reverse order, as a runtime does.
 pub(super) fn delete_interface(
     agent: &Agent,
     host: &Host,
     programs: &Programs,
     pod: &Pod,
 ) -> Result<(), DeploymentError> {
-    let config = json!({ "type": "landbridge-cni", "agentSocket": agent.socket });
-    call_plugin("DEL", agent, host, pod, &programs.cni(), config).map(drop)
+    let is_chained = agent.chained_subnets.is_some();
+    let config =
+        json!({ "type": "landbridge-cni", "agentSocket": agent.socket, "chained": is_chained });
+    call_plugin("DEL", agent, host, pod, &programs.cni(), config)?;
+
+    if let Some(subnets) = &agent.chained_subnets {
+        call_ptp("DEL", agent, host, pod, subnets)?;
+    }
+    Ok(())
+}
+
+/// Runs one operation of the reference plugin `ptp`, which takes pod IPs from `subnets`.
+fn call_ptp(
+    operation: &str,
+    agent: &Agent,
+    host: &Host,
+    pod: &Pod,
+    subnets: &[String; 2],
+) -> Result<Value, DeploymentError> {
+    let ranges = subnets
+        .each_ref()
+        .map(|subnet| json!([{ "subnet": subnet }]));
+    let routes = json!([{ "dst": "0.0.0.0/0" }, { "dst": "::/0" }]);
+    let ipam = json!({ "type": "host-local", "ranges": ranges, "routes": routes, "dataDir": agent.node.data_folder()? });
+
+    let ptp = Path::new(REFERENCE_PLUGINS).join("ptp");
+    let config = json!({ "type": "ptp", "ipam": ipam });
+    call_plugin(operation, agent, host, pod, &ptp, config)
 }
 
 /// Runs one operation of a plugin, and returns its result.
