@@ -44,7 +44,7 @@ use landbridge_kvstore_schema::{
 use landbridge_kvstore_server::engine::{ClusterState, Engine, EngineOptions, has_running_cluster};
 use landbridge_kvstore_server::{
     Access, AccessRules, EtcdOptions, ListenUrl, Proxy, ProxyOptions, Server, ServerOptions,
-    ServiceSettings, TlsFiles,
+    ServiceSettings, TlsFiles, WatchingUsers,
 };
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -75,6 +75,12 @@ use crate::store::users::{Admission, access_rules, rules_at_start};
 
 /// Timeout of one request to the local store.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a client of the store may be silent before it gets an HTTP/2 ping.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a client has to answer a ping. This is etcd's default.
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
+/// The longest time for which the store keeps the connection of a client that it cannot reach.
+pub(crate) const DEAD_CLIENT_TIMEOUT: Duration = PING_INTERVAL.saturating_add(PING_TIMEOUT);
 /// Timeout for loading the mesh configuration from the local store at startup.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -111,6 +117,7 @@ pub struct LocalStore {
     access: watch::Sender<AccessRules>,
     client: KvClient,
     space: watch::Receiver<StoreSpace>,
+    watching_users: WatchingUsers,
     may_be_old: bool,
     tasks: Tasks,
 }
@@ -149,9 +156,12 @@ impl LocalStore {
             rules,
             members: Arc::clone(&members),
             etcd,
+            ping_interval: PING_INTERVAL,
+            ping_timeout: PING_TIMEOUT,
         });
         let proxy = proxy.with_context(|| format!("cannot start the proxy of etcd at {listen}"))?;
         let address = proxy.local_addr();
+        let watching_users = proxy.watching_users().clone();
 
         let client = admin_client(address, options.admin_certificate)?;
         external::wait_until_etcd_responds(proxy.health()).await;
@@ -171,6 +181,7 @@ impl LocalStore {
 
         Ok(Self {
             server: None,
+            watching_users,
             members,
             address,
             access,
@@ -215,6 +226,8 @@ impl LocalStore {
         };
         let settings = ServiceSettings {
             compaction: HISTORY,
+            ping_interval: Some(PING_INTERVAL),
+            ping_timeout: PING_TIMEOUT,
             ..ServiceSettings::default()
         };
 
@@ -255,6 +268,7 @@ impl LocalStore {
 
         let members = StoreMembers::of(server.engine().clone());
         Ok(Self {
+            watching_users: server.watch_counters().users().clone(),
             server: Some(server),
             members,
             address,
@@ -273,6 +287,11 @@ impl LocalStore {
 
     pub fn local_addr(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Returns the users that watch the store through this replica.
+    pub fn watching_users(&self) -> WatchingUsers {
+        self.watching_users.clone()
     }
 
     pub fn members(&self) -> StoreMembers {

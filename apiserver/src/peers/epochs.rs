@@ -3,6 +3,7 @@
 //! all earlier changes.
 
 mod checkpoint;
+pub(super) mod cilium;
 mod tally;
 
 use std::collections::BTreeMap;
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::jiff::Timestamp;
 use landbridge_daemon::chain;
-use landbridge_kvstore_client::{ClientError, KeyValue};
+use landbridge_kvstore_client::{ClientError, KeyValue, KvClient};
 use landbridge_kvstore_schema::{
     Area, ClusterName, Confirmations, Epoch, LandbridgeRecord, NodeEpochs, ObjectName,
 };
@@ -93,10 +94,10 @@ async fn follow_nodes(context: &PeersContext) -> Result<Infallible, ClientError>
     .await;
     let mut writer = EpochWriter {
         context,
-        epoch: read(context, Epoch::KEY).await?,
+        epoch: read(&context.local_store, Epoch::KEY).await?,
         tallies: BTreeMap::new(),
     };
-    let mut checkpoint: Checkpoint = read(context, &Checkpoint::key()).await?;
+    let mut checkpoint: Checkpoint = read(&context.local_store, &Checkpoint::key()).await?;
     let mut next_checkpoint_at = Instant::now();
 
     loop {
@@ -235,7 +236,7 @@ impl EpochWriter<'_> {
             // If it is not in memory yet, read the last report from the store.
             let mut tally = match earlier_tallies.remove(cluster) {
                 Some(tally) => tally,
-                None => Tally::new(read(self.context, &key).await?),
+                None => Tally::new(read(&self.context.local_store, &key).await?),
             };
 
             let applied_epochs = nodes
@@ -257,10 +258,10 @@ impl EpochWriter<'_> {
 /// Reads the record at `key` from the local store. Returns the default value if the record is
 /// missing or invalid.
 async fn read<T: LandbridgeRecord + Default>(
-    context: &PeersContext,
+    store: &KvClient,
     key: &str,
 ) -> Result<T, ClientError> {
-    let key_value = context.local_store.get(key).await?;
+    let key_value = store.get(key).await?;
     let record = key_value.and_then(|key_value| T::decode(key, &key_value.value).ok());
     Ok(record.unwrap_or_default())
 }

@@ -51,6 +51,14 @@ pub(crate) fn start(
         is_publisher: role.is_publisher.clone(),
     };
 
+    let cilium_confirmer = super::epochs::cilium::CiliumConfirmer {
+        cluster: context.origin.keyspace.cluster.clone(),
+        store: cluster.store.client().clone(),
+        peers: cluster.records.peers.clone(),
+        watching_users: cluster.store.watching_users(),
+    };
+    tasks.spawn_cancellable("epochs of Cilium peers", cilium_confirmer.run());
+
     let (states_sender, states) = watch::channel(BTreeMap::new());
     tasks.spawn_cancellable("epochs", super::epochs::run(context.clone()));
     tasks.spawn_cancellable("peer watchers", super::run(context, states_sender));

@@ -34,6 +34,7 @@ mod tls;
 mod tls_settings;
 mod transport;
 pub mod wal;
+mod watching_users;
 
 pub use access::{Access, AccessRules, AuthOptions, Grant, KeyFingerprint};
 pub use auth_token::{AuthToken, AuthTokenError};
@@ -51,3 +52,4 @@ pub use tls_settings::{
     AllowedNames, ClientCertificates, InvalidTlsSetting, PeerTls, ServerTls, TlsFiles, TlsVersion,
     TlsVersions, cipher_suites, parse_cipher_suites,
 };
+pub use watching_users::WatchingUsers;

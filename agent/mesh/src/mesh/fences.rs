@@ -2,8 +2,8 @@
 //!
 //! A *fence* blocks traffic between the pod and such a node until the node confirms a recent enough
 //! *epoch*, which is a marker in this cluster's stream of records. A cluster that has never
-//! confirmed an epoch, such as a Cilium cluster, counts as up to date. It could otherwise never
-//! reach a reused address again.
+//! confirmed an epoch, such as a cluster with an older version, counts as up to date. It could
+//! otherwise never reach a reused address again.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

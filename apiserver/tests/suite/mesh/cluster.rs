@@ -93,6 +93,13 @@ impl Cluster {
         store(&self.dir, &self.args, self.name, user)
     }
 
+    /// A client of the store with a certificate for `user`, which connects through a relay at `url`.
+    pub(crate) fn relayed_store_as(&self, user: &str, url: String) -> KvClient {
+        let mut args = self.args.clone();
+        args.store.advertise = vec![url];
+        store(&self.dir, &args, self.name, user)
+    }
+
     pub(crate) fn key_file(&self, peer: &str) -> PathBuf {
         self.args
             .store

@@ -72,3 +72,87 @@ async fn a_node_without_its_agent_stays_stalled_after_a_rebuild() {
         assert_eq!(epoch, 5, "in {}", cluster.name);
     }
 }
+
+mod full {
+    use std::future::pending;
+
+    use landbridge_kvstore_schema::{Epoch, Peer};
+    use tokio::io::copy_bidirectional;
+    use tokio::net::{TcpListener, TcpStream};
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+
+    /// Relays connections to the store of `cluster`, and returns the relay's URL. After `partition`,
+    /// the connections stay open but carry no more data.
+    async fn start_relay(cluster: &Cluster, partition: CancellationToken) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://{}", listener.local_addr().unwrap());
+        let store_address = cluster.args.store.advertise[0].replace("https://", "");
+
+        tokio::spawn(async move {
+            while let Ok((mut client, _)) = listener.accept().await {
+                let mut store = TcpStream::connect(&store_address).await.unwrap();
+                let partition = partition.clone();
+
+                tokio::spawn(async move {
+                    let relaying = copy_bidirectional(&mut client, &mut store);
+                    if partition.run_until_cancelled(relaying).await.is_none() {
+                        pending::<()>().await;
+                    }
+                });
+            }
+        });
+        url
+    }
+
+    /// Connects a cluster that is marked as Cilium, and stops it so that the test can use its user.
+    async fn add_cilium_peer(cluster: &mut Cluster, name: &'static str, id: u8) {
+        let mut peer_cluster = Cluster::start(name, id).await;
+        connect(cluster, &mut peer_cluster).await;
+        peer_cluster.stop().await;
+
+        let key = Peer::key(&name.parse().unwrap()).to_string();
+        let peer = Peer {
+            is_cilium: true,
+            ..read(cluster, &key).await.unwrap()
+        };
+        cluster.store.put(&key, peer.encode(), None).await.unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_cilium_peer_confirms_epochs_only_while_it_can_read_the_store() {
+        let mut paris = Cluster::start("paris", 1).await;
+        for (name, id) in [("cut-off", 2), ("stopped", 3), ("watching", 4)] {
+            Box::pin(add_cilium_peer(&mut paris, name, id)).await;
+        }
+
+        let partition = CancellationToken::new();
+        let relay = start_relay(&paris, partition.clone()).await;
+        let _cut_off_feed = paris
+            .relayed_store_as("remote-cut-off", relay)
+            .feed("cilium/state/");
+        let stopped_feed = paris.store_as("remote-stopped").feed("cilium/state/");
+        let _watching_feed = paris.store_as("remote-watching").feed("cilium/state/");
+
+        let first: Epoch = read(&paris, Epoch::KEY).await.unwrap();
+        for peer in ["cut-off", "stopped", "watching"] {
+            wait_for_confirmations(&paris, peer, first.number).await;
+        }
+
+        partition.cancel();
+        drop(stopped_feed);
+        let request = NodeEpochs {
+            wanted: first.number + 1,
+            ..NodeEpochs::default()
+        };
+        report(&paris, "paris1", request).await;
+
+        // Peers are checked in the order of their names, so this peer comes last.
+        wait_for_confirmations(&paris, "watching", first.number + 1).await;
+        for peer in ["cut-off", "stopped"] {
+            let confirmations = wait_for_confirmations(&paris, peer, first.number).await;
+            assert_eq!(confirmations.epoch, first.number, "{peer}");
+        }
+    }
+}

@@ -27,6 +27,7 @@ use super::proto::etcdserverpb as pb;
 use super::{ServiceSettings, convert, kv, status};
 use crate::access::{AccessError, AccessRules, Authorizer, Credentials, Permissions};
 use crate::engine::ClusterMember;
+use crate::watching_users::WatchingUsers;
 
 /// A callback that lists all proxies in front of the external etcd. Clients see these proxies as
 /// the cluster members, and never learn etcd's own addresses.
@@ -39,6 +40,7 @@ pub(crate) struct ProxyService {
     authorizer: Arc<Authorizer>,
     members: ProxyMembers,
     etcd: Arc<Etcd>,
+    pub(crate) watching_users: WatchingUsers,
 }
 
 /// The client that made a proxied call, with its credentials and its connection to etcd.
@@ -59,6 +61,7 @@ impl ProxyService {
             authorizer: Arc::new(Authorizer::with_rules(rules)),
             members,
             etcd,
+            watching_users: WatchingUsers::default(),
         }
     }
 
@@ -259,6 +262,7 @@ impl pb::watch_server::Watch for ProxyService {
         let caller = self.caller(&request)?;
         Ok(Response::new(self.etcd.until_member_fails(streams::watch(
             caller,
+            &self.watching_users,
             request.into_inner(),
         ))))
     }

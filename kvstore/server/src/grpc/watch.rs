@@ -36,6 +36,7 @@ use super::proto::etcdserverpb as pb;
 use super::service::{Service, needs_leader};
 use crate::access::Credentials;
 use crate::access::{AccessError, Identity, PermissionChanges, Permissions};
+use crate::watching_users::StreamRegistration;
 pub use counters::WatchCounters;
 use delivery::Delivery;
 pub(crate) use hub::Hub;
@@ -81,6 +82,7 @@ struct Session {
     /// response is queued per watch.
     messages: VecDeque<QueuedMessage>,
     progress_timer: Pin<Box<Sleep>>,
+    _registration: Option<StreamRegistration>,
 }
 
 /// A queued watch response, whose header is filled in only when the response is sent.
@@ -115,6 +117,8 @@ impl Session {
         let service_handle = service.clone();
         let needs_leader = needs_leader(request.metadata());
         let credentials = Credentials::of(request.extensions());
+        let users = service.watch_hub().counters().users();
+        let registration = users.register(credentials.user.clone());
 
         let rare_events =
             FuturesUnordered::<Pin<Box<dyn Future<Output = RareEvent> + Send>>>::new();
@@ -133,6 +137,7 @@ impl Session {
             delivery: None,
             messages: VecDeque::new(),
             progress_timer,
+            _registration: registration,
             service,
         }
     }

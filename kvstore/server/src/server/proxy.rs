@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -22,6 +23,7 @@ use crate::open_files;
 use crate::tls::TlsSource;
 use crate::tls_settings::ServerTls;
 use crate::transport::Listener;
+use crate::watching_users::WatchingUsers;
 
 /// Maximum number of concurrent calls per connection. Each call may hold a response in memory.
 const MAX_STREAMS: u32 = 256;
@@ -33,6 +35,10 @@ pub struct ProxyOptions {
     pub rules: watch::Receiver<AccessRules>,
     pub members: ProxyMembers,
     pub etcd: EtcdOptions,
+    /// How long a client may be silent before the proxy sends an HTTP/2 ping.
+    pub ping_interval: Duration,
+    /// How long the proxy waits for the answer to a ping before it closes the connection.
+    pub ping_timeout: Duration,
 }
 
 /// A running etcd proxy, which serves the KV, Watch and Lease services and the member list.
@@ -41,6 +47,7 @@ pub struct ProxyOptions {
 pub struct Proxy {
     address: SocketAddr,
     etcd: Arc<Etcd>,
+    watching_users: WatchingUsers,
     _tasks: JoinSet<()>,
     _stop: DropGuard,
 }
@@ -58,6 +65,8 @@ impl Proxy {
             rules,
             members,
             etcd,
+            ping_interval,
+            ping_timeout,
         } = options;
         let etcd = Arc::new(Etcd::new(etcd).map_err(StartError::Etcd)?);
         let protocol = Protocol::Tls(Arc::new(TlsSource::new(tls)?));
@@ -91,8 +100,11 @@ impl Proxy {
 
         tasks.spawn(Arc::clone(&etcd).select_members());
         let service = ProxyService::new(rules, members, Arc::clone(&etcd));
+        let watching_users = service.watching_users.clone();
         let grpc_server = tonic::transport::Server::builder()
             .max_concurrent_streams(MAX_STREAMS)
+            .http2_keepalive_interval(Some(ping_interval))
+            .http2_keepalive_timeout(Some(ping_timeout))
             .add_service(pb::kv_server::KvServer::new(service.clone()))
             .add_service(pb::watch_server::WatchServer::new(service.clone()))
             .add_service(pb::lease_server::LeaseServer::new(service.clone()))
@@ -107,6 +119,7 @@ impl Proxy {
         Ok(Self {
             address,
             etcd,
+            watching_users,
             _tasks: tasks,
             _stop: stop.drop_guard(),
         })
@@ -114,6 +127,11 @@ impl Proxy {
 
     pub const fn local_addr(&self) -> SocketAddr {
         self.address
+    }
+
+    /// The users that have an open watch stream at this proxy.
+    pub const fn watching_users(&self) -> &WatchingUsers {
+        &self.watching_users
     }
 
     /// The latest revision that etcd has reported.

@@ -10,6 +10,7 @@ use tonic::{Status, Streaming};
 use super::etcd::{broken, forwarded, relayed};
 use super::{Caller, pb, status};
 use crate::access::PermissionChanges;
+use crate::watching_users::{StreamRegistration, WatchingUsers};
 
 /// Maximum number of watches that one stream may have at a time.
 const MAX_WATCHES: usize = 1024;
@@ -43,8 +44,9 @@ pub(super) fn keep_alive(
 /// permission to read any of the watched key ranges.
 pub(super) fn watch(
     caller: Caller,
+    users: &WatchingUsers,
     requests: Streaming<pb::WatchRequest>,
-) -> impl Stream<Item = Result<pb::WatchResponse, Status>> {
+) -> impl Stream<Item = Result<pb::WatchResponse, Status>> + use<> {
     let (to_etcd, queue) = mpsc::channel(1);
     let mut client = pb::watch_client::WatchClient::new(caller.channel.clone())
         .max_decoding_message_size(usize::MAX);
@@ -61,6 +63,7 @@ pub(super) fn watch(
     let responses = stream::once(open_stream).try_flatten().boxed();
 
     let session = Session {
+        _registration: users.register(caller.credentials.user.clone()),
         changes: caller.authorizer.changes(),
         caller,
         watches: Vec::new(),
@@ -83,6 +86,7 @@ struct Session {
     requests: Option<Streaming<pb::WatchRequest>>,
     to_etcd: mpsc::Sender<pb::WatchRequest>,
     responses: super::Responses<pb::WatchResponse>,
+    _registration: Option<StreamRegistration>,
 }
 
 impl Session {

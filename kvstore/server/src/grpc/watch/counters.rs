@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
+use crate::watching_users::WatchingUsers;
+
 /// Watch metrics. Each counter is exact, but the counters are not read as a consistent snapshot.
 #[derive(Debug, Default)]
 pub struct WatchCounters {
@@ -12,6 +14,7 @@ pub struct WatchCounters {
     pending_events: AtomicI64,
     events: AtomicU64,
     wakes: AtomicU64,
+    users: WatchingUsers,
 }
 
 /// What a gauge in [`WatchCounters`] counts: streams, watches, or watches that are catching up.
@@ -30,6 +33,11 @@ pub(super) struct Counted {
 }
 
 impl WatchCounters {
+    /// The users that have an open watch stream.
+    pub const fn users(&self) -> &WatchingUsers {
+        &self.users
+    }
+
     /// The number of open watch streams, exported as etcd's
     /// `etcd_debugging_mvcc_watch_stream_total`.
     pub fn streams(&self) -> i64 {
