@@ -14,12 +14,15 @@ use landbridge_kvstore_schema::{Confirmations, NodeEpochs, ObjectName};
 
 /// A lagging node counts as stalled if its next progress report is overdue by this time.
 const PATIENCE: Duration = Duration::from_secs(3);
+/// How long agents may need to reconnect to a rebuilt store. This is twice their longest backoff.
+const RECONNECT_TIME: Duration = Duration::from_secs(10);
 
 /// Tracks how far the local nodes have applied the changes of one cluster.
 pub(super) struct Tally {
     confirmations: Confirmations,
     /// The nodes that have applied fewer of the cluster's changes than the most advanced node.
     lagging: BTreeMap<ObjectName, Lag>,
+    first_update_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy)]
@@ -35,6 +38,7 @@ impl Tally {
         Self {
             confirmations,
             lagging: BTreeMap::new(),
+            first_update_at: None,
         }
     }
 
@@ -71,6 +75,14 @@ impl Tally {
             if has_confirmed_epoch && is_making_progress {
                 confirmed_epoch = confirmed_epoch.min(epoch);
             }
+        }
+
+        // A rebuilt store has lost the previous summary, and has only the backed-up epochs of agents
+        // that are still reconnecting. Reporting those epochs would also cut established connections.
+        let is_first_summary = self.confirmations.epoch == 0;
+        let reports_due_at = *self.first_update_at.get_or_insert(now) + RECONNECT_TIME + patience;
+        if is_first_summary && !self.lagging.is_empty() && now < reports_due_at {
+            return None;
         }
 
         let stalled = self
@@ -127,6 +139,27 @@ mod tests {
                 None,
                 "a new publisher changes nothing when {what}"
             );
+        }
+    }
+
+    #[test]
+    fn a_rebuilt_store_waits_for_the_agents_to_reconnect() {
+        let nodes: [ObjectName; 3] = ["a1", "a2", "a3"].map(|name| name.parse().unwrap());
+        let start = Instant::now();
+        let mut tally = Tally::new(Confirmations::default());
+
+        // Epoch 5 comes from the backup. The agent of a2 reconnects late, and a3 has no agent.
+        for (seconds, applied, confirmed) in [
+            (0, [9, 5, 5], None),
+            (6, [9, 5, 5], None),
+            (7, [9, 9, 5], None),
+            (20, [9, 9, 5], Some([9, 9, 5])),
+        ] {
+            let applied = nodes.iter().zip(applied).collect();
+            let summary = tally.update(&applied, start + Duration::from_secs(seconds));
+
+            let found = summary.map(|summary| nodes.each_ref().map(|node| summary.epoch_of(node)));
+            assert_eq!(found, confirmed, "after {seconds} s");
         }
     }
 }
