@@ -102,15 +102,23 @@ async fn follow_nodes(context: &PeersContext) -> Result<Infallible, ClientError>
 
     loop {
         let records: Vec<&NodeRecord> = feed.records().values().collect();
-        writer.begin_epoch_if_needed(&records).await?;
+        let nodes = epochs_by_node(context, &checkpoint, &records);
 
         // Agents are admitted to a rebuilt store only when it is complete. Until the first report,
         // nodes may be missing, and the checkpoint is older than what the peers already know.
-        if !records.is_empty() {
-            let nodes = epochs_by_node(context, &checkpoint, &records);
+        let has_reports = !records.is_empty();
+        let has_lost_node = has_reports
+            && checkpoint
+                .nodes()
+                .any(|(node, _)| !nodes.contains_key(node));
+        writer
+            .begin_epoch_if_needed(&records, has_lost_node)
+            .await?;
+
+        if has_reports {
             writer.confirm(&nodes).await?;
 
-            if Instant::now() >= next_checkpoint_at
+            if (has_lost_node || Instant::now() >= next_checkpoint_at)
                 && let latest = Checkpoint::new(&nodes)
                 && latest != checkpoint
             {
@@ -137,12 +145,12 @@ fn epochs_by_node<'a>(
     records: &[&'a NodeRecord],
 ) -> BTreeMap<&'a ObjectName, &'a AppliedEpochs> {
     let mut epochs: BTreeMap<_, _> = checkpoint.nodes().collect();
-    if let Some(nodes) = &*context.records.nodes.borrow() {
-        epochs.retain(|node, _| nodes.records.contains_key(*node));
-    }
-
     for record in records {
         epochs.insert(&record.node, &record.epochs.applied);
+    }
+
+    if let Some(nodes) = &*context.records.nodes.borrow() {
+        epochs.retain(|node, _| nodes.records.contains_key(*node));
     }
     epochs
 }
@@ -157,8 +165,12 @@ struct EpochWriter<'a> {
 impl EpochWriter<'_> {
     /// Writes a new epoch marker to the store, with which nodes can confirm that they have applied
     /// all earlier changes. Does so only if there is no epoch yet, a node requests one, or a node
-    /// was removed.
-    async fn begin_epoch_if_needed(&mut self, records: &[&NodeRecord]) -> Result<(), ClientError> {
+    /// was removed. `has_lost_node` says that a node of the checkpoint was removed.
+    async fn begin_epoch_if_needed(
+        &mut self,
+        records: &[&NodeRecord],
+        has_lost_node: bool,
+    ) -> Result<(), ClientError> {
         let Some(nodes) = self.context.records.nodes.borrow().clone() else {
             return Ok(());
         };
@@ -179,9 +191,9 @@ impl EpochWriter<'_> {
             .max()
             .unwrap_or_default();
 
+        let is_node_removed = has_lost_node || !removed_nodes.is_empty();
         let is_first = self.epoch.number == 0;
-        let needs_new_epoch =
-            is_first || requested_epoch > self.epoch.number || !removed_nodes.is_empty();
+        let needs_new_epoch = is_first || requested_epoch > self.epoch.number || is_node_removed;
         if !needs_new_epoch {
             return Ok(());
         }
@@ -198,7 +210,7 @@ impl EpochWriter<'_> {
         // Record which epoch a reader must reach to know of the latest node removal, because a new
         // node may reuse the removed node's pod CIDR. Assume a removal before the first epoch too,
         // since a rebuilt store has no record of earlier removals.
-        if is_first || !removed_nodes.is_empty() {
+        if is_first || is_node_removed {
             self.epoch.after_node_removal = self.epoch.number;
         }
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use landbridge_kvstore_schema::{Confirmations, LandbridgeRecord, NodeEpochs};
+use landbridge_kvstore_schema::{Confirmations, Epoch, LandbridgeRecord, NodeEpochs};
 use landbridge_lab::wait_until_async;
 
 use super::cluster::{Cluster, connect};
@@ -71,12 +71,21 @@ async fn a_node_without_its_agent_stays_stalled_after_a_rebuild() {
         let epoch = confirmations.epoch_of(&"lyon2".parse().unwrap());
         assert_eq!(epoch, 5, "in {}", cluster.name);
     }
+
+    // A new node may inherit the pod CIDR, so the removal must begin an epoch even without a report.
+    let before: Epoch = read(&lyon, Epoch::KEY).await.unwrap();
+    fs::remove_file(lyon.manifest("node2.yaml")).unwrap();
+    wait_until_async("an epoch follows the node's removal", async || {
+        let epoch: Epoch = read(&lyon, Epoch::KEY).await?;
+        (epoch.after_node_removal > before.number).then_some(())
+    })
+    .await;
 }
 
 mod full {
     use std::future::pending;
 
-    use landbridge_kvstore_schema::{Epoch, Peer};
+    use landbridge_kvstore_schema::Peer;
     use tokio::io::copy_bidirectional;
     use tokio::net::{TcpListener, TcpStream};
     use tokio_util::sync::CancellationToken;
