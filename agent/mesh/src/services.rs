@@ -37,7 +37,7 @@ use std::num::NonZeroU16;
 use landbridge_bpf_maps::{Algorithm, ServiceKey, ServiceSettings, SourceKey};
 use landbridge_bpf_verdict::maglev;
 use landbridge_bpf_verdict::packet::protocol::{SCTP, UDP};
-use landbridge_bpf_verdict::rendezvous::needs_table;
+use landbridge_bpf_verdict::rendezvous::{needs_table, weight_slot_count};
 use landbridge_bpf_verdict::selection::{MAX_POSITIONS_PER_BACKEND, groups_of};
 use landbridge_kvstore_schema::{
     Affinity, BalanceAlgorithm, ClusterName, FailoverReport, LocalBackend, LocalService,
@@ -893,6 +893,9 @@ fn drop_weights(spec: &mut ServiceSpec) -> bool {
         spec.backends
             .iter_mut()
             .for_each(|backend| backend.weight = 1);
+        if spec.settings.algorithm == Algorithm::MaglevByCluster {
+            spec.settings.algorithm = Algorithm::Maglev;
+        }
     }
     is_only_for_weights
 }
@@ -914,7 +917,8 @@ impl ServiceSpec {
         } else {
             1
         };
-        let backend_entries = self.backends.len() * entries_per_backend + self.standby.len();
+        let positions = self.backends.len() * entries_per_backend;
+        let backend_entries = positions + self.standby.len();
 
         // Ignore backends with weight 0, because they do not appear in the Maglev lookup table.
         let weights = || {
@@ -931,9 +935,15 @@ impl ServiceSpec {
         } else {
             0
         };
+        let weight_count = weight_slot_count(
+            self.settings.algorithm,
+            u32::try_from(positions).unwrap_or(u32::MAX),
+        );
+        let slot_count = weight_count.saturating_add(table_len);
+
         FrontendRoom {
             backends: backend_entries,
-            tables: usize::try_from(groups_of(table_len)).unwrap_or(usize::MAX),
+            tables: usize::try_from(groups_of(slot_count)).unwrap_or(usize::MAX),
         }
     }
 }

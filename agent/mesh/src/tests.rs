@@ -4,6 +4,7 @@ mod address_names;
 mod announced_addresses;
 mod authentication;
 mod changes;
+mod consistent_hashing;
 mod encryption;
 mod failover;
 mod faults;

@@ -12,8 +12,9 @@
 use std::collections::BTreeMap;
 
 use landbridge_bpf_maps::{
-    Backend, SLOTS_PER_GROUP, ServiceEntry, ServiceKey, ServiceSettings, SlotGroup,
+    Algorithm, Backend, SLOTS_PER_GROUP, ServiceEntry, ServiceKey, ServiceSettings, SlotGroup,
 };
+use landbridge_bpf_verdict::rendezvous::{weight_slot_count, weight_slots};
 use landbridge_bpf_verdict::selection::groups_of;
 
 use crate::backend_positions::{keep_positions, lookup_table};
@@ -70,7 +71,7 @@ impl ServiceMaps {
         let entries = services.entries()?;
         let is_consistent = entries.values().all(|service| {
             backend_ranges.reserve(service.first_backend, service.all_backends())
-                && table_ranges.reserve(service.maglev_group, groups_of(service.maglev_len))
+                && table_ranges.reserve(service.maglev_group, table_groups(service))
         });
 
         let has_services = !entries.is_empty();
@@ -145,8 +146,12 @@ impl ServiceMaps {
         let Ok(backend_count) = u32::try_from(backend_list.len()) else {
             return Err(backends_full);
         };
-        let table = lookup_table(settings.algorithm, &backend_list);
+        let mut table = lookup_table(settings.algorithm, &backend_list);
         let maglev_len = u32::try_from(table.len()).unwrap_or_default();
+        if settings.algorithm == Algorithm::MaglevByCluster {
+            table.extend(weight_slots(&backend_list));
+        }
+        let slot_count = maglev_len + weight_slot_count(settings.algorithm, backend_count);
 
         // Allocate one range for the active backends followed by the standby backends, and one range
         // for the lookup table.
@@ -155,7 +160,7 @@ impl ServiceMaps {
         let Some(first_backend) = self.backend_ranges.allocate(range_len) else {
             return Err(backends_full);
         };
-        let Some(maglev_group) = self.table_ranges.allocate(groups_of(maglev_len)) else {
+        let Some(maglev_group) = self.table_ranges.allocate(groups_of(slot_count)) else {
             self.backend_ranges.release(first_backend, range_len);
             return Err(tables_full);
         };
@@ -216,7 +221,7 @@ impl ServiceMaps {
             self.backend_ranges
                 .release(entry.first_backend, entry.all_backends());
             self.table_ranges
-                .release(entry.maglev_group, groups_of(entry.maglev_len));
+                .release(entry.maglev_group, table_groups(entry));
         }
     }
 
@@ -289,6 +294,13 @@ fn entry_without_backends(settings: ServiceSettings) -> ServiceEntry {
         is_per_request: is_per_request.into(),
         ..ServiceEntry::default()
     }
+}
+
+/// Returns the number of entries that a service uses in the `MAGLEV` array.
+fn table_groups(entry: &ServiceEntry) -> u32 {
+    let algorithm = Algorithm::from_number(entry.algorithm);
+    let weight_count = weight_slot_count(algorithm, entry.backend_count);
+    groups_of(entry.maglev_len.saturating_add(weight_count))
 }
 
 fn group_of(slots: &[u16]) -> SlotGroup {

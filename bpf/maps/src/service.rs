@@ -81,6 +81,9 @@ pub enum Algorithm {
     Maglev = 2,
     /// Hashing that is cheaper than [`Algorithm::Maglev`], but not consistent: most connections get another backend when the backends change.
     TupleHash = 3,
+    /// The variant of [`Algorithm::Maglev`] for services with cluster weights. It selects a cluster
+    /// first, and then a backend of that cluster.
+    MaglevByCluster = 4,
 }
 
 impl Algorithm {
@@ -91,6 +94,7 @@ impl Algorithm {
             1 => Self::RoundRobin,
             2 => Self::Maglev,
             3 => Self::TupleHash,
+            4 => Self::MaglevByCluster,
             _ => Self::Random,
         }
     }
@@ -254,7 +258,7 @@ pub struct Backend {
     pub address: Address,
     /// The backend port, in network byte order.
     pub port: [u8; 2],
-    /// ID of the backend's cluster, for information only.
+    /// ID of the backend's cluster. Only [`Algorithm::MaglevByCluster`] uses it to select a backend.
     pub cluster: u16,
     /// The backend's load balancing weight, relative to the other backends. With a weight of 0, the
     /// backend serves only the clients that are already bound to it by session affinity.
@@ -307,6 +311,8 @@ pub const MAGLEV_LEN: u32 = 1 << 16;
 ///
 /// Each entry is an index into the service's backend list. The entries are stored in chunks because
 /// the kernel rounds the size of an array element up to 8 bytes.
+///
+/// With [`Algorithm::MaglevByCluster`], the weight and ID of each cluster follow the lookup table.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotGroup(pub [u16; SLOTS_PER_GROUP as usize]);

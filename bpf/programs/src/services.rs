@@ -17,7 +17,7 @@ use landbridge_bpf_maps::{
     SlotGroup, SocketTranslation, Source, identity,
 };
 use landbridge_bpf_verdict::{
-    rendezvous::{rank_backend, rank_row},
+    rendezvous::{Query, rank_one, rank_row},
     selection::{Request, Services, client_key, select, slot_of},
     service_nat::{has_backend_anywhere, is_in_row, search_step},
 };
@@ -105,19 +105,13 @@ impl Services for Maps {
     }
 
     #[inline(always)]
-    fn rank_row(&self, service: &ServiceEntry, connection: u32, first: u32, best: u64) -> u64 {
-        rank_row_global(service, connection, first, best)
+    fn rank_row(&self, service: &ServiceEntry, query: Query, first: u64, best: u64) -> u64 {
+        rank_row_global(service, query.0, first, best)
     }
 
     #[inline(always)]
-    fn rank_backend(
-        &self,
-        service: &ServiceEntry,
-        connection: u32,
-        position: u32,
-        best: u64,
-    ) -> u64 {
-        rank_backend_global(service, connection, position, best)
+    fn rank_one(&self, service: &ServiceEntry, query: Query, position: u64, best: u64) -> u64 {
+        rank_one_global(service, query.0, position, best)
     }
 
     #[inline(always)]
@@ -126,38 +120,38 @@ impl Services for Maps {
     }
 }
 
-/// Ranks 64 consecutive backends for rendezvous hashing, starting at position `first`. Takes the
-/// lowest rank so far as `best`, and returns the new lowest rank. See [`Services::rank_row`].
+/// Ranks up to 64 backends or clusters for rendezvous hashing. Takes the lowest rank so far as
+/// `best`, and returns the new lowest rank. See [`Services::rank_row`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn rank_row_global(
     service: *const ServiceEntry,
-    connection: u32,
-    first: u32,
+    query: u64,
+    first: u64,
     best: u64,
 ) -> u64 {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(service) = (unsafe { service.as_ref() }) else {
         return best;
     };
-    rank_row(&Maps, service, connection, first, best)
+    rank_row(&Maps, service, Query(query), first, best)
 }
 
-/// Ranks one backend for rendezvous hashing. Takes the lowest rank so far as `best`, and returns
-/// the new lowest rank. See [`Services::rank_backend`].
+/// Ranks one backend or cluster for rendezvous hashing. Takes the lowest rank so far as
+/// `best`, and returns the new lowest rank. See [`Services::rank_one`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn rank_backend_global(
+pub extern "C" fn rank_one_global(
     service: *const ServiceEntry,
-    connection: u32,
-    position: u32,
+    query: u64,
+    position: u64,
     best: u64,
 ) -> u64 {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(service) = (unsafe { service.as_ref() }) else {
         return best;
     };
-    rank_backend(&Maps, service, connection, position, best)
+    rank_one(&Maps, service, Query(query), position, best)
 }
 
 /// Returns 1 if `target_backend` is among the 32 backends of a service that start at position

@@ -7,8 +7,14 @@
 //!   A [lookup table](crate::maglev) cannot promise that unless it is large, and has the same length for all services.
 //! - The result depends only on the current backends, so all nodes agree, whenever they have started.
 //! - A new connection costs one hash for each backend. Services with more than [`MAX_BACKENDS`] use the largest lookup table.
+//!
+//! With cluster weights, a backend gains weight when another backend of its cluster leaves, and would take connections from
+//! other clusters. [`Algorithm::MaglevByCluster`] therefore selects a cluster first. Both algorithms rank the backends of
+//! one cluster in the same order, so a service can switch between them when a single cluster remains.
 
-use landbridge_bpf_maps::{Algorithm, ServiceEntry};
+use core::hint::black_box;
+
+use landbridge_bpf_maps::{Algorithm, Backend, SLOTS_PER_GROUP, ServiceEntry};
 
 use crate::hash::Hash;
 use crate::selection::Services;
@@ -16,9 +22,9 @@ use crate::stack::reloaded;
 
 /// The number of iterations in each of the two nested loops that score a service's backends. A
 /// single long loop would be too costly for the BPF verifier, which follows every iteration.
-const ROW_LEN: u32 = 64;
+const ROW_LEN: u64 = 64;
 /// The largest number of backends for which a service uses rendezvous hashing.
-pub const MAX_BACKENDS: u32 = ROW_LEN * ROW_LEN;
+pub const MAX_BACKENDS: u32 = 1 << 12;
 
 /// The number of low bits in a backend's rank that hold its index within the service. The higher
 /// bits hold its rendezvous hashing score.
@@ -26,6 +32,11 @@ const POSITION_BITS: u32 = MAX_BACKENDS.ilog2();
 /// The initial value in the search for the backend with the lowest rank. It means that no eligible
 /// backend has been found.
 const UNRANKED: u64 = u64::MAX;
+
+/// The number of [`weight_slots`] for each cluster.
+const SLOTS_PER_CLUSTER: u32 = 2;
+/// The number of cluster IDs in the largest mesh.
+const CLUSTER_IDS: u32 = 512;
 
 /// The number 1 in fixed-point format with 32 fractional bits.
 const ONE: u64 = 1 << 32;
@@ -35,7 +46,79 @@ const LN_2: u64 = 0xb172_17f8;
 /// Whether a service needs a Maglev table, because it has too many backends for rendezvous hashing.
 #[must_use]
 pub const fn needs_table(algorithm: Algorithm, backends: usize) -> bool {
-    matches!(algorithm, Algorithm::Maglev) && backends > MAX_BACKENDS as usize
+    matches!(algorithm, Algorithm::Maglev | Algorithm::MaglevByCluster)
+        && backends > MAX_BACKENDS as usize
+}
+
+/// Returns the number of [`weight_slots`] that follow the lookup table of a service.
+///
+/// A service entry does not record its number of clusters, so there is room for one cluster per
+/// backend.
+#[must_use]
+pub fn weight_slot_count(algorithm: Algorithm, backends: u32) -> u32 {
+    if algorithm == Algorithm::MaglevByCluster {
+        backends.min(CLUSTER_IDS) * SLOTS_PER_CLUSTER
+    } else {
+        0
+    }
+}
+
+/// Returns the slots that follow the lookup table for [`Algorithm::MaglevByCluster`]. This function
+/// runs in user space.
+///
+/// Each cluster has two slots: the total weight of its backends, scaled to 16 bits, and its ID.
+/// Unused slots are 0.
+pub fn weight_slots(backends: &[Backend]) -> impl Iterator<Item = u16> {
+    let mut totals = [0_u64; CLUSTER_IDS as usize];
+    for backend in backends {
+        if let Some(total) = totals.get_mut(usize::from(backend.cluster)) {
+            *total += u64::from(backend.weight);
+        }
+    }
+    let largest_total = totals.iter().copied().max().unwrap_or_default();
+
+    let backend_count = u32::try_from(backends.len()).unwrap_or(u32::MAX);
+    let slot_count = weight_slot_count(Algorithm::MaglevByCluster, backend_count);
+    totals
+        .into_iter()
+        .zip(0_u16..)
+        .filter(|(total, _)| *total > 0)
+        .flat_map(move |(total, cluster)| [normalized(total, largest_total), cluster])
+        .chain(core::iter::repeat(0))
+        .take(slot_count as usize)
+}
+
+/// Scales a weight so that `largest` becomes [`u16::MAX`]. Only the weight 0 becomes 0.
+fn normalized(weight: u64, largest: u64) -> u16 {
+    let scaled = (weight * u64::from(u16::MAX)).div_ceil(largest.max(1));
+    u16::try_from(scaled).unwrap_or(u16::MAX)
+}
+
+/// The hash of a connection, and the scope that says what to rank for it: the clusters, all
+/// backends, or the backends with one cluster ID.
+///
+/// Both values share one number, because only four BPF registers survive a call.
+#[derive(Clone, Copy, Debug)]
+pub struct Query(pub u64);
+
+impl Query {
+    const CLUSTERS: u64 = 1 << 16;
+    const ALL_BACKENDS: u64 = 1 << 17;
+
+    #[inline(always)]
+    const fn new(connection: u32, scope: u64) -> Self {
+        Self((scope << 32) | connection as u64)
+    }
+
+    #[inline(always)]
+    const fn connection(self) -> u64 {
+        self.0 & 0xffff_ffff
+    }
+
+    #[inline(always)]
+    const fn scope(self) -> u64 {
+        self.0 >> 32
+    }
 }
 
 /// Selects a backend by rendezvous hashing, and returns its index within the service. `connection`
@@ -52,15 +135,25 @@ pub fn best_position<S: Services>(
         return None;
     }
 
+    let scope = if service.algorithm == Algorithm::MaglevByCluster as u8 {
+        let query = Query::new(connection, Query::CLUSTERS);
+        let mut best = UNRANKED;
+        for row in 0..u64::from(CLUSTER_IDS) / ROW_LEN {
+            best = maps.rank_row(service, query, row * ROW_LEN, best);
+        }
+        best % u64::from(MAX_BACKENDS)
+    } else {
+        Query::ALL_BACKENDS
+    };
+    let query = Query::new(connection, scope);
+
     let mut best = UNRANKED;
     for row in 0..ROW_LEN {
-        // Reload the backend count in each iteration. Otherwise the compiler makes that count the
-        // loop's only bound, but the BPF verifier needs a constant bound.
         let first = row * ROW_LEN;
-        if first >= reloaded(service).backend_count {
+        if is_past_end(service, first) {
             break;
         }
-        best = maps.rank_row(service, connection, first, best);
+        best = maps.rank_row(service, query, first, best);
     }
 
     if best == UNRANKED {
@@ -69,57 +162,135 @@ pub fn best_position<S: Services>(
     u32::try_from(best % u64::from(MAX_BACKENDS)).ok()
 }
 
-/// Scores up to 64 backends of a service, starting at index `first`, and returns the lowest rank
-/// found so far. A rank packs a backend's score and index into one number. `best` is the lowest
-/// rank from earlier calls.
+/// Calls [`rank_one`] for up to 64 positions, starting at `first`, and returns the lowest rank.
 #[inline(always)]
 pub fn rank_row<S: Services + ?Sized>(
     maps: &S,
     service: &ServiceEntry,
-    connection: u32,
-    first: u32,
+    query: Query,
+    first: u64,
     mut best: u64,
 ) -> u64 {
     for offset in 0..ROW_LEN {
         let position = first.wrapping_add(offset);
-        if position >= reloaded(service).backend_count {
+        if is_past_end(service, position) {
             break;
         }
-        best = maps.rank_backend(service, connection, position, best);
+        best = maps.rank_one(service, query, position, best);
     }
     best
 }
 
-/// Scores the backend at index `position` of a service for a connection. Returns its rank (score and
-/// index) if that is lower than `best`, and `best` otherwise.
+/// Whether a loop has passed the last backend of a service. The loops count in 64 bits, because
+/// each comparison of a 32-bit counter takes three more BPF instructions.
 #[inline(always)]
-pub fn rank_backend<S: Services + ?Sized>(
+fn is_past_end(service: &ServiceEntry, position: u64) -> bool {
+    // Reload the backend count in each iteration. Otherwise the compiler makes that count the
+    // loop's only bound, but the BPF verifier needs a constant bound.
+    position >= u64::from(reloaded(service).backend_count)
+}
+
+/// Scores the backend or cluster at index `position` of a service. Returns its rank if that is
+/// lower than `best`, and `best` otherwise.
+///
+/// A rank packs the score and the backend's index, or the cluster's ID, into one number.
+#[inline(always)]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "a position is below `MAX_BACKENDS`"
+)]
+pub fn rank_one<S: Services + ?Sized>(
     maps: &S,
     service: &ServiceEntry,
-    connection: u32,
-    position: u32,
+    query: Query,
+    position: u64,
     best: u64,
 ) -> u64 {
-    let Some(backend) = maps.backend(service.first_backend.wrapping_add(position)) else {
-        return best;
+    let rank = if query.scope() == Query::CLUSTERS {
+        cluster_rank(maps, service, query, position as u32)
+    } else {
+        backend_rank(maps, service, query, position as u32)
     };
+    best.min(rank.unwrap_or(UNRANKED))
+}
+
+/// Returns a backend's rank, or `None` if the backend has no weight or is outside the query's scope.
+#[inline(always)]
+fn backend_rank<S: Services + ?Sized>(
+    maps: &S,
+    service: &ServiceEntry,
+    query: Query,
+    position: u32,
+) -> Option<u64> {
+    let backend = maps.backend(service.first_backend.wrapping_add(position))?;
+
+    // `black_box` makes the compiler extract the scope again. Keeping the scope during the map
+    // lookup would take stack space.
+    let scope = black_box(query).scope();
+    if scope != Query::ALL_BACKENDS && scope != u64::from(backend.cluster) {
+        return None;
+    }
+
     let hash = Hash::new()
-        .word(connection.into())
+        .word(query.connection())
         .address(&backend.address)
-        .ports(backend.port, [0; 2])
-        .end();
-    let fraction = (hash >> 32) | 1;
+        .ports(backend.port, [0; 2]);
+    let fraction = fraction_of(hash);
 
     // If the service has no Maglev table, all its backends have the same weight. The hash alone
     // then ranks them in the same order as `-ln(hash) / weight`, so skip the logarithm.
     let score = if service.maglev_len == 0 {
-        Some(ONE - fraction)
+        ONE - fraction
     } else {
-        (negative_logarithm(fraction) << 14).checked_div(backend.weight.into())
+        weighted_score(fraction, backend.weight)?
     };
-    score.map_or(best, |score| {
-        best.min(score << POSITION_BITS | u64::from(position))
-    })
+    Some((score << POSITION_BITS) | u64::from(position))
+}
+
+/// Returns the rank of a cluster in the [`weight_slots`], or `None` if `position` holds no cluster.
+#[inline(always)]
+fn cluster_rank<S: Services + ?Sized>(
+    maps: &S,
+    service: &ServiceEntry,
+    query: Query,
+    position: u32,
+) -> Option<u64> {
+    if position >= CLUSTER_IDS {
+        return None;
+    }
+
+    let weight_slot = service
+        .maglev_group
+        .wrapping_mul(SLOTS_PER_GROUP)
+        .wrapping_add(service.maglev_len)
+        .wrapping_add(position * SLOTS_PER_CLUSTER);
+    let weight = maps.slot(weight_slot / SLOTS_PER_GROUP, weight_slot % SLOTS_PER_GROUP)?;
+    if weight == 0 {
+        return None;
+    }
+
+    let id_slot = weight_slot.wrapping_add(1);
+    let cluster = u64::from(maps.slot(id_slot / SLOTS_PER_GROUP, id_slot % SLOTS_PER_GROUP)?);
+
+    let hash = Hash::new().word(cluster).word(query.connection());
+    let score = weighted_score(fraction_of(hash), weight)?;
+    Some((score << POSITION_BITS) | cluster)
+}
+
+/// Returns `-ln(fraction) / weight`, scaled to fill the score bits of a rank. Returns `None` for the
+/// weight 0.
+#[inline(always)]
+fn weighted_score(fraction: u64, weight: u16) -> Option<u64> {
+    const LOGARITHM_BITS: u32 = 37;
+    const SPARE_BITS: u32 = u64::BITS - POSITION_BITS - LOGARITHM_BITS;
+
+    (negative_logarithm(fraction) << SPARE_BITS).checked_div(weight.into())
+}
+
+/// Converts a hash to a number between 0 and 1, exclusive, with 32 fractional bits.
+#[inline(always)]
+fn fraction_of(hash: Hash) -> u64 {
+    (hash.end() >> 32) | 1
 }
 
 /// Returns `-ln(fraction)` within 0.3 %. Both numbers have 32 fractional bits, and `fraction` is between 0 and 1.
@@ -129,11 +300,13 @@ fn negative_logarithm(fraction: u64) -> u64 {
     // logarithm converges quickly. Avoid branches, because the verifier would explore both paths of
     // each.
     let mut mantissa = fraction;
-    let mut doublings = 0;
+    let mut doublings = 0_u64;
     for bits in [16, 8, 4, 2, 1] {
-        let is_small = core::hint::black_box(mantissa.wrapping_sub(ONE >> bits)) >> 63;
+        let is_small = black_box(mantissa.wrapping_sub(ONE >> bits)) >> 63;
         mantissa <<= is_small * bits;
-        doublings += is_small * bits;
+        // Without `black_box`, the compiler keeps all five terms until the end, and runs out of
+        // registers.
+        doublings = black_box(doublings + is_small * bits);
     }
 
     // Approximate the logarithm of the mantissa m with the first two terms of the series -ln(m) = 2

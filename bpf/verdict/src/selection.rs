@@ -12,7 +12,7 @@ use landbridge_bpf_maps::{
 };
 
 use crate::hash::Hash;
-use crate::rendezvous::{rank_backend, rank_row};
+use crate::rendezvous::{Query, rank_one, rank_row};
 use crate::service_nat::{is_in_row, search_step};
 
 /// Access to the maps for backend selection. Lookups return references, because the BPF stack is too
@@ -47,22 +47,16 @@ pub trait Services {
         search_step(self, service, target, index, step)
     }
 
-    /// Scores up to 64 consecutive backends for rendezvous hashing. See [`rank_row`].
+    /// Scores up to 64 backends or clusters for rendezvous hashing. See [`rank_row`].
     #[inline(always)]
-    fn rank_row(&self, service: &ServiceEntry, connection: u32, first: u32, best: u64) -> u64 {
-        rank_row(self, service, connection, first, best)
+    fn rank_row(&self, service: &ServiceEntry, query: Query, first: u64, best: u64) -> u64 {
+        rank_row(self, service, query, first, best)
     }
 
-    /// Scores one backend for rendezvous hashing. See [`rank_backend`].
+    /// Scores one backend or cluster for rendezvous hashing. See [`rank_one`].
     #[inline(always)]
-    fn rank_backend(
-        &self,
-        service: &ServiceEntry,
-        connection: u32,
-        position: u32,
-        best: u64,
-    ) -> u64 {
-        rank_backend(self, service, connection, position, best)
+    fn rank_one(&self, service: &ServiceEntry, query: Query, position: u64, best: u64) -> u64 {
+        rank_one(self, service, query, position, best)
     }
 
     /// Whether the backend of the connection `target` is among the 32 backends of a service that

@@ -258,7 +258,9 @@ pub fn consistent_position<S: Services>(
     flow_key: &ServiceFlowKey,
     attempt: u32,
 ) -> Option<u32> {
-    if service.algorithm != Algorithm::Maglev as u8 {
+    if service.algorithm != Algorithm::Maglev as u8
+        && service.algorithm != Algorithm::MaglevByCluster as u8
+    {
         return None;
     }
 

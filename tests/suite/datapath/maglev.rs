@@ -8,7 +8,7 @@ use landbridge_bpf_loader::maps::{
 };
 use landbridge_lab::requirement::{Requirement, met};
 
-use super::fixture::{Mesh, address, udp, wait_until};
+use super::fixture::{Mesh, Routing, address, udp, wait_until};
 
 const CLUSTER_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 7);
 
@@ -17,7 +17,10 @@ fn a_node_without_state_selects_the_same_backends_after_others_have_left() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
-    let mut mesh = Mesh::start("maglev", 1);
+    let mut mesh = Mesh::start_with("maglev", 1, Routing::Overlay, |_, options| {
+        options.sizes.backends = 1 << 14;
+        options.sizes.service_flows = 1 << 12;
+    });
     let client = mesh.a.pods[0].clone();
     let server = address(mesh.b.pods[0].address);
     let sockets: Vec<_> = (0..40).map(|_| udp(&client.host, client.address)).collect();
@@ -27,19 +30,20 @@ fn a_node_without_state_selects_the_same_backends_after_others_have_left() {
         protocol: 17,
         scope: ServiceKey::INTERNAL,
     };
-    let settings = ServiceSettings {
-        algorithm: Algorithm::Maglev,
-        ..ServiceSettings::default()
-    };
 
-    // The backends are the ports from 1 on. Returns the backend of each client port.
-    let mut select = |weights: &[u16]| {
+    // The backends are the ports from 1 on, and alternate between two clusters. Returns the backend
+    // of each client port.
+    let mut select = |algorithm: Algorithm, weights: &[u16]| {
+        let settings = ServiceSettings {
+            algorithm,
+            ..ServiceSettings::default()
+        };
         let mut backends: Vec<_> = weights
             .iter()
             .zip(1_u16..)
             .map(|(&weight, port)| Backend {
                 weight,
-                ..Backend::new(server, port.to_be_bytes(), 2)
+                ..Backend::new(server, port.to_be_bytes(), 2 + port % 2)
             })
             .collect();
         backends.retain(|backend| backend.weight > 0);
@@ -48,9 +52,10 @@ fn a_node_without_state_selects_the_same_backends_after_others_have_left() {
             .services()
             .set(key, settings, &backends)
             .unwrap();
-        if backends
-            .iter()
-            .all(|backend| backend.weight == backends[0].weight)
+        if algorithm == Algorithm::Maglev
+            && backends
+                .iter()
+                .all(|backend| backend.weight == backends[0].weight)
         {
             assert_eq!(
                 mesh.a.datapath.used_by_services().tables,
@@ -85,11 +90,22 @@ fn a_node_without_state_selects_the_same_backends_after_others_have_left() {
         })
     };
 
+    // The first backend leaves, and the other backend of its cluster inherits its weight.
+    for (old_weights, new_weights) in [([1, 1, 1, 1], [0, 1, 2, 1]), ([9, 5, 1, 5], [0, 1, 2, 1])] {
+        let before = select(Algorithm::MaglevByCluster, &old_weights);
+        let after = select(Algorithm::MaglevByCluster, &new_weights);
+
+        for (client, backend) in before {
+            let expected = if backend == 1 { 3 } else { backend };
+            assert_eq!(after[&client], expected, "{old_weights:?}");
+        }
+    }
+
     for (count, affected, weight) in [(3, 1, 0), (3, 1, 2), (30, 10, 0), (100, 60, 0)] {
         let mut weights = vec![10; count];
-        let before = select(&weights);
+        let before = select(Algorithm::Maglev, &weights);
         weights[..affected].fill(weight);
-        let after = select(&weights);
+        let after = select(Algorithm::Maglev, &weights);
 
         assert_ne!(before, after);
         let moved = before

@@ -36,7 +36,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU16;
 
-use landbridge_bpf_maps::{Address, Backend, ServiceKey, ServiceSettings};
+use landbridge_bpf_maps::{Address, Algorithm, Backend, ServiceKey, ServiceSettings};
 use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
 use landbridge_kvstore_schema::{
     ClusterName, FailoverReport, LocalService, PassiveHealth, PathFault, Protocol, Ramp,
@@ -221,10 +221,21 @@ impl Candidates<'_> {
         &self,
         service: &LocalService,
         frontend: &Frontend<'_>,
-        settings: ServiceSettings,
+        mut settings: ServiceSettings,
     ) -> ServiceSpec {
         let conditions = self.by_condition(frontend);
         let backends = self.best(service, frontend, &conditions);
+
+        // If all backends have to be healthy, a cluster loses weight with each failed backend. Its
+        // other backends then keep their weights, so selecting a backend directly is consistent.
+        let clusters_keep_weights = service.balance.failover.min_healthy_percent < 100;
+        if settings.algorithm == Algorithm::Maglev
+            && clusters_keep_weights
+            && self.is_split_by_weight(&conditions, &backends)
+        {
+            settings.algorithm = Algorithm::MaglevByCluster;
+        }
+
         let PassiveHealth {
             connect_tries,
             eject_after,
@@ -265,6 +276,24 @@ impl Candidates<'_> {
         };
         // If the frontend uses direct server return, mark the backends that reply directly.
         self.dsr.mark(&frontend.key, spec)
+    }
+
+    /// Whether cluster weights divide the connections to `backends` among several clusters.
+    fn is_split_by_weight(&self, conditions: &Conditions<'_>, backends: &[Backend]) -> bool {
+        // Cluster weights do not apply to fully drained backends that serve as a last resort.
+        let best_state = conditions.keys().next().map(|condition| condition.state);
+        if best_state == Some(State::OutOfService) {
+            return false;
+        }
+
+        let cluster_weight = |backend: &Backend| self.clusters.get(&backend.cluster)?.weight;
+        let weighted_clusters: BTreeSet<u16> = backends
+            .iter()
+            .filter(|backend| backend.weight > 0)
+            .filter(|backend| cluster_weight(backend).is_some_and(|weight| weight > 0))
+            .map(|backend| backend.cluster)
+            .collect();
+        weighted_clusters.len() > 1
     }
 
     /// Returns the initial SYN retransmission timeout of a TCP frontend, as the number of times
@@ -441,7 +470,7 @@ impl Candidates<'_> {
 
         distribute_load(&mut groups);
 
-        let mut backends = with_weights(&groups);
+        let mut backends = with_weights(&groups, service.balance.algorithm);
         if service.balance.session_affinity_seconds > 0 && service.global {
             // Add the healthy backends that get no new clients with weight 0, so that clients with
             // session affinity can stay on them.

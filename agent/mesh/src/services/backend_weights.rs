@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use landbridge_bpf_maps::{Address, Backend};
+use landbridge_kvstore_schema::BalanceAlgorithm;
 
 const MAX_WEIGHT: u64 = u16::MAX as u64;
 
@@ -42,10 +43,10 @@ pub(crate) struct Group {
 ///
 /// The weights are the smallest integers with the right proportions. If those integers are too
 /// large, the proportions are approximated.
-pub(crate) fn with_weights(groups: &[Group]) -> Vec<Backend> {
+pub(crate) fn with_weights(groups: &[Group], algorithm: BalanceAlgorithm) -> Vec<Backend> {
     let weights: Vec<Vec<u64>> = groups
         .iter()
-        .map(|group| reduced(scaled(&group.backends)))
+        .map(|group| reduced(scaled(&group.backends, algorithm)))
         .collect();
 
     let sums = || weights.iter().map(|weights| weights.iter().sum::<u64>());
@@ -72,7 +73,14 @@ pub(crate) fn with_weights(groups: &[Group]) -> Vec<Backend> {
 
 /// Splits each cluster's weight evenly among its backends, and scales down backends that are
 /// draining or in slow start. The weights are not yet reduced to the smallest integers.
-fn scaled(backends: &BTreeMap<Destination, BackendShare>) -> Vec<u64> {
+fn scaled(backends: &BTreeMap<Destination, BackendShare>, algorithm: BalanceAlgorithm) -> Vec<u64> {
+    let has_weights = backends
+        .values()
+        .any(|backend| backend.weight.is_some_and(|weight| weight > 0));
+    if has_weights && algorithm == BalanceAlgorithm::Maglev {
+        return scaled_within_clusters(backends);
+    }
+
     let mut counts: BTreeMap<u16, u64> = BTreeMap::new();
     for backend in backends.values() {
         *counts.entry(backend.cluster).or_default() += 1;
@@ -80,13 +88,36 @@ fn scaled(backends: &BTreeMap<Destination, BackendShare>) -> Vec<u64> {
 
     // Scale the weights, so that each cluster weight is divisible by its number of backends.
     let multiple = common_multiple(counts.values().copied());
-    let has_weights = backends
-        .values()
-        .any(|backend| backend.weight.is_some_and(|weight| weight > 0));
     let scaled = |backend: &BackendShare| {
         let weight =
             u64::from(backend.weight.unwrap_or_default()) * multiple / counts[&backend.cluster];
         (if has_weights { weight } else { 1 }) * u64::from(backend.share)
+    };
+    backends.values().map(scaled).collect()
+}
+
+/// Splits each cluster's weight among its backends in proportion to their shares. A cluster loses
+/// weight only if all of its backends are draining or in slow start. Otherwise, consistent hashing
+/// would move connections away from the cluster's other backends.
+fn scaled_within_clusters(backends: &BTreeMap<Destination, BackendShare>) -> Vec<u64> {
+    #[derive(Default)]
+    struct Shares {
+        total: u64,
+        largest: u64,
+    }
+
+    let mut clusters: BTreeMap<u16, Shares> = BTreeMap::new();
+    for backend in backends.values() {
+        let shares = clusters.entry(backend.cluster).or_default();
+        shares.total += u64::from(backend.share);
+        shares.largest = shares.largest.max(u64::from(backend.share));
+    }
+
+    let multiple = common_multiple(clusters.values().map(|shares| shares.total.max(1)));
+    let scaled = |backend: &BackendShare| {
+        let shares = &clusters[&backend.cluster];
+        let cluster_weight = u64::from(backend.weight.unwrap_or_default()) * shares.largest;
+        cluster_weight * (multiple * u64::from(backend.share) / shares.total.max(1))
     };
     backends.values().map(scaled).collect()
 }
@@ -154,10 +185,11 @@ mod tests {
                     )
                 })
             });
-        let backends = with_weights(&[Group {
+        let group = Group {
             load: Ramp::ALL,
             backends: all.collect(),
-        }]);
+        };
+        let backends = with_weights(&[group], BalanceAlgorithm::Random);
         backends
             .into_iter()
             .map(|backend| (backend.cluster, backend.weight))

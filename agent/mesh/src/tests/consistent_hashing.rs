@@ -1,0 +1,216 @@
+//! Consistent hashing of global services, from the records to the datapath's choice of a backend.
+
+use landbridge_bpf_maps::{AffinityEntry, AffinityKey, Backend, ServiceEntry, ServiceKey};
+use landbridge_bpf_verdict::rendezvous::{best_position, weight_slots};
+use landbridge_bpf_verdict::selection::Services;
+use landbridge_kvstore_schema::{
+    BalanceAlgorithm, Drains, LandbridgeRecord, LoadBalancing, LocalService, Protocol, Ramp,
+};
+
+use super::fixture::*;
+use crate::Mesh;
+
+const HTTP: Port = ("http", Protocol::Tcp, 80);
+const VIP: &str = "10.96.0.10";
+const CONNECTIONS: u32 = 2_000;
+
+const ON_A1: &str = "10.1.1.9";
+const ON_A2: &str = "10.1.2.9";
+const ON_B1: &str = "10.2.1.9";
+const ON_B2: &str = "10.2.2.9";
+const ON_C1: &str = "10.3.1.9";
+
+/// The BPF maps of a node with a single frontend.
+struct Maps {
+    backends: Vec<Backend>,
+    slots: Vec<u16>,
+}
+
+impl Services for Maps {
+    fn backend(&self, index: u32) -> Option<&Backend> {
+        self.backends.get(index as usize)
+    }
+
+    fn slot(&self, group: u32, slot: u32) -> Option<u16> {
+        let index = group * landbridge_bpf_maps::SLOTS_PER_GROUP + slot;
+        self.slots.get(index as usize).copied()
+    }
+
+    fn affinity(&self, _: &AffinityKey) -> Option<&AffinityEntry> {
+        None
+    }
+
+    fn store_affinity(&self, _: &AffinityKey, _: &AffinityEntry) {}
+}
+
+/// Returns the backend that the datapath selects for each connection.
+fn selected_backends(mesh: &mut Mesh) -> Vec<Backend> {
+    let key = ServiceKey {
+        address: address(VIP),
+        port: [0, 80],
+        protocol: 6,
+        scope: ServiceKey::INTERNAL,
+    };
+    let spec = mesh.desired().services[&key].clone();
+    let backends = spec.backends;
+
+    // Unequal weights need a lookup table, whose content does not matter for rendezvous hashing.
+    let has_table = backends
+        .iter()
+        .any(|backend| backend.weight != backends[0].weight);
+    let entry = ServiceEntry {
+        backend_count: u32::try_from(backends.len()).unwrap(),
+        maglev_len: if has_table { 251 } else { 0 },
+        algorithm: spec.settings.algorithm as u8,
+        ..ServiceEntry::default()
+    };
+    let mut slots = vec![0; entry.maglev_len as usize];
+    slots.extend(weight_slots(&backends));
+    let maps = Maps { backends, slots };
+
+    (0..CONNECTIONS)
+        .map(|connection| best_position(&maps, &entry, connection).unwrap())
+        .map(|position| maps.backends[position as usize])
+        .collect()
+}
+
+fn remote_service(cluster_name: &str, addresses: &[&str]) -> Record {
+    let backends: Vec<_> = addresses.iter().map(|text| (*text, vec![HTTP])).collect();
+    service_record(cluster_name, "shop/cart", &backends)
+}
+
+/// Returns a mesh with a Maglev service that has these weights for the clusters a, b and c.
+fn mesh_with_weights(weights: &[u32], min_healthy_percent: u8) -> Mesh {
+    let clusters = ["a", "b", "c"].into_iter().map(cluster);
+    let mut service = LocalService {
+        addresses: vec![ip(VIP)],
+        ports: vec![local_port(HTTP)],
+        global: true,
+        shared: true,
+        balance: LoadBalancing {
+            algorithm: BalanceAlgorithm::Maglev,
+            weights: clusters.zip(weights.iter().copied()).collect(),
+            ..LoadBalancing::default()
+        },
+        backends: [ON_A1, ON_A2]
+            .map(|text| (ip(text), ready_backend(&[HTTP])))
+            .into(),
+        ..LocalService::default()
+    };
+    service.balance.failover.min_healthy_percent = min_healthy_percent;
+
+    mesh_with_nodes([
+        local_service("shop/cart", &service),
+        remote_service("b", &[ON_B1, ON_B2]),
+        remote_service("c", &[ON_C1]),
+    ])
+}
+
+/// An event in cluster b. A drain holds the remaining traffic in thousandths.
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    PodLeaves,
+    NodeFails,
+    NodeDrains(u32),
+    ClusterFails,
+    ClusterDrains(u32),
+}
+
+impl Event {
+    fn apply(self, mesh: &mut Mesh) {
+        let mut drains = Drains::default();
+        match self {
+            Self::PodLeaves => put(mesh, &remote_service("b", &[ON_B1])).unwrap(),
+            Self::NodeFails => {
+                mesh.set_reachability(&unreachable(&[("b", "b2")]));
+            }
+            Self::ClusterFails => {
+                mesh.set_reachability(&unreachable(&[("b", "b1"), ("b", "b2")]));
+            }
+            Self::NodeDrains(share) => {
+                drains.nodes = [(object("b2"), Ramp::constant(share))].into();
+            }
+            Self::ClusterDrains(share) => drains.cluster = Some(Ramp::constant(share)),
+        }
+
+        let key = Drains::copy_key(&cluster("b")).to_string();
+        put(mesh, &(key, drains.encode())).unwrap();
+    }
+
+    fn affects(self, backend: &Backend) -> bool {
+        match self {
+            Self::PodLeaves | Self::NodeFails | Self::NodeDrains(_) => {
+                backend.address == address(ON_B2)
+            }
+            Self::ClusterFails | Self::ClusterDrains(_) => backend.cluster == id("b").get(),
+        }
+    }
+}
+
+#[test]
+fn remaining_backends_keep_their_connections_and_clusters_keep_their_shares() {
+    // Each row has the cluster weights, an event, and each backend's percentage after the event.
+    let rows: &[(&[u32], Event, [usize; 5])] = &[
+        (&[], Event::PodLeaves, [25, 25, 25, 0, 25]),
+        (&[], Event::NodeDrains(500), [22, 22, 22, 11, 22]),
+        (&[20, 60, 20], Event::PodLeaves, [10, 10, 60, 0, 20]),
+        (&[20, 60, 20], Event::NodeFails, [10, 10, 60, 0, 20]),
+        (&[20, 60, 20], Event::NodeDrains(500), [10, 10, 40, 20, 20]),
+        (&[20, 60, 20], Event::NodeDrains(0), [10, 10, 60, 0, 20]),
+        (
+            &[20, 60, 20],
+            Event::ClusterDrains(500),
+            [14, 14, 21, 21, 29],
+        ),
+        (&[20, 60, 20], Event::ClusterFails, [25, 25, 0, 0, 50]),
+        (&[1, 1000, 1], Event::ClusterFails, [25, 25, 0, 0, 50]),
+        // All backends happen to have the same weight, either before or after the event.
+        (&[40, 40, 20], Event::PodLeaves, [20, 20, 40, 0, 20]),
+        (&[50, 25, 25], Event::PodLeaves, [25, 25, 25, 0, 25]),
+        // Only one cluster with a weight remains.
+        (&[30, 70], Event::ClusterFails, [50, 50, 0, 0, 0]),
+        // Clusters with the weight 0 divide the connections by their numbers of backends.
+        (&[0, 0, 0], Event::PodLeaves, [25, 25, 25, 0, 25]),
+    ];
+
+    for &(weights, event, percentages) in rows {
+        let mut mesh = mesh_with_weights(weights, 0);
+        let before = selected_backends(&mut mesh);
+        event.apply(&mut mesh);
+        let after = selected_backends(&mut mesh);
+
+        let moved = before
+            .iter()
+            .zip(&after)
+            .filter(|(old, new)| !event.affects(old) && old.address != new.address);
+        assert_eq!(moved.count(), 0, "{weights:?}, {event:?}");
+
+        let addresses = [ON_A1, ON_A2, ON_B1, ON_B2, ON_C1].map(address);
+        for (backend_address, expected) in addresses.into_iter().zip(percentages) {
+            let connections = after
+                .iter()
+                .filter(|backend| backend.address == backend_address);
+            let found = connections.count() * 100 / after.len();
+            assert!(
+                found.abs_diff(expected) <= 3,
+                "{weights:?}, {event:?}: {backend_address:?} has {found} % instead of {expected} %"
+            );
+        }
+    }
+}
+
+#[test]
+fn min_healthy_moves_no_connections_at_or_above_its_threshold_or_when_it_is_100_percent() {
+    for min_healthy_percent in [30, 50, 100] {
+        let mut mesh = mesh_with_weights(&[40, 40, 20], min_healthy_percent);
+        let before = selected_backends(&mut mesh);
+        Event::NodeFails.apply(&mut mesh);
+        let after = selected_backends(&mut mesh);
+
+        let moved = before
+            .iter()
+            .zip(&after)
+            .filter(|(old, new)| !Event::NodeFails.affects(old) && old.address != new.address);
+        assert_eq!(moved.count(), 0, "{min_healthy_percent} %");
+    }
+}
