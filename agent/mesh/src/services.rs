@@ -37,7 +37,7 @@ use std::num::NonZeroU16;
 use landbridge_bpf_maps::{Algorithm, ServiceKey, ServiceSettings, SourceKey};
 use landbridge_bpf_verdict::maglev;
 use landbridge_bpf_verdict::packet::protocol::{SCTP, UDP};
-use landbridge_bpf_verdict::rendezvous::{needs_table, weight_slot_count};
+use landbridge_bpf_verdict::rendezvous::weight_slot_count;
 use landbridge_bpf_verdict::selection::{MAX_POSITIONS_PER_BACKEND, groups_of};
 use landbridge_kvstore_schema::{
     Affinity, BalanceAlgorithm, ClusterName, FailoverReport, LocalBackend, LocalService,
@@ -884,11 +884,9 @@ fn take_reduced_room(
 }
 
 /// Saves BPF map space by giving all backends the same weight, so that the frontend needs no Maglev
-/// lookup table. Does nothing and returns `false` if the load balancing algorithm or session
-/// affinity needs the table anyway.
+/// lookup table. Does nothing and returns `false` if session affinity needs the table anyway.
 fn drop_weights(spec: &mut ServiceSpec) -> bool {
-    let is_only_for_weights = !needs_table(spec.settings.algorithm, spec.backends.len())
-        && spec.settings.affinity_seconds == 0;
+    let is_only_for_weights = spec.settings.affinity_seconds == 0;
     if is_only_for_weights {
         spec.backends
             .iter_mut()
@@ -927,9 +925,7 @@ impl ServiceSpec {
                 .map(|backend| backend.weight)
                 .filter(|weight| *weight > 0)
         };
-        let has_table = has_affinity
-            || needs_table(self.settings.algorithm, self.backends.len())
-            || weights().min() != weights().max();
+        let has_table = has_affinity || weights().min() != weights().max();
         let table_len = if has_table {
             maglev::table_len(weights()).unwrap_or_default()
         } else {

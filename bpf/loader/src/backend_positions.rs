@@ -3,9 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use landbridge_bpf_maps::{Address, Algorithm, Backend};
+use landbridge_bpf_maps::{Address, Backend};
 use landbridge_bpf_verdict::maglev::{self, Permutation};
-use landbridge_bpf_verdict::rendezvous::needs_table;
 use landbridge_bpf_verdict::selection::MAX_POSITIONS_PER_BACKEND;
 
 /// The maximum number of backend indexes that a Maglev lookup table can refer to, which is the size
@@ -51,7 +50,7 @@ pub(crate) fn keep_positions(old_positions: &[Backend], backends: &[Backend]) ->
 /// Builds the Maglev lookup table, whose entries are indexes into the backend list `positions`.
 /// Gaps in the list and backends with a weight of 0 are left out. Returns an empty table if the BPF
 /// programs can select a backend without a table.
-pub(crate) fn lookup_table(algorithm: Algorithm, positions: &[Backend]) -> Vec<u16> {
+pub(crate) fn lookup_table(positions: &[Backend]) -> Vec<u16> {
     if positions.len() < 2 || positions.len() > MAX_POSITIONS {
         return Vec::new();
     }
@@ -65,7 +64,7 @@ pub(crate) fn lookup_table(algorithm: Algorithm, positions: &[Backend]) -> Vec<u
     let weights = || backends().map(|(backend, _)| backend.weight);
     let has_equal_weights =
         weights().min() == weights().max() && weights().count() == positions.len();
-    if has_equal_weights && !needs_table(algorithm, positions.len()) {
+    if has_equal_weights {
         return Vec::new();
     }
 
@@ -116,17 +115,9 @@ mod tests {
 
     #[test]
     fn lookup_tables_have_all_backends_and_no_free_position() {
-        assert_eq!(
-            lookup_table(Algorithm::Random, &positions(&[1, 2, 3])),
-            [0; 0]
-        );
-        assert_eq!(lookup_table(Algorithm::Maglev, &positions(&[1, 2])), [0; 0]);
-        for (algorithm, numbers) in [
-            (Algorithm::Random, &[1, 0, 3][..]),
-            (Algorithm::Maglev, &[1, 0, 2]),
-            (Algorithm::RoundRobin, &[0, 2]),
-        ] {
-            let table = lookup_table(algorithm, &positions(numbers));
+        assert_eq!(lookup_table(&positions(&[1, 2, 3])), [0; 0]);
+        for numbers in [&[1, 0, 3][..], &[0, 2]] {
+            let table = lookup_table(&positions(numbers));
             for (position, number) in (0u16..).zip(numbers) {
                 assert_eq!(table.contains(&position), *number != 0, "{numbers:?}");
             }

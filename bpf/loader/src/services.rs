@@ -146,7 +146,7 @@ impl ServiceMaps {
         let Ok(backend_count) = u32::try_from(backend_list.len()) else {
             return Err(backends_full);
         };
-        let mut table = lookup_table(settings.algorithm, &backend_list);
+        let mut table = lookup_table(&backend_list);
         let maglev_len = u32::try_from(table.len()).unwrap_or_default();
         if settings.algorithm == Algorithm::MaglevByCluster {
             table.extend(weight_slots(&backend_list));

@@ -13,12 +13,12 @@ use aya_ebpf::{
 };
 use landbridge_bpf_maps::{
     Address, AffinityEntry, AffinityKey, Algorithm, BACKENDS_LEN, Backend, LruMap, MAGLEV_LEN,
-    POD_NAMESPACES_LEN, ROUTE_CONSUMERS_LEN, RouteConsumer, ServiceEntry, ServiceFlow, ServiceKey,
-    SlotGroup, SocketTranslation, Source, identity,
+    POD_NAMESPACES_LEN, ROUTE_CONSUMERS_LEN, RouteConsumer, ServiceEntry, ServiceFlow,
+    ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, Source, identity,
 };
 use landbridge_bpf_verdict::{
-    rendezvous::{Query, rank_one, rank_row},
-    selection::{Request, Services, client_key, select, slot_of},
+    rendezvous::{Query, rank_block, rank_one, rank_row},
+    selection::{Request, Services, client_key, select, slot_of, tuple_hash},
     service_nat::{has_backend_anywhere, is_in_row, search_step},
 };
 
@@ -105,6 +105,21 @@ impl Services for Maps {
     }
 
     #[inline(always)]
+    fn connection_hash(
+        &self,
+        service: &ServiceEntry,
+        key: &ServiceKey,
+        flow_key: &ServiceFlowKey,
+    ) -> u32 {
+        connection_hash_global(service, key, flow_key) as u32
+    }
+
+    #[inline(always)]
+    fn rank_block(&self, service: &ServiceEntry, query: Query, first: u64, best: u64) -> u64 {
+        rank_block_global(service, query.0, first, best)
+    }
+
+    #[inline(always)]
     fn rank_row(&self, service: &ServiceEntry, query: Query, first: u64, best: u64) -> u64 {
         rank_row_global(service, query.0, first, best)
     }
@@ -118,6 +133,41 @@ impl Services for Maps {
     fn is_in_row(&self, service: &ServiceEntry, target_backend: &ServiceFlow, first: u32) -> bool {
         is_in_row_global(service, target_backend, first) != 0
     }
+}
+
+/// Hashes a connection for rendezvous hashing. This is a separate function, because the BPF stack
+/// has no room for its temporary values in addition to the nested loops.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn connection_hash_global(
+    service: *const ServiceEntry,
+    key: *const ServiceKey,
+    flow_key: *const ServiceFlowKey,
+) -> u64 {
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
+    let (Some(service), Some(key), Some(flow_key)) =
+        (unsafe { (service.as_ref(), key.as_ref(), flow_key.as_ref()) })
+    else {
+        return 0;
+    };
+    tuple_hash(key, service, &flow_key.client, flow_key.client_port).into()
+}
+
+/// Ranks up to 2,048 backends or clusters for rendezvous hashing. Takes the lowest rank so far as
+/// `best`, and returns the new lowest rank. See [`Services::rank_block`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn rank_block_global(
+    service: *const ServiceEntry,
+    query: u64,
+    first: u64,
+    best: u64,
+) -> u64 {
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
+    let Some(service) = (unsafe { service.as_ref() }) else {
+        return best;
+    };
+    rank_block(&Maps, service, Query(query), first, best)
 }
 
 /// Ranks up to 64 backends or clusters for rendezvous hashing. Takes the lowest rank so far as

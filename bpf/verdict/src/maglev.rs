@@ -7,7 +7,7 @@
 //! - A table depends only on addresses, ports and weights of the backends, so that all nodes of all clusters
 //!   compute the same one.
 //! - When a backend leaves, its slots are reassigned, and few others change unless the table gets shorter. So tables serve for
-//!   weights, and consistent hashing uses [scores](crate::rendezvous) except for the largest services.
+//!   weights, and consistent hashing uses [scores](crate::rendezvous).
 
 use landbridge_bpf_maps::Backend;
 

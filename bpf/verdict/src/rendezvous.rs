@@ -6,7 +6,7 @@
 //! - A score does not depend on the other backends. So when backends leave or lose weight, no connection of another backend moves.
 //!   A [lookup table](crate::maglev) cannot promise that unless it is large, and has the same length for all services.
 //! - The result depends only on the current backends, so all nodes agree, whenever they have started.
-//! - A new connection costs one hash for each backend. Services with more than [`MAX_BACKENDS`] use the largest lookup table.
+//! - A new connection costs one hash for each backend.
 //!
 //! With cluster weights, a backend gains weight when another backend of its cluster leaves, and would take connections from
 //! other clusters. [`Algorithm::MaglevByCluster`] therefore selects a cluster first. Both algorithms rank the backends of
@@ -20,11 +20,14 @@ use crate::hash::Hash;
 use crate::selection::Services;
 use crate::stack::reloaded;
 
-/// The number of iterations in each of the two nested loops that score a service's backends. A
+/// Three nested loops score the backends of a service, which are divided into blocks and rows. A
 /// single long loop would be too costly for the BPF verifier, which follows every iteration.
+const BLOCKS: u64 = MAX_BACKENDS as u64 / BLOCK_LEN;
+const BLOCK_LEN: u64 = ROWS_PER_BLOCK * ROW_LEN;
+const ROWS_PER_BLOCK: u64 = 32;
 const ROW_LEN: u64 = 64;
 /// The largest number of backends for which a service uses rendezvous hashing.
-pub const MAX_BACKENDS: u32 = 1 << 12;
+pub const MAX_BACKENDS: u32 = 1 << 16;
 
 /// The number of low bits in a backend's rank that hold its index within the service. The higher
 /// bits hold its rendezvous hashing score.
@@ -42,13 +45,6 @@ const CLUSTER_IDS: u32 = 512;
 const ONE: u64 = 1 << 32;
 /// The natural logarithm of 2 with 32 fractional bits.
 const LN_2: u64 = 0xb172_17f8;
-
-/// Whether a service needs a Maglev table, because it has too many backends for rendezvous hashing.
-#[must_use]
-pub const fn needs_table(algorithm: Algorithm, backends: usize) -> bool {
-    matches!(algorithm, Algorithm::Maglev | Algorithm::MaglevByCluster)
-        && backends > MAX_BACKENDS as usize
-}
 
 /// Returns the number of [`weight_slots`] that follow the lookup table of a service.
 ///
@@ -136,30 +132,46 @@ pub fn best_position<S: Services>(
     }
 
     let scope = if service.algorithm == Algorithm::MaglevByCluster as u8 {
+        // All clusters fit into the first block.
         let query = Query::new(connection, Query::CLUSTERS);
-        let mut best = UNRANKED;
-        for row in 0..u64::from(CLUSTER_IDS) / ROW_LEN {
-            best = maps.rank_row(service, query, row * ROW_LEN, best);
-        }
-        best % u64::from(MAX_BACKENDS)
+        maps.rank_block(service, query, 0, UNRANKED) % u64::from(MAX_BACKENDS)
     } else {
         Query::ALL_BACKENDS
     };
     let query = Query::new(connection, scope);
 
     let mut best = UNRANKED;
-    for row in 0..ROW_LEN {
-        let first = row * ROW_LEN;
+    for block in 0..BLOCKS {
+        let first = block * BLOCK_LEN;
         if is_past_end(service, first) {
             break;
         }
-        best = maps.rank_row(service, query, first, best);
+        best = maps.rank_block(service, query, first, best);
     }
 
     if best == UNRANKED {
         return None;
     }
     u32::try_from(best % u64::from(MAX_BACKENDS)).ok()
+}
+
+/// Calls [`rank_row`] for up to 32 rows, starting at position `first`, and returns the lowest rank.
+#[inline(always)]
+pub fn rank_block<S: Services + ?Sized>(
+    maps: &S,
+    service: &ServiceEntry,
+    query: Query,
+    first: u64,
+    mut best: u64,
+) -> u64 {
+    for row in 0..ROWS_PER_BLOCK {
+        let position = first.wrapping_add(row * ROW_LEN);
+        if is_past_end(service, position) {
+            break;
+        }
+        best = maps.rank_row(service, query, position, best);
+    }
+    best
 }
 
 /// Calls [`rank_one`] for up to 64 positions, starting at `first`, and returns the lowest rank.

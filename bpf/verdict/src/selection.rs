@@ -8,11 +8,11 @@
 
 use landbridge_bpf_maps::{
     Address, AffinityEntry, AffinityKey, Algorithm, Backend, SLOTS_PER_GROUP, ServiceEntry,
-    ServiceFlow, ServiceKey, SlotGroup,
+    ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup,
 };
 
 use crate::hash::Hash;
-use crate::rendezvous::{Query, rank_one, rank_row};
+use crate::rendezvous::{Query, rank_block, rank_one, rank_row};
 use crate::service_nat::{is_in_row, search_step};
 
 /// Access to the maps for backend selection. Lookups return references, because the BPF stack is too
@@ -45,6 +45,23 @@ pub trait Services {
         step: u32,
     ) -> u32 {
         search_step(self, service, target, index, step)
+    }
+
+    /// Hashes a connection for rendezvous hashing. See [`tuple_hash`].
+    #[inline(always)]
+    fn connection_hash(
+        &self,
+        service: &ServiceEntry,
+        key: &ServiceKey,
+        flow_key: &ServiceFlowKey,
+    ) -> u32 {
+        tuple_hash(key, service, &flow_key.client, flow_key.client_port)
+    }
+
+    /// Scores up to 2,048 backends or clusters for rendezvous hashing. See [`rank_block`].
+    #[inline(always)]
+    fn rank_block(&self, service: &ServiceEntry, query: Query, first: u64, best: u64) -> u64 {
+        rank_block(self, service, query, first, best)
     }
 
     /// Scores up to 64 backends or clusters for rendezvous hashing. See [`rank_row`].

@@ -264,7 +264,7 @@ pub fn consistent_position<S: Services>(
         return None;
     }
 
-    let connection = tuple_hash(key, service, &flow_key.client, flow_key.client_port);
+    let connection = maps.connection_hash(service, key, flow_key);
     best_position(maps, service, connection.wrapping_add(attempt))
 }
 

@@ -101,7 +101,13 @@ fn a_node_without_state_selects_the_same_backends_after_others_have_left() {
         }
     }
 
-    for (count, affected, weight) in [(3, 1, 0), (3, 1, 2), (30, 10, 0), (100, 60, 0)] {
+    for (count, affected, weight) in [
+        (3, 1, 0),
+        (3, 1, 2),
+        (30, 10, 0),
+        (100, 60, 0),
+        (6000, 2500, 0),
+    ] {
         let mut weights = vec![10; count];
         let before = select(Algorithm::Maglev, &weights);
         weights[..affected].fill(weight);

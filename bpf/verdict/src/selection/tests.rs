@@ -340,3 +340,33 @@ fn consistent_hashing_moves_only_the_connections_of_backends_that_fail_or_drain(
         );
     }
 }
+
+#[test]
+fn consistent_hashing_covers_services_of_every_size() {
+    let winner = |backends: &[Backend], has_weights: bool, connection: u32| {
+        let mut maps = Maps::default();
+        let mut entry = maps.serve(0, backends, false);
+        // Weights apply if the service has a lookup table. Its content does not matter.
+        entry.maglev_len = u32::from(has_weights);
+        best_position(&maps, &entry, connection).expect("a backend is selected") as usize
+    };
+
+    for count in [64_u16, 65, 2_048, 2_049, 4_096, 4_097, 65_521] {
+        for (has_weights, connection) in [(false, 1), (false, 2), (true, 3), (true, 4)] {
+            let numbered_backend = |number: u16| Backend {
+                port: number.to_be_bytes(),
+                ..backend(1, if has_weights { 1 + number % 3 } else { 1 })
+            };
+            let mut backends: Vec<Backend> = (0..count).map(numbered_backend).collect();
+            let position = winner(&backends, has_weights, connection);
+
+            // The same backend wins in the last position, and after any number of others have left.
+            let last = backends.len() - 1;
+            backends.swap(position, last);
+            for removed in [0, 1, last / 10, last - 1] {
+                let found = removed + winner(&backends[removed..], has_weights, connection);
+                assert_eq!(found, last, "{removed} of {count} backends have left");
+            }
+        }
+    }
+}
