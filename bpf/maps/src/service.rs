@@ -304,8 +304,9 @@ impl Backend {
 
 /// The number of Maglev lookup table entries that one element of the `MAGLEV` array holds.
 pub const SLOTS_PER_GROUP: u32 = 32;
-/// Default number of entries of the `MAGLEV` map.
-pub const MAGLEV_LEN: u32 = 1 << 16;
+/// The default limit to which the `MAGLEV` map can grow. It is enough for 10,000 lookup tables with
+/// 20 backends each.
+pub const MAGLEV_LEN: u32 = 1 << 20;
 
 /// A chunk of 32 entries of a Maglev lookup table. Value of the `MAGLEV` map, a `BPF_MAP_TYPE_ARRAY`.
 ///

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use landbridge_bpf_maps::{Endpoint, PolicySet};
+use landbridge_bpf_maps::{BACKENDS_LEN, Endpoint, MAGLEV_LEN, PolicySet};
 use landbridge_kvstore_schema::{
     BalanceAlgorithm, ExternalAccess, LabelExpression, LabelOperator, LoadBalancing, LocalService,
     Policy, PolicyPeer, PolicyPort, PolicyRule, Protocol, Selector,
@@ -317,6 +317,47 @@ fn large_services_do_not_take_the_room_of_small_ones() {
             "{name}"
         );
         assert_eq!(mesh.problems(), []);
+    }
+}
+
+#[test]
+fn ten_thousand_weighted_maglev_services_fit_into_the_default_maps() {
+    // A single service must fit into its part of each map.
+    const SERVICES: usize = 10_000;
+    let limits = MapLimits {
+        backends: BACKENDS_LEN as usize / SERVICES,
+        tables: MAGLEV_LEN as usize / SERVICES,
+        ..MapLimits::NONE
+    };
+    let ports = vec![("", Protocol::Tcp, 8080)];
+    let remote_backends = ["10.2.1.9", "10.2.2.9"].map(|text| (text, ports.clone()));
+
+    for (local_backends, local_weight) in [(1, 50), (3, 90), (7, 99), (18, 50)] {
+        let mut weighted = service(1, 1, 0, local_backends);
+        weighted.global = true;
+        weighted.shared = true;
+        weighted.balance.algorithm = BalanceAlgorithm::Maglev;
+        weighted.balance.weights = [
+            (cluster("a"), local_weight),
+            (cluster("b"), 100 - local_weight),
+        ]
+        .into();
+
+        let mut mesh = mesh_within(limits);
+        put(&mut mesh, &local_service("shop/cart", &weighted)).unwrap();
+        put(
+            &mut mesh,
+            &service_record("b", "shop/cart", &remote_backends),
+        )
+        .unwrap();
+
+        let desired = mesh.desired();
+        let mut backends = desired.services.values().flat_map(|spec| &spec.backends);
+        assert!(
+            backends.any(|backend| backend.weight > 1),
+            "{local_backends} local backends"
+        );
+        assert_eq!(mesh.problems(), [], "{local_backends} local backends");
     }
 }
 
