@@ -27,9 +27,13 @@
 //! - Named ports are resolved for each pod (`named_ports`).
 //! - Selectors may use labels that are not part of identities. Pods that differ in such labels get
 //!   separate rule sets, and rules match such peers by address (`peer_addresses`).
+//! - The work that a namespace can cause is limited (`budget`). Policies that exceed the limit are
+//!   treated like policies that do not fit into the maps.
 
 mod address_rules;
+mod admission;
 mod authentication;
+mod budget;
 pub(crate) mod cidr_identities;
 mod explanation;
 mod hosts;
@@ -49,6 +53,7 @@ mod subject;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ptr;
 use std::sync::Arc;
 
 use landbridge_bpf_maps::{
@@ -56,7 +61,7 @@ use landbridge_bpf_maps::{
 };
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, DnsPattern, Labels, LocalPod, NamedPort, NamespacedName,
-    NumericIdentity, Policy, PolicyPeer, PolicyRule, RecordError, Selector,
+    NumericIdentity, Policy, RecordError, Selector,
 };
 
 use crate::nodes::topology::Topology;
@@ -75,7 +80,9 @@ pub use proxy_rules::{
 pub use requests::{HttpMatcher, Request, RequestTarget};
 pub(crate) use subject::NAMESPACE_LABEL;
 
+use admission::SectionCache;
 use authentication::Authentication;
+use budget::Budget;
 use cidr_identities::CidrIdentities;
 use explanation::ActivePolicies;
 use named_ports::Receivers;
@@ -105,9 +112,8 @@ pub(crate) struct Policies {
     /// each with the map that was full.
     without_room: BTreeMap<NamespacedName, FullMap>,
     /// A cache of policy rules whose selectors are resolved to the current identities, filled when
-    /// a pod needs them. A value is `None` if the policy has more rules than fit into the policy
-    /// map.
-    resolved: BTreeMap<NamespacedName, BTreeMap<BTreeSet<NamedPort>, Option<Arc<ResolvedPolicy>>>>,
+    /// a pod needs them.
+    resolved: SectionCache,
     /// The IP families of local pods ([`PolicyContext::pod_families`]) for which the rules in
     /// `resolved` were computed.
     pod_families: IpFamilies,
@@ -150,8 +156,8 @@ struct SelectedPolicies {
 /// if the policy has no rules for it.
 #[derive(Clone, Debug, Default)]
 struct ResolvedPolicy {
-    ingress: Option<RuleSet>,
-    egress: Option<RuleSet>,
+    ingress: Option<Arc<RuleSet>>,
+    egress: Option<Arc<RuleSet>>,
     /// Whether ingress traffic that no rule denies is allowed. See
     /// [`Policy::ingress_default_allow`].
     ingress_default_allow: bool,
@@ -405,32 +411,33 @@ impl Policies {
         context: &PolicyContext<'_>,
     ) -> (BTreeMap<Subject, EndpointRules>, RuleMaps) {
         self.peer_problems.clear();
-        self.resolve_peer_addresses(context);
 
         // Find the policies that select each group of pods, and resolve their rules.
         self.update_subjects(pods, context);
         let no_labels = Labels::default();
         let subjects = self.subjects_with_labels(context.records, &no_labels);
         self.update_selected(&subjects);
+        let unresolved = self.resolve_peer_addresses(context);
         self.refresh_caches(context);
-        self.without_room.clear();
-        self.active = subjects
-            .iter()
-            .filter(|(_, labels)| labels.is_some())
-            .map(|(subject, _)| (subject.clone(), self.selecting(subject, context)))
-            .collect();
+        let ranks = self.update_active(&unresolved, context);
 
         // Merge the policies of each group of pods, and assign IDs to the resulting rule sets and
-        // their CIDRs.
-        let merged = self.merge_within_limits(subjects.keys(), context);
-        let used_sets = merged.values().flat_map(ResolvedPolicy::rule_sets);
+        // their CIDRs. Merging has a budget too, so the cheapest groups go first.
+        let mut cheapest_first: Vec<&Subject> = subjects.keys().collect();
+        cheapest_first.sort_by_cached_key(|&subject| ranks.get(subject).copied());
+        let merged = self.merge_within_limits(cheapest_first.into_iter(), context);
+        let used_sets = distinct_rule_sets(merged.values());
         self.cidr_identities =
-            CidrIdentities::new(used_sets.clone().flat_map(RuleSet::cidrs).collect());
-        self.rule_sets.assign(used_sets.cloned());
+            CidrIdentities::new(used_sets.values().flat_map(|rules| rules.cidrs()).collect());
+        self.rule_sets.assign(used_sets.values().copied().cloned());
 
+        let ids: BTreeMap<_, _> = used_sets
+            .iter()
+            .map(|(address, rules)| (*address, self.rule_sets.get(rules)))
+            .collect();
         let rules_by_subject = merged
             .iter()
-            .map(|(subject, rules)| (subject.clone(), self.endpoint_rules(rules)))
+            .map(|(subject, rules)| (subject.clone(), Self::endpoint_rules(rules, &ids)))
             .collect();
         let mut rule_maps = self.rule_sets.entries();
         self.add_known_identities(&mut rule_maps.policy, context);
@@ -475,35 +482,21 @@ impl Policies {
         subjects
     }
 
-    /// Drops the cached rules and selectors of policies that no longer select a local pod. Drops all
-    /// cached rules if the named ports of destination pods or the local IP families have changed.
+    /// Drops all cached rules if the named ports of destination pods or the local IP families have
+    /// changed.
     fn refresh_caches(&mut self, context: &PolicyContext<'_>) {
         let used_policies: BTreeSet<_> = self
             .selected
             .values()
             .flat_map(|selected| &selected.names)
             .collect();
-        self.resolved.retain(|name, _| used_policies.contains(name));
         let used_policies = used_policies
             .into_iter()
-            .filter_map(|name| self.records.get_key_value(name));
-        let used_policies: Vec<_> = used_policies.collect();
-        self.selectors.retain(
-            &used_policies
-                .iter()
-                .flat_map(|(_, policy)| selectors_of(policy))
-                .collect(),
-        );
+            .filter_map(|name| self.records.get(name));
 
-        let has_other_receivers = self
-            .receivers
-            .update(used_policies.iter().map(|(_, policy)| *policy), context);
+        let has_other_receivers = self.receivers.update(used_policies, context);
         let has_other_families =
             std::mem::replace(&mut self.pod_families, context.pod_families) != context.pod_families;
-        let problems = used_policies
-            .iter()
-            .filter_map(|(name, policy)| context.receiver_problem(name, policy, &self.receivers));
-        self.peer_problems.extend(problems);
         if has_other_receivers || has_other_families {
             self.resolved.clear();
         }
@@ -511,30 +504,62 @@ impl Policies {
 
     /// Replaces the parts of policy rules that security identities cannot express, such as
     /// references to services, with the IP addresses that they currently match.
-    fn resolve_peer_addresses(&mut self, context: &PolicyContext<'_>) {
-        for (name, policy) in &self.by_address {
-            let (resolved, problem) = peer_addresses::with_addresses(
+    ///
+    /// Returns the policies for which this exceeds the budget of their namespace.
+    fn resolve_peer_addresses(&mut self, context: &PolicyContext<'_>) -> BTreeSet<NamespacedName> {
+        // The policies of pods on other nodes must not use up the budget that local pods need.
+        let mut policies: Vec<_> = self.by_address.iter().collect();
+        policies.sort_by_cached_key(|&(name, policy)| {
+            let is_local = self
+                .selected
+                .values()
+                .any(|selected| selected.names.contains(name));
+            (!is_local, budget::length_of(peer_addresses::rules(policy)))
+        });
+
+        let mut budgets = BTreeMap::<Option<String>, Budget>::new();
+        let mut unresolved = BTreeSet::new();
+        for (name, policy) in policies {
+            let budget = budgets
+                .entry(budget::namespace_of(name))
+                .or_insert_with_key(|namespace| {
+                    Budget::for_policies_of(namespace.as_deref(), context.limits)
+                });
+            let Some((resolved, problem)) = peer_addresses::with_addresses(
                 name,
                 policy,
                 &mut self.selectors_by_address,
+                budget,
                 context,
-            );
+            ) else {
+                // Release the addresses that an earlier pass may have resolved.
+                self.records.insert(name.clone(), policy.clone());
+                self.resolved.remove(name);
+                unresolved.insert(name.clone());
+                continue;
+            };
+
             self.peer_problems.extend(problem);
             if self.records.get(name) != Some(&resolved) {
                 self.records.insert(name.clone(), resolved);
                 self.resolved.remove(name);
             }
         }
+        unresolved
     }
 
     /// Returns the IDs under which a policy's ingress and egress rules are stored in the BPF policy
     /// map, with bitmaps that let the datapath skip lookups that cannot match.
-    fn endpoint_rules(&self, policy: &ResolvedPolicy) -> EndpointRules {
-        let ingress = policy.ingress.as_ref();
-        let egress = policy.egress.as_ref();
+    fn endpoint_rules(
+        policy: &ResolvedPolicy,
+        ids: &BTreeMap<*const RuleSet, PolicySet>,
+    ) -> EndpointRules {
+        let ingress = policy.ingress.as_deref();
+        let egress = policy.egress.as_deref();
+        let id_of = |rules: &RuleSet| ids[&ptr::from_ref(rules)];
         EndpointRules {
-            ingress: ingress.map_or(PolicySet::NOT_ENFORCED, |rules| self.rule_sets.get(rules)),
-            egress: egress.map_or(PolicySet::NOT_ENFORCED, |rules| self.rule_sets.get(rules)),
+            ingress: ingress.map_or(PolicySet::NOT_ENFORCED, id_of),
+            egress: egress.map_or(PolicySet::NOT_ENFORCED, id_of),
             port_prefixes: policy
                 .rule_sets()
                 .fold(0, |prefixes, rules| prefixes | rules.port_prefixes()),
@@ -557,9 +582,19 @@ impl Policies {
             size: limits.cidrs,
         };
 
-        let mut merged = BTreeMap::new();
+        let namespaces = namespaces_of(&self.subjects);
+        let mut mergers = BTreeMap::<&str, Merger>::new();
+        let mut results = Vec::new();
         for subject in subjects {
-            let rules = merge(self.active.get(subject), limits.policy);
+            let merger = mergers
+                .entry(namespaces[subject])
+                .or_insert_with(|| Merger::new(limits));
+            results.push((subject, merger.merge(self.active.get(subject))));
+        }
+        drop(mergers);
+
+        let mut merged = BTreeMap::new();
+        for (subject, rules) in results {
             merged.insert(
                 subject.clone(),
                 rules.unwrap_or_else(|| self.block(subject, policy_map)),
@@ -603,19 +638,26 @@ impl Policies {
         size: impl Fn(&RuleSet) -> usize,
         limit: usize,
     ) -> Vec<Subject> {
-        let subjects: BTreeSet<_> = self
-            .subjects
-            .iter()
-            .map(|(pod, subject)| (pod.namespace.as_str(), subject))
-            .collect();
-        let rule_sets = subjects.into_iter().flat_map(|(namespace, subject)| {
-            merged[subject]
-                .rule_sets()
-                .map(move |rules| (namespace, rules))
-        });
-        let without_room = rule_sets::without_room(&rule_sets.collect::<Vec<_>>(), size, limit);
+        let mut by_namespace = BTreeMap::<&str, Vec<&ResolvedPolicy>>::new();
+        for (pod, subject) in &self.subjects {
+            by_namespace
+                .entry(pod.namespace.as_str())
+                .or_default()
+                .push(&merged[subject]);
+        }
+        let mut rule_sets = Vec::new();
+        for (namespace, policies) in by_namespace {
+            let distinct = distinct_rule_sets(policies.into_iter());
+            rule_sets.extend(distinct.into_values().map(|rules| (namespace, rules)));
+        }
+
+        let without_room = rule_sets::without_room(&rule_sets, size, limit);
+        let mut left_out = distinct_rule_sets(merged.values());
+        left_out.retain(|_, rules| without_room.contains(*rules));
         let is_without_room = |(_, rules): &(_, &ResolvedPolicy)| {
-            rules.rule_sets().any(|rules| without_room.contains(rules))
+            rules
+                .rule_sets()
+                .any(|rules| left_out.contains_key(&ptr::from_ref(rules)))
         };
         merged
             .iter()
@@ -721,66 +763,13 @@ impl Policies {
         readable.chain(&self.unreadable)
     }
 
-    /// Returns the resolved rules of the policies that select a group of local pods.
-    ///
-    /// A policy that cannot be decoded or does not fit into the maps blocks all traffic of these
-    /// pods, so the other policies do not matter.
-    fn selecting(&mut self, subject: &Subject, context: &PolicyContext<'_>) -> ActivePolicies {
-        let names = || {
-            self.selected
-                .get(subject)
-                .into_iter()
-                .flat_map(|selected| &selected.names)
-        };
-        let unreadable = names().filter(|name| self.unreadable.contains_key(*name));
-        let mut blocking_policies: Vec<NamespacedName> = unreadable.cloned().collect();
-
-        let mut resolved = ActivePolicies::new();
-        for (name, policy) in names().filter_map(|name| self.records.get_key_value(name)) {
-            // A port name in an ingress rule can mean a different port number for each pod, so
-            // include the pod's ports with those names in the cache key.
-            let port_names = named_ports::ingress_names([policy].into_iter());
-            let ports = subject
-                .ports
-                .iter()
-                .filter(|port| port_names.contains(port.name.as_str()));
-            let ports: BTreeSet<NamedPort> = ports.cloned().collect();
-            let cached_rules = self.resolved.entry(name.clone()).or_default();
-            let rules = cached_rules.entry(ports).or_insert_with_key(|ports| {
-                context
-                    .resolve(name, policy, ports, &self.receivers, &mut self.selectors)
-                    .map(Arc::new)
-            });
-
-            if let Some(rules) = rules {
-                resolved.push((name.clone(), Arc::clone(rules)));
-            } else {
-                // This policy alone has more rules than fit into the policy map.
-                self.without_room
-                    .insert(name.clone(), full_policy_map(context.limits.policy));
-                blocking_policies.push(name.clone());
-            }
-        }
-
-        if blocking_policies.is_empty() {
-            return resolved;
-        }
-        blocking_policies
-            .into_iter()
-            .map(|name| (name, Arc::new(ResolvedPolicy::deny_all())))
-            .collect()
-    }
-
     /// Blocks all traffic of a group of pods whose rules do not fit into a BPF map. Their largest
     /// policy is reported as the cause.
     fn block(&mut self, subject: &Subject, map: FullMap) -> ResolvedPolicy {
         let policies = self.active.remove(subject).unwrap_or_default();
         if let Some((name, _)) = policies.into_iter().max_by_key(|(_, rules)| rules.len()) {
             self.without_room.insert(name.clone(), map);
-            self.active.insert(
-                subject.clone(),
-                vec![(name, Arc::new(ResolvedPolicy::deny_all()))],
-            );
+            self.active.insert(subject.clone(), blocked_by(vec![name]));
         }
         ResolvedPolicy::deny_all()
     }
@@ -811,9 +800,8 @@ fn room_for_rules(
     merged: &BTreeMap<Subject, ResolvedPolicy>,
     context: &PolicyContext<'_>,
 ) -> usize {
-    let rules = merged
-        .values()
-        .flat_map(ResolvedPolicy::rule_sets)
+    let rules = distinct_rule_sets(merged.values())
+        .into_values()
         .flat_map(RuleSet::keys);
     let known_identities: usize = denied_clusters(rules, context)
         .iter()
@@ -824,15 +812,31 @@ fn room_for_rules(
     map_size - known_identities.min(map_size / 2)
 }
 
-/// Returns the label selectors with which a policy's rules match peer pods.
-fn selectors_of(policy: &Policy) -> impl Iterator<Item = &Selector> {
-    let peers = peer_addresses::rules(policy)
-        .filter_map(PolicyRule::own_peers)
-        .flatten();
-    peers.filter_map(|peer| match peer {
-        PolicyPeer::Pods(selector) => Some(selector),
-        PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => None,
-    })
+/// Returns the active policies of a pod whose traffic the given policies block.
+fn blocked_by(policies: Vec<NamespacedName>) -> ActivePolicies {
+    policies
+        .into_iter()
+        .map(|name| (name, ResolvedPolicy::deny_all()))
+        .collect()
+}
+
+/// Returns the namespace of each group of local pods.
+fn namespaces_of(subjects: &BTreeMap<NamespacedName, Subject>) -> BTreeMap<&Subject, &str> {
+    subjects
+        .iter()
+        .map(|(pod, subject)| (subject, pod.namespace.as_str()))
+        .collect()
+}
+
+/// Returns the rule sets of `policies` by their address in memory, so that a large rule set that
+/// many pods share is read only once. The order is arbitrary.
+fn distinct_rule_sets<'a>(
+    policies: impl Iterator<Item = &'a ResolvedPolicy>,
+) -> BTreeMap<*const RuleSet, &'a RuleSet> {
+    policies
+        .flat_map(ResolvedPolicy::rule_sets)
+        .map(|rules| (ptr::from_ref(rules), rules))
+        .collect()
 }
 
 /// Returns the pseudo-identity with which rules match a cluster's pods whose identity is unknown.
@@ -868,8 +872,11 @@ fn denied_clusters<'a, 'k>(
 }
 
 impl ResolvedPolicy {
-    fn rule_sets(&self) -> impl Iterator<Item = &RuleSet> + Clone {
-        self.ingress.iter().chain(&self.egress)
+    fn rule_sets(&self) -> impl Iterator<Item = &RuleSet> {
+        self.ingress
+            .as_deref()
+            .into_iter()
+            .chain(self.egress.as_deref())
     }
 
     /// Returns the total number of rules and CIDRs in the policy's ingress and egress rule sets.
@@ -882,51 +889,96 @@ impl ResolvedPolicy {
     /// Returns a policy with empty ingress and egress rule sets, which denies all traffic.
     fn deny_all() -> Self {
         Self {
-            ingress: Some(RuleSet::default()),
-            egress: Some(RuleSet::default()),
+            ingress: Some(Arc::default()),
+            egress: Some(Arc::default()),
             ..Self::default()
         }
     }
 }
 
-/// Merges the policies of a pod into one rule set per direction. A direction allows unmatched
-/// traffic only if all policies for that direction do. If `policies` is `None`, because the pod's
-/// labels are unknown, all traffic is denied.
-///
-/// Returns `None` as soon as there are more than `limit` rules, which would not fit into the map.
-fn merge(policies: Option<&ActivePolicies>, limit: usize) -> Option<ResolvedPolicy> {
-    let Some(policies) = policies else {
-        return Some(ResolvedPolicy::deny_all());
-    };
+/// Merges the policies of one namespace's pods. Pods with the same rules in a direction share
+/// the resulting rule set.
+struct Merger {
+    /// The size of the policy map.
+    limit: usize,
+    cidr_budget: Budget,
+    /// The result for each list of rule sets, which are identified by their address in memory.
+    /// Policies share a rule set only if they also agree on allowing traffic by default.
+    results: BTreeMap<Vec<*const RuleSet>, Option<Arc<RuleSet>>>,
+}
 
-    let mut merged = ResolvedPolicy {
-        ingress_default_allow: true,
-        egress_default_allow: true,
-        ..ResolvedPolicy::default()
-    };
-    for (_, policy) in policies {
-        if merged.rule_sets().any(|rules| rules.len() > limit) {
-            return None;
-        }
-        if let Some(rules) = &policy.ingress {
-            merged.ingress.get_or_insert_default().extend(rules);
-            merged.ingress_default_allow &= policy.ingress_default_allow;
-        }
-        if let Some(rules) = &policy.egress {
-            merged.egress.get_or_insert_default().extend(rules);
-            merged.egress_default_allow &= policy.egress_default_allow;
+impl Merger {
+    fn new(limits: MapLimits) -> Self {
+        Self {
+            limit: limits.policy,
+            cidr_budget: Budget::new(limits),
+            results: BTreeMap::new(),
         }
     }
 
-    for (rules, default_allow) in [
-        (&mut merged.ingress, merged.ingress_default_allow),
-        (&mut merged.egress, merged.egress_default_allow),
-    ] {
-        let Some(rules) = rules else { continue };
-        rules.number_cidrs(limit)?;
-        if default_allow {
-            rules.extend(&RuleSet::allowing_all());
+    /// Merges the policies of a pod into one rule set per direction. A direction allows unmatched
+    /// traffic only if all policies for that direction do. If `policies` is `None`, because the
+    /// pod's labels are unknown, all traffic is denied.
+    ///
+    /// Returns `None` as soon as the rules exceed the policy map or the budget.
+    fn merge(&mut self, policies: Option<&ActivePolicies>) -> Option<ResolvedPolicy> {
+        let Some(policies) = policies else {
+            return Some(ResolvedPolicy::deny_all());
+        };
+
+        let mut merged = ResolvedPolicy {
+            ingress_default_allow: true,
+            egress_default_allow: true,
+            ..ResolvedPolicy::default()
+        };
+        let mut ingress = Vec::new();
+        let mut egress = Vec::new();
+        for (_, policy) in policies {
+            if let Some(rules) = policy.ingress.as_deref() {
+                ingress.push(rules);
+                merged.ingress_default_allow &= policy.ingress_default_allow;
+            }
+            if let Some(rules) = policy.egress.as_deref() {
+                egress.push(rules);
+                merged.egress_default_allow &= policy.egress_default_allow;
+            }
         }
+
+        if !ingress.is_empty() {
+            merged.ingress = Some(self.merge_direction(&ingress, merged.ingress_default_allow)?);
+        }
+        if !egress.is_empty() {
+            merged.egress = Some(self.merge_direction(&egress, merged.egress_default_allow)?);
+        }
+        Some(merged)
     }
-    Some(merged)
+
+    fn merge_direction(
+        &mut self,
+        rule_sets: &[&RuleSet],
+        default_allow: bool,
+    ) -> Option<Arc<RuleSet>> {
+        // The result does not depend on the order of the rule sets, or on duplicates.
+        let distinct: BTreeMap<*const RuleSet, &RuleSet> = rule_sets
+            .iter()
+            .map(|&rules| (ptr::from_ref(rules), rules))
+            .collect();
+        let addresses = distinct.keys().copied().collect();
+        let result = self.results.entry(addresses).or_insert_with(|| {
+            let mut merged = RuleSet::default();
+            for rules in distinct.values() {
+                merged.extend(rules);
+                if merged.len() > self.limit {
+                    return None;
+                }
+            }
+
+            merged.number_cidrs(self.limit, &mut self.cidr_budget)?;
+            if default_allow {
+                merged.extend(&RuleSet::allowing_all());
+            }
+            Some(Arc::new(merged))
+        });
+        result.clone()
+    }
 }

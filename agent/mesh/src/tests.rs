@@ -21,6 +21,7 @@ mod nodes_and_pods;
 mod other_cni;
 mod outliers;
 mod policy;
+mod policy_budget;
 mod policy_explanation;
 mod prefilter;
 mod preview;

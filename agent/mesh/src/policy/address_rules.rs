@@ -20,6 +20,7 @@ use std::ops::Range;
 use landbridge_bpf_maps::{BlockEntry, PeerKind, PolicyKey, PolicyVerdict, identity};
 use landbridge_kvstore_schema::IpPrefix;
 
+use super::budget::{Budget, entry_cost};
 use super::cidr_identities::all_of_family;
 use super::proxy_rules::RuleList;
 use crate::address_ranges::{cidr_key, covers};
@@ -186,10 +187,10 @@ impl AddressRules {
     /// the same rules share a number.
     ///
     /// Returns `None` if the result would exceed `limit` rules, or if the CIDRs overlap so much
-    /// that computing the result would take too long.
-    pub(super) fn numbered(&self, limit: usize) -> Option<NumberedRules> {
+    /// that computing the result would take too long or exhaust the budget.
+    pub(super) fn numbered(&self, limit: usize, budget: &mut Budget) -> Option<NumberedRules> {
         let cidrs = self.sorted_cidrs();
-        let rules_per_cidr = self.rules_per_cidr(&cidrs, limit)?;
+        let rules_per_cidr = self.rules_per_cidr(&cidrs, limit, budget)?;
         let ports: Vec<&Ports> = self.0.keys().collect();
 
         let mut numbered = NumberedRules::default();
@@ -197,6 +198,8 @@ impl AddressRules {
         let mut peer_numbers = BTreeMap::from([(Vec::<usize>::new(), 0)]);
         let mut next_number = identity::FIRST_BLOCK;
         for (cidr, rule_indexes) in cidrs.into_iter().zip(rules_per_cidr) {
+            let first_new_rule = numbered.rules.len();
+
             // Returns the number that identifies a set of policy rules. A set that has not been
             // seen before gets the next free number, and its rules are added to the result.
             let mut number_for = |indexes: Vec<usize>| {
@@ -212,6 +215,13 @@ impl AddressRules {
             let outside = number_for(rule_indexes.outside);
             let mesh = number_for(rule_indexes.mesh);
             numbered.blocks.insert(cidr, BlockEntry { outside, mesh });
+
+            let new_rules = numbered.rules[first_new_rule..].iter();
+            budget.spend(
+                new_rules
+                    .map(|(_, _, list)| entry_cost(list.as_ref()))
+                    .sum(),
+            )?;
 
             let is_out_of_numbers = next_number >= identity::FIRST_UNKNOWN_POD;
             if numbered.rules.len() > limit || is_out_of_numbers {
@@ -241,7 +251,12 @@ impl AddressRules {
 
     /// Finds the rules that apply to each of the sorted `cidrs`. Returns `None` if the CIDRs
     /// overlap so much that the work is out of proportion to `limit`, the maximum number of rules.
-    fn rules_per_cidr(&self, cidrs: &[IpPrefix], limit: usize) -> Option<Vec<RuleIndexes>> {
+    fn rules_per_cidr(
+        &self,
+        cidrs: &[IpPrefix],
+        limit: usize,
+        budget: &mut Budget,
+    ) -> Option<Vec<RuleIndexes>> {
         const STEPS_PER_RULE: usize = 4;
 
         let mut rules_per_cidr = vec![RuleIndexes::default(); cidrs.len()];
@@ -250,7 +265,9 @@ impl AddressRules {
             .saturating_add(cidrs.len());
         for (rule_index, blocks) in self.0.values().enumerate() {
             for block in blocks {
-                for cidr_index in block.select(cidrs).into_iter().flatten() {
+                let selected = block.select(cidrs);
+                budget.spend_on_matches(selected.iter().map(ExactSizeIterator::len).sum())?;
+                for cidr_index in selected.into_iter().flatten() {
                     remaining_steps = remaining_steps.checked_sub(1)?;
                     rules_per_cidr[cidr_index].add(rule_index, block);
                 }
@@ -305,7 +322,8 @@ mod tests {
     proptest! {
         #[test]
         fn the_smallest_cidr_around_an_address_has_all_of_its_rules(rules in any_rules()) {
-            let NumberedRules { blocks, rules: numbered } = rules.numbered(usize::MAX).unwrap();
+            let mut budget = Budget::new(crate::MapLimits::NONE);
+            let NumberedRules { blocks, rules: numbered } = rules.numbered(usize::MAX, &mut budget).unwrap();
             for (address, is_outside) in (0..40).flat_map(|last| [(address(last), true), (address(last), false)]) {
                 let around = blocks.iter().filter(|(cidr, _)| covers(cidr_key(**cidr), cidr_key(IpPrefix::host(address))));
                 let entry = around.max_by_key(|(cidr, _)| cidr_key(**cidr).prefix_len).map(|(_, entry)| *entry);

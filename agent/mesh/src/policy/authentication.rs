@@ -21,6 +21,7 @@ use landbridge_kvstore_schema::{
     ObjectName, Policy, Selector, TrustBundle,
 };
 
+use super::budget::{Budget, SCAN_COST};
 use super::proxy_rules::TrustDomain;
 use super::resolution::ports;
 use super::rule_sets::RuleSet;
@@ -147,18 +148,36 @@ impl Authentication {
             std::iter::once((&context.local.cluster, &local_rules)).chain(remote_rules);
 
         let mut added_keys = BTreeMap::<_, MirroredKeys>::new();
-        let mut used_selectors = BTreeSet::new();
+        let mut used_selectors = BTreeSet::<&Selector>::new();
         for (cluster, rules) in rules_by_cluster {
             let relevant_rules = rules
                 .iter()
                 .filter(|rule| pods.values().any(|labels| selects(rule, labels)));
-            let mut rules: Vec<_> = relevant_rules
-                .map(|rule| Mirrored::new(rule, &mut self.selectors, context))
-                .collect();
+            let mut budgets = BTreeMap::<Option<ObjectName>, Budget>::new();
+            let mut rules = Vec::new();
+            for rule in relevant_rules {
+                let namespace = namespace_of(rule);
+                let budget = budgets
+                    .entry(namespace.clone())
+                    .or_insert_with(|| Budget::new(context.limits));
+                let is_scanned = used_selectors.contains(&rule.subject);
+                let scan_cost = if is_scanned { 1 } else { SCAN_COST };
+                if budget.spend(scan_cost).is_some() {
+                    let mirrored = Mirrored::new(rule, &mut self.selectors, context);
+                    used_selectors.insert(&rule.subject);
+                    let matches = mirrored.pods.len() + mirrored.ports.len();
+                    if budget.spend_on_matches(matches).is_some() {
+                        rules.push(mirrored);
+                        continue;
+                    }
+                }
+                self.problem
+                    .get_or_insert_with(|| too_many_keys(namespace.as_ref(), cluster));
+            }
+
             // Start with the rules that need the fewest policy map keys, so that one large rule
             // cannot use up the key limit.
             rules.sort_by_key(Mirrored::len);
-            used_selectors.extend(rules.iter().map(|mirrored| &mirrored.rule.subject));
 
             for (identity, labels) in pods {
                 let pod_rules = rules
@@ -167,7 +186,7 @@ impl Authentication {
                 let pod_keys = added_keys.entry(*identity).or_default();
                 if let Some(skipped_rule) = add_keys(pod_rules, pod_keys) {
                     self.problem
-                        .get_or_insert(skipped_rule.too_many_keys(cluster));
+                        .get_or_insert(too_many_keys(skipped_rule.namespace.as_ref(), cluster));
                 }
             }
         }
@@ -186,6 +205,8 @@ impl Authentication {
         added_keys: &BTreeMap<NumericIdentity, MirroredKeys>,
         mut room: usize,
     ) {
+        let initial_room = room;
+
         // Identical rule sets share their map entries, so each distinct set is counted once.
         let mut counted_sets = BTreeSet::new();
         for (subject, rule_sets) in merged.iter_mut().filter(|(subject, _)| !subject.is_host()) {
@@ -200,7 +221,19 @@ impl Authentication {
                     continue;
                 }
 
-                let mut extended_set = rules.clone().unwrap_or_else(RuleSet::allowing_all);
+                // Many pods may share a large rule set, so avoid copies that cannot fit.
+                if rules
+                    .as_ref()
+                    .is_some_and(|rules| rules.len() > initial_room)
+                {
+                    self.problem = Some(Problem::NoRoomForAuthentication);
+                    continue;
+                }
+
+                let mut extended_set = rules
+                    .as_deref()
+                    .cloned()
+                    .unwrap_or_else(RuleSet::allowing_all);
                 for key in keys {
                     extended_set.authenticate(*key);
                 }
@@ -218,7 +251,7 @@ impl Authentication {
                 }
                 room -= cost;
                 counted_sets.insert(extended_set.clone());
-                *rules = Some(extended_set);
+                *rules = Some(Arc::new(extended_set));
             }
         }
     }
@@ -232,37 +265,40 @@ impl<'a> Mirrored<'a> {
     ) -> Self {
         let mut pods = Vec::new();
         context.pods(&rule.subject, false, selectors, &mut pods);
-        // Recover the policy's namespace from the last namespace expression in its pod selector.
-        // The apiserver appends that expression, and removes expressions for other namespaces.
-        let namespace = rule
-            .subject
-            .expressions
-            .iter()
-            .rfind(|expression| expression.key.key == NAMESPACE_LABEL);
         Self {
             rule,
-            namespace: namespace
-                .and_then(|expression| ObjectName::new(expression.values.first()?).ok()),
+            namespace: namespace_of(rule),
             pods,
             ports: ports(Some(&rule.ports)),
         }
     }
 
-    /// Returns the problem to report if this rule of `cluster` needs too many policy keys.
-    fn too_many_keys(&self, cluster: &ClusterName) -> Problem {
-        let policies = match &self.namespace {
-            Some(name) => format!("namespace {name}"),
-            None => "clusterwide policies".to_owned(),
-        };
-        Problem::TooManyAuthenticationRules {
-            cluster: cluster.clone(),
-            policies,
-            limit: MAX_KEYS_PER_NAMESPACE,
-        }
-    }
-
     fn len(&self) -> usize {
         self.pods.len() * self.ports.len()
+    }
+}
+
+/// Recovers the namespace of a rule's policy from the last namespace expression in its pod selector.
+/// The apiserver appends that expression, and removes expressions for other namespaces.
+fn namespace_of(rule: &AuthenticationRule) -> Option<ObjectName> {
+    let expression = rule
+        .subject
+        .expressions
+        .iter()
+        .rfind(|expression| expression.key.key == NAMESPACE_LABEL)?;
+    ObjectName::new(expression.values.first()?).ok()
+}
+
+/// Returns the problem to report if the rules of a namespace in `cluster` need too many policy keys.
+fn too_many_keys(namespace: Option<&ObjectName>, cluster: &ClusterName) -> Problem {
+    let policies = match namespace {
+        Some(name) => format!("namespace {name}"),
+        None => "clusterwide policies".to_owned(),
+    };
+    Problem::TooManyAuthenticationRules {
+        cluster: cluster.clone(),
+        policies,
+        limit: MAX_KEYS_PER_NAMESPACE,
     }
 }
 

@@ -4,7 +4,6 @@
 //! with the same lookups.
 
 use std::cell::Cell;
-use std::sync::Arc;
 
 use landbridge_bpf_maps::{
     Address, BlockEntry, Direction, KeyForms, PeerKind, PolicyKey, PolicySet, PolicyVerdict,
@@ -91,7 +90,7 @@ impl PolicyMatch {
 }
 
 /// The policies that select a pod.
-pub(super) type ActivePolicies = Vec<(NamespacedName, Arc<ResolvedPolicy>)>;
+pub(super) type ActivePolicies = Vec<(NamespacedName, ResolvedPolicy)>;
 
 impl Policies {
     /// Explains why a packet is allowed or denied, using the policies that

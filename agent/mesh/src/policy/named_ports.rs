@@ -36,6 +36,22 @@ pub(crate) struct Subject {
     pub(crate) labels: BTreeMap<String, String>,
 }
 
+impl Subject {
+    /// Returns the ports of these pods that a policy's ingress rules refer to by name.
+    pub(super) fn ports_named_by(&self, policy: &Policy) -> BTreeSet<NamedPort> {
+        if self.ports.is_empty() {
+            return BTreeSet::new();
+        }
+
+        let names = ingress_names([policy].into_iter());
+        self.ports
+            .iter()
+            .filter(|port| names.contains(port.name.as_str()))
+            .cloned()
+            .collect()
+    }
+}
+
 /// The ports of pods that egress rules refer to by name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Receivers {
@@ -367,7 +383,7 @@ fn egress_names<'a>(policies: impl Iterator<Item = &'a Policy>) -> BTreeMap<&'a 
 }
 
 /// Returns the port names that the ingress rules of `policies` use.
-pub(super) fn ingress_names<'a>(policies: impl Iterator<Item = &'a Policy>) -> BTreeSet<&'a str> {
+fn ingress_names<'a>(policies: impl Iterator<Item = &'a Policy>) -> BTreeSet<&'a str> {
     let rules = policies.flat_map(|policy| policy.ingress.iter().flatten());
     rules
         .flat_map(|rule| &rule.port_names)

@@ -15,6 +15,7 @@ use landbridge_kvstore_schema::{
     ServiceName,
 };
 
+use super::budget::{ADDRESS_SCAN_COST, Budget};
 use super::selector_cache::SelectorCache;
 use super::{MAX_ADDRESSES, PolicyContext, selector};
 use crate::Problem;
@@ -61,12 +62,15 @@ pub(super) fn include(policy: &Policy, labels: &Labels, pod: &LocalPod) -> bool 
 
 /// Returns a copy of a policy in which services, and selectors on non-identity labels, are replaced
 /// by IP addresses. Also returns the first problem in resolving the pods of a remote cluster.
+///
+/// Returns `None` if the policy exhausts the budget.
 pub(super) fn with_addresses(
     name: &NamespacedName,
     policy: &Policy,
     selectors: &mut SelectorCache,
+    budget: &mut Budget,
     context: &PolicyContext<'_>,
-) -> (Policy, Option<Problem>) {
+) -> Option<(Policy, Option<Problem>)> {
     let mut policy = policy.clone();
     let mut problem = None;
     let pod_labels = &policy.pod_labels;
@@ -76,8 +80,9 @@ pub(super) fn with_addresses(
         .chain(&mut policy.egress)
         .flatten()
     {
+        budget.spend(1)?;
         let mut addresses = context.service_backends_of(rule);
-        let peers = rule.own_peers().map(|peers| {
+        let peers = if let Some(peers) = rule.own_peers() {
             let mut kept_peers = Vec::new();
             for peer in peers {
                 let Some(selector) = ByAddress::of(peer, pod_labels) else {
@@ -86,9 +91,11 @@ pub(super) fn with_addresses(
                     kept_peers.push(peer.clone());
                     continue;
                 };
+                budget.spend(ADDRESS_SCAN_COST)?;
                 addresses.extend(context.addresses_of(selector.selector));
 
-                let remote_pods = context.select_in_remote_clusters(name, selector, selectors);
+                let remote_pods =
+                    context.select_in_remote_clusters(name, selector, selectors, budget)?;
                 addresses.extend(remote_pods.addresses);
                 problem = problem.take().or(remote_pods.problem);
 
@@ -99,11 +106,13 @@ pub(super) fn with_addresses(
                     kept_peers.push(PolicyPeer::Pods(broad_selector));
                 }
             }
-            kept_peers
-                .into_iter()
-                .chain(addresses.into_iter().map(peer_at))
-                .collect()
-        });
+
+            budget.spend(addresses.len())?;
+            kept_peers.extend(addresses.into_iter().map(peer_at));
+            Some(kept_peers)
+        } else {
+            None
+        };
 
         *rule = PolicyRule {
             peers,
@@ -111,7 +120,7 @@ pub(super) fn with_addresses(
             ..rule.clone()
         };
     }
-    (policy, problem)
+    Some((policy, problem))
 }
 
 /// A pod selector that must be resolved to IP addresses, because it uses labels that are not part
@@ -230,17 +239,19 @@ impl PolicyContext<'_> {
     }
 
     /// Resolves a selector to pod addresses in every remote cluster. If that fails in several
-    /// clusters, only the first failure is reported.
+    /// clusters, only the first failure is reported. Returns `None` if the budget is exhausted.
     fn select_in_remote_clusters(
         &self,
         policy: &NamespacedName,
         selector: ByAddress<'_>,
         selectors: &mut SelectorCache,
-    ) -> RemoteSelection {
+        budget: &mut Budget,
+    ) -> Option<RemoteSelection> {
         let identity_selector = Selector {
             expressions: selector.conditions_on_identity().cloned().collect(),
         };
         let identities = selectors.select(&identity_selector, self);
+        budget.spend_on_matches(identities.len())?;
 
         let mut selection = RemoteSelection::default();
         for cluster in self.peers.keys() {
@@ -251,7 +262,7 @@ impl PolicyContext<'_> {
                 selection.uncertain_clusters.push(cluster.to_string());
             }
         }
-        selection
+        Some(selection)
     }
 
     /// Returns the addresses of the pods in a remote cluster that a selector matches. `identities`

@@ -104,6 +104,25 @@ impl PolicyContext<'_> {
         }
     }
 
+    /// Returns the number of ports for which [`Self::add_receiver_rules`] adds entries, at most.
+    pub(super) fn receiver_entries(&self, rule: &PolicyRule, receivers: &Receivers) -> usize {
+        let mut entries = 0;
+        for (cluster, records) in self.all_records() {
+            let selected_pods = self.selected(rule, cluster, records, receivers);
+            if self.is_within_limits(cluster, &selected_pods) {
+                entries += selected_pods
+                    .iter()
+                    .map(|pod| pod.ports.len())
+                    .sum::<usize>();
+            } else if rule.deny {
+                let identities: BTreeSet<_> =
+                    selected_pods.iter().map(|pod| pod.identity).collect();
+                entries += identities.len();
+            }
+        }
+        entries
+    }
+
     /// Reports the first cluster in which the port names of one of the policy's egress rules match
     /// more pods or ports than a single rule may resolve to.
     pub(super) fn receiver_problem(

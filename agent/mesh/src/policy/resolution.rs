@@ -6,81 +6,47 @@ use std::sync::Arc;
 use landbridge_bpf_maps::{PeerKind, PolicyKey, PolicyVerdict, identity};
 use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
 use landbridge_kvstore_schema::{
-    DnsRule, Entity, IcmpType, Layer7Rules, NamedPort, NamespacedName, Policy, PolicyPeer,
-    PolicyPort, PolicyRule, Protocol, Selector,
+    DnsRule, Entity, IcmpType, Layer7Rules, NamedPort, NamespacedName, PolicyPeer, PolicyPort,
+    PolicyRule, Protocol, Selector,
 };
 
 use super::address_rules::IpBlock;
+use super::budget::{L7_COST, entry_cost};
 use super::named_ports::{self, Receivers};
 use super::proxy_rules::{RuleList, number_of};
 use super::rule_sets::RuleSet;
 use super::selector_cache::SelectorCache;
-use super::{IpFamilies, PolicyContext, ResolvedPolicy, port_range, selector, unknown_pods_of};
+use super::{IpFamilies, PolicyContext, port_range, selector, unknown_pods_of};
 use crate::maps::protocol_numbers;
 
 impl PolicyContext<'_> {
-    /// Converts a policy to ingress and egress rule sets. `own_ports` are the named ports of the
-    /// pods that the policy applies to, and `receivers` holds the named ports of destination pods.
+    /// Resolves the rules of one direction. Returns `None` if they do not fit into the policy map.
     ///
-    /// Returns `None` if the rules do not fit into the policy map.
+    /// Port names refer to the pod's `own_ports` for ingress, and to `receivers` for egress.
     pub(super) fn resolve(
         &self,
         record: &NamespacedName,
-        policy: &Policy,
-        own_ports: &BTreeSet<NamedPort>,
-        receivers: &Receivers,
-        selectors: &mut SelectorCache,
-    ) -> Option<ResolvedPolicy> {
-        let mut peers = |rule: &PolicyRule| self.peers(rule, selectors);
-        let mut resolved = ResolvedPolicy {
-            ingress_default_allow: policy.ingress_default_allow,
-            egress_default_allow: policy.egress_default_allow,
-            ..ResolvedPolicy::default()
-        };
-
-        if let Some(rules) = &policy.ingress {
-            let named = |rule: &PolicyRule| {
-                named_ports::named(&rule.port_names, own_ports)
-                    .flat_map(named_port)
-                    .collect()
-            };
-            resolved.ingress = Some(self.resolve_rules(record, rules, &mut peers, named, None)?);
-        }
-        if let Some(rules) = &policy.egress {
-            resolved.egress = Some(self.resolve_rules(
-                record,
-                rules,
-                &mut peers,
-                |_| Vec::new(),
-                Some(receivers),
-            )?);
-        }
-        Some(resolved)
-    }
-
-    /// Resolves the rules of one direction. Returns `None` if they do not fit into the policy map.
-    ///
-    /// Port names are resolved by `named_port_keys` for ingress, and by `receivers` for egress.
-    fn resolve_rules(
-        &self,
-        record: &NamespacedName,
         rules: &[PolicyRule],
-        mut peers: impl FnMut(&PolicyRule) -> Vec<(PeerKind, u32)>,
-        named_port_keys: impl Fn(&PolicyRule) -> Vec<PolicyKey>,
+        own_ports: &BTreeSet<NamedPort>,
         receivers: Option<&Receivers>,
-    ) -> Option<RuleSet> {
+        selectors: &mut SelectorCache,
+    ) -> Option<Arc<RuleSet>> {
         let mut rule_set = RuleSet::default();
         for rule in rules {
-            let keys = RuleKeys::new(record, rule, named_port_keys(rule));
+            let keys = RuleKeys::new(record, rule, own_ports);
 
-            let fqdn_peers = rule
-                .names
-                .iter()
-                .map(|name| (PeerKind::Identity, number_of(name)));
-            for (kind, peer) in peers(rule).into_iter().chain(fqdn_peers) {
-                keys.add_for_peer(kind, peer, &mut rule_set);
-                if rule_set.len() > self.limits.policy {
-                    return None;
+            // A rule with only port names may have no keys. Its peers are then free of charge, so
+            // they must not be listed.
+            if keys.cost_per_peer() > 0 {
+                let fqdn_peers = rule
+                    .names
+                    .iter()
+                    .map(|name| (PeerKind::Identity, number_of(name)));
+                for (kind, peer) in self.peers(rule, selectors).into_iter().chain(fqdn_peers) {
+                    keys.add_for_peer(kind, peer, &mut rule_set);
+                    if rule_set.len() > self.limits.policy {
+                        return None;
+                    }
                 }
             }
 
@@ -93,7 +59,7 @@ impl PolicyContext<'_> {
                 return None;
             }
         }
-        Some(rule_set)
+        Some(Arc::new(rule_set))
     }
 
     fn peers(&self, rule: &PolicyRule, selectors: &mut SelectorCache) -> Vec<(PeerKind, u32)> {
@@ -186,7 +152,7 @@ impl PolicyContext<'_> {
         }
     }
 
-    fn entity(&self, entity: Entity) -> Vec<(PeerKind, u32)> {
+    pub(super) fn entity(&self, entity: Entity) -> Vec<(PeerKind, u32)> {
         match entity {
             Entity::All => vec![(PeerKind::Any, 0)],
             Entity::World => {
@@ -217,7 +183,7 @@ impl PolicyContext<'_> {
 
 /// The verdict of one policy rule, and the policy map keys for its ports. The keys are templates,
 /// which are completed for each peer that the rule selects.
-struct RuleKeys {
+pub(super) struct RuleKeys {
     verdict: PolicyVerdict,
     port_keys: Vec<PolicyKey>,
     l7_rules: Option<RuleList>,
@@ -233,7 +199,11 @@ struct DnsKeys {
 }
 
 impl RuleKeys {
-    fn new(record: &NamespacedName, rule: &PolicyRule, named_port_keys: Vec<PolicyKey>) -> Self {
+    pub(super) fn new(
+        record: &NamespacedName,
+        rule: &PolicyRule,
+        own_ports: &BTreeSet<NamedPort>,
+    ) -> Self {
         let verdict = if rule.deny {
             PolicyVerdict::Deny
         } else {
@@ -252,7 +222,7 @@ impl RuleKeys {
         });
 
         let mut port_keys = ports(rule.own_ports());
-        port_keys.extend(named_port_keys);
+        port_keys.extend(named_ports::named(&rule.port_names, own_ports).flat_map(named_port));
         port_keys.extend(rule.icmp_types.iter().copied().map(icmp));
 
         Self {
@@ -262,6 +232,31 @@ impl RuleKeys {
             mtls_keys: ports(Some(&rule.authenticated_ports())),
             dns,
         }
+    }
+
+    /// Returns the cost of [`Self::add_for_peer`].
+    pub(super) fn cost_per_peer(&self) -> usize {
+        let port_cost = self.port_keys.len() * entry_cost(self.l7_rules.as_ref());
+        let dns_cost = self
+            .dns
+            .as_ref()
+            .map_or(0, |dns| dns.port_keys.len() * L7_COST);
+        port_cost + dns_cost + self.mtls_keys.len()
+    }
+
+    /// Returns the cost of the L7 rules, of which the proxy receives a copy for each rule set.
+    pub(super) fn cost_of_l7_rules(&self) -> usize {
+        let dns_rules = self.dns.as_ref().map(|dns| &dns.rules);
+        let lengths = self
+            .l7_rules
+            .iter()
+            .chain(dns_rules)
+            .map(|list| match &*list.rules {
+                Layer7Rules::Dns(names) | Layer7Rules::ServerNames(names) => names.len(),
+                Layer7Rules::Http(rules) => rules.len(),
+                Layer7Rules::Kafka(rules) => rules.len(),
+            });
+        lengths.sum()
     }
 
     /// Adds entries to `rule_set` that apply this rule's verdict, on each of its ports, to the

@@ -15,6 +15,7 @@ use landbridge_bpf_maps::{
 use landbridge_kvstore_schema::{DnsPattern, IpPrefix, Layer7Rules};
 
 use super::address_rules::{AddressRules, NumberedRules};
+use super::budget::Budget;
 use super::proxy_rules::{NameSelector, ProxyRuleSet, RuleList, key_of, number_of, ports_of};
 use crate::address_ranges::cidr_key;
 
@@ -326,10 +327,10 @@ impl RuleSet {
     }
 
     /// Converts the CIDR rules of the set to BPF map entries. Returns `None` if the CIDRs need more
-    /// than `limit` rules.
-    pub(super) fn number_cidrs(&mut self, limit: usize) -> Option<()> {
+    /// than `limit` rules, or exhaust the budget.
+    pub(super) fn number_cidrs(&mut self, limit: usize, budget: &mut Budget) -> Option<()> {
         let NumberedRules { blocks, rules } =
-            std::mem::take(&mut self.by_address).numbered(limit)?;
+            std::mem::take(&mut self.by_address).numbered(limit, budget)?;
         if !rules.is_empty() {
             self.blocks = blocks;
         }

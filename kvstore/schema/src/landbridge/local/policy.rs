@@ -70,7 +70,7 @@ pub struct Policy {
 /// intended. Therefore, if one of the newer fields is set, `None` in `peers` or `ports` matches
 /// nothing, while older agents still read `None` as "everything". In that case, a deny rule must
 /// use `None` and an allow rule must use an empty list.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PolicyRule {
     /// Deny matching traffic. Deny rules take precedence over allow rules.
@@ -192,7 +192,7 @@ mod stored {
 }
 
 /// Sources or destinations that a policy rule selects indirectly, through other Kubernetes objects.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PeerReference {
     /// Selects the backends of all services with matching labels, optionally in a single namespace.
     Services(Selector, Option<ObjectName>),
@@ -207,7 +207,7 @@ pub enum PeerReference {
 
 /// The domain names that a pod may look up (`rules.dns`). The node's proxy checks DNS queries
 /// against these names, and learns the names' IP addresses from the DNS responses.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DnsRule {
     /// The ports of the DNS servers. Each entry is a single port, not a range.
     pub ports: Vec<PolicyPort>,
@@ -239,7 +239,7 @@ impl PolicyRule {
 }
 
 /// The source of the traffic in an ingress rule, or its destination in an egress rule.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum PolicyPeer {
     /// Matches the pods whose labels satisfy the selector.
@@ -260,7 +260,7 @@ pub enum PolicyPeer {
 
 /// A predefined group of traffic sources or destinations that a policy rule can name, such as
 /// `world` or `host` (Cilium, "Entities Based").
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Entity {
     All,
@@ -277,7 +277,7 @@ pub enum Entity {
 }
 
 /// A destination port, or a range of ports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PolicyPort {
     pub protocol: Protocol,
@@ -291,14 +291,14 @@ pub struct PolicyPort {
 }
 
 /// A destination port that a policy identifies by its container port name.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PortName {
     pub protocol: Protocol,
     pub name: String,
 }
 
 /// An ICMP message type that a policy rule matches.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct IcmpType {
     /// Whether the message type belongs to ICMPv6 rather than to ICMP for IPv4.

@@ -1,0 +1,507 @@
+//! Decides which local pods get their rules, by counting policy map entries before building them.
+//!
+//! Within a namespace, the pods with the cheapest policies are admitted first, until the
+//! namespace's [`Budget`] is spent. Policies are often generated from a template, so identical
+//! ingress or egress sections are built once. Pods with the same sections in a direction share a
+//! rule set, which is charged once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+
+use landbridge_bpf_maps::Direction;
+use landbridge_kvstore_schema::{
+    NamedPort, NamespacedName, Policy, PolicyPeer, PolicyRule, Selector,
+};
+
+use super::budget::{self, Budget, L7_COST, SCAN_COST};
+use super::explanation::ActivePolicies;
+use super::named_ports::Receivers;
+use super::resolution::RuleKeys;
+use super::rule_sets::RuleSet;
+use super::selector_cache::SelectorCache;
+use super::{
+    Policies, PolicyContext, ResolvedPolicy, Subject, blocked_by, full_policy_map, namespaces_of,
+    selector,
+};
+
+/// The cached results for each policy, by direction and by the pod ports that the rules name.
+pub(super) type SectionCache =
+    BTreeMap<NamespacedName, BTreeMap<(Direction, BTreeSet<NamedPort>), CachedSection>>;
+
+/// The results for a section that stay valid until its policy or its peers change.
+#[derive(Clone, Debug, Default)]
+pub(super) struct CachedSection {
+    /// The number of entries for each egress rule with port names, by the index of the rule.
+    receiver_entries: BTreeMap<usize, usize>,
+    /// The resolved rules, or `None` if they do not fit into the policy map.
+    rule_set: OnceLock<Option<Arc<RuleSet>>>,
+}
+
+/// Everything that must be equal for two policies to share a section.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct SectionKey<'a> {
+    /// The namespace of the policy, or `None` for a cluster-wide policy.
+    namespace: Option<String>,
+    direction: Direction,
+    default_allow: bool,
+    /// Whether the peers could not be resolved to addresses within the budget.
+    is_unresolved: bool,
+    /// The policy, if the section has L7 rules, because these rules carry their policy's name.
+    l7_record: Option<&'a NamespacedName>,
+    /// The pod ports that ingress rules refer to by name.
+    ports: BTreeSet<NamedPort>,
+    rules: &'a [PolicyRule],
+}
+
+/// The ingress rules or the egress rules of one or more policies.
+struct Section<'a> {
+    key: SectionKey<'a>,
+    /// The first policy that has this section. The results are cached under its name.
+    record: &'a NamespacedName,
+    length: usize,
+    /// The cost of building the rules, or `None` if even counting them exceeds the budget.
+    cost: Option<usize>,
+    cached: CachedSection,
+    /// Whether an admitted pod uses the section.
+    is_used: bool,
+}
+
+/// The distinct sections of the policies that select local pods.
+struct Sections<'a> {
+    list: Vec<Section<'a>>,
+    indexes: BTreeMap<SectionKey<'a>, usize>,
+    previous_cache: SectionCache,
+}
+
+/// A policy as it applies to a group of pods, with the indexes of its sections.
+#[derive(Clone, Copy)]
+struct Instance<'a> {
+    name: &'a NamespacedName,
+    policy: &'a Policy,
+    ingress: Option<usize>,
+    egress: Option<usize>,
+}
+
+/// A group of local pods that may be admitted.
+struct Candidate<'a> {
+    subject: &'a Subject,
+    instances: Vec<Instance<'a>>,
+    /// The indexes of the sections that make up the ingress rule set and the egress rule set.
+    rule_sets: [BTreeSet<usize>; 2],
+}
+
+/// Counts the entries of one namespace's policies.
+struct Counter<'a> {
+    budget: Budget,
+    /// The selectors that have been charged. Each selector needs only one scan of the identities.
+    scanned: BTreeSet<&'a Selector>,
+}
+
+impl Policies {
+    /// Resolves the policies of each group of local pods. `unresolved` are the policies whose peers
+    /// could not be resolved to addresses. Returns the rank of each group, cheapest first.
+    ///
+    /// A policy that cannot be decoded, exceeds the budget or does not fit into the policy map
+    /// blocks all traffic of its pods, so their other policies do not matter.
+    pub(super) fn update_active(
+        &mut self,
+        unresolved: &BTreeSet<NamespacedName>,
+        context: &PolicyContext<'_>,
+    ) -> BTreeMap<Subject, usize> {
+        let limits = context.limits;
+        self.active.clear();
+        self.without_room.clear();
+
+        // Split the policies into sections, and count the entries of each section.
+        let mut sections = Sections {
+            list: Vec::new(),
+            indexes: BTreeMap::new(),
+            previous_cache: std::mem::take(&mut self.resolved),
+        };
+        let mut known_instances = BTreeMap::<(&NamespacedName, BTreeSet<NamedPort>), _>::new();
+        let mut candidates = Vec::new();
+        for (subject, selected) in &self.selected {
+            let mut instances = Vec::new();
+            for name in &selected.names {
+                let Some(policy) = self.records.get(name) else {
+                    continue;
+                };
+                let instance = known_instances
+                    .entry((name, subject.ports_named_by(policy)))
+                    .or_insert_with_key(|(_, ports)| {
+                        sections.add_policy(name, policy, ports, unresolved.contains(name))
+                    });
+                instances.push(*instance);
+            }
+            candidates.push(Candidate::new(subject, instances));
+        }
+        sections.count(&self.receivers, &mut self.selectors, context);
+        candidates.sort_by_cached_key(|candidate| {
+            sections.cost_of_rule_sets(candidate.rule_sets.iter(), limits.policy)
+        });
+
+        // Build the rules of the pods whose namespace can afford them.
+        let namespaces = namespaces_of(&self.subjects);
+        let mut budgets = BTreeMap::<&str, Budget>::new();
+        let mut paid_rule_sets = BTreeSet::<(&str, &BTreeSet<usize>)>::new();
+        let mut ranks = BTreeMap::new();
+        for (rank, candidate) in candidates.iter().enumerate() {
+            let subject = candidate.subject;
+            let namespace = namespaces[subject];
+            let budget = budgets
+                .entry(namespace)
+                .or_insert_with(|| Budget::new(limits));
+            let unpaid = candidate
+                .rule_sets
+                .iter()
+                .filter(|&rule_set| !paid_rule_sets.contains(&(namespace, rule_set)));
+            let cost = sections.cost_of_rule_sets(unpaid, limits.policy);
+
+            let mut active = ActivePolicies::new();
+            let mut too_large = Vec::<&NamespacedName>::new();
+            if cost.and_then(|cost| budget.spend(cost)).is_some() {
+                for rule_set in &candidate.rule_sets {
+                    paid_rule_sets.insert((namespace, rule_set));
+                }
+                for instance in &candidate.instances {
+                    match sections.build(instance, &self.receivers, &mut self.selectors, context) {
+                        Some(rules) => active.push((instance.name.clone(), rules)),
+                        None => too_large.push(instance.name),
+                    }
+                }
+            } else {
+                too_large.push(sections.most_expensive(&candidate.instances));
+            }
+
+            let mut blocking_policies: Vec<_> = self.selected[subject]
+                .names
+                .iter()
+                .filter(|name| self.unreadable.contains_key(*name))
+                .cloned()
+                .collect();
+            for name in too_large {
+                self.without_room
+                    .insert(name.clone(), full_policy_map(limits.policy));
+                blocking_policies.push(name.clone());
+            }
+            if !blocking_policies.is_empty() {
+                active = blocked_by(blocking_policies);
+            }
+            self.active.insert(subject.clone(), active);
+            ranks.insert(subject.clone(), rank);
+        }
+
+        for section in &sections.list {
+            if section.is_used && section.key.direction == Direction::Egress {
+                let policy = &self.records[section.record];
+                let problem = context.receiver_problem(section.record, policy, &self.receivers);
+                self.peer_problems.extend(problem);
+            }
+        }
+        self.resolved = sections.into_cache();
+        ranks
+    }
+}
+
+impl<'a> Candidate<'a> {
+    fn new(subject: &'a Subject, instances: Vec<Instance<'a>>) -> Self {
+        let ingress = instances
+            .iter()
+            .filter_map(|instance| instance.ingress)
+            .collect();
+        let egress = instances
+            .iter()
+            .filter_map(|instance| instance.egress)
+            .collect();
+        Self {
+            subject,
+            instances,
+            rule_sets: [ingress, egress],
+        }
+    }
+}
+
+impl<'a> Sections<'a> {
+    /// Adds the sections of a policy. `ports` are the pod ports that its ingress rules name.
+    fn add_policy(
+        &mut self,
+        name: &'a NamespacedName,
+        policy: &'a Policy,
+        ports: &BTreeSet<NamedPort>,
+        is_unresolved: bool,
+    ) -> Instance<'a> {
+        let mut add = |direction: Direction, rules: &'a [PolicyRule]| {
+            let (default_allow, ports) = match direction {
+                Direction::Ingress => (policy.ingress_default_allow, ports.clone()),
+                Direction::Egress => (policy.egress_default_allow, BTreeSet::new()),
+            };
+            let has_l7_rules = rules.iter().any(|rule| rule.layer7.is_some());
+            let key = SectionKey {
+                namespace: budget::namespace_of(name),
+                direction,
+                default_allow,
+                is_unresolved,
+                l7_record: has_l7_rules.then_some(name),
+                ports,
+                rules,
+            };
+            self.index_of(name, key)
+        };
+
+        Instance {
+            name,
+            policy,
+            ingress: policy
+                .ingress
+                .as_deref()
+                .map(|rules| add(Direction::Ingress, rules)),
+            egress: policy
+                .egress
+                .as_deref()
+                .map(|rules| add(Direction::Egress, rules)),
+        }
+    }
+
+    /// Returns the index of a section, and adds the section if it is new.
+    fn index_of(&mut self, record: &'a NamespacedName, key: SectionKey<'a>) -> usize {
+        *self.indexes.entry(key).or_insert_with_key(|key| {
+            let cached = self
+                .previous_cache
+                .get_mut(record)
+                .and_then(|cached| cached.remove(&(key.direction, key.ports.clone())));
+            self.list.push(Section {
+                key: key.clone(),
+                record,
+                length: budget::length_of(key.rules.iter()),
+                cost: None,
+                cached: cached.unwrap_or_default(),
+                is_used: false,
+            });
+            self.list.len() - 1
+        })
+    }
+
+    /// Computes the cost of each section, and evicts the selectors that this did not need.
+    fn count(
+        &mut self,
+        receivers: &Receivers,
+        selectors: &mut SelectorCache,
+        context: &PolicyContext<'_>,
+    ) {
+        let mut sections: Vec<_> = self
+            .list
+            .iter_mut()
+            .filter(|section| !section.key.is_unresolved)
+            .collect();
+        sections.sort_by_key(|section| section.length);
+
+        let mut counters = BTreeMap::<Option<String>, Counter<'a>>::new();
+        for section in sections {
+            let counter = counters
+                .entry(section.key.namespace.clone())
+                .or_insert_with_key(|namespace| Counter {
+                    budget: Budget::for_policies_of(namespace.as_deref(), context.limits),
+                    scanned: BTreeSet::new(),
+                });
+            section.cost = counter.section_cost(section, receivers, selectors, context);
+        }
+
+        let scanned = counters.into_values().flat_map(|counter| counter.scanned);
+        selectors.retain(&scanned.collect());
+    }
+
+    /// Returns the cost of building rule sets, or `None` if a section could not be counted.
+    ///
+    /// A namespace pays for each copy of the cluster-wide rules that its pods need, but at most
+    /// `map_size` for one copy. Overlapping cluster-wide policies could otherwise block every pod,
+    /// and the node itself.
+    fn cost_of_rule_sets<'r>(
+        &self,
+        rule_sets: impl Iterator<Item = &'r BTreeSet<usize>>,
+        map_size: usize,
+    ) -> Option<usize> {
+        let mut total = 0_usize;
+        for rule_set in rule_sets {
+            let mut clusterwide = 0_usize;
+            for &index in rule_set {
+                let section = &self.list[index];
+                let cost = section.cost?;
+                if section.key.namespace.is_some() {
+                    total = total.saturating_add(cost);
+                } else {
+                    clusterwide = clusterwide.saturating_add(cost);
+                }
+            }
+            total = total.saturating_add(clusterwide.min(map_size));
+        }
+        Some(total)
+    }
+
+    /// Returns the policy to report for pods that exceed the budget.
+    fn most_expensive(&self, instances: &[Instance<'a>]) -> &'a NamespacedName {
+        let instance = instances.iter().max_by_key(|instance| {
+            let indexes = instance.ingress.into_iter().chain(instance.egress);
+            indexes
+                .map(|index| &self.list[index])
+                .map(|section| (section.cost.unwrap_or(usize::MAX), section.length))
+                .max()
+        });
+        instance.expect("pods without policies cost nothing").name
+    }
+
+    /// Returns the resolved rules of a policy, or `None` if they do not fit into the policy map.
+    fn build(
+        &mut self,
+        instance: &Instance<'_>,
+        receivers: &Receivers,
+        selectors: &mut SelectorCache,
+        context: &PolicyContext<'_>,
+    ) -> Option<ResolvedPolicy> {
+        let mut resolved = ResolvedPolicy {
+            ingress_default_allow: instance.policy.ingress_default_allow,
+            egress_default_allow: instance.policy.egress_default_allow,
+            ..ResolvedPolicy::default()
+        };
+        if let Some(index) = instance.ingress {
+            resolved.ingress = Some(self.list[index].build(None, selectors, context)?);
+        }
+        if let Some(index) = instance.egress {
+            resolved.egress = Some(self.list[index].build(Some(receivers), selectors, context)?);
+        }
+        Some(resolved)
+    }
+
+    fn into_cache(self) -> SectionCache {
+        let mut cache = SectionCache::new();
+        for mut section in self.list {
+            // No budget has paid for unused rules, and their selectors may no longer be tracked.
+            if !section.is_used {
+                section.cached.rule_set = OnceLock::new();
+            }
+            cache
+                .entry(section.record.clone())
+                .or_default()
+                .insert((section.key.direction, section.key.ports), section.cached);
+        }
+        cache
+    }
+}
+
+impl Section<'_> {
+    fn build(
+        &mut self,
+        receivers: Option<&Receivers>,
+        selectors: &mut SelectorCache,
+        context: &PolicyContext<'_>,
+    ) -> Option<Arc<RuleSet>> {
+        self.is_used = true;
+        let rule_set = self.cached.rule_set.get_or_init(|| {
+            context.resolve(
+                self.record,
+                self.key.rules,
+                &self.key.ports,
+                receivers,
+                selectors,
+            )
+        });
+        rule_set.clone()
+    }
+}
+
+impl<'a> Counter<'a> {
+    /// Returns the cost of building a section's rules, or `None` if counting exhausts the budget.
+    fn section_cost(
+        &mut self,
+        section: &mut Section<'a>,
+        receivers: &Receivers,
+        selectors: &mut SelectorCache,
+        context: &PolicyContext<'_>,
+    ) -> Option<usize> {
+        let rules = section.key.rules;
+        let mut cost = 0_usize;
+        for (index, rule) in rules.iter().enumerate() {
+            let listed_peers = rule.peers.as_ref().map_or(0, Vec::len);
+            self.budget.spend(1 + listed_peers)?;
+
+            let keys = RuleKeys::new(section.record, rule, &section.key.ports);
+            cost = cost.saturating_add(self.rule_cost(rule, &keys, selectors, context)?);
+
+            if section.key.direction == Direction::Egress && !rule.port_names.is_empty() {
+                self.budget
+                    .spend(rule.port_names.len() * (SCAN_COST + listed_peers))?;
+                let entries = *section
+                    .cached
+                    .receiver_entries
+                    .entry(index)
+                    .or_insert_with(|| context.receiver_entries(rule, receivers));
+                self.budget.spend_on_matches(entries)?;
+
+                let entry_cost = if rule.layer7.is_some() { L7_COST } else { 1 };
+                cost = cost.saturating_add(entries * entry_cost);
+            }
+        }
+        Some(cost)
+    }
+
+    /// Returns the cost of one rule, without the named ports of its destinations.
+    fn rule_cost(
+        &mut self,
+        rule: &'a PolicyRule,
+        keys: &RuleKeys,
+        selectors: &mut SelectorCache,
+        context: &PolicyContext<'_>,
+    ) -> Option<usize> {
+        self.budget
+            .spend(keys.cost_per_peer() + keys.cost_of_l7_rules())?;
+
+        let mut peers = rule.names.len();
+        let mut cidrs = 0;
+        for peer in rule.own_peers().unwrap_or_default() {
+            match peer {
+                PolicyPeer::Pods(selector) => {
+                    peers += self.count_peers(selector, rule.deny, selectors, context)?;
+                }
+                PolicyPeer::Entity(entity) => peers += context.entity(*entity).len(),
+                PolicyPeer::Addresses { except, .. } => cidrs += 1 + except.len(),
+            }
+        }
+        // The wildcard counts as one peer. So do all CIDRs together, because they share entries.
+        if rule.own_peers().is_none() || cidrs > 0 {
+            peers += 1;
+        }
+
+        let fixed_cost = cidrs + rule.names.len() + keys.cost_of_l7_rules();
+        Some(
+            peers
+                .saturating_mul(keys.cost_per_peer())
+                .saturating_add(fixed_cost),
+        )
+    }
+
+    /// Returns the number of peers that [`PolicyContext::pods`] yields for a selector, at most.
+    fn count_peers(
+        &mut self,
+        selector: &'a Selector,
+        deny: bool,
+        selectors: &mut SelectorCache,
+        context: &PolicyContext<'_>,
+    ) -> Option<usize> {
+        match selector::clusters(selector) {
+            Some(selector::Clusters::All) => return Some(1),
+            Some(selector::Clusters::Named(names)) => return Some(names.len()),
+            None => {}
+        }
+
+        let identities = selectors.select(selector, context).len();
+        if self.scanned.insert(selector) {
+            self.budget.spend(SCAN_COST)?;
+            self.budget.spend_on_matches(identities)?;
+        }
+
+        // A deny rule also matches the unknown pods of each cluster that it may select.
+        let denied_clusters = context
+            .all_records()
+            .filter(|(cluster, _)| deny && selector::may_select_in(selector, cluster));
+        Some(identities + denied_clusters.count())
+    }
+}
