@@ -19,6 +19,7 @@ mod fields;
 mod kinds;
 pub mod label_keys;
 pub mod load_balancer_pool;
+pub mod shared_pool;
 
 // Each Kubernetes kind has its own module. The `kinds` module lists all kinds in a table.
 mod cidr_group;

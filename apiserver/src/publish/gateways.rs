@@ -1,7 +1,7 @@
 //! Extends the cluster's objects for the Gateway API: each Gateway gets a Service and a virtual pod
 //! on each node, and ports with routes get L7 load balancing. This module does no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -29,6 +29,8 @@ const MAX_POD_ADDRESSES: usize = 2;
 pub(super) struct Gateways {
     inputs: Objects,
     plan: Arc<Plan>,
+    /// The Gateways that are published to the agents.
+    running: BTreeSet<NamespacedName>,
 }
 
 /// The desired state of the Gateway API objects in Kubernetes.
@@ -54,15 +56,17 @@ pub struct GatewayService {
 }
 
 impl Gateways {
+    /// Records that an earlier publisher has published a Gateway, so that it keeps running.
+    pub(super) fn restore(&mut self, name: NamespacedName) {
+        self.running.insert(name);
+    }
+
     /// Evaluates changed Gateway API objects, enables L7 load balancing for the Service ports that
     /// routes attach to, and adds a Service for each Gateway. Call this before Service IPs are
     /// allocated, so that the new Services get IPs too.
     pub(super) fn add_services(&mut self, objects: &mut Objects, facts: &ClusterFacts) {
         if !Plan::is_same_for(&self.inputs, objects) {
-            self.plan = Arc::new(Plan::new(
-                objects,
-                !matches!(facts.cidrs.ipam, Ipam::Chained | Ipam::Migration),
-            ));
+            self.update_plan(objects, facts);
         }
         self.inputs = objects.clone();
 
@@ -72,6 +76,20 @@ impl Gateways {
         // the Gateway controller creates these Services through the Kubernetes API.
         if !objects.has_control_plane {
             self.add_missing_services(objects);
+        }
+    }
+
+    fn update_plan(&mut self, objects: &Objects, facts: &ClusterFacts) {
+        let has_addresses = !matches!(facts.cidrs.ipam, Ipam::Chained | Ipam::Migration);
+        self.plan = Arc::new(Plan::with_running(objects, has_addresses, &self.running));
+
+        // While a manifest is unreadable, a missing Gateway may still exist.
+        self.running
+            .retain(|name| !objects.is_complete && !objects.gateways.contains_key(name));
+        for (name, gateway) in &self.plan.gateways {
+            if gateway.service_name().is_some() {
+                self.running.insert(name.clone());
+            }
         }
     }
 

@@ -852,7 +852,14 @@ impl Publication {
         let identity = self.identities.number(&labels);
         // Report a problem for this pod only if its namespace has used up its quota of security
         // identities. If the whole cluster runs out of identities, that is reported once elsewhere.
-        if identity.is_none() && !self.identities.has_budget_for(&labels) {
+        if identity.is_none()
+            && let Err(reserved) = self.identities.check_reserve(&labels)
+        {
+            records.problems.push(format!(
+                "pod {} is not published: {reserved}; use fewer different sets of labels on pods",
+                pod.name
+            ));
+        } else if identity.is_none() && !self.identities.has_budget_for(&labels) {
             let error = OverBudget {
                 namespace: pod.name.namespace.clone(),
                 resource: Resource::Identities,

@@ -16,9 +16,9 @@ use landbridge_kvstore_client::{
 };
 use landbridge_kvstore_schema::{
     Area, Family, HEARTBEAT, Identity, IpPrefix, Keyspace, Labels, LandbridgeKey,
-    LandbridgeRecord as _, NamespacedName, NodeGateways, NodeKeys, NodeReport, NumericIdentity,
-    ObjectName, RecordName, ReuseRecord, WantedLabels, load_balancer_ips_prefix, node_port_prefix,
-    pod_cidr_prefix, rfc3339, service_address_prefix,
+    LandbridgeRecord as _, LocalService, NamespacedName, NodeGateways, NodeKeys, NodeReport,
+    NumericIdentity, ObjectName, RecordName, ReuseRecord, RoutingKey, WantedLabels,
+    load_balancer_ips_prefix, node_port_prefix, pod_cidr_prefix, rfc3339, service_address_prefix,
 };
 use landbridge_objects::control_plane::{Allocations, ReleasedAllocations, complete};
 use landbridge_objects::source::brake::{Brake, HOLD_TIME};
@@ -187,6 +187,7 @@ impl<'a> Session<'a> {
     ) -> Result<Infallible, ClientError> {
         let records = self.read_store().await?;
         self.restore_allocations(&records);
+        self.restore_owners(&records);
         self.set_labels_for_peers(&records);
         self.restore_node_keys(&records);
 
@@ -516,6 +517,30 @@ impl<'a> Session<'a> {
             && let Ok(cursor) = String::from_utf8_lossy(&record.value).parse()
         {
             self.publication.restore_identity_cursor(cursor);
+        }
+    }
+
+    /// Restores which Gateways are running and which services hold cluster IPs and node ports, so
+    /// that new objects cannot displace them.
+    fn restore_owners(&mut self, records: &[KeyValue]) {
+        let service_prefix = LocalService::prefix();
+        // Kubernetes tracks cluster IPs and node ports itself, so its services need no decoding.
+        let has_control_plane = self
+            .objects
+            .borrow()
+            .as_ref()
+            .is_some_and(|objects| objects.has_control_plane);
+
+        for KeyValue { key, value, .. } in records {
+            if let Some(RoutingKey::Gateway(name)) = RoutingKey::parse(key) {
+                self.gateways.restore(name);
+            } else if !has_control_plane
+                && let Some(name) = key.strip_prefix(service_prefix.as_str())
+                && let Ok(name) = name.parse::<NamespacedName>()
+                && let Ok(service) = LocalService::decode(key, value)
+            {
+                self.allocations.owners.restore(&name, &service);
+            }
         }
     }
 

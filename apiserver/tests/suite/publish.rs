@@ -12,5 +12,6 @@ mod publication;
 mod reported_endpoints;
 mod reuse;
 mod services;
+mod shared_pools;
 mod support;
 mod takeover;

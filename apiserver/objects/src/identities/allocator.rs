@@ -11,6 +11,7 @@ use landbridge_kvstore_schema::{ClusterId, Labels, NumericIdentity};
 
 use crate::model::budgets::Resource;
 use crate::model::label_keys::NAMESPACE_LABEL;
+use crate::model::shared_pool::{PoolUsage, Reserved};
 
 /// How long an identity stays allocated after its last pod is gone. Packets, connections and peer
 /// clusters may still use the identity during this time.
@@ -205,12 +206,30 @@ impl IdentityAllocator {
             .filter(|labels| self.has_budget_for(labels))
     }
 
-    /// Whether the namespace named in these labels is still below its limit of identities.
+    /// Whether the namespace named in these labels may get another identity.
     pub fn has_budget_for(&self, labels: &Labels) -> bool {
+        self.namespace_count(labels) < Resource::Identities.limit()
+            && self.check_reserve(labels).is_ok()
+    }
+
+    /// Checks that an identity for these labels leaves enough identities for other namespaces.
+    ///
+    /// # Errors
+    /// [`Reserved`] if few identities are free, and the namespace already has many.
+    pub fn check_reserve(&self, labels: &Labels) -> Result<(), Reserved> {
+        let usage = PoolUsage {
+            items: "identities",
+            capacity: self.range_len().into(),
+            used: self.by_number.len(),
+        };
+        usage.check_reserve(self.namespace_count(labels))
+    }
+
+    fn namespace_count(&self, labels: &Labels) -> usize {
         let count = labels
             .get(NAMESPACE_LABEL)
             .and_then(|namespace| self.namespace_counts.get(namespace.value()));
-        count.is_none_or(|count| *count < Resource::Identities.limit())
+        count.copied().unwrap_or_default()
     }
 
     fn adjust_namespace_count(&mut self, labels: &Labels, change: isize) {

@@ -10,6 +10,7 @@
 //!   store, so they survive a restart or a failover to another apiserver.
 //! - No two services get the same cluster IP or node port, and no two nodes get overlapping pod CIDRs. Values
 //!   that an object requests are reserved first. If a value cannot be assigned, a problem says why.
+//! - No namespace can exhaust a [shared pool](super::shared_pool), even with explicit requests.
 
 mod allocator;
 mod cluster_ips;
@@ -20,11 +21,11 @@ mod pod_cidrs;
 mod released;
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
-use landbridge_kvstore_schema::{IpPrefix, NamespacedName, ObjectName};
+use landbridge_kvstore_schema::{IpPrefix, LocalService, NamespacedName, ObjectName};
 
 use super::{Objects, update_all};
 use crate::model::addresses::{ClusterCidrs, Ipam, overlap};
@@ -33,7 +34,7 @@ pub use load_balancer_ips::{AssignedIps, LoadBalancerIps, assign as assign_load_
 pub use released::{Released, ReleasedAllocations};
 
 /// The automatically allocated addresses, node ports and pod CIDRs. Values that an object
-/// explicitly requests are not included.
+/// explicitly requests appear only in `owners`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Allocations {
     pub cluster_ips: BTreeMap<NamespacedName, Ipv4Addr>,
@@ -43,6 +44,35 @@ pub struct Allocations {
     pub node_ports: BTreeMap<(NamespacedName, NonZeroU16), NonZeroU16>,
     pub pod_cidrs: BTreeMap<ObjectName, IpPrefix>,
     pub released: ReleasedAllocations,
+    pub owners: Owners,
+}
+
+/// The service that holds each cluster IP and node port. A service that explicitly requests a value
+/// which it already holds keeps that value.
+///
+/// Owners have no store records of their own, because the published services contain them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Owners {
+    cluster_ips: BTreeMap<Ipv4Addr, NamespacedName>,
+    cluster_ips6: BTreeMap<Ipv6Addr, NamespacedName>,
+    node_ports: BTreeMap<NonZeroU16, NamespacedName>,
+}
+
+impl Owners {
+    /// Records the cluster IPs and node ports of a service that an earlier publisher has published.
+    pub fn restore(&mut self, name: &NamespacedName, service: &LocalService) {
+        for address in &service.addresses {
+            match *address {
+                IpAddr::V4(address) => self.cluster_ips.insert(address, name.clone()),
+                IpAddr::V6(address) => self.cluster_ips6.insert(address, name.clone()),
+            };
+        }
+
+        let node_ports = service.ports.iter().filter_map(|port| port.node_port);
+        for number in node_ports.chain(service.external.health_check_port) {
+            self.node_ports.insert(number, name.clone());
+        }
+    }
 }
 
 /// Assigns a pod CIDR of each family to the nodes that have no pod CIDR. Returns the new CIDRs by
@@ -112,6 +142,7 @@ pub struct Completed {
 pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs) -> Completed {
     let mut objects = declared.clone();
     let mut released = earlier.released.clone();
+    let mut owners = earlier.owners.clone();
     let mut problems = Vec::new();
 
     // A cluster without an IPv4 service CIDR gives its services IPv6 cluster IPs instead.
@@ -124,6 +155,7 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
         &mut objects,
         |ips| &mut ips.ipv4,
         &earlier.cluster_ips,
+        &mut owners.cluster_ips,
         &mut released.cluster_ips,
         cidrs.services,
         &mut problems,
@@ -132,6 +164,7 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
         &mut objects,
         |ips| &mut ips.ipv6,
         &earlier.cluster_ips6,
+        &mut owners.cluster_ips6,
         &mut released.cluster_ips6,
         cidrs.services6,
         &mut problems,
@@ -155,6 +188,7 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
     let node_ports = node_ports::assign(
         &mut objects,
         &earlier.node_ports,
+        &mut owners.node_ports,
         &mut released.node_ports,
         cidrs.node_ports,
         &mut problems,
@@ -174,6 +208,7 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
         node_ports,
         pod_cidrs,
         released,
+        owners,
     };
     Completed {
         objects,

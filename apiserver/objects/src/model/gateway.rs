@@ -35,6 +35,7 @@ pub use self::service::{PlannedGateway, SERVICE_LABEL, SERVICE_PREFIX};
 pub use self::status::Status;
 use self::status::{Fault, condition};
 use super::budgets::{Budgets, Cost, Resource};
+use super::shared_pool::SharedPool;
 use super::{Kind, Objects};
 
 pub const GROUP: &str = "gateway.networking.k8s.io";
@@ -46,7 +47,7 @@ pub const DEFAULT_CLASS: &str = "landbridge";
 /// account can have this name.
 pub const SERVICE_ACCOUNT: &str = "landbridge_gateway";
 /// The limit on Gateways per cluster. Each Gateway takes an address in every node's pod CIDR.
-const MAX_GATEWAYS: usize = 64;
+const MAX_GATEWAYS: u128 = 64;
 /// The maximum length of a label value and of a Service name. Gateway names are used in both.
 const MAX_NAME_LEN: usize = 63;
 
@@ -123,11 +124,21 @@ impl Plan {
     /// Computes the routing configuration, Services and statuses for the Gateway API objects.
     /// `has_addresses` is false if another CNI assigns pod addresses.
     pub fn new(objects: &Objects, has_addresses: bool) -> Self {
+        Self::with_running(objects, has_addresses, &BTreeSet::new())
+    }
+
+    /// Like [`Plan::new`], for a cluster that already serves the `running` Gateways. Other Gateways
+    /// cannot take their place.
+    pub fn with_running(
+        objects: &Objects,
+        has_addresses: bool,
+        running: &BTreeSet<NamespacedName>,
+    ) -> Self {
         let mut plan = Self::default();
         let mut references = References::new(objects);
 
         let classes = plan.add_classes(objects);
-        let mut gateways = resolve_gateways(&classes, has_addresses, &mut references);
+        let mut gateways = resolve_gateways(&classes, has_addresses, running, &mut references);
         routes::attach_all(&mut plan, &mut gateways, &mut references);
         for (name, gateway) in gateways {
             let planned = gateway.finish(&mut plan);
@@ -234,35 +245,47 @@ impl Plan {
     }
 }
 
-/// Validates the Gateways of the given classes and resolves their references. Gateways are admitted
-/// oldest first. A Gateway that exceeds a limit is still returned, so that its status can say why.
+/// Validates the Gateways of the given classes and resolves their references. Running Gateways are
+/// admitted first, and then the others from oldest to newest. A Gateway that exceeds a limit is
+/// still returned, so that its status can say why.
 fn resolve_gateways<'a>(
     classes: &BTreeMap<&str, Result<(), Fault>>,
     has_addresses: bool,
+    running: &BTreeSet<NamespacedName>,
     references: &mut References<'a>,
 ) -> BTreeMap<NamespacedName, ResolvedGateway<'a>> {
     let objects = references.objects;
     let mut oldest_first: Vec<_> = objects.gateways.values().collect();
     oldest_first.sort_by_key(|gateway| gateway.age());
 
+    // A running Gateway keeps its place while its manifest may be unreadable.
+    let unreadable = running
+        .iter()
+        .filter(|name| !objects.is_complete && !objects.gateways.contains_key(*name))
+        .map(|name| &name.namespace);
+    let mut shares = SharedPool::new("Gateways", MAX_GATEWAYS, unreadable);
+
+    let mut running_first = oldest_first.clone();
+    running_first.retain(|gateway| classes.contains_key(gateway.spec.gateway_class_name.as_str()));
+    running_first.sort_by_key(|gateway| !running.contains(&gateway.name));
+
+    let mut admission_faults = BTreeMap::new();
+    for gateway in running_first {
+        let name = &gateway.name;
+        let is_running = running.contains(name);
+        let budgets = &mut references.budgets;
+        if let Err(fault) = admit_gateway(name, has_addresses, is_running, &mut shares, budgets) {
+            admission_faults.insert(name.clone(), fault);
+        }
+    }
+
     let mut gateways = BTreeMap::new();
-    let mut served_count = 0;
     for gateway in oldest_first {
         let Some(class) = classes.get(gateway.spec.gateway_class_name.as_str()) else {
             continue;
         };
 
-        let admission_fault = admit_gateway(
-            &gateway.name,
-            has_addresses,
-            served_count,
-            &mut references.budgets,
-        )
-        .err();
-        if admission_fault.is_none() {
-            served_count += 1;
-        }
-
+        let admission_fault = admission_faults.remove(&gateway.name);
         let resolved_gateway =
             ResolvedGateway::new(gateway, class.clone(), admission_fault, references);
         gateways.insert(gateway.name.clone(), resolved_gateway);
@@ -275,7 +298,8 @@ fn resolve_gateways<'a>(
 fn admit_gateway(
     name: &NamespacedName,
     has_addresses: bool,
-    served_count: usize,
+    is_running: bool,
+    shares: &mut SharedPool,
     budgets: &mut Budgets,
 ) -> Result<(), Fault> {
     const REASON: &str = "NoResources";
@@ -286,9 +310,9 @@ fn admit_gateway(
             "Gateways need addresses from Landbridge's own pod CIDRs, so they do not work beside another CNI",
         ));
     }
-    if served_count >= MAX_GATEWAYS {
+    if shares.is_full() {
         let message = format!(
-            "the cluster has {MAX_GATEWAYS} older Gateways, which is the limit; add a ListenerSet to one of them"
+            "the cluster has {MAX_GATEWAYS} other Gateways, which is the limit; add a ListenerSet to one of them"
         );
         return Err(Fault::new(REASON, message));
     }
@@ -299,6 +323,12 @@ fn admit_gateway(
         ));
     }
 
+    if !is_running && let Err(reserved) = shares.check_reserve(&name.namespace) {
+        let message = format!("{reserved}; add a ListenerSet to an existing Gateway");
+        return Err(Fault::new(REASON, message));
+    }
+
     budgets.charge(&name.namespace, &Cost::of(Resource::Gateways, 1))?;
+    shares.add(&name.namespace);
     Ok(())
 }

@@ -598,12 +598,16 @@ fn a_health_check_port_must_be_a_free_node_port() {
 
 #[test]
 fn a_service_without_a_free_node_port_is_a_problem() {
-    // One port more than there are node ports.
-    let many: Vec<_> = (1..=2769).map(|port| (port, Protocol::Tcp, None)).collect();
+    // The service has one port more than the range, which is too small to have a reserve.
+    let many: Vec<_> = (1..=16).map(|port| (port, Protocol::Tcp, None)).collect();
+    let cidrs = ClusterCidrs {
+        node_ports: "30000-30014".parse().unwrap(),
+        ..cidrs()
+    };
     let completed = complete(
         &services([with_ports("a", &many)]),
         &Allocations::default(),
-        &cidrs(),
+        &cidrs,
     );
     let given: BTreeSet<u16> = node_ports(&completed.objects)
         .into_values()
@@ -611,11 +615,11 @@ fn a_service_without_a_free_node_port_is_a_problem() {
         .collect();
     assert_eq!(
         (given.len(), given.first(), given.last()),
-        (2768, Some(&30_000), Some(&32_767))
+        (15, Some(&30_000), Some(&30_014))
     );
     assert_eq!(completed.problems.len(), 1);
     assert!(
-        completed.problems[0].contains("no nodePort for its port 2769"),
+        completed.problems[0].contains("no nodePort for its port 16"),
         "{:?}",
         completed.problems
     );

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use landbridge_apiserver::publish::{Publisher, PublisherHandle, PublisherState, Timing};
 use landbridge_kvstore_client::{ClientOptions, KvClient};
-use landbridge_kvstore_schema::{HEARTBEAT, NodeReport, PUBLISHER_LOCK};
+use landbridge_kvstore_schema::{
+    HEARTBEAT, LocalService, NamespacedName, NodeReport, PUBLISHER_LOCK, RoutingKey,
+};
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Etcd, wait_until_async};
 use landbridge_objects::{Object, Objects};
@@ -14,6 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::shared_pools;
 use super::support::{demo, facts, objects};
 
 /// Values by key.
@@ -464,3 +467,46 @@ const NODES_WITH_ONE_ADDRESS: &str = "
 {apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {name: web, namespace: shop, labels: {kubernetes.io/service-name: web}},
  addressType: IPv4, ports: [{port: 80}], endpoints: [{addresses: [10.2.1.3], nodeName: old}]}
 ";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gateways_and_requested_addresses_keep_their_owners_after_a_restart() {
+    if !met(&[Requirement::Etcd]) {
+        return;
+    }
+    let etcd = Etcd::start(&[]).unwrap();
+    let client = client(&etcd);
+    let spec = serde_json::json!({"type": "NodePort", "clusterIP": "10.96.0.9", "ports": [{"port": 80, "nodePort": 30_009}]});
+    let mut manifests = vec![shared_pools::service("shop", "web", spec.clone())];
+
+    let mut first = Replica::start(&etcd, shared_pools::parse(&manifests));
+    first.until_synced().await;
+    first.stop().await;
+    let before = content(&client).await;
+
+    // A version without a reserve has given all 64 Gateways to two namespaces.
+    let mut gateway_keys = Vec::new();
+    for namespace in ["bank", "shop"] {
+        for number in 0..32 {
+            let name = format!("web-{number}");
+            let key =
+                RoutingKey::Gateway(NamespacedName::new(namespace, &name).unwrap()).to_string();
+            client.put(&key, b"{}".to_vec(), None).await.unwrap();
+            gateway_keys.push(key);
+            manifests.push(shared_pools::gateway(namespace, &name));
+        }
+    }
+
+    // The new objects sort first by name.
+    manifests.push(shared_pools::service("aaa", "web", spec));
+    manifests.push(shared_pools::gateway("aaa", "web"));
+    let mut second = Replica::start(&etcd, shared_pools::parse(&manifests));
+    second.until_synced().await;
+
+    let after = content(&client).await;
+    let service_key = LocalService::key(&NamespacedName::new("shop", "web").unwrap()).to_string();
+    assert_eq!(after.get(&service_key), Some(&before[&service_key]));
+    for key in gateway_keys {
+        assert!(after.contains_key(&key), "{key}");
+    }
+    second.stop().await;
+}

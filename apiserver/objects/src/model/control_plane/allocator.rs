@@ -129,6 +129,13 @@ impl<T: Item, Owner: Clone> Allocator<T, Owner> {
         kept_items
     }
 
+    /// Returns the assigned ports, addresses or CIDRs with their owners.
+    pub(super) fn assignments(&self) -> impl Iterator<Item = (T, &Owner)> {
+        self.assigned
+            .values()
+            .map(|assignment| (assignment.item, &assignment.owner))
+    }
+
     /// Assigns the next free port, address or CIDR from `pool`. Returns `None` if the pool is exhausted.
     ///
     /// Pass the same iterator for all owners, so that each candidate is checked only once.

@@ -7,16 +7,21 @@ use landbridge_kvstore_schema::{Family, NamespacedName, Prefix};
 
 use super::allocator::{Allocator, Item};
 use super::released::Released;
+use crate::model::shared_pool::SharedPool;
 use crate::model::{ClusterIps, Objects, RequestedAddress, Service, update_all};
+
+const SHORTAGE_ADVICE: &str = "delete unused services, or use a larger --service-cidr";
 
 /// Assigns a cluster IP to each service that needs one. Returns the automatically allocated IPs.
 ///
 /// Services first keep their `earlier` IPs, then explicitly requested IPs are reserved, and the
 /// remaining services get free IPs. `field` selects a service's cluster IP of this address family.
+/// `owners` has the previous owner of each IP, and is updated.
 pub(super) fn assign<A: Family + Item>(
     objects: &mut Objects,
     field: fn(&mut ClusterIps) -> &mut RequestedAddress<A>,
     earlier: &BTreeMap<NamespacedName, A>,
+    owners: &mut BTreeMap<A, NamespacedName>,
     released: &mut Released<A>,
     cidr: Option<Prefix<A>>,
     problems: &mut Vec<String>,
@@ -47,7 +52,20 @@ pub(super) fn assign<A: Family + Item>(
         },
     );
 
-    let requested_ips = reserve_requested(&mut allocator, &requests, cidr, problems);
+    // Services also keep the requested IPs that they already hold.
+    for (&address, name) in &*owners {
+        let is_still_requested = match requests.get(name) {
+            Some(request) => request.given() == Some(address),
+            None => !objects.is_complete,
+        };
+        if is_still_requested && cidr.is_some_and(|cidr| is_usable(cidr, address)) {
+            allocator.reserve(address, name).ok();
+        }
+    }
+
+    let holders = allocator.assignments().map(|(_, name)| &name.namespace);
+    let mut shares = SharedPool::new("cluster IPs", cidr.map_or(0, usable_count), holders);
+    let requested_ips = reserve_requested(&mut allocator, &mut shares, &requests, cidr, problems);
 
     // Hand out released IPs last, because clients may still have them cached.
     released.add(earlier.values(), allocated_ips.values());
@@ -56,12 +74,22 @@ pub(super) fn assign<A: Family + Item>(
         if !needs_allocation(request) || allocated_ips.contains_key(name) {
             continue;
         }
-        if let Some(address) = allocator.assign(&mut pool, name) {
+        if let Err(reserved) = shares.check_reserve(&name.namespace) {
+            let family = A::NAME;
+            problems.push(format!(
+                "service {name} has no {family} clusterIP, because {reserved}; {SHORTAGE_ADVICE}"
+            ));
+        } else if let Some(address) = allocator.assign(&mut pool, name) {
+            shares.add(&name.namespace);
             allocated_ips.insert(name.clone(), address);
         } else {
             problems.push(no_address_message(name, cidr));
         }
     }
+    *owners = allocator
+        .assignments()
+        .map(|(address, name)| (address, name.clone()))
+        .collect();
 
     // Write the IPs to the services. A service whose requested IP was refused is left without one.
     update_all(&mut objects.services, |name, service| {
@@ -84,6 +112,7 @@ pub(super) fn assign<A: Family + Item>(
 /// IP that is not available.
 fn reserve_requested<'a, A: Family + Item>(
     allocator: &mut Allocator<A, NamespacedName>,
+    shares: &mut SharedPool,
     requests: &'a BTreeMap<NamespacedName, RequestedAddress<A>>,
     cidr: Option<Prefix<A>>,
     problems: &mut Vec<String>,
@@ -93,7 +122,7 @@ fn reserve_requested<'a, A: Family + Item>(
         let RequestedAddress::Given(address) = *request else {
             continue;
         };
-        if let Err(reason) = reserve(allocator, name, address, cidr) {
+        if let Err(reason) = reserve(allocator, shares, name, address, cidr) {
             problems.push(format!(
                 "service {name} requests clusterIP {address}, {reason}"
             ));
@@ -122,6 +151,7 @@ fn no_address_message<A: Family>(name: &NamespacedName, cidr: Option<Prefix<A>>)
 /// Reserves the address that a service requests, or returns why it is not available.
 fn reserve<A: Family + Item>(
     allocator: &mut Allocator<A, NamespacedName>,
+    shares: &mut SharedPool,
     service: &NamespacedName,
     address: A,
     cidr: Option<Prefix<A>>,
@@ -139,10 +169,30 @@ fn reserve<A: Family + Item>(
         ));
     }
 
-    let reserved = allocator.reserve(address, service);
-    reserved.map_err(|(_, owner)| {
+    if allocator
+        .conflict(address)
+        .is_some_and(|(_, owner)| owner == service)
+    {
+        return Ok(());
+    }
+
+    shares
+        .check_reserve(&service.namespace)
+        .map_err(|reserved| format!("but {reserved}; {SHORTAGE_ADVICE}"))?;
+    allocator.reserve(address, service).map_err(|(_, owner)| {
         format!("which service {owner} has; use another one, or omit clusterIP")
-    })
+    })?;
+    shares.add(&service.namespace);
+    Ok(())
+}
+
+/// Returns the number of addresses in `cidr` that are [usable](is_usable).
+fn usable_count<A: Family>(cidr: Prefix<A>) -> u128 {
+    let has_broadcast = matches!(cidr.network().into(), IpAddr::V4(_));
+    match cidr.last_host() {
+        last @ (0 | 1) => last + 1,
+        last => last - u128::from(has_broadcast),
+    }
 }
 
 /// Returns the usable addresses of `cidr` in the order of assignment.

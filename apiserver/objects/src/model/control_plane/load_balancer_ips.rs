@@ -4,16 +4,21 @@
 //! - No two services share an address. A service never gets a node IP or an address that another
 //!   load balancer has assigned.
 //! - Addresses in `externalIPs` are not reserved, because any tenant can set that field.
+//! - The addresses of each family are a [shared pool](crate::model::shared_pool).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use landbridge_kvstore_schema::NamespacedName;
+use landbridge_kvstore_schema::{AddressRange, IpPrefix, NamespacedName};
 
-use super::allocator::Allocator;
+use super::allocator::{Allocator, Item as _};
 use super::released::Released;
 use crate::model::load_balancer_pool::LoadBalancerPool;
+use crate::model::shared_pool::SharedPool;
 use crate::model::{LoadBalancer, Objects, Service};
+
+const SHORTAGE_ADVICE: &str =
+    "delete unused services of type LoadBalancer, or add a range to --load-balancer-pool";
 
 /// The load balancer IPs of each service.
 pub type LoadBalancerIps = BTreeMap<NamespacedName, BTreeSet<IpAddr>>;
@@ -179,14 +184,65 @@ fn owner(service: &NamespacedName) -> String {
     format!("service {service}")
 }
 
+/// Counts the IPv4 or IPv6 addresses that each namespace holds. The addresses of nodes and of other
+/// load balancers do not count as part of the pool.
+fn count_shares(
+    pool: &LoadBalancerPool,
+    is_ipv4: bool,
+    allocator: &Allocator<IpAddr, String>,
+    ips: &LoadBalancerIps,
+) -> SharedPool {
+    let mut holders = Vec::new();
+    for (name, addresses) in ips {
+        let of_family = addresses
+            .iter()
+            .filter(|address| address.is_ipv4() == is_ipv4);
+        holders.extend(of_family.map(|_| &name.namespace));
+    }
+
+    let taken_count = allocator
+        .assignments()
+        .filter(|(address, _)| address.is_ipv4() == is_ipv4)
+        .count();
+    let foreign_count = taken_count.saturating_sub(holders.len());
+    let capacity = pool_size(pool, is_ipv4).saturating_sub(foreign_count as u128);
+    SharedPool::new("load balancer addresses", capacity, holders)
+}
+
+/// Returns the number of distinct IPv4 or IPv6 addresses in the pool, whose ranges may overlap.
+fn pool_size(pool: &LoadBalancerPool, is_ipv4: bool) -> u128 {
+    let spans: BTreeSet<(u128, u128)> = pool
+        .ranges
+        .iter()
+        .filter(|range| range.is_ipv4() == is_ipv4)
+        .flat_map(AddressRange::cidrs)
+        .map(|cidr| match cidr {
+            IpPrefix::V4(cidr) => cidr.span(),
+            IpPrefix::V6(cidr) => cidr.span(),
+        })
+        .collect();
+
+    let mut size = 0;
+    let mut counted_until = 0;
+    for (first, last) in spans {
+        let end = last.saturating_add(1);
+        size += end.saturating_sub(first.max(counted_until));
+        counted_until = end.max(counted_until);
+    }
+    size
+}
+
 /// Assigns the load balancer IPs that services explicitly request. Reports a problem if an IP is
-/// outside the pool or already taken.
+/// outside the pool, already taken, or needed for other namespaces.
 fn assign_requested(
     clients: &BTreeMap<&NamespacedName, Client<'_>>,
     pool: &LoadBalancerPool,
     allocator: &mut Allocator<IpAddr, String>,
     assigned: &mut AssignedIps,
 ) {
+    let mut ipv4_shares = count_shares(pool, true, allocator, &assigned.ips);
+    let mut ipv6_shares = count_shares(pool, false, allocator, &assigned.ips);
+
     for (name, client) in clients {
         for address in &client.load_balancer.requested {
             let service_ips = assigned.ips.entry((*name).clone()).or_default();
@@ -194,13 +250,21 @@ fn assign_requested(
                 continue;
             }
 
+            let shares = if address.is_ipv4() {
+                &mut ipv4_shares
+            } else {
+                &mut ipv6_shares
+            };
             let problem = if !pool.contains(*address) {
                 format!(
                     "which is not in the pool {pool}; use one of these addresses, or omit the request"
                 )
+            } else if let Err(reserved) = shares.check_reserve(&name.namespace) {
+                format!("but {reserved}; {SHORTAGE_ADVICE}")
             } else if let Err((_, other)) = allocator.reserve(*address, &owner(name)) {
                 format!("which {other} has; use another one, or omit the request")
             } else {
+                shares.add(&name.namespace);
                 service_ips.insert(*address);
                 continue;
             };
@@ -224,6 +288,7 @@ fn assign_free(
         let family = if is_ipv4 { "IPv4" } else { "IPv6" };
         let mut free_ips = released.last_in(pool.addresses(is_ipv4)).peekable();
         let pool_has_family = free_ips.peek().is_some();
+        let mut shares = count_shares(pool, is_ipv4, allocator, &assigned.ips);
         for (name, client) in clients {
             let has_address = assigned
                 .ips
@@ -236,7 +301,13 @@ fn assign_free(
             // If the pool has no range of this IP family, a missing address is not reported as a
             // problem for a dual-stack service, which can use the other family.
             let needs_family = pool_has_family || !client.has_family(!is_ipv4);
-            if let Some(address) = allocator.assign(&mut free_ips, &owner(name)) {
+            if let Err(reserved) = shares.check_reserve(&name.namespace) {
+                let problem = format!(
+                    "service {name} has no {family} load balancer address, because {reserved}; {SHORTAGE_ADVICE}"
+                );
+                assigned.problems.entry((*name).clone()).or_insert(problem);
+            } else if let Some(address) = allocator.assign(&mut free_ips, &owner(name)) {
+                shares.add(&name.namespace);
                 assigned
                     .ips
                     .entry((*name).clone())

@@ -10,7 +10,10 @@ use landbridge_kvstore_schema::{NamespacedName, NodePortRange};
 
 use super::allocator::Allocator;
 use super::released::Released;
+use crate::model::shared_pool::SharedPool;
 use crate::model::{Objects, RequestedNodePort, Service, update_all};
+
+const SHORTAGE_ADVICE: &str = "delete services of type NodePort, or set allocateLoadBalancerNodePorts: false in services of type LoadBalancer";
 
 /// A service, and the number of one of its ports.
 type ServicePortKey = (NamespacedName, NonZeroU16);
@@ -20,9 +23,11 @@ type ServicePortKey = (NamespacedName, NonZeroU16);
 ///
 /// Services first keep their `earlier` node ports, then explicitly requested ports are reserved,
 /// and the remaining service ports get free node ports. Recently `released` ports are reused last.
+/// `owners` has the previous owner of each node port, and is updated.
 pub(super) fn assign(
     objects: &mut Objects,
     earlier: &BTreeMap<ServicePortKey, NonZeroU16>,
+    owners: &mut BTreeMap<NonZeroU16, NamespacedName>,
     released: &mut Released<NonZeroU16>,
     range: NodePortRange,
     problems: &mut Vec<String>,
@@ -53,8 +58,31 @@ pub(super) fn assign(
         },
     );
 
+    // Services also keep the requested node ports that they already hold.
+    owners.retain(|&number, name| {
+        let is_still_requested = match objects.services.get(&*name) {
+            Some(service) => {
+                requests_node_port(service, number)
+                    || service.external.health_check_port == Some(number)
+            }
+            None => !objects.is_complete,
+        };
+        is_still_requested
+            && range.contains(number.get())
+            && allocator.reserve(number, &*name).is_ok()
+    });
+
+    let holders = allocator.assignments().map(|(_, name)| &name.namespace);
+    let mut shares = SharedPool::new("node ports", range.ports().len() as u128, holders);
     update_all(&mut objects.services, |_, service| {
-        reserve_requested(service, range, &mut allocator, problems);
+        reserve_requested(
+            service,
+            range,
+            owners,
+            &mut allocator,
+            &mut shares,
+            problems,
+        );
     });
 
     // Record which previously allocated node ports are now free, so that they are reused last.
@@ -64,19 +92,28 @@ pub(super) fn assign(
         if allocated_ports.contains_key(&key) {
             continue;
         }
-        if let Some(number) = allocator.assign(&mut pool, &key.0) {
+
+        let (service, port) = &key;
+        if let Err(reserved) = shares.check_reserve(&service.namespace) {
+            problems.push(format!(
+                "service {service} has no nodePort for its port {port}, because {reserved}; {SHORTAGE_ADVICE}"
+            ));
+        } else if let Some(number) = allocator.assign(&mut pool, service) {
+            shares.add(&service.namespace);
             allocated_ports.insert(key, number);
         } else {
-            let (service, port) = key;
             problems.push(format!(
                 "service {service} has no nodePort for its port {port}, because all ports from {} to {} are \
-                 in use; delete services of type NodePort, or set allocateLoadBalancerNodePorts: false in \
-                 services of type LoadBalancer",
+                 in use; {SHORTAGE_ADVICE}",
                 range.ports().start(),
                 range.ports().end()
             ));
         }
     }
+    *owners = allocator
+        .assignments()
+        .map(|(number, name)| (number, name.clone()))
+        .collect();
 
     set_node_ports(objects, &allocated_ports);
     allocated_ports
@@ -144,12 +181,19 @@ fn ports_needing_node_port(service: &Service) -> impl Iterator<Item = ServicePor
 }
 
 /// Reserves the node ports that a service requests, and removes unavailable ports from the service.
+/// `kept` has the requested node ports that are already reserved for their previous owners.
 fn reserve_requested(
     service: &mut Service,
     range: NodePortRange,
+    kept: &BTreeMap<NonZeroU16, NamespacedName>,
     allocator: &mut Allocator<NonZeroU16, NamespacedName>,
+    shares: &mut SharedPool,
     problems: &mut Vec<String>,
 ) {
+    let keeps_health_check_port = service.external.health_check_port.is_some_and(|number| {
+        kept.get(&number) == Some(&service.name) && !requests_node_port(service, number)
+    });
+
     let Service {
         name,
         ports,
@@ -160,7 +204,7 @@ fn reserve_requested(
         let RequestedNodePort::Given(number) = port.node_port else {
             continue;
         };
-        // Skip a node port that this service has already reserved for another protocol.
+        // Skip a node port that this service has kept, or has reserved for another protocol.
         if allocator
             .conflict(number)
             .is_some_and(|(_, owner)| owner == name)
@@ -168,11 +212,16 @@ fn reserve_requested(
             continue;
         }
 
-        if let Err(reason) = reserve(allocator, number, range, name) {
+        if let Err(reason) = reserve(
+            allocator,
+            shares,
+            number,
+            range,
+            name,
+            "use another port, or omit nodePort",
+        ) {
             port.node_port = RequestedNodePort::None;
-            let problem = format!(
-                "service {name} requests nodePort {number}, {reason}; use another port, or omit nodePort"
-            );
+            let problem = format!("service {name} requests nodePort {number}, {reason}");
             // Report an unavailable node port only once, even if several protocols request it.
             if problems.last() != Some(&problem) {
                 problems.push(problem);
@@ -181,27 +230,38 @@ fn reserve_requested(
     }
 
     if let Some(number) = external.health_check_port
-        && let Err(reason) = reserve(allocator, number, range, name)
+        && !keeps_health_check_port
+        && let Err(reason) = reserve(allocator, shares, number, range, name, "use another port")
     {
         external.health_check_port = None;
         problems.push(format!(
-            "service {name} requests healthCheckNodePort {number}, {reason}; use another port"
+            "service {name} requests healthCheckNodePort {number}, {reason}"
         ));
     }
 }
 
-/// Reserves a node port, or returns the reason why the service cannot have it.
+/// Reserves a node port, or returns why the service cannot have it and what to do next. `advice` is
+/// the next step if only this particular port is unavailable.
 fn reserve(
     allocator: &mut Allocator<NonZeroU16, NamespacedName>,
+    shares: &mut SharedPool,
     number: NonZeroU16,
     range: NodePortRange,
     service: &NamespacedName,
+    advice: &str,
 ) -> Result<(), String> {
     if !range.contains(number.get()) {
-        return Err(format!("which is not in the range {range}"));
+        return Err(format!("which is not in the range {range}; {advice}"));
     }
-    let reserved = allocator.reserve(number, service);
-    reserved.map_err(|(_, owner)| format!("which service {owner} uses"))
+
+    shares
+        .check_reserve(&service.namespace)
+        .map_err(|reserved| format!("but {reserved}; {SHORTAGE_ADVICE}"))?;
+    allocator
+        .reserve(number, service)
+        .map_err(|(_, owner)| format!("which service {owner} uses; {advice}"))?;
+    shares.add(&service.namespace);
+    Ok(())
 }
 
 /// Returns all node ports in allocation order. The lowest ports come last, because users choose
