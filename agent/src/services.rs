@@ -142,6 +142,7 @@ fn start_outlier_detection(
     node.report
         .follow(datapath.service_health.subscribe(), |report, health| {
             report.services.clone_from(&health.reports);
+            report.problems.extend_from_slice(&health.problems);
         });
     node.tasks
         .add("outlier detection", async move { detector.run().await });

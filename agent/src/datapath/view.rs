@@ -91,6 +91,8 @@ pub(crate) struct ServiceHealth {
     /// The number of accepted connections and of errors since the agent first saw each service.
     pub(crate) totals: BTreeMap<NamespacedName, ConnectTotals>,
     pub(crate) ejected: BTreeMap<EjectionKey, EjectionDetails>,
+    /// The problems to report about ejections and connection limits that are not enforced.
+    pub(crate) problems: Vec<Problem>,
 }
 
 /// The services and clients that outlier detection tracks.

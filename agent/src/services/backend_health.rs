@@ -16,9 +16,10 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt as _;
 use landbridge_agent_mesh::{BackendResults, EjectionKey, Outliers};
 use landbridge_bpf_loader::{BackendHealth, MapError};
-use landbridge_bpf_maps::{BackendKey, ConnectResult};
+use landbridge_bpf_maps::{BACKEND_KEYS_LEN, BackendKey, ConnectResult};
+use landbridge_checks::{self as checks, Problem};
 use landbridge_daemon::chain;
-use landbridge_kvstore_schema::NamespacedName;
+use landbridge_kvstore_schema::{NamespacedName, ObjectName};
 use landbridge_proxy_contract::control::Request;
 use landbridge_proxy_contract::results::{Allowance, ResultCounts};
 use tokio::sync::watch;
@@ -201,7 +202,7 @@ impl OutlierDetector {
     async fn apply_decisions(&mut self, now: Instant) -> Result<(), MapError> {
         let allowances = self.outliers.allowances(now);
         self.write_allowances(&allowances).await?;
-        self.publish(now);
+        self.publish(now, &allowances);
         self.close_sockets_of_ejected(&allowances);
         Ok(())
     }
@@ -304,11 +305,19 @@ impl OutlierDetector {
         self.ejected_for_node = ejected;
     }
 
-    fn publish(&mut self, now: Instant) {
+    fn publish(&mut self, now: Instant, allowances: &BTreeMap<BackendKey, u32>) {
+        const MAX_PROBLEMS: usize = 5;
+
+        let truncated_namespaces = self.outliers.truncated_namespaces(now, allowances);
         let health = Arc::new(ServiceHealth {
             reports: self.outliers.reports(now),
             totals: self.outliers.totals(),
             ejected: self.outliers.ejected(now),
+            problems: truncated_namespaces
+                .iter()
+                .take(MAX_PROBLEMS)
+                .map(truncation_problem)
+                .collect(),
         });
         log_changes(&mut self.logged_ejections, &health);
         self.health.send_replace(health);
@@ -329,6 +338,15 @@ impl OutlierDetector {
             );
         }
     }
+}
+
+fn truncation_problem(namespace: &ObjectName) -> Problem {
+    let text = format!(
+        "some connection limits or ejections of the services in namespace {namespace} are not \
+         enforced, because a node has room for only {BACKEND_KEYS_LEN}; remove max-connections from \
+         services with many backends, or repair the failing backends"
+    );
+    Problem::new(&checks::NODE_OBJECTS, text)
 }
 
 /// Logs the backend ejections that have begun or ended, and updates `logged`. Ejections are per

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use landbridge_bpf_maps::{Address, BACKEND_KEYS_LEN, BackendKey, ConnectResult, ConnectStats};
 use landbridge_kvstore_schema::{
-    ClusterName, Ejection, EjectionCause, NamespacedName, PassiveHealth, ServiceReport,
+    ClusterName, Ejection, EjectionCause, NamespacedName, ObjectName, PassiveHealth, ServiceReport,
 };
 
 use self::ejections::{EjectedBackend, Ejections};
@@ -505,17 +505,21 @@ impl Outliers {
     /// interval, because of ejections or connection limits. Backends that are not listed are
     /// unrestricted.
     pub fn allowances(&self, now: Instant) -> BTreeMap<BackendKey, u32> {
-        let mut limits = BTreeMap::new();
-        let mut ejections = Vec::new();
-        let mut external_ejections = Vec::new();
+        let mut allowances: BTreeMap<BackendKey, u32> = BTreeMap::new();
+        let mut claims = Vec::new();
+        let mut external_claims = Vec::new();
 
         for (id, service) in &self.services {
+            let namespace = &service.called.name.namespace;
             for ejected in service.ejections.ejected(now) {
                 let Pair { client, backend } = ejected.pair;
-                let entry = (backend.key(client.address(), *id), ejected.allowance);
+                let key = backend.key(client.address(), *id);
+                allowances.insert(key, ejected.allowance);
+
+                let claim = Claim { namespace, key };
                 match client {
-                    Client::External(_) => external_ejections.push(entry),
-                    Client::Internal(_) | Client::AllExternal => ejections.push(entry),
+                    Client::External(_) => external_claims.push(claim),
+                    Client::Internal(_) | Client::AllExternal => claims.push(claim),
                 }
             }
 
@@ -531,20 +535,51 @@ impl Outliers {
                 // If several services share a backend, the highest of their connection limits
                 // applies.
                 let key = BackendKey::limit(backend.address, backend.port);
-                let highest_limit: &mut u32 = limits.entry(key).or_default();
+                let highest_limit = allowances.entry(key).or_default();
                 *highest_limit = free_connections.max(*highest_limit);
+                claims.push(Claim { namespace, key });
             }
         }
 
-        // The BPF map may be too small for all ejections and connection limits. List the ejections
-        // for individual external clients last, so that they are the first to be left out.
-        external_ejections.truncate(MAX_EXTERNAL_ALLOWANCES);
-        limits
-            .into_iter()
-            .chain(ejections)
-            .chain(external_ejections)
-            .take(BACKEND_KEYS_LEN as usize)
-            .collect()
+        // The BPF map may be too small for all ejections and connection limits. The ejections for
+        // individual external clients are the first to be left out.
+        let capacity = BACKEND_KEYS_LEN as usize;
+        let mut keys = select_fairly(claims, capacity);
+        let external_capacity = (capacity - keys.len()).min(MAX_EXTERNAL_ALLOWANCES);
+        keys.extend(select_fairly(external_claims, external_capacity));
+
+        allowances.retain(|key, _| keys.contains(key));
+        allowances
+    }
+
+    /// Returns the namespaces whose ejections or connection limits did not all fit into
+    /// `allowances`. Ejections for individual external clients do not count, because anyone can
+    /// cause them with spoofed addresses.
+    pub fn truncated_namespaces(
+        &self,
+        now: Instant,
+        allowances: &BTreeMap<BackendKey, u32>,
+    ) -> BTreeSet<ObjectName> {
+        let mut namespaces = BTreeSet::new();
+        if allowances.len() < BACKEND_KEYS_LEN as usize {
+            return namespaces;
+        }
+
+        for (id, service) in &self.services {
+            let lacks_ejection = service.ejections.ejected(now).any(|ejected| {
+                let Pair { client, backend } = ejected.pair;
+                !matches!(client, Client::External(_))
+                    && !allowances.contains_key(&backend.key(client.address(), *id))
+            });
+            let lacks_limit = service.has_limit()
+                && service.tcp_backends().any(|backend| {
+                    !allowances.contains_key(&BackendKey::limit(backend.address, backend.port))
+                });
+            if lacks_ejection || lacks_limit {
+                namespaces.insert(service.called.name.namespace.clone());
+            }
+        }
+        namespaces
     }
 
     /// Whether the proxy must be told about the backend restriction stored under `key`. This is
@@ -607,6 +642,45 @@ impl Outliers {
         }
         ejections
     }
+}
+
+/// An entry that a service in `namespace` needs in the BPF map of allowances.
+struct Claim<'a> {
+    namespace: &'a ObjectName,
+    key: BackendKey,
+}
+
+/// Selects at most `capacity` map keys. If not all keys fit, the namespaces take turns, as do the
+/// clients of each namespace's services. Whoever needs the most entries thus loses entries first.
+fn select_fairly(mut claims: Vec<Claim<'_>>, capacity: usize) -> BTreeSet<BackendKey> {
+    if claims.len() > capacity {
+        claims = round_robin(claims, |claim| (claim.namespace, claim.key.client));
+        claims = round_robin(claims, |claim| claim.namespace);
+    }
+
+    // Services that share a backend claim the same key, which takes only one entry.
+    let mut keys = BTreeSet::new();
+    for claim in claims {
+        if keys.len() == capacity {
+            break;
+        }
+        keys.insert(claim.key);
+    }
+    keys
+}
+
+/// Returns the first item of every group, then the second item of every group, and so on.
+fn round_robin<T, Group: Ord>(items: Vec<T>, group_of: impl Fn(&T) -> Group) -> Vec<T> {
+    let mut counts: BTreeMap<Group, usize> = BTreeMap::new();
+    let mut turns = Vec::with_capacity(items.len());
+    for item in items {
+        let count = counts.entry(group_of(&item)).or_default();
+        turns.push((*count, item));
+        *count += 1;
+    }
+
+    turns.sort_by_key(|(turn, _)| *turn);
+    turns.into_iter().map(|(_, item)| item).collect()
 }
 
 impl Service {

@@ -7,7 +7,7 @@ use std::time::Instant;
 use landbridge_bpf_maps::ConnectResult::{
     self, Accepted, Failed, Late, Refused, Responded, Stalled, Unanswered,
 };
-use landbridge_bpf_maps::{Address, BackendKey, ConnectStats};
+use landbridge_bpf_maps::{Address, BACKEND_KEYS_LEN, BackendKey, ConnectStats};
 use landbridge_kvstore_schema::{ConnectErrors, PassiveHealth, ServiceReport};
 
 use super::fixture::{cluster, named};
@@ -287,6 +287,47 @@ fn one_failure_after_its_trial_ejects_a_backend_unless_it_has_recovered() {
             is_ejected_again,
             "{cause:?}"
         );
+    }
+}
+
+#[test]
+fn a_namespace_cannot_displace_the_limits_and_ejections_of_others() {
+    let health = PassiveHealth {
+        max_connections: 10,
+        ..PassiveHealth::default()
+    };
+
+    // Another namespace fills the map, either with one large service or with many small services.
+    for service_count in [1, BACKEND_KEYS_LEN] {
+        let mut services = BTreeMap::from([(SERVICE, service(health))]);
+        for number in 0..BACKEND_KEYS_LEN {
+            let id = SERVICE + 1 + number % service_count;
+            let called = services.entry(id).or_insert_with(|| CalledService {
+                name: named(&format!("aaa/web-{id}")),
+                backends: BTreeMap::new(),
+                ..service(health)
+            });
+            let [_, _, high, low] = number.to_be_bytes();
+            let address = Address::from_ipv4([10, 0, high, low]);
+            called
+                .backends
+                .insert(BackendId { address, ..tcp(1) }, cluster("b"));
+        }
+
+        let mut node = Node::new(health);
+        node.step(CLIENT, &[(1, Refused, 5)]);
+        node.outliers.set_services(services);
+
+        let allowances = node.outliers.allowances(node.now);
+        assert_eq!(allowances.len(), BACKEND_KEYS_LEN as usize);
+        assert_eq!(allowances.get(&tcp(1).key(CLIENT, SERVICE)), Some(&0));
+        assert_eq!(
+            allowances.get(&BackendKey::limit(backend(4), PORT)),
+            Some(&10)
+        );
+
+        let truncated = node.outliers.truncated_namespaces(node.now, &allowances);
+        assert_eq!(Vec::from_iter(truncated), [named("aaa/web").namespace]);
     }
 }
 
