@@ -40,8 +40,8 @@ use landbridge_bpf_verdict::packet::protocol::{SCTP, UDP};
 use landbridge_bpf_verdict::rendezvous::weight_slot_count;
 use landbridge_bpf_verdict::selection::{MAX_POSITIONS_PER_BACKEND, groups_of};
 use landbridge_kvstore_schema::{
-    Affinity, BalanceAlgorithm, ClusterName, FailoverReport, LocalBackend, LocalService,
-    NamespacedName, ObjectName, PathFault, Protocol, count_backends,
+    Affinity, BalanceAlgorithm, ClusterName, FailoverReport, IpOrPrefix, LocalBackend,
+    LocalService, NamespacedName, ObjectName, PathFault, Protocol, count_backends,
 };
 
 use crate::address_ranges::cidr_key;
@@ -431,10 +431,19 @@ impl<'a> Services<'a> {
         let mut backends = BTreeMap::new();
         let mut dsr = BTreeSet::new();
         let mut avoided = BTreeSet::new();
+        let mut own_pods = BTreeSet::new();
+        let has_limit = service.balance.failover.passive_health.max_connections > 0;
         for candidate in &candidates {
             let Some(cluster) = clusters.get(&candidate.cluster) else {
                 continue;
             };
+            if has_limit
+                && let Some(pod) = self.pod_at(cluster, candidate.address)
+                && pod.namespace == name.namespace
+            {
+                own_pods.insert(candidate.address.into());
+            }
+
             for (_, protocol, port) in &candidate.ports {
                 for number in protocol_numbers(*protocol) {
                     // Skip SCTP ports, because outlier detection does not support SCTP.
@@ -468,8 +477,19 @@ impl<'a> Services<'a> {
             backends,
             avoided,
             dsr,
+            own_pods,
             in_service,
         }
+    }
+
+    /// Returns the name of the pod that has `address` in `cluster`.
+    fn pod_at(&self, cluster: &Member<'_>, address: IpAddr) -> Option<NamespacedName> {
+        let records = if cluster.is_peer {
+            *self.remote.get(cluster.name)?
+        } else {
+            self.own
+        };
+        records.ips().get(&IpOrPrefix::address(address))?.pod()
     }
 
     /// Number of ready backends of `service` on this node.

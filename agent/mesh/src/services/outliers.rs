@@ -98,6 +98,9 @@ pub struct CalledService {
     pub avoided: BTreeSet<BackendId>,
     /// The backends that reply to external clients directly (direct server return).
     pub dsr: BTreeSet<BackendId>,
+    /// The backend addresses that belong to pods in the service's namespace. The set is empty if
+    /// the service has no connection limit.
+    pub own_pods: BTreeSet<Address>,
     /// Number of backend pods that are ready and not drained.
     pub in_service: usize,
 }
@@ -508,6 +511,7 @@ impl Outliers {
         let mut allowances: BTreeMap<BackendKey, u32> = BTreeMap::new();
         let mut claims = Vec::new();
         let mut external_claims = Vec::new();
+        let mut limits: BTreeMap<BackendKey, Limit> = BTreeMap::new();
 
         for (id, service) in &self.services {
             let namespace = &service.called.name.namespace;
@@ -532,13 +536,18 @@ impl Outliers {
                 let free_connections =
                     limit.saturating_sub(open_connections.copied().unwrap_or_default());
 
-                // If several services share a backend, the highest of their connection limits
-                // applies.
+                let candidate = Limit {
+                    is_from_owner: service.called.own_pods.contains(&backend.address),
+                    free_connections,
+                };
                 let key = BackendKey::limit(backend.address, backend.port);
-                let highest_limit = allowances.entry(key).or_default();
-                *highest_limit = free_connections.max(*highest_limit);
+                let effective_limit = limits.entry(key).or_insert(candidate);
+                *effective_limit = candidate.max(*effective_limit);
                 claims.push(Claim { namespace, key });
             }
+        }
+        for (key, limit) in limits {
+            allowances.insert(key, limit.free_connections);
         }
 
         // The BPF map may be too small for all ejections and connection limits. The ejections for
@@ -642,6 +651,16 @@ impl Outliers {
         }
         ejections
     }
+}
+
+/// The connection limit that one service sets for a backend. If services share the backend, the
+/// greatest value applies: the order of the fields prefers the backend's own namespace, and then
+/// the highest limit.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Limit {
+    /// Whether the backend is a pod in the service's namespace.
+    is_from_owner: bool,
+    free_connections: u32,
 }
 
 /// An entry that a service in `namespace` needs in the BPF map of allowances.

@@ -3,15 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU16;
+use std::time::Instant;
 
-use landbridge_bpf_maps::{Address, CidrKey, ServiceKey, SourceKey};
+use landbridge_bpf_maps::{Address, BackendKey, CidrKey, ServiceKey, SourceKey};
 use landbridge_kvstore_schema::{
     ExternalAccess, ForwardingMode, HostPort, LandbridgeRecord, LocalBackend, LocalPod, LocalPort,
     LocalService, Protocol, RateLimits, TrafficPolicy,
 };
 
 use super::fixture::*;
-use crate::{DsrSettings, HealthCheck, MapContents, MapLimits, Mesh, Pass, PassScope, Problem};
+use crate::{
+    DsrSettings, HealthCheck, MapContents, MapLimits, Mesh, Outliers, Pass, PassScope, Problem,
+};
 
 const HTTP: Port = ("http", Protocol::Tcp, 8080);
 const VIP: &str = "10.96.0.10";
@@ -59,6 +62,49 @@ fn answers(desired: &MapContents, address: Address, port: u16, scope: u8) -> Opt
 }
 
 const ALL: &str = "10.1.1.9 10.1.2.9 10.2.1.9";
+
+#[test]
+fn only_the_namespace_of_a_pod_can_change_its_connection_limit() {
+    let mut cart = service();
+    cart.balance.failover.passive_health.max_connections = 10;
+    let backends = ["10.1.2.9", "10.2.1.9"];
+
+    for (other_name, other_limit, expected) in [
+        ("aaa/copy", 99, 10),
+        ("zzz/copy", 99, 10),
+        ("aaa/copy", 1, 10),
+        ("shop/copy", 1, 10),
+        ("shop/copy", 99, 99),
+    ] {
+        let mut other = LocalService {
+            addresses: vec![ip("10.96.0.11")],
+            ports: vec![local_port(HTTP)],
+            external: ExternalAccess::default(),
+            ..service()
+        };
+        other.balance.failover.passive_health.max_connections = other_limit;
+
+        let mut mesh = with(&cart);
+        for record in [
+            local_service(other_name, &other),
+            service_record("b", other_name, &[(backends[1], vec![HTTP])]),
+            named_ip_record("a", backends[0], "172.30.1.2", identity("a", 1), "shop/a"),
+            named_ip_record("b", backends[1], "172.30.2.1", identity("b", 1), "shop/b"),
+        ] {
+            put(&mut mesh, &record).unwrap();
+        }
+        // Computing the map contents assigns the service IDs.
+        mesh.desired();
+
+        let mut outliers = Outliers::default();
+        outliers.set_services(mesh.called_services(None));
+        let allowances = outliers.allowances(Instant::now());
+        for backend in backends {
+            let key = BackendKey::limit(address(backend), 8080_u16.to_be_bytes());
+            assert_eq!(allowances[&key], expected, "{other_name}, {backend}");
+        }
+    }
+}
 
 #[test]
 fn traffic_policies_select_the_backends() {

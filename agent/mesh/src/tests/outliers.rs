@@ -90,6 +90,7 @@ fn service(health: PassiveHealth) -> CalledService {
         backends,
         avoided: [].into(),
         dsr: [].into(),
+        own_pods: [].into(),
         in_service: 4,
     }
 }
