@@ -64,6 +64,8 @@ const OVERDUE: u64 = 1 << 7;
 /// Set if the current backend has refused the SYN more than once. This flag comes after the bits
 /// that hold the results of the connection attempts.
 const REFUSED_AGAIN: u64 = 1 << 40;
+/// Set if the service has a connection limit, against which each attempt is counted.
+const LIMITED: u64 = 1 << 41;
 /// The flags that are cleared when the connection is retried with another backend.
 const PER_ATTEMPT_FLAGS: u64 = DENIED | OVERDUE | REFUSED_AGAIN;
 
@@ -91,6 +93,24 @@ impl State {
             tries
         };
         Self((tries.saturating_sub(1) as u64) << LAST_SHIFT)
+    }
+
+    /// Records whether the service has a connection limit. `has_limit` is 0 or 1, which avoids a
+    /// branch that the verifier would have to follow.
+    #[inline(always)]
+    #[must_use]
+    pub const fn with_limit(self, has_limit: u8) -> Self {
+        Self(self.0 | ((has_limit as u64 & 1) * LIMITED))
+    }
+
+    /// Whether a denial of the current attempt must return a connection to the backend's limit.
+    /// This is true only until the first denial, because retransmissions are not counted again.
+    #[inline(always)]
+    #[must_use]
+    pub const fn is_refundable(self) -> bool {
+        let answered = bits_of_all_attempts(ConnectResult::Accepted)
+            | bit(ConnectResult::Refused, self.present());
+        self.has(LIMITED) && !self.has(DENIED | SKIPPED | answered)
     }
 
     /// Returns the number of the current connection attempt, counted from 0. Once a backend has

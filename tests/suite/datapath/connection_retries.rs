@@ -363,6 +363,47 @@ fn ejected_backends_and_those_at_their_limit_get_no_connection() {
 }
 
 #[test]
+fn attempts_that_the_node_denies_do_not_change_a_connection_limit() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let mut setup = ServiceWithClient::new(start("trydenied", 2, Routing::Overlay));
+    let backend = setup.server("b1");
+    let key = BackendKey::limit(backend.ip().into(), backend.port().to_be_bytes());
+    let limited = ServiceSettings {
+        has_limit: true,
+        ..SETTINGS
+    };
+    setup.mesh.a.enforce(0, Direction::Egress, &[]);
+
+    // An attempt through a service without a limit takes nothing, so it must not return anything.
+    for (settings, free_connections, expected) in
+        [(SETTINGS, 0, "ConnectionRefused"), (limited, 1, "b1")]
+    {
+        setup.serve(settings, &[backend]);
+        setup
+            .health
+            .set_allowances(&[(key, free_connections)].into(), Duration::from_mins(5))
+            .unwrap();
+
+        let denials = || {
+            setup
+                .mesh
+                .a
+                .packets(Reason::POLICY_DENIED, Direction::Egress)
+        };
+        let earlier_denials = denials();
+        let service = setup.service();
+        let connect = || TcpStream::connect_timeout(&service, Duration::from_millis(10));
+        setup.pod("a1").0.inside(connect).unwrap().unwrap_err();
+        wait_until("the SYN to be denied", || denials() > earlier_denials);
+
+        setup.serve(limited, &[backend]);
+        assert_eq!(setup.call(Client::Outside), expected);
+    }
+}
+
+#[test]
 fn a_connection_lasts_until_its_backend_closes_it() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;

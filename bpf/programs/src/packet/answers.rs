@@ -205,6 +205,7 @@ pub extern "C" fn after_check_global(
             Reason::POLICY_DENIED | Reason::POLICY_DENIED_BY_DENYLIST
         );
         if is_denied && let Some(handshake) = handshake_of_syn(skb, flow) {
+            refund_denied_global(handshake);
             apply(handshake, Event::Denied);
         }
         return checked;
@@ -383,6 +384,26 @@ pub extern "C" fn return_to_backend_global(
         },
     )
     .into()
+}
+
+/// Stops counting a denied attempt against the connection limit of its backend. Call this before
+/// the denial is recorded in the handshake.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn refund_denied_global(handshake: *mut Handshake) -> u64 {
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
+    let Some(handshake) = (unsafe { handshake.as_mut() }) else {
+        return 0;
+    };
+    let state = state_of(handshake);
+    if !state.is_refundable() {
+        return 0;
+    }
+
+    let Some(backend) = tried(handshake, state.present()) else {
+        return 0;
+    };
+    allowance(&BackendKey::limit(backend.address, backend.port), 1).into()
 }
 
 /// Stops counting a closed connection against the connection limit of its backend.

@@ -252,6 +252,7 @@ pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
     if Syn(syn).has_data() {
         handshake.state = State::new(1).0;
     }
+    handshake.state = State(handshake.state).with_limit(service.has_limit).0;
 
     // Do not send the SYN to the selected backend if outlier detection has ejected it, or if it is
     // at its connection limit.

@@ -20,6 +20,26 @@ fn counts(state: State, result: ConnectResult) -> [i64; 3] {
 const NEXT: [Event; 2] = [Event::Repeated, Event::Moved];
 
 #[test]
+fn each_counted_attempt_is_refunded_at_most_once() {
+    let cases: [(&[Event], bool); 8] = [
+        (&[], true),
+        (&[Event::Denied, Event::Repeated], false),
+        (&[Event::Denied, Event::Repeated, Event::Stayed], false),
+        (&[Event::Denied, Event::Repeated, Event::Moved], true),
+        (&[Event::Skipped], false),
+        (&[Event::Skipped, Event::Moved], true),
+        (&[Event::Accepted(0)], false),
+        (&[Event::Refused(0)], false),
+    ];
+    for (events, expected) in cases {
+        let limited = State::new(3).with_limit(1);
+        let state = events.iter().copied().fold(limited, State::after);
+        assert_eq!(state.is_refundable(), expected, "{events:?}");
+        assert!(!after(events).is_refundable(), "{events:?}");
+    }
+}
+
+#[test]
 fn only_the_last_refusal_reaches_the_client() {
     let mut events = Vec::new();
     for (number, passes) in [(0, false), (1, false), (2, true)] {
