@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt as _;
 use landbridge_agent_mesh::{BackendResults, EjectionKey, Outliers};
 use landbridge_bpf_loader::{BackendHealth, MapError};
-use landbridge_bpf_maps::{BACKEND_KEYS_LEN, BackendKey, ConnectResult};
+use landbridge_bpf_maps::{BACKEND_KEYS_LEN, BackendKey, ConnectResult, ConnectStats};
 use landbridge_checks::{self as checks, Problem};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::{NamespacedName, ObjectName};
@@ -44,6 +44,10 @@ const MAX_COUNT_INTERVAL: Duration = Duration::from_secs(10);
 const ALLOWANCE_LIFETIME: Duration = Duration::from_secs(10);
 /// The timeout for requests to the proxy, so that a slow proxy does not hold up outlier detection.
 const PROXY_TIMEOUT: Duration = Duration::from_millis(250);
+/// For how long entries are reserved in the map of connection results after the map was full.
+const RESERVATION_TIME: Duration = Duration::from_mins(1);
+/// The maximum number of reserved entries. The rest of the map stays available to new clients.
+const MAX_RESERVED_KEYS: usize = BACKEND_KEYS_LEN as usize / 2;
 
 type Results = BTreeMap<BackendKey, BackendResults>;
 
@@ -54,6 +58,8 @@ pub(crate) struct OutlierDetector {
     inquirer: Inquirer,
     /// When open connections are counted next, or `None` before the first count.
     next_count: Option<Instant>,
+    /// When the BPF map of connection results was last full.
+    stats_full_at: Option<Instant>,
     /// Whether the BPF map of backend ejections and connection limits may have entries.
     has_allowances: bool,
     /// Whether an injected fault (`clusterctl drill`) was active in the previous detection round.
@@ -81,6 +87,7 @@ impl OutlierDetector {
             view,
             outliers: Outliers::default(),
             next_count: None,
+            stats_full_at: None,
             has_allowances: true,
             had_faults: false,
             ejected_for_node: BTreeSet::new(),
@@ -216,10 +223,29 @@ impl OutlierDetector {
 
     /// Returns the connection successes and failures that the BPF programs have counted since the
     /// last call.
+    ///
+    /// One pod can fill the map of results. If the map was recently full, this reserves entries for
+    /// all known clients, so that their failing backends are still ejected.
     fn take_datapath_results(&mut self) -> Result<Results, MapError> {
+        // Select the keys first, because the map starts to fill again as soon as it is drained.
+        let now = Instant::now();
+        let reserved_keys = match self.stats_full_at {
+            Some(full_at) if now < full_at + RESERVATION_TIME => {
+                self.outliers.expected_keys(MAX_RESERVED_KEYS)
+            }
+            _ => Vec::new(),
+        };
+
         let stats = self.maps.take_stats()?;
+        self.maps.reserve_stats(&reserved_keys);
+        if stats.len() >= BACKEND_KEYS_LEN as usize {
+            self.stats_full_at = Some(now);
+        }
+
+        // A reserved entry that was never used must not count as a call to its service.
         Ok(stats
             .into_iter()
+            .filter(|(_, connects)| *connects != ConnectStats::default())
             .map(|(key, connects)| (key, connects.into()))
             .collect())
     }

@@ -57,6 +57,18 @@ impl BackendHealth {
         drain(CONNECT_STATS, &self.stats)
     }
 
+    /// Creates empty statistics for `keys`, so that their results are counted even if the map
+    /// fills up. The entries last until the next call to [`BackendHealth::take_stats`].
+    pub fn reserve_stats(&mut self, keys: &[BackendKey]) {
+        const BPF_NOEXIST: u64 = 1;
+
+        for key in keys {
+            // The insertion fails if the programs have already created the entry, or if the map is
+            // full. The caller can do nothing about either.
+            let _ = self.stats.insert(key, ConnectStats::default(), BPF_NOEXIST);
+        }
+    }
+
     /// Returns and resets the per-backend connection statistics for external clients, whose source
     /// addresses may be spoofed.
     ///

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use landbridge_bpf_loader::BackendHealth;
 use landbridge_bpf_loader::maps::{
-    Algorithm, Backend, BackendKey, ConnectResult, Direction, NodeConfig, Reason, ServiceKey,
-    ServiceSettings,
+    Algorithm, BACKEND_KEYS_LEN, Backend, BackendKey, ConnectResult, Direction, NodeConfig, Reason,
+    ServiceKey, ServiceSettings,
 };
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Host, Impairment, WAIT_TIMEOUT};
@@ -448,4 +448,33 @@ fn a_connection_lasts_until_its_backend_closes_it() {
     wait_until("the connection to end", || {
         !setup.health.open_connections(|_, _| true).contains_key(&to)
     });
+}
+
+#[test]
+fn reserved_results_are_counted_while_the_map_is_full() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let mut setup = ServiceWithClient::new(Mesh::start("tryfull", 2));
+    let backend = setup.server("b1");
+    setup.serve(SETTINGS, &[backend]);
+    let key = BackendKey::new(
+        setup.pod("a1").1.into(),
+        SETTINGS.service,
+        backend.ip().into(),
+        backend.port().to_be_bytes(),
+    );
+    let flood: Vec<_> = (0..BACKEND_KEYS_LEN)
+        .map(|service| BackendKey::without_backend(BackendKey::NODE, service))
+        .collect();
+
+    for (reserved, expected) in [(None, 0), (Some(key), 1)] {
+        setup.health.reserve_stats(reserved.as_slice());
+        // Insert the flood twice, because the kernel can briefly run out of free entries.
+        setup.health.reserve_stats(&flood);
+        setup.health.reserve_stats(&flood);
+
+        assert_eq!(setup.call(Client::Packet), "b1");
+        assert_eq!(setup.count(backend, ConnectResult::Accepted), expected);
+    }
 }

@@ -21,7 +21,7 @@ pub(crate) mod inquiries;
 mod settlement;
 mod statistics;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -387,6 +387,42 @@ impl Outliers {
             .filter(|(key, _)| Client::of(key.client, &self.pods).is_external())
             .map(|(key, counts)| (BackendId::of(key), *counts));
         self.recent_datagrams.observe(external_results);
+    }
+
+    /// Returns up to `capacity` keys under which local clients are likely to have connection
+    /// results: the backends of the services that they have recently called. The clients take
+    /// turns, and each client starts with its smallest service.
+    pub fn expected_keys(&self, capacity: usize) -> Vec<BackendKey> {
+        let mut services_by_client: BTreeMap<Address, Vec<(u32, &CalledService)>> = BTreeMap::new();
+        for (id, service) in &self.services {
+            for client in service.callers.keys() {
+                services_by_client
+                    .entry(*client)
+                    .or_default()
+                    .push((*id, &service.called));
+            }
+        }
+
+        // The keys are generated lazily, because there can be millions of them.
+        let mut turns = VecDeque::new();
+        for (client, mut services) in services_by_client {
+            services.sort_by_key(|(_, called)| called.backends.len());
+            turns.push_back(services.into_iter().flat_map(move |(id, called)| {
+                let backends = called.backends.keys();
+                backends.map(move |backend| backend.key(client, id))
+            }));
+        }
+
+        let mut keys = Vec::new();
+        while keys.len() < capacity
+            && let Some(mut client_keys) = turns.pop_front()
+        {
+            if let Some(key) = client_keys.next() {
+                keys.push(key);
+                turns.push_back(client_keys);
+            }
+        }
+        keys
     }
 
     /// Groups connection results by service ID, and records which local clients call each service.

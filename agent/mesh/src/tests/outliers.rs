@@ -350,6 +350,36 @@ fn a_limit_leaves_what_open_connections_do_not_use() {
 }
 
 #[test]
+fn a_client_with_many_backends_leaves_room_for_the_results_of_others() {
+    let health = PassiveHealth::default();
+    let large = CalledService {
+        name: named("aaa/web"),
+        backends: (1..=200)
+            .map(|number| (tcp(number), cluster("b")))
+            .collect(),
+        ..service(health)
+    };
+    let mut node = Node::new(health);
+    node.outliers
+        .set_services([(1, large), (SERVICE, service(health))].into());
+
+    let mut traffic = Traffic::default().served(OTHER_POD, tcp(1), 1);
+    traffic
+        .0
+        .insert(tcp(1).key(CLIENT, 1), BackendResults::default());
+    node.pass(1, &traffic);
+
+    let keys = node.outliers.expected_keys(20);
+    assert_eq!(keys.len(), 20);
+    for backend in service(health).backends.keys() {
+        assert!(
+            keys.contains(&backend.key(OTHER_POD, SERVICE)),
+            "{backend:?}"
+        );
+    }
+}
+
+#[test]
 fn a_backend_returns_with_its_node() {
     let mut node = Node::new(PassiveHealth::default());
     node.step(CLIENT, &[(1, Refused, 9), (2, Refused, 9)]);
