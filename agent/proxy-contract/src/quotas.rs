@@ -17,12 +17,13 @@ pub struct ExhaustedQuota {
     pub resource: RefusedResource,
 }
 
-/// What the proxy refuses when a quota is exhausted. Quotas for memory only slow connections down.
+/// What the proxy refuses when a quota is exhausted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum RefusedResource {
     Connections,
     Requests,
+    Memory,
 }
 
 impl fmt::Display for ExhaustedQuota {
@@ -35,6 +36,11 @@ impl fmt::Display for ExhaustedQuota {
         let resource = match self.resource {
             RefusedResource::Connections => "connections",
             RefusedResource::Requests => "requests",
+            RefusedResource::Memory => "traffic",
+        };
+        let quota = match self.resource {
+            RefusedResource::Connections | RefusedResource::Requests => "quota",
+            RefusedResource::Memory => "memory quota",
         };
 
         write!(f, "the proxy refuses {direction} {resource} of ")?;
@@ -43,8 +49,8 @@ impl fmt::Display for ExhaustedQuota {
         }
         write!(
             f,
-            "namespace {}, which has exhausted its quota; close unused connections or spread the \
-             load over more nodes",
+            "namespace {}, which has exhausted its {quota}; close unused connections or spread \
+             the load over more nodes",
             self.namespace
         )
     }

@@ -1,5 +1,6 @@
 //! The bodies of HTTP requests and responses on their way through the proxy.
 
+mod metered;
 mod replay;
 
 use std::future::poll_fn;
@@ -11,11 +12,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 use hyper::{Request, StatusCode};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+pub(crate) use self::metered::{ReceivedBody, metered};
 pub(crate) use self::replay::Replay;
 
 /// How long a body waits for `100 Continue` from a server that ignores `Expect`. curl and Go wait
@@ -26,7 +28,7 @@ pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The body of a client's request.
 pub(crate) struct RequestBody {
-    source: Incoming,
+    source: ReceivedBody,
     /// Completes when the server sends `100 Continue`, or after a timeout. The body is not read
     /// before then, because hyper sends `100 Continue` to the client on the first read.
     server_consent: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
@@ -62,7 +64,7 @@ pub(crate) type SharedRevocation = Arc<dyn AsRef<Revocation> + Send + Sync>;
 impl RequestBody {
     /// Wraps the body of a request. `has_ended` is set as soon as the whole body has been read.
     pub(crate) fn wrap(
-        mut request: Request<Incoming>,
+        mut request: Request<ReceivedBody>,
         expects_continue: bool,
         has_ended: &Arc<AtomicBool>,
     ) -> Request<Self> {
@@ -106,12 +108,12 @@ impl ContinueSignal {
 
 impl Body for RequestBody {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = BoxError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if let Some(consent) = &mut self.server_consent {
             ready!(consent.as_mut().poll(context));
             self.server_consent = None;

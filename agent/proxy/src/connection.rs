@@ -21,7 +21,7 @@ use crate::body::Revocation;
 use crate::dialer::{DialError, DialMethod, Dialer, Hop, Network};
 use crate::events::Recorder;
 use crate::mtls::{Authenticator, HANDSHAKE_TIMEOUT, is_rejection};
-use crate::quota::Share;
+use crate::quota::{Share, TlsMemory};
 use crate::rules::{Access, Rules};
 use crate::sockets::Origin;
 use crate::sync::lock;
@@ -291,11 +291,12 @@ impl Connection {
         let _ = tokio::time::timeout(HANDSHAKE_TIMEOUT, first_data).await;
 
         let ends = self.ends();
+        let memory = TlsMemory::reserve(&self.share.account)?;
         let handshake = self.context.dialer.authenticator.accept(&ends, client);
         let (client, peer) = Box::pin(handshake).await.map_err(DialError::from)?;
 
         self.set_link(Link::of(Some(peer)))?;
-        Ok(client)
+        Ok(memory.finish_handshake(client))
     }
 
     /// Returns how to connect to the server that the client has called.
@@ -306,7 +307,15 @@ impl Connection {
         } else {
             DialMethod::AsClient
         };
-        Hop { ends, method }
+        self.hop(ends, method)
+    }
+
+    fn hop(&self, ends: Intercepted, method: DialMethod) -> Hop {
+        Hop {
+            ends,
+            method,
+            account: Arc::clone(&self.share.account),
+        }
     }
 
     /// Connects to the server that the client has called, with mTLS if a policy requires it.
@@ -370,7 +379,7 @@ impl Connection {
         };
 
         Selection {
-            hop: Hop { ends, method },
+            hop: self.hop(ends, method),
             identity: attempt.identity().clone(),
         }
     }

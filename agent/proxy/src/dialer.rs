@@ -11,6 +11,7 @@ use landbridge_proxy_contract::events::Details;
 use crate::authorization::Security;
 use crate::events::{Recorder, printable_reason};
 use crate::mtls::{Authenticator, HandshakeError, Peer, is_rejection};
+use crate::quota::{Account, TlsMemory};
 use crate::routes::BackendTls;
 use crate::sockets::{self, Origin};
 use crate::transport::{self, Transport};
@@ -35,6 +36,8 @@ pub(crate) struct Dialer {
 pub(crate) struct Hop {
     pub(crate) ends: Intercepted,
     pub(crate) method: DialMethod,
+    /// The quotas that a new connection counts against, even if a pool keeps it for other clients.
+    pub(crate) account: Arc<Account>,
 }
 
 #[derive(Clone)]
@@ -65,7 +68,8 @@ pub(crate) enum DialError {
     Handshake(String),
     /// The pod on this node has no valid certificate for mTLS, for this reason.
     NoCertificate(String),
-    /// The proxy has run out of ports or file descriptors, which is not the server's fault.
+    /// The proxy has run out of ports, file descriptors or memory quota, which is not the server's
+    /// fault.
     Exhausted,
 }
 
@@ -142,26 +146,30 @@ impl Dialer {
                 peer: None,
             }),
             DialMethod::WithMtls => {
+                let memory = TlsMemory::reserve(&hop.account)?;
                 let handshake = self.authenticator.connect(&hop.ends, transport);
                 let (transport, peer) = Box::pin(handshake).await?;
                 Ok(Dialed {
-                    transport,
+                    transport: memory.finish_handshake(transport),
                     peer: Some(peer),
                 })
             }
-            DialMethod::AsGatewayWithTls(tls) => match Box::pin(tls.connect(transport)).await {
-                Ok(transport) => Ok(Dialed {
-                    transport,
-                    peer: None,
-                }),
-                Err(error) => {
-                    let reason = printable_reason(&error);
-                    self.recorder.note_denied(hop.ends, || Details::TlsFailed {
-                        reason: reason.clone(),
-                    });
-                    Err(DialError::Handshake(reason))
+            DialMethod::AsGatewayWithTls(tls) => {
+                let memory = TlsMemory::reserve(&hop.account)?;
+                match Box::pin(tls.connect(transport)).await {
+                    Ok(transport) => Ok(Dialed {
+                        transport: memory.finish_handshake(transport),
+                        peer: None,
+                    }),
+                    Err(error) => {
+                        let reason = printable_reason(&error);
+                        self.recorder.note_denied(hop.ends, || Details::TlsFailed {
+                            reason: reason.clone(),
+                        });
+                        Err(DialError::Handshake(reason))
+                    }
                 }
-            },
+            }
         }
     }
 }
@@ -216,7 +224,9 @@ impl From<DialError> for io::Error {
             DialError::Handshake(reason) | DialError::NoCertificate(reason) => {
                 Self::new(io::ErrorKind::PermissionDenied, reason)
             }
-            DialError::Exhausted => Self::other("the proxy has no free port or file descriptor"),
+            DialError::Exhausted => {
+                Self::other("the proxy has no free port, file descriptor or memory quota")
+            }
         }
     }
 }

@@ -30,6 +30,7 @@ use crate::events::printable_reason;
 use crate::mtls::HANDSHAKE_TIMEOUT;
 use crate::protocols::http::{self, Destination};
 use crate::protocols::{FIRST_REQUEST_TIMEOUT, Side, tls, tunnel};
+use crate::quota::TlsMemory;
 use crate::routes::{GatewayPort, LocalGateway, Routes, draw_backend};
 use crate::sync::when_woken;
 use crate::transport::encrypted;
@@ -98,7 +99,7 @@ async fn serve_listener(
     let protocol = protocol_of_port(&directory.routes(), &port);
 
     let server_name = if protocol.is_some_and(ListenerProtocol::has_tls) {
-        tls::read_server_name(&mut client)
+        tls::read_server_name(connection, &mut client)
             .await?
             .unwrap_or_default()
     } else {
@@ -212,6 +213,8 @@ async fn accept_tls(
     config: Arc<ServerConfig>,
     client: Side,
 ) -> io::Result<Side> {
+    let memory = TlsMemory::reserve(&connection.share.account)?;
+
     // Replay the buffered `ClientHello` into the TLS session. Errors are ignored, because
     // the handshake then fails and sends the TLS alert.
     let feed_hello = |session: &mut ServerConnection| {
@@ -224,7 +227,7 @@ async fn accept_tls(
     let handshake = TlsAcceptor::from(config).accept_with(client.transport, feed_hello);
 
     match handshake.into_fallible().await {
-        Ok(stream) => Ok(Side::new(encrypted(stream))),
+        Ok(stream) => Ok(Side::new(memory.finish_handshake(encrypted(stream)))),
         Err((error, mut transport)) => {
             connection
                 .context

@@ -21,6 +21,11 @@ pub(crate) const MAX_HEAD_BYTES: u32 = 64 << 10;
 pub(crate) const MAX_HEADERS: usize = 256;
 /// The number of bytes that an HTTP/2 stream may buffer for a peer that does not read.
 pub(crate) const SEND_BUFFER_BYTES: usize = 32 << 10;
+/// The stream window of a pooled HTTP/2 connection. An HTTP/1 connection buffers as much of a
+/// response, namely two reads.
+pub(crate) const POOLED_WINDOW_BYTES: u32 = 128 << 10;
+/// The size of hyper's HTTP/1 buffers until a larger message makes them grow.
+pub(crate) const INITIAL_BUFFER_BYTES: usize = 8 << 10;
 
 /// A request body that can be sent to a server.
 pub(crate) trait OutgoingBody:

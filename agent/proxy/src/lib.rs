@@ -45,6 +45,7 @@ mod routes;
 mod events;
 
 mod authorization;
+mod body;
 
 mod quota;
 mod relabelled_peers;
@@ -52,7 +53,6 @@ mod rules;
 
 mod followed_file;
 
-mod body;
 mod transport;
 
 mod sockets;

@@ -7,6 +7,7 @@
 //! proportion to the free descriptors, which always leaves some for a newcomer. Switches share their buffers in the same way
 //! (Choudhury and Hahne, "Dynamic Queue Length Thresholds").
 
+mod memory;
 mod refusals;
 
 use std::collections::HashMap;
@@ -22,6 +23,7 @@ use landbridge_proxy_contract::quotas::ExhaustedQuota;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::warn;
 
+pub(crate) use self::memory::{Reservation, TlsMemory, header_bytes};
 use self::refusals::Refusals;
 use crate::sockets::client_network;
 
@@ -30,6 +32,13 @@ const CLIENTS_PER_SERVER: usize = 4;
 /// The ratio of a namespace's proxy resource quota to a single server pod's quota. It is above 1,
 /// so that one overloaded pod leaves room for the other pods of its namespace.
 const SERVERS_PER_NAMESPACE: usize = 2;
+/// The memory quotas of a server and of a namespace. They are smaller multiples of a client's quota
+/// than for other resources, because they have to fit into the memory of a node.
+const SERVER_MEMORY_BYTES: usize = 1536 << 20;
+const NAMESPACE_MEMORY_BYTES: usize = 2 << 30;
+/// The memory that every connection counts as: the two buffers of a tunnel, or the four initial
+/// buffers of HTTP/1.
+const CONNECTION_BYTES: usize = 32 << 10;
 /// The maximum number of quotas that a connection counts against: client, server and namespace.
 const MAX_OWNERS: usize = 3;
 /// The shortest time between two warnings about refused connections.
@@ -46,9 +55,9 @@ pub(crate) enum Resource {
     /// requests could deadlock, because a broker reads the next request only after it has sent its
     /// response.
     ResponseBytes,
-    /// The number of HTTP/2 connections that get large flow control windows. Connections beyond
-    /// this quota still work, but are slower on paths with a high latency.
-    LargeWindows,
+    /// The number of bytes that connections, requests and their buffers occupy. It is taken with a
+    /// [`Reservation`].
+    Memory,
 }
 
 /// A client, server or namespace that has its own quota of proxy resources.
@@ -91,11 +100,19 @@ pub(crate) struct Quotas {
 }
 
 /// The client, server and namespace quotas from which one connection reserves its resources.
-pub(crate) struct Share {
+#[cfg_attr(test, derive(Default))]
+pub(crate) struct Account {
     quotas: Vec<Arc<Quota>>,
     namespace: Option<ObjectName>,
     refusals: Arc<Refusals>,
+}
+
+/// An admitted connection's access to its quotas. The connection counts against them until this is
+/// dropped.
+pub(crate) struct Share {
+    pub(crate) account: Arc<Account>,
     connection: Permit,
+    memory: Reservation,
 }
 
 /// A reserved amount of a resource. Dropping the permit returns the amount to its quotas.
@@ -109,7 +126,7 @@ impl Resource {
         Self::Requests,
         Self::RequestBytes,
         Self::ResponseBytes,
-        Self::LargeWindows,
+        Self::Memory,
     ];
 
     const fn client_limit(self) -> usize {
@@ -118,7 +135,8 @@ impl Resource {
             // connections to one server.
             Self::Connections | Self::Requests => 4096,
             Self::RequestBytes | Self::ResponseBytes => 128 << 20,
-            Self::LargeWindows => 64,
+            // This is enough for a large HTTP/1 response on each of the client's connections.
+            Self::Memory => 768 << 20,
         }
     }
 }
@@ -148,17 +166,23 @@ impl Owner {
     }
 
     fn limit(&self, resource: Resource) -> usize {
-        let clients = match self {
-            Self::Sender(_, ClientKind::Single) | Self::Client(_, ClientKind::Single) => 1,
+        let client_limit = resource.client_limit();
+
+        match self {
+            Self::Sender(_, ClientKind::Single) | Self::Client(_, ClientKind::Single) => {
+                client_limit
+            }
             Self::Sender(_, ClientKind::Gateway)
             | Self::Client(_, ClientKind::Gateway)
-            | Self::Server(_) => CLIENTS_PER_SERVER,
-            Self::SenderNamespace(_) | Self::ServerNamespace(_) => {
-                CLIENTS_PER_SERVER * SERVERS_PER_NAMESPACE
-            }
-        };
-
-        clients * resource.client_limit()
+            | Self::Server(_) => match resource {
+                Resource::Memory => SERVER_MEMORY_BYTES,
+                _ => client_limit * CLIENTS_PER_SERVER,
+            },
+            Self::SenderNamespace(_) | Self::ServerNamespace(_) => match resource {
+                Resource::Memory => NAMESPACE_MEMORY_BYTES,
+                _ => client_limit * CLIENTS_PER_SERVER * SERVERS_PER_NAMESPACE,
+            },
+        }
     }
 
     /// Returns how many connections a client, server or namespace may have while the process has
@@ -187,6 +211,18 @@ impl Quota {
         Arc::clone(&self.semaphores[resource as usize])
     }
 
+    fn memory(&self) -> &Semaphore {
+        &self.semaphores[Resource::Memory as usize]
+    }
+
+    /// Returns the resource of which too little is left for another connection, if any.
+    fn shortage(&self) -> Option<Resource> {
+        if self.free_connections() == 0 {
+            return Some(Resource::Connections);
+        }
+        (self.memory().available_permits() < CONNECTION_BYTES).then_some(Resource::Memory)
+    }
+
     fn free_connections(&self) -> usize {
         self.semaphores[Resource::Connections as usize].available_permits()
     }
@@ -194,7 +230,7 @@ impl Quota {
 
 impl Quotas {
     /// Returns the quotas that a new connection counts against, or `None` if its client, server or
-    /// namespace has too many connections.
+    /// namespace has too many connections or no memory left.
     ///
     /// `namespace` is the namespace of the pod on this node. It is unknown for a moment after the pod has started.
     pub(crate) fn share(
@@ -226,13 +262,18 @@ impl Quotas {
             quotas.push(Arc::clone(quota));
         }
 
-        let mut share = Share {
+        let account = Arc::new(Account {
             quotas,
             namespace: namespace.cloned(),
             refusals: Arc::clone(&self.refusals),
+        });
+        let mut share = Share {
             connection: Permit::default(),
+            memory: Reservation::empty(&account),
+            account,
         };
         share.connection = share.try_take(Resource::Connections)?;
+        share.memory.grow_to(CONNECTION_BYTES).ok()?;
         Some(share)
     }
 
@@ -250,11 +291,10 @@ impl Quotas {
         let full_quota = iter::once(Owner::Server(ends.server.ip()))
             .chain(namespace.cloned().map(Owner::ServerNamespace))
             .filter_map(|owner| self.owners.get(&owner))
-            .find(|quota| quota.free_connections() == 0);
+            .find_map(|quota| Some((quota, quota.shortage()?)));
 
-        if let Some(quota) = full_quota {
-            self.refusals
-                .record(&quota.owner, namespace, Resource::Connections);
+        if let Some((quota, resource)) = full_quota {
+            self.refusals.record(&quota.owner, namespace, resource);
         }
         full_quota.is_some()
     }
@@ -281,15 +321,44 @@ impl Quotas {
     }
 }
 
+impl Account {
+    fn record_refusal(&self, quota: &Quota, resource: Resource) {
+        self.refusals
+            .record(&quota.owner, self.namespace.as_ref(), resource);
+    }
+}
+
 impl Share {
+    /// Reserves memory, if all quotas of the connection have enough left.
+    pub(crate) fn reserve(&self, bytes: usize) -> io::Result<Reservation> {
+        self.account.reserve(bytes)
+    }
+
+    pub(crate) fn empty_reservation(&self) -> Reservation {
+        Reservation::empty(&self.account)
+    }
+
+    /// Whether one of the connection's quotas has less than a quarter of its memory left.
+    pub(crate) fn is_short_of_memory(&self) -> bool {
+        self.account.quotas.iter().any(|quota| {
+            quota.memory().available_permits() < quota.owner.limit(Resource::Memory) / 4
+        })
+    }
+
+    /// Whether all quotas of the connection have more than three quarters of their memory left.
+    pub(crate) fn has_ample_memory(&self) -> bool {
+        self.account.quotas.iter().all(|quota| {
+            quota.memory().available_permits() > quota.owner.limit(Resource::Memory) / 4 * 3
+        })
+    }
+
     /// Takes one unit of a resource, if all quotas of the connection have a unit left.
     pub(crate) fn try_take(&self, resource: Resource) -> Option<Permit> {
         let mut permit = Permit::default();
 
-        for (part, quota) in permit.0.iter_mut().zip(&self.quotas) {
+        for (part, quota) in permit.0.iter_mut().zip(&self.account.quotas) {
             let Ok(unit) = quota.semaphore(resource).try_acquire_owned() else {
-                self.refusals
-                    .record(&quota.owner, self.namespace.as_ref(), resource);
+                self.account.record_refusal(quota, resource);
                 return None;
             };
             *part = Some(unit);
@@ -303,7 +372,7 @@ impl Share {
     pub(crate) async fn take(&self, resource: Resource, amount: u32) -> io::Result<Permit> {
         let mut permit = Permit::default();
 
-        for (part, quota) in permit.0.iter_mut().zip(&self.quotas) {
+        for (part, quota) in permit.0.iter_mut().zip(&self.account.quotas) {
             let acquired = quota.semaphore(resource).acquire_many_owned(amount).await;
             *part = Some(acquired.map_err(io::Error::other)?);
         }
@@ -392,20 +461,66 @@ mod tests {
                         usize::MAX,
                     )
                 };
-                // The connection itself takes one unit of `Resource::Connections`.
-                let amount = u32::try_from(resource.client_limit() - 1).unwrap();
+                // The connection itself takes a part of the client's quota.
+                let (taken, expected_pods) = match resource {
+                    Resource::Memory => (CONNECTION_BYTES, 2),
+                    _ => (1, 8),
+                };
+                let amount = u32::try_from(resource.client_limit() - taken).unwrap();
                 let take_quota = |share: Share| share.take(resource, amount).now_or_never();
 
                 let permits: Vec<_> = (0..100)
                     .filter_map(|pod| take_quota(connect("greedy", pod)?))
                     .collect();
 
-                assert_eq!(permits.len(), 8, "{resource:?}");
+                assert_eq!(permits.len(), expected_pods, "{resource:?}");
                 assert!(
                     connect("shop", 100).and_then(take_quota).is_some(),
                     "{resource:?}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn buffered_data_counts_until_it_is_dropped_even_after_its_connection() {
+        let mut quotas = Quotas::default();
+        let mut connect = || {
+            quotas.forget_idle();
+            quotas
+                .share(&ends(1, 2, true), ClientKind::Single, None, usize::MAX)
+                .unwrap()
+        };
+        let data = connect().reserve(600 << 20).unwrap().attach_to("data");
+
+        let share = connect();
+        assert!(share.is_short_of_memory() && share.reserve(600 << 20).is_err());
+
+        drop(data);
+        assert!(!share.is_short_of_memory() && share.reserve(600 << 20).is_ok());
+    }
+
+    #[test]
+    fn large_headers_count_until_they_are_dropped() {
+        let share = Quotas::default()
+            .share(&ends(1, 2, true), ClientKind::Single, None, usize::MAX)
+            .unwrap();
+        let free_bytes = || share.account.quotas[0].memory().available_permits();
+        let initial_bytes = free_bytes();
+
+        for (count, len) in [(1, 60_000), (200, 0)] {
+            let mut headers = hyper::HeaderMap::new();
+            for _ in 0..count {
+                headers.append("set-cookie", "a".repeat(len).parse().unwrap());
+            }
+            let original = headers.clone();
+
+            share.account.count_headers(&mut headers).unwrap();
+            assert_eq!(headers, original);
+            assert_eq!(free_bytes(), initial_bytes - header_bytes(&headers));
+
+            drop(headers);
+            assert_eq!(free_bytes(), initial_bytes);
         }
     }
 

@@ -14,14 +14,17 @@ use tokio_util::sync::CancellationToken;
 use crate::authorization::Security;
 use crate::body::{Replay, Revocable};
 use crate::dialer::{DialError, Dialed, Dialer, Hop};
-use crate::http_client::{Http2Connections, Http2Limits, Http2Status, StreamSlot, start_http1};
+use crate::http_client::{
+    Http2Connections, Http2Limits, Http2Status, INITIAL_BUFFER_BYTES, POOLED_WINDOW_BYTES,
+    StreamSlot, start_http1,
+};
 use crate::sync::lock;
-use crate::transport::{Transport, cut_unless_finished, cut_when};
+use crate::transport::{Transport, cut_unless_finished, cut_when, tapped};
 
 /// The limits of a pooled HTTP/2 connection. Streams beyond the limit get another connection, so
 /// that one failed connection affects fewer requests.
 const HTTP2_LIMITS: Http2Limits = Http2Limits {
-    stream_window_bytes: 128 << 10,
+    stream_window_bytes: POOLED_WINDOW_BYTES,
     max_streams: 100,
 };
 /// Idle timeout of pooled HTTP/1 connections. It is below the 5 s after which Node.js and Apache
@@ -226,7 +229,8 @@ impl Pool {
             sender
         } else {
             let opening = async {
-                let transport = self.dial_pooled(sending).await?;
+                let memory = sending.hop.account.reserve(2 * INITIAL_BUFFER_BYTES)?;
+                let transport = tapped(self.dial_pooled(sending).await?, memory);
                 start_http1(transport, || ())
                     .await
                     .map_err(|_| DialError::Refused)

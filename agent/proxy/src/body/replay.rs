@@ -9,6 +9,7 @@ use hyper::HeaderMap;
 use hyper::body::{Body, Frame, SizeHint};
 
 use super::{BoxError, RequestBody};
+use crate::quota::Reservation;
 use crate::sync::lock;
 
 /// A request cannot be retried once more than this many bytes of its body have been sent.
@@ -35,6 +36,7 @@ struct Recording<B> {
     /// The part of the request body read so far, or `None` if the body exceeded [`MAX_BYTES`] or
     /// failed. The data is copied, because a chunk may keep a much larger buffer alive.
     bytes: Option<Vec<u8>>,
+    memory: Reservation,
     trailers: Option<HeaderMap>,
     has_ended: bool,
     reader: u32,
@@ -48,24 +50,29 @@ impl<B> Recording<B> {
     }
 
     /// Buffers a chunk of the request body for retries. Discards the buffer instead if
-    /// `total_bytes`, the body size so far, exceeds [`MAX_BYTES`].
+    /// `total_bytes`, the body size so far, exceeds [`MAX_BYTES`] or the memory quota.
     fn append(&mut self, chunk: &[u8], total_bytes: usize) {
-        if total_bytes > MAX_BYTES {
-            self.bytes = None;
-        } else if let Some(bytes) = &mut self.bytes {
+        if let Some(bytes) = &mut self.bytes
+            && total_bytes <= MAX_BYTES
+            && self.memory.grow_to(total_bytes).is_ok()
+        {
             bytes.extend_from_slice(chunk);
+        } else {
+            self.bytes = None;
+            self.memory.release();
         }
     }
 }
 
 impl<B: Body> Replay<B> {
-    pub(crate) fn new(source: B) -> Self {
+    pub(crate) fn new(source: B, memory: Reservation) -> Self {
         let shared = (!source.is_end_stream()).then(|| {
             let len = source.size_hint().exact();
             Arc::new(Mutex::new(Recording {
                 source,
                 len,
                 bytes: Some(Vec::new()),
+                memory,
                 trailers: None,
                 has_ended: false,
                 reader: 0,
@@ -232,9 +239,10 @@ mod tests {
     async fn a_later_attempt_gets_all_of_the_body_and_an_earlier_one_no_more() {
         let trailers = HeaderMap::from_iter([(hyper::header::ETAG, 7.into())]);
         let last = std::future::ready(Some(Ok::<_, Infallible>(trailers.clone())));
-        let body = Replay::new(Box::pin(
-            Full::new(Bytes::from("order")).with_trailers(last),
-        ));
+        let body = Replay::new(
+            Box::pin(Full::new(Bytes::from("order")).with_trailers(last)),
+            Reservation::default(),
+        );
         let mut first = body.again();
         assert_eq!(
             first.frame().await.unwrap().unwrap().into_data().unwrap(),
@@ -250,7 +258,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_body_can_be_repeated_only_until_it_is_read() {
-        let body = Replay::new(Full::new(Bytes::from(vec![0; MAX_BYTES + 1])));
+        let body = Replay::new(
+            Full::new(Bytes::from(vec![0; MAX_BYTES + 1])),
+            Reservation::default(),
+        );
         assert!(body.can_repeat());
         assert_eq!(
             body.again().collect().await.unwrap().to_bytes().len(),

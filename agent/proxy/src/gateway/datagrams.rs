@@ -497,8 +497,9 @@ impl BackendPath {
     }
 
     async fn pass_reply(&self, listener: &UdpSocket, client: SocketAddr) {
-        // Allocate the receive buffer only once a reply has arrived, so that idle UDP sessions hold
-        // no buffer.
+        // Allocate the receive buffer only once a reply can be sent, so that waiting UDP sessions
+        // hold no buffer. An error here also makes the send fail.
+        let _ = listener.writable().await;
         let mut datagram = Vec::with_capacity(MAX_DATAGRAM_BYTES);
         if let Err(error) = self.socket.try_recv_buf(&mut datagram) {
             return self.count_error(&error);
@@ -514,7 +515,7 @@ impl BackendPath {
         }
 
         // Send errors are ignored, because UDP does not guarantee delivery.
-        let _ = listener.send_to(&datagram, client).await;
+        let _ = listener.try_send_to(&datagram, client);
     }
 
     fn count_error(&self, error: &io::Error) {

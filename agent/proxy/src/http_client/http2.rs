@@ -32,6 +32,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// timeout. It must exceed [`PROBE_TIMEOUT`]: if another proxy probes a frozen server through this
 /// proxy, the probe must time out before this proxy gives up on the connection.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(20);
+/// The estimated memory for the buffers and header tables of a connection.
+const CONNECTION_BYTES: usize = 32 << 10;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Http2Limits {
@@ -127,7 +129,9 @@ impl<B: OutgoingBody> Http2Connections<B> {
             dialer: Arc::clone(dialer),
             hop: hop.clone(),
         };
-        let start = Connection::start(dial.await?, self.limits, prober, on_end);
+        let memory = hop.account.reserve(CONNECTION_BYTES)?;
+        let transport = tapped(dial.await?, memory);
+        let start = Connection::start(transport, self.limits, prober, on_end);
         let connection = timeout(SETTINGS_TIMEOUT, start)
             .await
             .map_err(|_| DialError::Unanswered)??;

@@ -4,4 +4,5 @@ mod balancing;
 mod direct;
 mod fixture;
 mod gateway;
+mod memory;
 mod mtls;

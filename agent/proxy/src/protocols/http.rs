@@ -26,6 +26,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use http_body_util::Either;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::server::conn::{http1, http2};
@@ -40,26 +41,19 @@ use self::direct::Upstream;
 use self::exchange::{Reply, RequestKind};
 use super::{FIRST_REQUEST_TIMEOUT, Side, tunnel};
 use crate::balancer::{Attempt, OpenRequest, Service};
-use crate::body::{BoxError, RequestBody};
+use crate::body::{BoxError, RequestBody, metered};
 use crate::connection::{Connection, Grant};
 use crate::http_client::{
     Http2Limits, Http2Status, MAX_HEAD_BYTES, MAX_HEADERS, SEND_BUFFER_BYTES, ServerStream,
 };
-use crate::quota::Resource;
 use crate::routes::GatewayPort;
 use crate::sync::{lock, when_woken};
 use crate::transport::{PeerState, SharedTransport, Stream as _, Transport};
 
 /// The limits of a client's HTTP/2 connection. Envoy allows equally many streams.
-const LARGE_WINDOWS: Http2Limits = Http2Limits {
+const HTTP2_LIMITS: Http2Limits = Http2Limits {
     stream_window_bytes: 256 << 10,
     max_streams: 1024,
-};
-/// The HTTP/2 limits for a client that has exhausted its quota of connections with large flow
-/// control windows ([`Resource::LargeWindows`]).
-const SMALL_WINDOWS: Http2Limits = Http2Limits {
-    stream_window_bytes: 32 << 10,
-    ..LARGE_WINDOWS
 };
 /// How long an HTTP/1 connection may stay open after L7 load balancing is turned off for its
 /// service. If a response is sent during this time, the connection is closed after it.
@@ -158,20 +152,8 @@ pub(crate) async fn serve(
 ) -> io::Result<()> {
     let is_http2 = client.unread.starts_with(b"PRI ");
 
-    // Large HTTP/2 flow control windows cost memory, so a quota limits how many connections get
-    // them. Further connections get small windows.
-    let window_permit = if is_http2 {
-        connection.share.try_take(Resource::LargeWindows)
-    } else {
-        None
-    };
-    let limits = match window_permit {
-        Some(_) => LARGE_WINDOWS,
-        None => SMALL_WINDOWS,
-    };
-
     let forwarding = match destination {
-        Destination::Server(server) => Forwarding::Direct(Upstream::new(server, limits)),
+        Destination::Server(server) => Forwarding::Direct(Upstream::new(server, HTTP2_LIMITS)),
         Destination::Service { service, tag } => Forwarding::Service { service, tag },
         Destination::Gateway(port) => Forwarding::Gateway(port),
     };
@@ -181,10 +163,11 @@ pub(crate) async fn serve(
         client.unread.freeze(),
         is_http2,
         Arc::clone(&session.signals),
+        session.connection.share.empty_reservation(),
     );
 
     if is_http2 {
-        return Box::pin(session.serve_http2(stream, limits)).await;
+        return Box::pin(session.serve_http2(stream)).await;
     }
     Box::pin(session.serve_http1(stream)).await?;
 
@@ -241,11 +224,7 @@ impl Session {
 
     /// Serves an HTTP/2 client connection, and shuts it down gracefully when the proxy drains or
     /// the service loses L7 load balancing.
-    async fn serve_http2(
-        self: &Arc<Self>,
-        stream: ClientStream,
-        limits: Http2Limits,
-    ) -> io::Result<()> {
+    async fn serve_http2(self: &Arc<Self>, stream: ClientStream) -> io::Result<()> {
         // Wait for the server's SETTINGS first, so that the client does not see a working
         // connection to an unresponsive server.
         if let Forwarding::Direct(upstream) = &self.forwarding {
@@ -259,9 +238,9 @@ impl Session {
         }
 
         let served = http2::Builder::new(TokioExecutor::new())
-            .max_concurrent_streams(limits.max_streams)
-            .initial_stream_window_size(limits.stream_window_bytes)
-            .initial_connection_window_size(limits.connection_window_bytes())
+            .max_concurrent_streams(HTTP2_LIMITS.max_streams)
+            .initial_stream_window_size(HTTP2_LIMITS.stream_window_bytes)
+            .initial_connection_window_size(HTTP2_LIMITS.connection_window_bytes())
             .max_header_list_size(MAX_HEAD_BYTES)
             .max_send_buf_size(SEND_BUFFER_BYTES)
             .auto_date_header(false)
@@ -331,6 +310,18 @@ impl Session {
             self.request_started.notify_one();
         }
 
+        // `ClientStream` counts the buffers of HTTP/1, which belong to the connection.
+        let request = request.map(|body| {
+            if kind.is_http1() {
+                Either::Left(body)
+            } else {
+                metered(
+                    body,
+                    &self.connection.share,
+                    HTTP2_LIMITS.stream_window_bytes,
+                )
+            }
+        });
         let request = RequestBody::wrap(
             request,
             kind.expects_continue,

@@ -257,6 +257,7 @@ async fn write_response(
         }
         Reply::Unchanged => {
             let len = broker_frames.response_len(header).await?;
+            let _memory = connection.share.reserve(CHUNK_BYTES.min(len as usize))?;
             broker_frames.copy(len, client).await?;
         }
         Reply::Corrected(denied_topics, delay) => {
@@ -427,6 +428,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
 
         let permit = connection.share.take(resource, len).await?;
         let len = len as usize;
+        let memory = connection.share.reserve(len)?;
         self.buffer.advance(LENGTH_BYTES);
         let mut frame = Vec::with_capacity(len);
         frame.put(self.buffer.split_to(len.min(self.buffer.len())));
@@ -444,7 +446,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
             Ok(())
         };
         timeout(FRAME_TIMEOUT, rest).await??;
-        Ok((frame.into(), permit))
+        Ok((memory.attach_to(frame), permit))
     }
 
     /// Streams a frame to `writer`, including the length prefix.

@@ -11,6 +11,7 @@ use super::{Side, tunnel};
 use crate::authorization::{Traffic, authorize};
 use crate::connection::Connection;
 use crate::mtls::HANDSHAKE_TIMEOUT;
+use crate::quota::TlsMemory;
 
 /// The first byte of a `ClientHello`, which is the type of its record.
 pub(crate) const HANDSHAKE: u8 = 22;
@@ -23,7 +24,7 @@ pub(crate) async fn serve(
     mut client: Side,
     server: Side,
 ) -> io::Result<()> {
-    let server_name = read_server_name(&mut client).await?;
+    let server_name = read_server_name(connection, &mut client).await?;
     let traffic = Traffic::Tls {
         server_name: server_name.clone(),
     };
@@ -45,7 +46,11 @@ pub(crate) async fn serve(
 /// Reads a complete `ClientHello`, which stays in [`Side::unread`].
 ///
 /// Returns its server name in lower case, or `None` if it has none or is invalid.
-pub(crate) async fn read_server_name(client: &mut Side) -> io::Result<Option<String>> {
+pub(crate) async fn read_server_name(
+    connection: &Connection,
+    client: &mut Side,
+) -> io::Result<Option<String>> {
+    let _memory = TlsMemory::reserve(&connection.share.account)?;
     timeout(HANDSHAKE_TIMEOUT, Box::pin(parse_hello(client))).await?
 }
 

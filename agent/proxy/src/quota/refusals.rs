@@ -29,7 +29,8 @@ impl Refusals {
         let resource = match resource {
             Resource::Connections => RefusedResource::Connections,
             Resource::Requests => RefusedResource::Requests,
-            Resource::RequestBytes | Resource::ResponseBytes | Resource::LargeWindows => return,
+            Resource::Memory => RefusedResource::Memory,
+            Resource::RequestBytes | Resource::ResponseBytes => return,
         };
         let pod = match owner {
             Owner::Sender(pod, _) | Owner::Server(pod) => Some(*pod),

@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 use crate::connection::{Connection, Context};
 use crate::dialer::Network;
 use crate::lifecycle::{Mode, serve};
-use crate::quota::{ClientKind, Quotas};
+use crate::quota::{ClientKind, Quotas, Reservation, Share};
 use crate::sockets::Origin;
 use crate::sync::lock;
 use crate::transport::Transport;
@@ -312,10 +312,41 @@ pub(super) fn ingress(identity: u32) -> Intercepted {
     }
 }
 
+/// Returns how many bytes the client of a connection uses, besides the 32 KiB of one connection.
+pub(super) fn used_memory(connection: &Connection) -> usize {
+    let unused_share = Quotas::default()
+        .share(&ingress(USER), ClientKind::Single, None, usize::MAX)
+        .unwrap();
+    free_memory(&unused_share) - free_memory(&connection.share)
+}
+
+/// Finds the largest possible reservation with a binary search.
+fn free_memory(share: &Share) -> usize {
+    let mut free_bytes = 0;
+    for bit in (0..31).rev() {
+        if share.reserve(free_bytes + (1 << bit)).is_ok() {
+            free_bytes += 1 << bit;
+        }
+    }
+    free_bytes
+}
+
 impl Client {
     /// Does what the gate does for a packet with a new identity.
     pub(super) fn relabel_peer(&self, identity: u32) {
         self.connection.set_peer(identity);
+    }
+
+    /// Uses up the memory quota of this client, and returns the reservations.
+    pub(super) fn exhaust_memory(&self) -> Vec<Reservation> {
+        (0..31)
+            .rev()
+            .filter_map(|bit| self.connection.share.reserve(1 << bit).ok())
+            .collect()
+    }
+
+    pub(super) fn used_memory(&self) -> usize {
+        used_memory(&self.connection)
     }
 
     pub(super) async fn send(&mut self, bytes: &str) {

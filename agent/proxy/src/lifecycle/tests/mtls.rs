@@ -14,7 +14,7 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType,
 
 use super::fixture::{
     ADMIN, CLIENT, Client, Listener, Node, Rule, SERVER_IDENTITY, USER, Web, backend, echo,
-    frontend, ingress,
+    frontend, ingress, used_memory,
 };
 use super::gateway::{self, gateway_address};
 use crate::connection::Connection;
@@ -178,6 +178,17 @@ async fn a_client_needs_the_certificate_of_the_identity_that_it_claims() {
             .is_reset()
             .await
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_mtls_session_counts_against_the_memory_quotas_on_both_nodes() {
+    let pair = Pair::new(echo(), &[Rule::open(USER).with_mtls()], USER, USER);
+    let mut client = pair.connect();
+    assert!(client.echoes().await);
+
+    let accepted = lock(&pair.accepted).take().unwrap();
+    assert_eq!(client.used_memory(), 48 << 10);
+    assert_eq!(used_memory(&accepted), 48 << 10);
 }
 
 #[tokio::test(start_paused = true)]

@@ -21,7 +21,7 @@ use hyper::{Request, Response, Version};
 use landbridge_kvstore_schema::RequestBalancing;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::exchange::{Exchange, Failure, Reply};
+use super::exchange::{Exchange, Failure, Reply, request_bytes};
 use super::refusal::Refusal;
 use super::{ClientRequest, Session};
 use crate::authorization::{Head, Traffic, authorize, wants_tunnel};
@@ -349,6 +349,7 @@ async fn send_mirror(
     let selection = connection.selection(service, &attempt);
     let hop = selection.hop.clone();
     let (mut parts, body) = request.into_parts();
+    let _memory = connection.share.reserve(request_bytes(&parts)).ok()?;
 
     // If the client is a pod, check the mirrored request against its L7 policies. A Gateway needs
     // no check here, because the datapath enforces its policies.

@@ -6,6 +6,8 @@
 //!   (RFC 9112, section 6.3).
 //! - `"`, `<` and `>` in a query, which nginx and Envoy accept. They are percent-encoded.
 //! - The pings of an HTTP/2 client.
+//!
+//! It also counts the growth of hyper's HTTP/1 buffers against the memory quotas.
 
 use std::io;
 use std::pin::Pin;
@@ -17,7 +19,9 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 
+use crate::http_client::{INITIAL_BUFFER_BYTES, MAX_HEAD_BYTES};
 use crate::protocols::Side;
+use crate::quota::Reservation;
 use crate::transport::SharedTransport;
 
 /// The sizes of the HTTP/2 preface and of a frame header, and the fields of a PING frame (RFC 9113).
@@ -33,6 +37,17 @@ pub(super) struct ClientStream {
     pending: Bytes,
     protocol: Protocol,
     signals: Arc<ClientSignals>,
+    buffers: Http1Buffers,
+}
+
+/// Estimates how far the HTTP/1 buffers of a connection have grown. They keep their size while the
+/// connection is idle.
+struct Http1Buffers {
+    memory: Reservation,
+    /// The number of bytes that the client has sent since the proxy's last write.
+    current_request_bytes: usize,
+    largest_request_bytes: usize,
+    largest_write_bytes: usize,
 }
 
 /// The state that the reader of the client's connection shares with the code that handles its HTTP
@@ -70,6 +85,32 @@ impl ClientSignals {
     }
 }
 
+impl Http1Buffers {
+    fn note_read(&mut self, len: usize) -> io::Result<()> {
+        self.current_request_bytes = self.current_request_bytes.saturating_add(len);
+        self.largest_request_bytes = self.largest_request_bytes.max(self.current_request_bytes);
+        self.reserve()
+    }
+
+    fn note_write(&mut self, len: usize) -> io::Result<()> {
+        self.current_request_bytes = 0;
+        self.largest_write_bytes = self.largest_write_bytes.max(len);
+        self.reserve()
+    }
+
+    fn reserve(&mut self) -> io::Result<()> {
+        let bytes =
+            buffer_growth(self.largest_request_bytes) + buffer_growth(self.largest_write_bytes);
+        self.memory.grow_to(bytes)
+    }
+}
+
+/// Returns by how many bytes a message enlarges the read buffer and the write buffer on its way.
+fn buffer_growth(message_bytes: usize) -> usize {
+    let buffer_bytes = message_bytes.clamp(INITIAL_BUFFER_BYTES, MAX_HEAD_BYTES as usize);
+    2 * (buffer_bytes.next_power_of_two() - INITIAL_BUFFER_BYTES)
+}
+
 impl ClientStream {
     /// Wraps a client connection. `first` holds the bytes that protocol detection has already read
     /// from it.
@@ -78,6 +119,7 @@ impl ClientStream {
         first: Bytes,
         is_http2: bool,
         signals: Arc<ClientSignals>,
+        memory: Reservation,
     ) -> Self {
         let protocol = if is_http2 {
             Protocol::Http2(FrameScanner::new())
@@ -90,6 +132,12 @@ impl ClientStream {
             pending: Bytes::new(),
             protocol,
             signals,
+            buffers: Http1Buffers {
+                memory,
+                current_request_bytes: first.len(),
+                largest_request_bytes: 0,
+                largest_write_bytes: 0,
+            },
         };
         stream.pending = stream.inspect(&first).unwrap_or(first);
         stream
@@ -221,6 +269,9 @@ impl AsyncRead for ClientStream {
         if self.pending.is_empty() {
             let start = buffer.filled().len();
             ready!(Pin::new(&mut self.transport).poll_read(context, buffer))?;
+            if matches!(self.protocol, Protocol::Http1 { .. }) {
+                self.buffers.note_read(buffer.filled().len() - start)?;
+            }
 
             let Some(replacement) = self.inspect(&buffer.filled()[start..]) else {
                 return Poll::Ready(Ok(()));
@@ -247,6 +298,7 @@ impl AsyncWrite for ClientStream {
     ) -> Poll<io::Result<usize>> {
         if let Protocol::Http1 { expects_head } = &mut self.protocol {
             *expects_head = true;
+            self.buffers.note_write(bytes.len())?;
         }
         Pin::new(&mut self.transport).poll_write(context, bytes)
     }
@@ -258,6 +310,8 @@ impl AsyncWrite for ClientStream {
     ) -> Poll<io::Result<usize>> {
         if let Protocol::Http1 { expects_head } = &mut self.protocol {
             *expects_head = true;
+            self.buffers
+                .note_write(parts.iter().map(|part| part.len()).sum())?;
         }
         Pin::new(&mut self.transport).poll_write_vectored(context, parts)
     }

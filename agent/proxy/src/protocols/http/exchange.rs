@@ -19,14 +19,14 @@ use landbridge_proxy_contract::events::{Details, HttpDetails, Outcome};
 use tokio::time::timeout;
 
 use super::refusal::Refusal;
-use super::{ClientRequest, Forwarding, PendingTunnel, Session};
+use super::{ClientRequest, Forwarding, HTTP2_LIMITS, PendingTunnel, Session};
 use crate::authorization::{Decision, Defect, Head, Traffic, authorize, is_grpc};
 use crate::balancer::{Attempt, OpenRequest};
-use crate::body::{BoxError, SharedRevocation};
+use crate::body::{BoxError, ReceivedBody, SharedRevocation, metered};
 use crate::connection::{Grant, Selection};
 use crate::events::Pending;
-use crate::http_client::StreamSlot;
-use crate::quota::{Permit, Resource};
+use crate::http_client::{INITIAL_BUFFER_BYTES, POOLED_WINDOW_BYTES, StreamSlot};
+use crate::quota::{Permit, Reservation, Resource, header_bytes};
 use crate::rules::Access;
 use crate::sync::lock;
 
@@ -47,6 +47,8 @@ const MAX_FLOW_TEXT_BYTES: usize = 512;
 const MAX_FLOW_HEADERS: usize = 32;
 const GRPC_UNKNOWN: u8 = 2;
 const MAX_GRPC_STATUS: u8 = 16;
+/// The estimated memory for the tasks and the state of an open request.
+const REQUEST_BYTES: usize = 16 << 10;
 
 /// The properties of the client's original request that determine the form of the response.
 /// They are saved up front, because a Gateway may rewrite the request.
@@ -67,6 +69,7 @@ pub(super) struct Exchange {
     /// sends the request, or if the proxy answers the request itself.
     grant: Option<Arc<Grant>>,
     permit: Option<Permit>,
+    memory: Option<Reservation>,
     /// Keeps the request counted towards the server's HTTP/2 stream limit until the response has
     /// ended.
     pub(super) stream_slot: Option<StreamSlot>,
@@ -92,7 +95,7 @@ pub(super) enum Failure {
 
 /// The body of a response to the client. It keeps the request's state alive until it is dropped.
 pub(super) struct Reply {
-    body: Either<Incoming, Full<Bytes>>,
+    body: Either<ReceivedBody, Full<Bytes>>,
     exchange: Exchange,
 }
 
@@ -205,15 +208,20 @@ impl Exchange {
             flow: Some(flow),
             grant: None,
             permit: session.connection.share.try_take(Resource::Requests),
+            memory: session
+                .connection
+                .share
+                .reserve(request_bytes(&request.parts))
+                .ok(),
             stream_slot: None,
             attempt: None,
             open_request: None,
         }
     }
 
-    /// Returns an overload error if this request exceeds the client's quota of concurrent requests.
+    /// Returns an overload error if this request exceeds a quota of requests or memory.
     pub(super) fn overload(&self) -> Option<Refusal> {
-        self.permit.is_none().then_some(Refusal::Overloaded)
+        (self.permit.is_none() || self.memory.is_none()).then_some(Refusal::Overloaded)
     }
 
     pub(super) fn revocation(&self) -> Option<SharedRevocation> {
@@ -312,17 +320,44 @@ impl Exchange {
     }
 
     /// Turns the upstream server's response into the response to the client.
-    pub(super) fn forward(self, response: Response<Incoming>) -> Response<Reply> {
+    pub(super) fn forward(self, mut response: Response<Incoming>) -> Response<Reply> {
+        let account = &self.session.connection.share.account;
+        if !self.kind.is_http1() && account.count_headers(response.headers_mut()).is_err() {
+            return self.refuse(&Refusal::Overloaded);
+        }
+
+        let is_all_http1 = self.kind.is_http1() && response.version() < Version::HTTP_2;
+        let window_bytes = match self.session.forwarding {
+            Forwarding::Direct(_) => HTTP2_LIMITS.stream_window_bytes,
+            Forwarding::Service { .. } | Forwarding::Gateway(_) => POOLED_WINDOW_BYTES,
+        };
+
+        // `ClientStream` counts the buffers of HTTP/1, which belong to the connection.
+        let response = response.map(|body| {
+            if is_all_http1 {
+                Either::Left(body)
+            } else {
+                metered(body, &self.session.connection.share, window_bytes)
+            }
+        });
         self.reply(response.map(Either::Left))
     }
 
-    fn reply(mut self, mut response: Response<Either<Incoming, Full<Bytes>>>) -> Response<Reply> {
+    fn reply(
+        mut self,
+        mut response: Response<Either<ReceivedBody, Full<Bytes>>>,
+    ) -> Response<Reply> {
         if self.kind.is_http1() {
             // HTTP/1.0 has no chunked encoding, so a body of unknown length is ended by closing the
             // connection.
-            let ends_with_connection = self.kind.version == Version::HTTP_10
-                && response.body().size_hint().exact().is_none();
-            let is_last = ends_with_connection || self.session.wants_reconnect();
+            let len = response.body().size_hint().exact();
+            let ends_with_connection = self.kind.version == Version::HTTP_10 && len.is_none();
+
+            // A large response enlarges the connection's buffers for good. Free them if memory is
+            // short, so that idle connections do not use up the quota.
+            let is_large = len.is_none_or(|len| len > INITIAL_BUFFER_BYTES as u64);
+            let frees_buffers = is_large && self.session.connection.share.is_short_of_memory();
+            let is_last = ends_with_connection || frees_buffers || self.session.wants_reconnect();
 
             if is_last && lock(&self.session.tunnel).is_none() {
                 close_after(&mut response);
@@ -444,6 +479,21 @@ impl Body for Reply {
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
     }
+}
+
+/// Estimates the memory that an open request occupies, apart from its bodies.
+pub(super) fn request_bytes(request: &Parts) -> usize {
+    let uri = &request.uri;
+    let authority_bytes = uri
+        .authority()
+        .map_or(0, |authority| authority.as_str().len());
+    let target_bytes = uri.path().len() + uri.query().map_or(0, str::len);
+
+    REQUEST_BYTES
+        + request.method.as_str().len()
+        + authority_bytes
+        + target_bytes
+        + header_bytes(&request.headers)
 }
 
 fn close_after<B>(response: &mut Response<B>) {

@@ -49,7 +49,7 @@ impl Session {
         mut request: ClientRequest,
         body: RequestBody,
     ) -> Result<Response<Reply>, BoxError> {
-        let body = Replay::new(body);
+        let body = Replay::new(body, self.connection.share.empty_reservation());
 
         let entry = match self.find_route(&mut request) {
             Ok(Routing::Matched(entry)) => entry,
