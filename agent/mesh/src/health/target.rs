@@ -32,6 +32,7 @@ pub(super) struct Target {
     /// The probes that have no reply yet, oldest first.
     pending: Vec<PendingProbe>,
     history: History,
+    /// When the node last replied, or `None` if it has never replied at its current address.
     last_reply: Option<Instant>,
     /// The start of the period without probe replies: the time of the last reply, or of the first
     /// probe after a pause in probing.
@@ -188,6 +189,7 @@ impl Target {
             // Ignore replies to probes of the old address, and restart the timeout for the new one.
             self.address = address;
             self.pending.clear();
+            self.last_reply = None;
             self.reset_silence(now);
             self.next_probe.get_or_insert(now);
         }
@@ -431,12 +433,18 @@ impl Target {
         let change =
             (self.state == State::Unreachable && !is_announced).then_some(Change::Returned);
 
-        self.last_reply = Some(now);
+        let is_first_reply = self.last_reply.replace(now).is_none();
         self.role = self.next_role;
         self.is_lost = false;
         self.reset_silence(now);
 
-        self.state = self.state.after_reply(now, silence, options);
+        // The hold-down guards against flapping. A node that replies for the first time has not
+        // flapped: usually, its agent has only just started.
+        self.state = if is_first_reply {
+            State::Reachable
+        } else {
+            self.state.after_reply(now, silence, options)
+        };
 
         // The node has replied, so return to the normal probe interval.
         let next_probe = self

@@ -194,6 +194,7 @@ fn a_link_that_breaks_for_two_and_a_half_seconds_loses_no_node() {
 #[test]
 fn an_unstable_node_stays_unreachable() {
     let mut network = Network::new(&[B1]);
+    network.run(millis(1_000), |_, _| Some(millis(5)));
     // Replies for a second, then none for a second.
     network.run(millis(3_000), |_, _| None);
     network.run(MINUTE * 5, |_, at| {
@@ -219,6 +220,7 @@ fn nodes_recover_despite_packet_loss() {
     for seed in 0..20 {
         let mut random = Random(seed);
         let mut network = Network::new(&[B1]);
+        network.run(millis(1_000), |_, _| Some(millis(5)));
         network.run(millis(5_000), |_, _| None);
         network.run(millis(10_000), |_, _| {
             (random.below(100) >= 10).then(|| millis(5))
@@ -267,6 +269,7 @@ fn a_resumed_agent_waits_for_replies_to_its_next_probe() {
 #[test]
 fn suspending_the_agent_does_not_count_as_recovery() {
     let mut network = Network::new(&[B1]);
+    network.run(millis(1_000), |_, _| Some(millis(5)));
     network.run(millis(3_000), |_, _| None);
     network.run(millis(1_000), |_, _| Some(millis(5)));
     assert!(!network.is_reachable("b1"));
@@ -297,6 +300,28 @@ fn a_new_node_that_never_replies_becomes_unreachable() {
     assert!(
         !network.is_reachable("b1") && network.is_reachable("b2") && network.prober.is_settled()
     );
+}
+
+/// A Node object usually exists for a while before the node's agent answers probes.
+#[test]
+fn a_replacement_node_is_reachable_from_its_first_reply() {
+    for (case, node, address, is_used_at_once) in [
+        ("new name and pod CIDR", "b1-new", "10.2.9.2", true),
+        ("new name", "b1-new", "10.2.1.2", true),
+        ("new pod CIDR", "b1", "10.2.9.2", true),
+        ("the failed node returns", "b1", "10.2.1.2", false),
+    ] {
+        let mut network = Network::new(&[B1]);
+        network.run(millis(1_000), |_, _| Some(millis(5)));
+        network.run(millis(10_000), |_, _| None);
+
+        network.set_targets(&[(node, address)]);
+        network.run(millis(10_000), |_, _| None);
+        assert!(!network.is_reachable(node), "{case}");
+
+        network.run(millis(310), |_, _| Some(millis(5)));
+        assert_eq!(network.is_reachable(node), is_used_at_once, "{case}");
+    }
 }
 
 #[test]
