@@ -7,6 +7,11 @@ use super::{ETHERNET_LEN, Flow, Fragment, Packet, first, protocol, second};
 /// Number of 32-bit words in an IPv4 header without options.
 pub(super) const WORDS: usize = 5;
 
+/// The 13 bits of the fragment offset in the second word of the header, in network byte order.
+const FRAGMENT_OFFSET_MASK: u32 = u32::from_ne_bytes([0, 0, 0x1f, 0xff]);
+/// The value of those bits for a fragment that starts 8 bytes into the payload.
+const FRAGMENT_OFFSET_8_BYTES: u32 = u32::from_ne_bytes([0, 0, 0, 1]);
+
 /// Parses an IPv4 header into `flow`. `zero` is a 0 whose value the BPF verifier does not know, see
 /// [`Packet::zero`]. Mixing it into constants keeps the verifier from checking later code once per
 /// constant.
@@ -28,7 +33,7 @@ pub(super) fn read(header: &[u32; WORDS], zero: u32, flow: &mut Flow) -> Result<
 
     if flow.fragment == Fragment::LATER
         && flow.protocol == protocol::TCP
-        && second(header[1])[1] == 1
+        && header[1] & FRAGMENT_OFFSET_MASK == FRAGMENT_OFFSET_8_BYTES
     {
         // Reject a TCP fragment at an offset of 8 bytes. Either the first fragment ends before the TCP
         // flags, or this fragment would overwrite them (RFC 1858, RFC 3128).

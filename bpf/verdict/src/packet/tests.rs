@@ -229,6 +229,29 @@ fn unsupported_packets_are_refused_with_a_reason() {
     assert_eq!(parse(&ipv6[..]), Ok(Parsed::Link));
 }
 
+/// RFC 1858, section 3.2. IPv6 needs no such rule, because receivers discard overlapping fragments
+/// (RFC 8200, section 4.5).
+#[test]
+fn only_ipv4_tcp_fragments_at_an_offset_of_eight_bytes_are_refused() {
+    for protocol in [protocol::TCP, protocol::UDP] {
+        for more in [false, true] {
+            for offset in 1..=0x1fff_u16 {
+                let mut packet = ipv4(A, B, protocol, 0, &[0; 24]);
+                packet[6..8].copy_from_slice(&(offset | u16::from(more) << 13).to_be_bytes());
+                let overwrites_flags = protocol == protocol::TCP && offset == 1;
+                assert_eq!(
+                    parse(&frame(&packet)[..]).err(),
+                    overwrites_flags.then_some(Reason::INVALID_PACKET),
+                    "protocol {protocol}, offset {offset}, more fragments: {more}"
+                );
+
+                let packet = ipv6(A6, B6, 44, &fragment6(protocol, offset, more, &[0; 24]));
+                assert_eq!(flow6(&packet).fragment, Fragment::LATER, "offset {offset}");
+            }
+        }
+    }
+}
+
 #[test]
 fn fragments_share_an_identification() {
     let piece = |offset: u16, more: bool, protocol: u8, payload: &[u8]| {
