@@ -117,7 +117,7 @@ pub(crate) fn start(
         .context("bug: the event buffer was already taken")?;
     let resolver = FlowResolver::new(
         datapath.view.clone(),
-        node.pods.router(),
+        node.pods.routers(),
         node.settings.ports.node_ports,
     );
 

@@ -503,7 +503,7 @@ impl Flow {
     /// translated, the source of the flow is `owner`, the pod or node that owns the socket.
     fn of_socket(
         event: &SocketEvent,
-        owner: Option<SocketOwner>,
+        owner: Option<&SocketOwner>,
         names: &FlowNames,
         clock: EventClock,
     ) -> Self {
@@ -556,7 +556,10 @@ impl Flow {
             },
             drop_reason: (!has_backend).then_some(Reason::NO_SERVICE_BACKEND),
             source: packet_client.or_else(|| {
-                owner.map(|owner| FlowEndpoint::new(owner.address, 0, owner.identity, names))
+                let owner = owner?;
+                let destination = if has_backend { backend } else { service };
+                let address = owner.source_for(destination.into())?;
+                Some(FlowEndpoint::new(address, 0, owner.identity, names))
             }),
             destination: has_backend.then(|| endpoint(backend, backend_port)),
             protocol: event.protocol,

@@ -232,11 +232,13 @@ impl Node for NodeService {
         let endpoints = endpoints.map_err(|error| Status::unavailable(chain(&error)))?;
         let endpoints = endpoints.into_iter().map(
             |EndpointStatus {
-                 record, identity, ..
+                 record,
+                 addresses,
+                 identity,
              }| node::Endpoint {
                 namespace: record.namespace.to_string(),
                 pod: record.pod.to_string(),
-                addresses: vec![record.address.to_string()],
+                addresses: addresses.iter().map(ToString::to_string).collect(),
                 identity: identity.unwrap_or_default(),
                 network: record
                     .activation

@@ -1,16 +1,22 @@
-//! A cluster with IPv6 addresses only.
+//! IPv6-only and dual-stack clusters.
 
 use std::collections::BTreeMap;
 
+use landbridge_api::node::GetStatusRequest;
+use landbridge_api::node::node_client::NodeClient;
 use landbridge_kvstore_schema::{
     LandbridgeRecord, LocalBackend, LocalBackendPort, LocalPort, LocalService, NamespacedName,
     Protocol,
 };
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::wait_until;
+use serde_json::Value;
+use tokio::runtime::Runtime;
+use tonic::transport::Endpoint;
 
 use crate::host_ports::ask;
 use crate::mesh::{until_reachable, until_reached};
+use crate::monitor::{event, monitor};
 use crate::outside::source_seen;
 use crate::ping_pong::PingPong;
 use crate::sockets::{PORT, serve};
@@ -20,6 +26,7 @@ use crate::world::{DEADLINE, World};
 const OUTSIDE: &str = "fd30:1::fe";
 const SERVICE: &str = "fd10:96::5";
 const NODE_PORT: u16 = 30_080;
+const DUAL_STACK_CIDRS: &str = "10.1.1.0/24,fd10:1:1::/64";
 
 #[test]
 fn a_cluster_needs_no_ipv4_addresses() {
@@ -104,6 +111,68 @@ fn a_cluster_needs_no_ipv4_addresses() {
     connection.stop();
     one.cni(&world, "DEL", "a1p2").unwrap();
     assert!(!world.host("a2p1").reaches(neighbour).unwrap());
+}
+
+#[test]
+fn the_node_api_lists_both_addresses_of_a_dual_stack_pod() {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
+        return;
+    }
+    let world = World::start("dual-api");
+    world.publish_node("a1", DUAL_STACK_CIDRS);
+    let agent = world.start_agent("a1");
+    world.add_pod(&agent, "a1p1");
+
+    let socket = Endpoint::from_shared(format!("unix://{}", agent.socket.display())).unwrap();
+    let status = Runtime::new().unwrap().block_on(async {
+        let mut client = NodeClient::new(socket.connect().await.unwrap());
+        client.get_status(GetStatusRequest {}).await.unwrap()
+    });
+
+    assert_eq!(
+        status.get_ref().endpoints[0].addresses,
+        ["10.1.1.3", "fd10:1:1::3"]
+    );
+}
+
+#[test]
+fn calls_of_an_ipv6_service_have_an_ipv6_source() {
+    if !met(&[
+        Requirement::Namespaces,
+        Requirement::Ebpf,
+        Requirement::Etcd,
+    ]) {
+        return;
+    }
+    let world = World::start("dual-call");
+    world.publish_node("a1", DUAL_STACK_CIDRS);
+    let agent = world.start_agent("a1");
+    world.add_pod(&agent, "a1p1");
+    world.add_pod(&agent, "a1p2");
+
+    let backend = "fd10:1:1::4".parse().unwrap();
+    world.publish_address("a1p2", backend);
+    publish_service(&world, backend);
+
+    let calls = monitor(&agent, "calls", &["--type", "trace-sock"]);
+    let script = format!("exec 3<>/dev/tcp/{SERVICE}/80");
+    for (client, source) in [("a1p1", "fd10:1:1::3"), ("a1", "fd10:1:1::1")] {
+        let is_from_client = |flow: &Value| {
+            let is_from_node = flow["source"]["labels"][0] == "reserved:host";
+            is_from_node == (client == "a1")
+        };
+        let call = || {
+            let mut command = world.host(client).command("timeout").unwrap();
+            command.args(["1", "bash", "-c", &script]).output().unwrap()
+        };
+
+        let flow = event(&calls, is_from_client, call);
+        assert_eq!(flow["IP"]["source"], source, "{flow}");
+    }
 }
 
 /// Publishes a service with a cluster IP and a node port.

@@ -149,15 +149,22 @@ impl World {
         }
     }
 
-    pub(crate) fn publish_node(&self, node: &str, pod_cidr: &str) {
+    /// Publishes a node. `pod_cidrs` is a comma-separated list.
+    pub(crate) fn publish_node(&self, node: &str, pod_cidrs: &str) {
         let ip = self.address(node);
         let record = Node {
             addresses: vec![NodeAddress {
                 address_type: AddressType::InternalIp,
                 ip,
             }],
-            ipv4_pod_cidrs: pod_cidr.parse().into_iter().collect(),
-            ipv6_pod_cidrs: pod_cidr.parse().into_iter().collect(),
+            ipv4_pod_cidrs: pod_cidrs
+                .split(',')
+                .filter_map(|cidr| cidr.parse().ok())
+                .collect(),
+            ipv6_pod_cidrs: pod_cidrs
+                .split(',')
+                .filter_map(|cidr| cidr.parse().ok())
+                .collect(),
             ..Node::new(name(node))
         };
         self.put(

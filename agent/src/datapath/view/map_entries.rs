@@ -233,12 +233,19 @@ impl NodeState<'_> {
         let pods = self
             .endpoints
             .iter()
+            .filter(|record| {
+                let addresses = record.addresses(self.endpoints.network());
+                addresses
+                    .into_iter()
+                    .any(|address| filter.has(address.into()))
+            })
             .map(|record| (record.address.into(), record.pod().to_string()));
         let subjects = [(Endpoint::HOST_KEY, "(node)".to_owned())]
             .into_iter()
+            .filter(|(address, _)| filter.has(*address))
             .chain(pods);
 
-        for (address, name) in subjects.filter(|(address, _)| filter.has(*address)) {
+        for (address, name) in subjects {
             let Some(endpoint) = live.find_endpoint(&address)? else {
                 continue;
             };

@@ -32,8 +32,8 @@ pub(crate) struct ProxyFlows {
 
 pub(crate) struct FlowResolver {
     view: NodeView,
-    /// The source address of this node's own packets to pods.
-    router: IpAddr,
+    /// The source addresses of this node's own packets to pods, one for each IP family.
+    routers: Vec<IpAddr>,
     node_ports: NodePortRange,
     owners: SocketOwners,
     hosts: HostNames,
@@ -42,10 +42,10 @@ pub(crate) struct FlowResolver {
 }
 
 impl FlowResolver {
-    pub(crate) fn new(view: NodeView, router: IpAddr, node_ports: NodePortRange) -> Self {
+    pub(crate) fn new(view: NodeView, routers: Vec<IpAddr>, node_ports: NodePortRange) -> Self {
         Self {
             view,
-            router,
+            routers,
             node_ports,
             owners: SocketOwners::default(),
             hosts: HostNames::default(),
@@ -68,7 +68,7 @@ impl FlowResolver {
 
         let mut query = NameQuery::default();
         for owner in owners.values() {
-            query.addresses.insert(owner.address);
+            query.addresses.extend(&owner.addresses);
             query.identities.insert(owner.identity);
         }
 
@@ -121,7 +121,7 @@ impl FlowResolver {
         let flows = events.iter().filter_map(|event| match event {
             DatapathEvent::Packet(event) => Flow::of_packet(event, &names, clock),
             DatapathEvent::Socket(event) => {
-                let owner = owners.get(&event.namespace).copied();
+                let owner = owners.get(&event.namespace);
                 Some(Flow::of_socket(event, owner, &names, clock))
             }
         });
@@ -273,6 +273,6 @@ impl FlowResolver {
             return BTreeMap::new();
         }
         let endpoints = self.view.endpoints().await.unwrap_or_default();
-        self.owners.find(&cookies, &endpoints, self.router)
+        self.owners.find(&cookies, &endpoints, &self.routers)
     }
 }

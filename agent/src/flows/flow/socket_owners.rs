@@ -11,12 +11,24 @@ use crate::datapath::view::EndpointStatus;
 use crate::host::network_namespace;
 
 /// The pod or node that owns a socket.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SocketOwner {
-    /// The IP of the pod that owns the socket, or the node's router IP if the node owns it.
-    pub(super) address: IpAddr,
+    /// The IPs of the pod that owns the socket, or the node's router IPs if the node owns it.
+    pub(super) addresses: Vec<IpAddr>,
     /// The security identity of the pod or node that owns the socket.
     pub(super) identity: u32,
+}
+
+impl SocketOwner {
+    /// Returns the owner's address in the IP family of `destination`. Falls back to the owner's
+    /// first address, so that a call in an unsupported family is still attributed to its client.
+    pub(super) fn source_for(&self, destination: IpAddr) -> Option<IpAddr> {
+        self.addresses
+            .iter()
+            .find(|address| address.is_ipv4() == destination.is_ipv4())
+            .or(self.addresses.first())
+            .copied()
+    }
 }
 
 /// Caches the kernel's IDs (cookies) of the node's and the pods' network namespaces. Reading a
@@ -35,22 +47,21 @@ impl SocketOwners {
         &mut self,
         cookies: &BTreeSet<u64>,
         endpoints: &[EndpointStatus],
-        router: IpAddr,
+        routers: &[IpAddr],
     ) -> BTreeMap<u64, SocketOwner> {
         self.update(endpoints);
 
         let node = SocketOwner {
-            address: router,
+            addresses: routers.to_vec(),
             identity: identity::HOST,
         };
         let node = self.node.map(|cookie| (cookie, node));
         let pods = endpoints.iter().filter_map(|endpoint| {
             let cookie = (*self.pods.get(&endpoint.record.attachment)?)?;
-            let address = endpoint.record.address;
             Some((
                 cookie,
                 SocketOwner {
-                    address,
+                    addresses: endpoint.addresses.clone(),
                     identity: endpoint.identity?,
                 },
             ))
