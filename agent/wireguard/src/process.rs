@@ -21,6 +21,8 @@ use crate::device::Device;
 /// How long the process waits for a request while it has no WireGuard device. After that, it exits
 /// unless Kubernetes or systemd supervises it.
 const IDLE_TIME: Duration = Duration::from_secs(10);
+/// The pause after `accept` fails, most likely because no file descriptor is available.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The nice value that gives WireGuard priority over other programs, like packet processing in the
 /// kernel. Otherwise a busy node would delay health probes until it is considered dead.
 const NICE: i32 = -15;
@@ -106,7 +108,11 @@ async fn serve(args: &Args) -> anyhow::Result<()> {
         let is_idle = device.is_none();
         tokio::select! {
             _ = &mut signal => break,
-            Ok((mut stream, _)) = listener.accept() => {
+            accepted = listener.accept() => {
+                let Ok((mut stream, _)) = accepted else {
+                    sleep(ACCEPT_PAUSE).await;
+                    continue;
+                };
                 let Ok(request) = timeout(TIMEOUT, Request::receive(&mut stream)).await else {
                     continue;
                 };
