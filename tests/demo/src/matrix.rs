@@ -29,6 +29,7 @@ mod machine;
 mod manifests;
 mod outcome;
 mod probe;
+mod quota;
 mod scene;
 mod tenant;
 mod traffic;

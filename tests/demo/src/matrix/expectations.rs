@@ -227,6 +227,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         Fault::None
         | Fault::DeniedClient
         | Fault::GreedyTenant
+        | Fault::ExhaustedQuota
         | Fault::ManyGateways
         | Fault::ForeignRoute
         | Fault::LabelChange
@@ -343,6 +344,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         Fault::None
         | Fault::DeniedClient
         | Fault::GreedyTenant
+        | Fault::ExhaustedQuota
         | Fault::ManyGateways
         | Fault::ForeignRoute
         | Fault::RemovedRoutes
@@ -401,6 +403,9 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
             }
         }
         Fault::ManyGateways => node_problem(&["Gateway aaa/", "budget"], &[]),
+        Fault::ExhaustedQuota => {
+            node_problem(&["outgoing connections", "namespace aaa", "quota"], &[])
+        }
         Fault::GreedyTenant => node_problem(&["aaa/many-ports", "budget"], &[]),
         Fault::ReusedAddress | Fault::ForgottenAddress => Diagnosis {
             unreachable: Some(B),

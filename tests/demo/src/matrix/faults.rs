@@ -5,21 +5,17 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 use std::{fmt, fs, thread};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::Result;
 use clap::ValueEnum;
 use landbridge_lab::{Impairment, Share, WAIT_TIMEOUT, try_wait_until};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Signal, kill_process};
 
 use super::clients::{Backend, Client};
 use super::manifests::{ADMIN_LABELS, CLIENT_LABELS};
-use super::scene::{CLIENT_NODE, ROUTER, Scene};
-use super::{machine, tenant};
+use super::scene::{AGENT, CLIENT_NODE, PROXY, ROUTER, Scene, WIREGUARD};
+use super::{machine, quota, tenant};
 use crate::layer7::start_successor;
 use crate::vpn::{VpnKind, move_node_to_vpn};
-
-const AGENT: &str = "landbridge-agent";
-const PROXY: &str = "landbridge-proxy";
-const WIREGUARD: &str = "landbridge-wireguard";
 
 /// How long a flapping link stays down, and then up.
 const FLAP_PERIOD: Duration = Duration::from_secs(4);
@@ -37,6 +33,8 @@ pub enum Fault {
     DeniedClient,
     /// A pod of another namespace on the clients' node has DNS rules for 5,200 ports
     GreedyTenant,
+    /// A pod of another namespace on the clients' node exhausts its quota of proxy connections, and keeps trying to open more
+    ExhaustedQuota,
     /// Another namespace with a pod on the clients' node attaches a redirecting route to every service
     ForeignRoute,
     /// Another namespace creates more Gateways than the node in cluster b has free addresses. A new pod can still start there
@@ -206,6 +204,7 @@ impl Fault {
             Self::ForeignRoute => tenant::move_in(scene, &tenant::foreign_routes(scene))?,
             Self::ManyGateways => tenant::add_gateways(scene)?,
             Self::RemovedRoutes => remove_routes(scene)?,
+            Self::ExhaustedQuota => quota::exhaust(scene)?,
             Self::Drain => scene.operate(&["drain", "b", "--wait"])?,
             Self::LabelChange => scene.label_client(CLIENT_LABELS)?,
             Self::AgentUpgrade => {
@@ -278,6 +277,7 @@ impl Fault {
                 restore_uplink(scene)?;
                 scene.cluster_mut(Backend::A).restart_apiserver()?;
             }
+            Self::ExhaustedQuota => quota::release(scene)?,
             Self::Drain => scene.operate(&["undrain", "b"])?,
             Self::LabelChange => scene.label_client(ADMIN_LABELS)?,
             Self::DeadServerProxy | Self::LostCertificates => {
@@ -336,16 +336,9 @@ fn restore_uplink(scene: &Scene) -> Result<()> {
     Ok(())
 }
 
-/// Sends a signal to every process of a program on a node. After an upgrade, a node can have two proxies.
+/// Sends a signal to every process of a program on a node.
 fn signal(scene: &Scene, node: &str, program: &str, signal: Signal) -> Result<()> {
-    let mut processes = scene.lab.host(node)?.processes();
-    processes.retain(|id| {
-        fs::read_link(format!("/proc/{id}/exe")).is_ok_and(|path| path.ends_with(program))
-    });
-    ensure!(!processes.is_empty(), "node {node} runs no {program}");
-
-    for id in processes {
-        let pid = Pid::from_raw(id.cast_signed()).context("a process has the ID 0")?;
+    for pid in scene.process_ids(node, program)? {
         kill_process(pid, signal)?;
     }
     Ok(())

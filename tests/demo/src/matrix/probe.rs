@@ -5,6 +5,7 @@
 
 mod client;
 mod connection;
+mod flood;
 mod server;
 mod tls;
 
@@ -13,6 +14,7 @@ use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
 use anyhow::Context as _;
+use rustix::process::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::tls::{Certificate, SERVER_NAME};
@@ -21,6 +23,8 @@ use crate::runtime;
 
 /// The line that a backend prints once all its ports are open.
 pub(super) const LISTENING: &str = "listening";
+/// The start of the line that a flood prints for each connection that is refused.
+pub(super) const REFUSED: &str = "refused";
 
 /// Run the clients or a backend of the guarantee matrix
 #[derive(clap::Args)]
@@ -41,6 +45,8 @@ pub(super) enum Role {
         probes: Vec<Probe>,
         certificate: Certificate,
     },
+    /// Opens as many HTTP connections as it can, and never closes them.
+    Flood { target: SocketAddr },
 }
 
 /// The traffic of one cell.
@@ -83,6 +89,12 @@ pub(super) enum Failure {
 impl ProbeArgs {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let role = serde_json::from_str(&self.role).context("cannot parse the role")?;
+
+        // Both ends of a flood need more than the usual soft limit of 1,024 file descriptors.
+        let mut limit = getrlimit(Resource::Nofile);
+        limit.current = limit.maximum;
+        setrlimit(Resource::Nofile, limit)?;
+
         match role {
             Role::Backend {
                 backend,
@@ -92,6 +104,7 @@ impl ProbeArgs {
                 probes,
                 certificate,
             } => runtime()?.block_on(client::run(probes, certificate.connector()?)),
+            Role::Flood { target } => flood::run(target),
         }
     }
 }

@@ -12,6 +12,7 @@ use landbridge_lab::{
     Deployment, Flags, Host, Lab, LabName, LabSpec, PodWiring, Process, Programs, WAIT_TIMEOUT,
     try_wait_until,
 };
+use rustix::process::Pid;
 use serde_json::{Value, json};
 
 use super::clients::{Backend, Cell, Client, Family, Frontend, Origin};
@@ -29,11 +30,17 @@ pub(super) const CLIENT_POD: &str = "client";
 pub(super) const STRANGER_POD: &str = "stranger";
 pub(super) const BACKEND_POD: &str = "backend";
 
+pub(super) const AGENT: &str = "landbridge-agent";
+pub(super) const PROXY: &str = "landbridge-proxy";
+pub(super) const WIREGUARD: &str = "landbridge-wireguard";
+
 pub(super) struct Scene {
     // Fields are dropped in this order: programs end before their lab is removed.
     servers: BTreeMap<Backend, Process>,
     /// The programs that faults have started, such as the proxies that have taken over in an upgrade.
     pub(super) processes: Vec<Process>,
+    /// The programs of a hostile tenant, which end with their fault.
+    pub(super) tenant_processes: Vec<Process>,
     clusters: Vec<Deployment>,
     pub(super) lab: Lab,
     pub(super) programs: Programs,
@@ -70,6 +77,7 @@ impl Scene {
         let mut scene = Self {
             servers: BTreeMap::new(),
             processes: Vec::new(),
+            tenant_processes: Vec::new(),
             clusters,
             lab,
             programs: programs.clone(),
@@ -218,14 +226,7 @@ impl Scene {
             certificate: self.certificate.clone(),
         };
         let server = self.start_probe(self.backend_pod(backend)?, "backend", &role)?;
-        try_wait_until("a backend to listen", WAIT_TIMEOUT, || {
-            let log = server.log();
-            if log.contains(LISTENING) {
-                Ok(())
-            } else {
-                Err(log)
-            }
-        })?;
+        wait_for_output(&server, LISTENING)?;
 
         // The next server of this backend appends to the same log.
         fs::remove_file(server.log_path())?;
@@ -253,6 +254,20 @@ impl Scene {
     pub(super) fn delete_backend(&self, backend: Backend) -> Result<()> {
         self.ip(self.backend_pod(backend)?.name(), "link delete eth0")?;
         Ok(self.cluster(backend).delete(BACKEND_POD)?)
+    }
+
+    /// Returns every process of a program on a node, and fails if there is none. After an upgrade, a node can have two proxies.
+    pub(super) fn process_ids(&self, node: &str, program: &str) -> Result<Vec<Pid>> {
+        let mut processes = self.lab.host(node)?.processes();
+        processes.retain(|id| {
+            fs::read_link(format!("/proc/{id}/exe")).is_ok_and(|path| path.ends_with(program))
+        });
+        ensure!(!processes.is_empty(), "node {node} runs no {program}");
+
+        processes
+            .into_iter()
+            .map(|id| Pid::from_raw(id.cast_signed()).context("a process has the ID 0"))
+            .collect()
     }
 
     /// Runs `ip` on a host, and returns its output.
@@ -310,6 +325,15 @@ impl Scene {
 /// The elements of a JSON array. A missing array has none.
 pub(super) fn items(array: &Value) -> &[Value] {
     array.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Waits until a probe has printed this text.
+pub(super) fn wait_for_output(probe: &Process, text: &str) -> Result<()> {
+    let what = format!("a probe to print {text:?}");
+    Ok(try_wait_until(&what, WAIT_TIMEOUT, || {
+        let log = probe.log();
+        if log.contains(text) { Ok(()) } else { Err(log) }
+    })?)
 }
 
 fn start_cluster(

@@ -13,9 +13,9 @@ use super::clients::Backend;
 use super::manifests;
 use super::scene::{BACKEND_POD, ROUTER, STRANGER_POD, Scene};
 
-const NAMESPACE: &str = "aaa";
+pub(super) const NAMESPACE: &str = "aaa";
 /// The spare hosts on the clients' node, and on the node in cluster b.
-const NEIGHBOUR_HOST: &str = "a1p3";
+pub(super) const NEIGHBOUR_HOST: &str = "a1p3";
 const SPY_HOST: &str = "b1p3";
 /// The node in cluster b has this many pod addresses.
 const POD_ADDRESSES: usize = 4;
