@@ -25,6 +25,7 @@ mod clients;
 mod document;
 mod expectations;
 mod faults;
+mod filters;
 mod machine;
 mod manifests;
 mod outcome;
@@ -84,7 +85,7 @@ pub enum Deadlines {
     Ignored,
 }
 
-/// Runs faults one after another, in the same lab as long as it can be repaired.
+/// Runs faults one after another, in the same lab as long as it can be repaired and has the right settings.
 pub struct Matrix {
     settings: Settings,
     scene: Option<Scene>,
@@ -115,9 +116,14 @@ impl Matrix {
         let mut clients = clients.to_vec();
         clients.retain(|&client| fault.applies_to(client));
 
-        let mut scene = match self.scene.take() {
+        // A lab with other settings is removed before the new lab starts.
+        let setup = fault.setup();
+        let reusable_scene = self.scene.take().filter(|scene| scene.setup == setup);
+        let mut scene = match reusable_scene {
             Some(scene) => scene,
-            None => Scene::start(&self.settings.programs).context("cannot start the clusters")?,
+            None => {
+                Scene::start(&self.settings.programs, setup).context("cannot start the clusters")?
+            }
         };
         let outcome = self.observe(&mut scene, fault, &clients);
         if let Some(folder) = &self.settings.logs {

@@ -157,12 +157,18 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             "No packet reaches another cluster until the agent has replaced the process.",
         ),
 
-        Fault::ReusedAddress | Fault::ForgottenAddress => Expectation::Ejects {
-            reason: "Cluster a does not know that the backend is gone, so only the missing responses show it.",
-        },
+        Fault::ReusedAddress | Fault::ForgottenAddress | Fault::ReusedAddressDirectPeers => {
+            Expectation::Ejects {
+                reason: "Cluster a does not know that the backend is gone, so only the missing responses show it.",
+            }
+        }
         Fault::RemovedRoutes => recovers(
             RETRY_DEADLINE,
             "Packets of the node itself have no route until the agent has restored it.",
+        ),
+        Fault::RemovedFilters => recovers(
+            RETRY_DEADLINE,
+            "Packets are not translated or redirected until the agent has restored the filters.",
         ),
         Fault::ReplacedNode => recovers(
             RESTART_DEADLINE,
@@ -264,7 +270,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         Fault::CrashedBackend | Fault::DeletedBackend => {
             interrupted(&[B], Ending::Error, BACKEND_IS_GONE)
         }
-        Fault::ReusedAddress | Fault::ForgottenAddress => {
+        Fault::ReusedAddress | Fault::ForgottenAddress | Fault::ReusedAddressDirectPeers => {
             interrupted(&[B], Ending::ErrorOrSilence, BACKEND_IS_GONE)
         }
         Fault::SecondCrash => interrupted(&[B, C], Ending::Error, BACKEND_IS_GONE),
@@ -300,6 +306,11 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
             &[B],
             Ending::PossibleError,
             "The connection is reset if its node does not answer the health probes for 5 s.",
+        ),
+        Fault::RemovedFilters => interrupted(
+            &[A, B, C],
+            Ending::PossibleError,
+            "A packet that arrives before the BPF programs are attached may find no socket, and cause a reset.",
         ),
         Fault::RebuiltCluster => interrupted(
             &[B],
@@ -388,6 +399,7 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
         | Fault::ProxyUpgrade
         | Fault::ForeignRoute
         | Fault::RebuiltCluster
+        | Fault::RemovedFilters
         | Fault::VpnUplink => healthy,
         Fault::ReplacedNode => node_problem(&["b1", "left out", "b1-new"], &[]),
         Fault::CrashedBackend | Fault::RebootedNode => crashed(B, &[B]),
@@ -407,10 +419,12 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
             node_problem(&["outgoing connections", "namespace aaa", "quota"], &[])
         }
         Fault::GreedyTenant => node_problem(&["aaa/many-ports", "budget"], &[]),
-        Fault::ReusedAddress | Fault::ForgottenAddress => Diagnosis {
-            unreachable: Some(B),
-            ..node_problem(&["aaa/spy", "earlier pod"], &[B])
-        },
+        Fault::ReusedAddress | Fault::ForgottenAddress | Fault::ReusedAddressDirectPeers => {
+            Diagnosis {
+                unreachable: Some(B),
+                ..node_problem(&["aaa/spy", "earlier pod"], &[B])
+            }
+        }
         Fault::LossyLink => node_problem(&["M0312", "b1"], &[B]),
         Fault::DeadApiserver
         | Fault::CutOffWithoutStore

@@ -5,15 +5,15 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 use std::{fmt, fs, thread};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
 use landbridge_lab::{Impairment, Share, WAIT_TIMEOUT, try_wait_until};
 use rustix::process::{Signal, kill_process};
 
 use super::clients::{Backend, Client};
 use super::manifests::{ADMIN_LABELS, CLIENT_LABELS};
-use super::scene::{AGENT, CLIENT_NODE, PROXY, ROUTER, Scene, WIREGUARD};
-use super::{machine, quota, tenant};
+use super::scene::{AGENT, CLIENT_NODE, PROXY, ROUTER, Scene, Setup, WIREGUARD};
+use super::{filters, machine, quota, tenant};
 use crate::layer7::start_successor;
 use crate::vpn::{VpnKind, move_node_to_vpn};
 
@@ -73,6 +73,10 @@ pub enum Fault {
     ReusedAddress,
     /// The same, but the node in cluster b also loses the files that say which addresses it has used
     ForgottenAddress,
+    /// The same as `reused-address`, but all agents read the stores of other clusters directly (`--direct-peers`)
+    ReusedAddressDirectPeers,
+    /// Another program deletes all tc filters on the clients' node and on the node in cluster b. The agents use `--tc clsact`, as before Linux 6.6
+    RemovedFilters,
     /// Cluster b is drained
     Drain,
     /// The client pod loses its label `role: admin`, and so gets a new identity
@@ -126,6 +130,15 @@ impl Fault {
     pub fn applies_to(self, client: Client) -> bool {
         // The clients with the admin role differ from the others only if the role is revoked.
         !client.needs_admin_role || self == Self::LabelChange
+    }
+
+    /// Returns the settings that the clusters need for this fault.
+    pub(super) fn setup(self) -> Setup {
+        match self {
+            Self::ReusedAddressDirectPeers => Setup::DirectPeers,
+            Self::RemovedFilters => Setup::TcFilters,
+            _ => Setup::Default,
+        }
     }
 
     /// Returns the backend that has to get new connections again. Failing over to the other backends is not enough.
@@ -200,11 +213,16 @@ impl Fault {
                 }
                 tenant::take_backend_address(scene)?;
             }
+            Self::ReusedAddressDirectPeers => {
+                wait_for_direct_reads(scene)?;
+                Self::ReusedAddress.inject(scene)?;
+            }
             Self::GreedyTenant => tenant::move_in(scene, &[tenant::greedy_policy()])?,
             Self::ForeignRoute => tenant::move_in(scene, &tenant::foreign_routes(scene))?,
             Self::ManyGateways => tenant::add_gateways(scene)?,
             Self::RemovedRoutes => remove_routes(scene)?,
             Self::ExhaustedQuota => quota::exhaust(scene)?,
+            Self::RemovedFilters => filters::remove(scene)?,
             Self::Drain => scene.operate(&["drain", "b", "--wait"])?,
             Self::LabelChange => scene.label_client(CLIENT_LABELS)?,
             Self::AgentUpgrade => {
@@ -278,6 +296,7 @@ impl Fault {
                 scene.cluster_mut(Backend::A).restart_apiserver()?;
             }
             Self::ExhaustedQuota => quota::release(scene)?,
+            Self::RemovedFilters => filters::check_attached(scene)?,
             Self::Drain => scene.operate(&["undrain", "b"])?,
             Self::LabelChange => scene.label_client(ADMIN_LABELS)?,
             Self::DeadServerProxy | Self::LostCertificates => {
@@ -286,7 +305,7 @@ impl Fault {
             Self::DeadClientProxy => scene.cluster_mut(Backend::A).restart_agent(0)?,
             Self::ManyGateways => tenant::check_room_and_delete_gateways(scene)?,
             Self::GreedyTenant | Self::ForeignRoute => tenant::move_out(scene)?,
-            Self::ReusedAddress | Self::ForgottenAddress => {
+            Self::ReusedAddress | Self::ForgottenAddress | Self::ReusedAddressDirectPeers => {
                 tenant::check_spy_and_restore_store(scene)?;
                 return Ok(Aftermath::NeedsNewLab);
             }
@@ -368,6 +387,22 @@ fn remove_routes(scene: &Scene) -> Result<()> {
             .inside(|| fs::write("/proc/sys/net/ipv6/conf/eth0/proxy_ndp", "0"))??;
     }
     Ok(())
+}
+
+/// Waits until the agent of the clients' node has its own connection to the store of cluster b.
+fn wait_for_direct_reads(scene: &Scene) -> Result<()> {
+    const LIST_SOCKETS: &str = "ss -Htnp state established dst 172.30.2.0/24 dport = :2379";
+
+    let node = scene.lab.host(CLIENT_NODE)?;
+    let agent = node.find_process(AGENT).context("the node has no agent")?;
+    let owner = format!("pid={agent},");
+
+    let what = "the agent to connect to the store of cluster b";
+    Ok(try_wait_until(what, WAIT_TIMEOUT, || -> Result<()> {
+        let sockets = node.shell(LIST_SOCKETS)?;
+        ensure!(sockets.contains(&owner), "the connections are: {sockets}");
+        Ok(())
+    })?)
 }
 
 fn restart_agent_without_store(scene: &mut Scene) -> Result<()> {

@@ -34,6 +34,16 @@ pub(super) const AGENT: &str = "landbridge-agent";
 pub(super) const PROXY: &str = "landbridge-proxy";
 pub(super) const WIREGUARD: &str = "landbridge-wireguard";
 
+/// The settings with which all clusters start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Setup {
+    Default,
+    /// Agents read the stores of other clusters directly.
+    DirectPeers,
+    /// BPF programs are attached as tc filters, even if the kernel has tcx links.
+    TcFilters,
+}
+
 pub(super) struct Scene {
     // Fields are dropped in this order: programs end before their lab is removed.
     servers: BTreeMap<Backend, Process>,
@@ -44,6 +54,7 @@ pub(super) struct Scene {
     clusters: Vec<Deployment>,
     pub(super) lab: Lab,
     pub(super) programs: Programs,
+    pub(super) setup: Setup,
     pub(super) certificate: Certificate,
     /// How often the services have been replaced.
     generation: u32,
@@ -53,7 +64,7 @@ pub(super) struct Scene {
 
 impl Scene {
     /// Starts and connects the clusters. They have no services yet.
-    pub(super) fn start(programs: &Programs) -> Result<Self> {
+    pub(super) fn start(programs: &Programs, setup: Setup) -> Result<Self> {
         let mut spec = LabSpec::new(LabName::unique("matrix")?)
             .with_clusters(3, 1, 3)
             .with_pods(PodWiring::Unwired);
@@ -62,7 +73,7 @@ impl Scene {
         let certificate = Certificate::generate()?;
 
         let clusters = thread::scope(|scope| {
-            let start = |backend| start_cluster(&lab, programs, backend, &certificate);
+            let start = |backend| start_cluster(&lab, programs, setup, backend, &certificate);
             let threads = Backend::ALL.map(|backend| scope.spawn(move || start(backend)));
             threads
                 .into_iter()
@@ -81,6 +92,7 @@ impl Scene {
             clusters,
             lab,
             programs: programs.clone(),
+            setup,
             certificate,
             generation: 0,
             services: Vec::new(),
@@ -339,6 +351,7 @@ pub(super) fn wait_for_output(probe: &Process, text: &str) -> Result<()> {
 fn start_cluster(
     lab: &Lab,
     programs: &Programs,
+    setup: Setup,
     backend: Backend,
     certificate: &Certificate,
 ) -> Result<Deployment> {
@@ -376,9 +389,20 @@ fn start_cluster(
 
     // WireGuard runs in user space, so that its process can be the subject of a fault on every kernel.
     let dsr_clusters = if backend == Backend::A { "b,c" } else { "a" };
+    let mut agent_flags = vec!["--wireguard", "user-space", "--dsr-clusters", dsr_clusters];
+    let mut apiserver_flags = vec!["--external-ip-cidr", EXTERNAL_IP_CIDRS];
+    match setup {
+        Setup::Default => {}
+        Setup::DirectPeers => {
+            agent_flags.push("--direct-peers");
+            apiserver_flags.push("--direct-peers");
+        }
+        Setup::TcFilters => agent_flags.extend(["--tc", "clsact"]),
+    }
+
     let flags = Flags {
-        agents: &["--wireguard", "user-space", "--dsr-clusters", dsr_clusters],
-        apiservers: &["--external-ip-cidr", EXTERNAL_IP_CIDRS],
+        agents: &agent_flags,
+        apiservers: &apiserver_flags,
     };
     Ok(Deployment::start_with(lab, name, programs, &folder, flags)?)
 }
