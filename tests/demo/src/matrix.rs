@@ -26,6 +26,7 @@ mod document;
 mod expectations;
 mod faults;
 mod filters;
+mod interfaces;
 mod machine;
 mod manifests;
 mod outcome;

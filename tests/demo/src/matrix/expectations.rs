@@ -170,6 +170,10 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             RETRY_DEADLINE,
             "Packets are not translated or redirected until the agent has restored the filters.",
         ),
+        Fault::NewMacAddress => recovers(
+            RETRY_DEADLINE,
+            "Neighbours send packets to the old MAC address until the new address is announced.",
+        ),
         Fault::ReplacedNode => recovers(
             RESTART_DEADLINE,
             "Requests to the old backend are lost until the clients' node has learned of the new node.",
@@ -235,6 +239,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         | Fault::GreedyTenant
         | Fault::ExhaustedQuota
         | Fault::ManyGateways
+        | Fault::FifthUplink
         | Fault::ForeignRoute
         | Fault::LabelChange
         | Fault::AgentUpgrade
@@ -357,8 +362,10 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::GreedyTenant
         | Fault::ExhaustedQuota
         | Fault::ManyGateways
+        | Fault::FifthUplink
         | Fault::ForeignRoute
         | Fault::RemovedRoutes
+        | Fault::NewMacAddress
         | Fault::Drain
         | Fault::LabelChange
         | Fault::AgentUpgrade
@@ -400,6 +407,7 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
         | Fault::ForeignRoute
         | Fault::RebuiltCluster
         | Fault::RemovedFilters
+        | Fault::NewMacAddress
         | Fault::VpnUplink => healthy,
         Fault::ReplacedNode => node_problem(&["b1", "left out", "b1-new"], &[]),
         Fault::CrashedBackend | Fault::RebootedNode => crashed(B, &[B]),
@@ -418,6 +426,7 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
         Fault::ExhaustedQuota => {
             node_problem(&["outgoing connections", "namespace aaa", "quota"], &[])
         }
+        Fault::FifthUplink => node_problem(&["b1", "maximum number of uplinks"], &[]),
         Fault::GreedyTenant => node_problem(&["aaa/many-ports", "budget"], &[]),
         Fault::ReusedAddress | Fault::ForgottenAddress | Fault::ReusedAddressDirectPeers => {
             Diagnosis {

@@ -13,7 +13,7 @@ use rustix::process::{Signal, kill_process};
 use super::clients::{Backend, Client};
 use super::manifests::{ADMIN_LABELS, CLIENT_LABELS};
 use super::scene::{AGENT, CLIENT_NODE, PROXY, ROUTER, Scene, Setup, WIREGUARD};
-use super::{filters, machine, quota, tenant};
+use super::{filters, interfaces, machine, quota, tenant};
 use crate::layer7::start_successor;
 use crate::vpn::{VpnKind, move_node_to_vpn};
 
@@ -41,6 +41,8 @@ pub enum Fault {
     ManyGateways,
     /// Another program removes the agent's routes and resets `proxy_ndp` on the clients' node and on the node in cluster b
     RemovedRoutes,
+    /// The uplink of the clients' node gets a new MAC address. The kernel announces the node IPs, but not the Gateway's addresses
+    NewMacAddress,
     /// The process of the backend in cluster b is killed, while its pod stays ready
     CrashedBackend,
     /// The process of the backend in cluster c is stopped, so that only its kernel accepts connections
@@ -105,6 +107,8 @@ pub enum Fault {
     RebuiltCluster,
     /// The IP addresses of the node in cluster b move to a VPN interface without Ethernet headers. All clients use its backend again
     VpnUplink,
+    /// The node in cluster b gets four more network interfaces, which is one more than it can use as uplinks
+    FifthUplink,
 }
 
 /// Whether a lab can be used for the next fault.
@@ -223,6 +227,8 @@ impl Fault {
             Self::RemovedRoutes => remove_routes(scene)?,
             Self::ExhaustedQuota => quota::exhaust(scene)?,
             Self::RemovedFilters => filters::remove(scene)?,
+            Self::NewMacAddress => interfaces::toggle_mac_address(scene)?,
+            Self::FifthUplink => interfaces::add_four_uplinks(scene)?,
             Self::Drain => scene.operate(&["drain", "b", "--wait"])?,
             Self::LabelChange => scene.label_client(CLIENT_LABELS)?,
             Self::AgentUpgrade => {
@@ -297,6 +303,10 @@ impl Fault {
             }
             Self::ExhaustedQuota => quota::release(scene)?,
             Self::RemovedFilters => filters::check_attached(scene)?,
+            Self::NewMacAddress => {
+                scene.wait_until_gateway_is_on_client_node()?;
+                interfaces::toggle_mac_address(scene)?;
+            }
             Self::Drain => scene.operate(&["undrain", "b"])?,
             Self::LabelChange => scene.label_client(ADMIN_LABELS)?,
             Self::DeadServerProxy | Self::LostCertificates => {
@@ -313,6 +323,7 @@ impl Fault {
             | Self::RebootedNode
             | Self::ReplacedNode
             | Self::RebuiltCluster
+            | Self::FifthUplink
             | Self::VpnUplink => return Ok(Aftermath::NeedsNewLab),
         }
         Ok(Aftermath::Repaired)

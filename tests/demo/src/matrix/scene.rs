@@ -206,7 +206,7 @@ impl Scene {
         })?)
     }
 
-    fn client_node_ips(&self) -> Result<[IpAddr; 2]> {
+    pub(super) fn client_node_ips(&self) -> Result<[IpAddr; 2]> {
         let node = self.lab.host(CLIENT_NODE)?;
         node.addresses().context("a node has no addresses")
     }

@@ -1,0 +1,53 @@
+//! Changes to the network interfaces of a running node.
+
+use anyhow::{Context as _, Result, ensure};
+use landbridge_lab::{WAIT_TIMEOUT, try_wait_until};
+use serde_json::Value;
+
+use super::clients::Backend;
+use super::scene::{CLIENT_NODE, ROUTER, Scene};
+
+/// Inverts the last byte of the MAC address of the clients' node, and waits until the router uses the new address. A second call
+/// restores the old address.
+pub(super) fn toggle_mac_address(scene: &Scene) -> Result<()> {
+    let links: Value = serde_json::from_str(&scene.ip(CLIENT_NODE, "-json link show eth0")?)?;
+    let (prefix, last_byte) = links[0]["address"]
+        .as_str()
+        .and_then(|address| address.rsplit_once(':'))
+        .context("the uplink has no MAC address")?;
+    let new_address = format!("{prefix}:{:02x}", !u8::from_str_radix(last_byte, 16)?);
+
+    // The kernel announces the node IPs, as it does when a bond fails over. Only the agent knows the Gateway's addresses.
+    let script = format!(
+        "cd /proc/sys/net
+         echo 1 | tee ipv4/conf/eth0/arp_notify ipv6/conf/eth0/ndisc_notify
+         ip link set eth0 address {new_address}
+         echo 0 | tee ipv4/conf/eth0/arp_notify ipv6/conf/eth0/ndisc_notify"
+    );
+    scene.lab.host(CLIENT_NODE)?.shell(&script)?;
+
+    let [node_ip, _] = scene.client_node_ips()?;
+    let what = "the router to learn the new MAC address";
+    Ok(try_wait_until(what, WAIT_TIMEOUT, || -> Result<()> {
+        let entry = scene.ip(ROUTER, &format!("neighbor show {node_ip}"))?;
+        ensure!(entry.contains(&new_address), "its entry is {entry}");
+        Ok(())
+    })?)
+}
+
+/// Connects the node in cluster b to the router with four more interfaces, each in its own subnet.
+pub(super) fn add_four_uplinks(scene: &Scene) -> Result<()> {
+    let node = scene.lab.host(Backend::B.node())?;
+    let router = scene.lab.host(ROUTER)?;
+    let router_namespace = router.namespace_path().display();
+
+    for number in 1..=4 {
+        let name = format!("extra{number}");
+        node.shell(&format!(
+            "ip link add name {name} up type veth peer name {name} netns {router_namespace}"
+        ))?;
+        router.shell(&format!("ip link set {name} up"))?;
+        node.shell(&format!("ip address add 198.19.{number}.1/24 dev {name}"))?;
+    }
+    Ok(())
+}
