@@ -4,9 +4,9 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use landbridge_demo::{Mesh, VpnKind, move_node_to_vpn};
+use landbridge_demo::{Mesh, VpnKind, move_node_to_bond, move_node_to_vpn};
 use landbridge_lab::requirement::{Requirement, met};
-use landbridge_lab::{Host, Lab, LabName, Programs, WAIT_TIMEOUT, wait_until};
+use landbridge_lab::{Host, LabName, Programs, WAIT_TIMEOUT, wait_until};
 
 use crate::kernels;
 
@@ -32,48 +32,6 @@ fn a_node_whose_address_is_on_a_vpn_is_served_and_protected() {
     let mesh = Mesh::start_connected_with(name, Programs::beside_this().unwrap(), "on").unwrap();
 
     check_nodes_with_vpn(&mesh, VpnKind::Tun, &["a1"]);
-}
-
-/// Makes `eth0` of a node in cluster a the port of a bond, and moves the node's addresses to the bond or to a VLAN on top of it.
-fn move_node_to_bond(lab: &Lab, name: &str, vlan: Option<u16>) {
-    let node = lab.host(name).unwrap();
-    let switch = lab.host("a").unwrap();
-    let switch_namespace = switch.namespace_path().display();
-
-    let add_bond = format!(
-        "ip link delete eth0
-         ip link add eth0 type veth peer name to-{name} netns {switch_namespace}
-         ip link add bond1 up type bond mode active-backup
-         ip link set eth0 master bond1"
-    );
-    node.shell(&add_bond).unwrap();
-    switch.shell(&format!("ip link set to-{name} up")).unwrap();
-
-    let add_vlan = |host: &Host, parent: &str| match vlan {
-        Some(id) => {
-            host.shell(&format!(
-                "ip link add link {parent} name {parent}.{id} up type vlan id {id}"
-            ))
-            .unwrap();
-            format!("{parent}.{id}")
-        }
-        None => parent.to_owned(),
-    };
-    let uplink = add_vlan(&node, "bond1");
-    let switch_port = add_vlan(&switch, &format!("to-{name}"));
-    switch
-        .shell(&format!("ip link set {switch_port} master br0"))
-        .unwrap();
-
-    let [ipv4, ipv6] = node.addresses().unwrap();
-    let [ipv4_router, ipv6_router] = lab.cluster("a").unwrap().router();
-    let add_addresses = format!(
-        "ip address add {ipv4}/24 dev {uplink}
-         ip address add {ipv6}/64 dev {uplink} nodad
-         ip route add default via {ipv4_router}
-         ip route add default via {ipv6_router}"
-    );
-    node.shell(&add_addresses).unwrap();
 }
 
 /// Moves node a1 behind a VPN. Then checks the mesh, and the node port and the host firewall of each of `nodes`.
@@ -185,8 +143,8 @@ mod guest {
         let name = LabName::unique("uplinks").unwrap();
         let programs = Programs::beside_this().unwrap();
         let mesh = Mesh::start_build(name, None, programs, Default::default(), |lab| {
-            move_node_to_bond(lab, "a2", None);
-            move_node_to_bond(lab, "a3", Some(7));
+            move_node_to_bond(lab, "a2", None).unwrap();
+            move_node_to_bond(lab, "a3", Some(7)).unwrap();
         })
         .unwrap();
         clusterctl(

@@ -4,6 +4,7 @@
 //! `clusterctl demo` and `cargo xtask lab` start: the playground of
 //! `demo up`, the tour of `demo run`, commands for a [`landbridge_lab::Lab`], and the programs that the demo's pods run.
 
+mod bond;
 mod fleet;
 pub mod guides;
 mod lab;
@@ -28,6 +29,7 @@ use anyhow::Context as _;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use landbridge_output::OutputArgs;
 
+pub use crate::bond::move_node_to_bond;
 pub use crate::fleet::Fleet;
 pub use crate::map::Map;
 pub use crate::mesh::{Load, Mesh, WEB_PORT};

@@ -17,6 +17,7 @@
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::{env, fs, thread};
 
 use rustix::net::{AddressFamily, SocketType, ipproto, socket};
@@ -65,6 +66,8 @@ pub enum Requirement {
     CniPlugins,
     /// A kernel with SCTP sockets.
     Sctp,
+    /// A kernel with the bonding and VLAN drivers.
+    BondsAndVlans,
 }
 
 /// Where Debian has them.
@@ -102,6 +105,7 @@ impl Requirement {
             Self::Guest(_) => "virtual machine",
             Self::CniPlugins => "cni plugins",
             Self::Sctp => "sctp",
+            Self::BondsAndVlans => "bonds and vlans",
         }
     }
 
@@ -146,6 +150,7 @@ impl Requirement {
             Self::Systemd => (!is_installed("systemd-analyze"))
                 .then(|| "there is no systemd-analyze: install systemd".to_owned()),
             Self::Guest(series) => missing_for_guest(series),
+            Self::BondsAndVlans => missing_for_bonds_and_vlans(),
             Self::Sctp => socket(AddressFamily::INET, SocketType::STREAM, Some(ipproto::SCTP))
                 .err()
                 .map(|error| {
@@ -283,6 +288,26 @@ fn missing_for_ebpf() -> Option<String> {
     (!has_types).then(|| {
         "the kernel has no type information in /sys/kernel/btf/vmlinux: boot one with CONFIG_DEBUG_INFO_BTF".to_owned()
     })
+}
+
+/// Creates both kinds of interface in a temporary network namespace, which also loads their kernel modules.
+fn missing_for_bonds_and_vlans() -> Option<String> {
+    const SCRIPT: &str = "PATH=$PATH:/usr/sbin
+        ip link add name bond1 type bond
+        ip link add name eth0 type veth peer name eth1
+        ip link add link eth0 name eth0.7 type vlan id 7";
+
+    let result = Command::new("unshare")
+        .args(["--net", "sh", "-ec", SCRIPT])
+        .output();
+    let error = match result {
+        Ok(output) if output.status.success() => return None,
+        Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Some(format!(
+        "cannot create a bond and a VLAN ({error}): use a test kernel, see docs/kernels.md"
+    ))
 }
 
 fn missing_for_kubernetes() -> Option<String> {

@@ -55,6 +55,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let mut summaries = Vec::new();
     let mut failed_faults = 0;
     for &fault in faults {
+        if let Some(reason) = fault.skip_reason() {
+            summaries.push(format!("- {fault}: skipped: {reason}"));
+            continue;
+        }
+
         let start = Instant::now();
         match matrix.run(fault, clients) {
             Ok(outcome) => {

@@ -182,7 +182,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             RESTART_DEADLINE,
             "The new cluster accepts no packets until it is connected.",
         ),
-        Fault::VpnUplink => recovers(
+        Fault::VpnUplink | Fault::BondUplink | Fault::VlanUplink => recovers(
             EJECTION_DEADLINE,
             "The agent has to load its programs for the new interface, and restart its services.",
         ),
@@ -312,7 +312,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
             Ending::PossibleError,
             "The connection is reset if its node does not answer the health probes for 5 s.",
         ),
-        Fault::RemovedFilters => interrupted(
+        Fault::RemovedFilters | Fault::BondUplink | Fault::VlanUplink => interrupted(
             &[A, B, C],
             Ending::PossibleError,
             "A packet that arrives before the BPF programs are attached may find no socket, and cause a reset.",
@@ -408,6 +408,8 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
         | Fault::RebuiltCluster
         | Fault::RemovedFilters
         | Fault::NewMacAddress
+        | Fault::BondUplink
+        | Fault::VlanUplink
         | Fault::VpnUplink => healthy,
         Fault::ReplacedNode => node_problem(&["b1", "left out", "b1-new"], &[]),
         Fault::CrashedBackend | Fault::RebootedNode => crashed(B, &[B]),

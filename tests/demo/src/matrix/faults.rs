@@ -7,6 +7,7 @@ use std::{fmt, fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
+use landbridge_lab::requirement::Requirement;
 use landbridge_lab::{Impairment, Share, WAIT_TIMEOUT, try_wait_until};
 use rustix::process::{Signal, kill_process};
 
@@ -14,6 +15,7 @@ use super::clients::{Backend, Client};
 use super::manifests::{ADMIN_LABELS, CLIENT_LABELS};
 use super::scene::{AGENT, CLIENT_NODE, PROXY, ROUTER, Scene, Setup, WIREGUARD};
 use super::{filters, interfaces, machine, quota, tenant};
+use crate::bond::move_node_to_bond;
 use crate::layer7::start_successor;
 use crate::vpn::{VpnKind, move_node_to_vpn};
 
@@ -109,6 +111,10 @@ pub enum Fault {
     VpnUplink,
     /// The node in cluster b gets four more network interfaces, which is one more than it can use as uplinks
     FifthUplink,
+    /// The IP addresses of the clients' node move to a new bond, which then carries all external traffic
+    BondUplink,
+    /// The IP addresses of the clients' node move to a VLAN on a new bond, which then carries all external traffic
+    VlanUplink,
 }
 
 /// Whether a lab can be used for the next fault.
@@ -136,6 +142,14 @@ impl Fault {
         !client.needs_admin_role || self == Self::LabelChange
     }
 
+    /// Returns why this machine cannot inject the fault, or `None` if it can.
+    pub fn skip_reason(self) -> Option<String> {
+        match self {
+            Self::BondUplink | Self::VlanUplink => Requirement::BondsAndVlans.missing(),
+            _ => None,
+        }
+    }
+
     /// Returns the settings that the clusters need for this fault.
     pub(super) fn setup(self) -> Setup {
         match self {
@@ -149,7 +163,11 @@ impl Fault {
     pub(super) fn returning_backend(self) -> Option<Backend> {
         matches!(
             self,
-            Self::ReplacedNode | Self::RebuiltCluster | Self::VpnUplink
+            Self::ReplacedNode
+                | Self::RebuiltCluster
+                | Self::VpnUplink
+                | Self::BondUplink
+                | Self::VlanUplink
         )
         .then_some(Backend::B)
     }
@@ -251,6 +269,8 @@ impl Fault {
             Self::RebootedNode => machine::reboot(scene)?,
             Self::ReplacedNode => machine::replace_node(scene)?,
             Self::RebuiltCluster => machine::rebuild_cluster(scene)?,
+            Self::BondUplink => move_node_to_bond(&scene.lab, CLIENT_NODE, None)?,
+            Self::VlanUplink => move_node_to_bond(&scene.lab, CLIENT_NODE, Some(7))?,
             Self::VpnUplink => {
                 let tunnels =
                     move_node_to_vpn(&scene.lab, scene.cluster(Backend::B), VpnKind::Tun)?;
@@ -317,6 +337,11 @@ impl Fault {
             Self::GreedyTenant | Self::ForeignRoute => tenant::move_out(scene)?,
             Self::ReusedAddress | Self::ForgottenAddress | Self::ReusedAddressDirectPeers => {
                 tenant::check_spy_and_restore_store(scene)?;
+                return Ok(Aftermath::NeedsNewLab);
+            }
+            Self::BondUplink | Self::VlanUplink => {
+                // If another node had kept the Gateway's addresses, their clients would have bypassed the new interface.
+                scene.wait_until_gateway_is_on_client_node()?;
                 return Ok(Aftermath::NeedsNewLab);
             }
             Self::DeletedBackend
