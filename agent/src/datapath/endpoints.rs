@@ -131,7 +131,7 @@ impl Endpoints {
     /// Records which IPs of deleted pods the cluster no longer publishes. Call this only when
     /// `mesh` contains all store records.
     pub(crate) fn follow_store(&mut self, mesh: &Mesh) {
-        block_in_place(|| self.table.follow_store(mesh));
+        self.table.follow_store(mesh);
     }
 
     /// Returns, by pod interface index, the version (epoch) of this cluster's state that other
@@ -249,7 +249,7 @@ impl Endpoints {
                         Some(published) => {
                             let attachment = new_endpoint.attachment.clone();
                             let allocation = self.allocate(new_endpoint, published, datapath);
-                            block_in_place(|| self.table.fence_moved_addresses(&attachment, mesh));
+                            self.table.fence_moved_addresses(&attachment, mesh);
                             drop(reply.send(allocation));
                         }
                         None => self

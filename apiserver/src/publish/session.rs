@@ -599,8 +599,10 @@ impl<'a> Session<'a> {
         // per-namespace quotas.
         let mut declared = self.imports.add_to(&declared, self.facts, mesh.exports());
         self.replaced_nodes.remove_from(&mut declared);
-        compute(|| self.admission.apply_to(&mut declared));
-        compute(|| self.gateways.add_services(&mut declared, self.facts));
+        compute(|| {
+            self.admission.apply_to(&mut declared);
+            self.gateways.add_services(&mut declared, self.facts);
+        });
 
         // Kubernetes assigns cluster IPs, node ports and pod CIDRs itself. For objects that come
         // from manifests, the publisher has to assign them.

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use landbridge_agent_mesh::Mesh;
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::NamespacedName;
+use tokio::task::block_in_place;
 use tracing::warn;
 
 use crate::datapath::endpoints::address_history::AddressHistory;
@@ -328,7 +329,7 @@ impl EndpointTable {
     /// Saves the pod IP history to disk. An error is only logged, because a full disk must not
     /// prevent pod deletion. The next change saves the whole history again.
     fn save_history(&self) {
-        if let Err(error) = self.state.save_address_history(&self.history) {
+        if let Err(error) = block_in_place(|| self.state.save_address_history(&self.history)) {
             warn!(error = chain(&error), "history of pod addresses not saved");
         }
     }
