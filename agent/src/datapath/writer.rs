@@ -42,6 +42,9 @@ const FIRST_DROP_REASON: u8 = 130;
 /// How long the agent remembers that an IP's security identity has changed. The task that closes
 /// the UDP sockets connected to that IP needs this information until it has run.
 const RELABEL_MEMORY: Duration = Duration::from_secs(30);
+/// The minimum time between two scans for expired identity changes. A scan in every reconciliation
+/// would make a burst of changes take quadratic time.
+const RELABEL_PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct DatapathWriter {
     maps: Maps,
@@ -60,6 +63,8 @@ pub(crate) struct DatapathWriter {
     refused_routes: RouteTable,
     /// The IPs whose security identity has changed recently, each with the time of the change.
     relabelled: BTreeMap<Address, Instant>,
+    /// When old identity changes were last removed from `relabelled`.
+    relabelled_pruned_at: Instant,
     /// The number of BPF map writes that failed in the last reconciliation.
     failed_writes: usize,
     /// Whether the last reconciliation blocked plaintext packets to all nodes that require
@@ -125,6 +130,7 @@ impl DatapathWriter {
             filter_damage: FilterDamage::default(),
             refused_routes: RouteTable::new(),
             relabelled: BTreeMap::new(),
+            relabelled_pruned_at: Instant::now(),
             failed_writes: 0,
             is_guarded: false,
             queues: Queues::new(has_pacing),
@@ -186,8 +192,11 @@ impl DatapathWriter {
     /// Records the addresses whose identity is about to change, and forgets old changes.
     pub(crate) fn remember_relabelled(&mut self, addresses: &[IpAddr]) {
         let now = Instant::now();
-        self.relabelled
-            .retain(|_, since| now - *since < RELABEL_MEMORY);
+        if now - self.relabelled_pruned_at >= RELABEL_PRUNE_INTERVAL {
+            self.relabelled
+                .retain(|_, since| now - *since < RELABEL_MEMORY);
+            self.relabelled_pruned_at = now;
+        }
 
         self.relabelled
             .extend(addresses.iter().map(|ip| (Address::from(*ip), now)));
