@@ -608,24 +608,31 @@ impl Policies {
             merged.insert(subject.clone(), self.block(&subject, cidr_map));
         }
 
+        // Both ends of a connection must know that it uses mTLS. For each rule that requires mTLS,
+        // the local pods at the other end need entries too.
+        let mtls_plan = self.authentication.plan(
+            &merged,
+            &namespaces_of(&self.subjects),
+            &self.records,
+            context,
+        );
+
         // Block the pods whose rules do not fit into the policy map.
         let room = room_for_rules(&merged, context);
-        for subject in self.without_room_of(&merged, RuleSet::len, room) {
+        let unreserved_room = room - mtls_plan.reserved_entries(room);
+        for subject in self.without_room_of(&merged, RuleSet::len, unreserved_room) {
             merged.insert(subject.clone(), self.block(&subject, policy_map));
         }
 
-        // Both ends of a connection must know that it uses mTLS. For each rule that requires mTLS,
-        // add entries for the local pods at the other end, while the policy map has room.
-        let used_entries: usize = merged
-            .values()
-            .flat_map(ResolvedPolicy::rule_sets)
-            .map(RuleSet::len)
-            .sum();
-        self.authentication.extend(
+        // Equal rule sets share their map entries, even across namespaces.
+        let used_sets: BTreeSet<&RuleSet> =
+            distinct_rule_sets(merged.values()).into_values().collect();
+        let used_entries: usize = used_sets.into_iter().map(RuleSet::len).sum();
+        self.authentication.require_mtls(
             &mut merged,
-            &self.records,
+            &mtls_plan,
             room.saturating_sub(used_entries),
-            context,
+            limits,
         );
         merged
     }

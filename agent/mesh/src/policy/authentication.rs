@@ -8,7 +8,8 @@
 //!
 //! - An egress rule is mirrored to its servers in the same way, so both proxies know before the
 //!   first byte that a connection uses TLS.
-//! - The mirrored policy keys allow no traffic, and only use map entries that policies leave free.
+//! - The mirrored policy keys allow no traffic, and use a small reserve in the policy map plus the
+//!   entries that policies leave free.
 //!   If a key is missing, the end of the connection that has the policy refuses the connection.
 //! - A remote cluster's rule applies only to connections with the pods of that cluster.
 
@@ -27,13 +28,15 @@ use super::resolution::ports;
 use super::rule_sets::RuleSet;
 use super::selector_cache::SelectorCache;
 use super::{NAMESPACE_LABEL, PolicyContext, ResolvedPolicy, Subject};
-use crate::Problem;
+use crate::{MapLimits, Problem};
 
 /// Maximum number of policy keys that the mTLS rules of one namespace may add for a pod. The limit
 /// exists because a tenant's rule can select all pods of the mesh.
 const MAX_KEYS_PER_NAMESPACE: usize = 1024;
 /// Maximum number of policy keys that the mTLS rules of one cluster may add for a pod.
 const MAX_KEYS_PER_CLUSTER: usize = 8192;
+/// At most an eighth of the room in the policy map is reserved for mirrored rules.
+const RESERVE_DIVISOR: usize = 8;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Authentication {
@@ -44,7 +47,7 @@ pub(crate) struct Authentication {
     /// Caches which pods each mTLS rule applies to, for the rules that cover connections with pods
     /// of this node.
     selectors: SelectorCache,
-    /// The problem to report if the last [`Authentication::extend`] had to skip an mTLS rule.
+    /// The problem to report if the last policy computation had to skip an mTLS rule.
     pub(super) problem: Option<Problem>,
 }
 
@@ -64,6 +67,34 @@ struct Mirrored<'a> {
 struct MirroredKeys {
     ingress: Vec<PolicyKey>,
     egress: Vec<PolicyKey>,
+}
+
+/// The mirrored keys of the local pods, and the order in which the pods get room for them.
+pub(super) struct MirrorPlan {
+    keys: BTreeMap<NumericIdentity, MirroredKeys>,
+    /// The namespaces that need the fewest entries come first.
+    demands: Vec<Demand>,
+}
+
+/// The pods of one namespace, and the most policy map entries that mirroring can add for them.
+#[derive(Default)]
+struct Demand {
+    subjects: Vec<Subject>,
+    entries: usize,
+}
+
+impl MirrorPlan {
+    /// Returns how many of `room` entries policies must leave free. Nothing is reserved for a
+    /// namespace whose demand does not fit into the reserve.
+    pub(super) fn reserved_entries(&self, room: usize) -> usize {
+        let mut reserved = 0;
+        for demand in &self.demands {
+            if reserved + demand.entries <= room / RESERVE_DIVISOR {
+                reserved += demand.entries;
+            }
+        }
+        reserved
+    }
 }
 
 impl Authentication {
@@ -106,15 +137,15 @@ impl Authentication {
         self.selectors = SelectorCache::default();
     }
 
-    /// Makes this node's pods use mTLS wherever the policy of the pod at the other end requires it.
-    /// `room` is the number of free entries in the policy map.
-    pub(super) fn extend(
+    /// Determines which keys this node's pods need in order to use mTLS wherever the policy of the
+    /// pod at the other end requires it.
+    pub(super) fn plan(
         &mut self,
-        merged: &mut BTreeMap<Subject, ResolvedPolicy>,
+        merged: &BTreeMap<Subject, ResolvedPolicy>,
+        namespaces: &BTreeMap<&Subject, &str>,
         policies: &BTreeMap<NamespacedName, Policy>,
-        room: usize,
         context: &PolicyContext<'_>,
-    ) {
+    ) -> MirrorPlan {
         let mut pods = BTreeMap::new();
         for subject in merged.keys().filter(|subject| !subject.is_host()) {
             if let Some(labels) = context.records.identities().get(&subject.identity) {
@@ -124,7 +155,33 @@ impl Authentication {
 
         self.problem = None;
         let added_keys = self.mirrored_keys(&pods, policies, context);
-        self.require_mtls(merged, &added_keys, room);
+
+        let mut demands = BTreeMap::<&str, Demand>::new();
+        let mut counted_copies = BTreeSet::new();
+        for (subject, rule_sets) in merged.iter().filter(|(subject, _)| !subject.is_host()) {
+            let Some(pod_keys) = added_keys.get(&subject.identity) else {
+                continue;
+            };
+            let namespace = namespaces[subject];
+            let demand = demands.entry(namespace).or_default();
+            demand.subjects.push(subject.clone());
+            for (rules, keys) in [
+                (&rule_sets.ingress, &pod_keys.ingress),
+                (&rule_sets.egress, &pod_keys.egress),
+            ] {
+                let original = rules.as_ref().map(Arc::as_ptr);
+                if !keys.is_empty() && counted_copies.insert((namespace, original, keys)) {
+                    demand.entries += extended_len(rules.as_deref(), keys);
+                }
+            }
+        }
+
+        let mut demands: Vec<_> = demands.into_values().collect();
+        demands.sort_by_key(|demand| demand.entries);
+        MirrorPlan {
+            keys: added_keys,
+            demands,
+        }
     }
 
     /// Finds the connections of the local `pods` for which the other pod's policy, in any cluster,
@@ -196,65 +253,76 @@ impl Authentication {
         added_keys
     }
 
-    /// Extends the rule sets of the local pods so that traffic matching `added_keys` requires mTLS.
+    /// Extends the rule sets of the local pods so that the traffic in `plan` requires mTLS.
     /// `room` is the number of free policy map entries. A rule set that would not fit stays
     /// unchanged, and a problem is recorded.
-    fn require_mtls(
+    pub(super) fn require_mtls(
         &mut self,
         merged: &mut BTreeMap<Subject, ResolvedPolicy>,
-        added_keys: &BTreeMap<NumericIdentity, MirroredKeys>,
+        plan: &MirrorPlan,
         mut room: usize,
+        limits: MapLimits,
     ) {
         let initial_room = room;
 
         // Identical rule sets share their map entries, so each distinct set is counted once.
-        let mut counted_sets = BTreeSet::new();
-        for (subject, rule_sets) in merged.iter_mut().filter(|(subject, _)| !subject.is_host()) {
-            let Some(pod_keys) = added_keys.get(&subject.identity) else {
-                continue;
-            };
-            for (rules, keys) in [
-                (&mut rule_sets.ingress, &pod_keys.ingress),
-                (&mut rule_sets.egress, &pod_keys.egress),
-            ] {
-                if keys.is_empty() {
-                    continue;
-                }
+        let mut counted_sets = BTreeSet::<Arc<RuleSet>>::new();
+        let mut extend = |rules: Option<&RuleSet>, keys: &[PolicyKey], budget: &mut Budget| {
+            // Do not spend the budget on copies that cannot fit.
+            if rules.is_some_and(|rules| rules.len() > initial_room) {
+                return None;
+            }
+            budget.spend(extended_len(rules, keys))?;
 
-                // Many pods may share a large rule set, so avoid copies that cannot fit.
-                if rules
-                    .as_ref()
-                    .is_some_and(|rules| rules.len() > initial_room)
-                {
-                    self.problem = Some(Problem::NoRoomForAuthentication);
-                    continue;
-                }
+            let mut extended_set = rules.cloned().unwrap_or_else(RuleSet::allowing_all);
+            for key in keys {
+                extended_set.authenticate(*key);
+            }
+            let extended_set = Arc::new(extended_set);
 
-                let mut extended_set = rules
-                    .as_deref()
-                    .cloned()
-                    .unwrap_or_else(RuleSet::allowing_all);
-                for key in keys {
-                    extended_set.authenticate(*key);
-                }
+            // The extended rule set needs new map entries for all of its rules, because other
+            // pods may still use the entries of the original set.
+            if !counted_sets.contains(&extended_set) {
+                room = room.checked_sub(extended_set.len())?;
+                counted_sets.insert(Arc::clone(&extended_set));
+            }
+            Some(extended_set)
+        };
 
-                // The extended rule set needs new map entries for all of its rules, because other
-                // pods may still use the entries of the original set.
-                let cost = if counted_sets.contains(&extended_set) {
-                    0
-                } else {
-                    extended_set.len()
-                };
-                if cost > room {
-                    self.problem = Some(Problem::NoRoomForAuthentication);
-                    continue;
+        for demand in &plan.demands {
+            let mut budget = Budget::new(limits);
+            // Pods that share a rule set and need the same keys also share the extended copy.
+            let mut copies = BTreeMap::<_, Option<Arc<RuleSet>>>::new();
+            for subject in &demand.subjects {
+                let pod_keys = &plan.keys[&subject.identity];
+                let rule_sets = merged
+                    .get_mut(subject)
+                    .expect("the plan was made for these pods");
+                for (rules, keys) in [
+                    (&mut rule_sets.ingress, pod_keys.ingress.as_slice()),
+                    (&mut rule_sets.egress, pod_keys.egress.as_slice()),
+                ] {
+                    if keys.is_empty() {
+                        continue;
+                    }
+
+                    let copy = copies
+                        .entry((rules.as_ref().map(Arc::as_ptr), keys))
+                        .or_insert_with(|| extend(rules.as_deref(), keys, &mut budget));
+                    match copy.as_ref() {
+                        Some(copy) => *rules = Some(Arc::clone(copy)),
+                        None => self.problem = Some(Problem::NoRoomForAuthentication),
+                    }
                 }
-                room -= cost;
-                counted_sets.insert(extended_set.clone());
-                *rules = Some(Arc::new(extended_set));
             }
         }
     }
+}
+
+/// Returns the maximum length of a rule set after `keys` are added. A pod without a rule set needs
+/// one more entry, which allows all traffic.
+fn extended_len(rules: Option<&RuleSet>, keys: &[PolicyKey]) -> usize {
+    rules.map_or(1, RuleSet::len) + keys.len()
 }
 
 impl<'a> Mirrored<'a> {

@@ -303,6 +303,74 @@ fn a_pod_is_unblocked_when_its_policy_selects_fewer_identities() {
     assert_ne!(actual.endpoints[&tenant].egress, PolicySet::DENY_ALL);
 }
 
+#[test]
+fn a_tenant_leaves_room_for_the_mtls_entries_of_other_namespaces() {
+    let with_entries = |count: u16| {
+        let crowd = PolicyPeer::Pods(selector("team", "crowd"));
+        let one_app = PolicyPeer::Pods(selector("app", "p1"));
+        [egress([
+            allow(crowd, 100..100 + count / 500),
+            allow(one_app, 100..100 + count % 500),
+        ])]
+    };
+    let mtls_from = |team: &str| PolicyRule {
+        is_authenticated: true,
+        ..allow(PolicyPeer::Pods(selector("team", team)), 80..81)
+    };
+    let server = Policy {
+        subject: selector("app", "p1000"),
+        ingress: Some(vec![mtls_from("shop"), mtls_from("tenant")]),
+        ..Policy::default()
+    };
+    let cases = [
+        Case {
+            pods: 30,
+            blocked_pods: 0,
+            ..Case::new("a shared rule set", with_entries(4001))
+        },
+        Case::new("rules that fill the map", with_entries(4095)),
+        Case {
+            blocked_pods: 0,
+            ..Case::new("a copy for mTLS that fills the map", with_entries(2047))
+        },
+    ];
+
+    let mut failures = Vec::new();
+    for case in cases {
+        // Give the bystander an identity that sorts after the tenant's identities.
+        let mut mesh = mesh_with(case.pods);
+        delete(&mut mesh, &identity_record("a", 0, &[]));
+        for record in [
+            identity_record("a", 99, &[("team", "shop"), ("app", "p0")]),
+            pod("shop/p0", identity("a", 99)),
+            policy("crowd/server", &server),
+            policy("tenant/large", &case.policies[0]),
+        ] {
+            put(&mut mesh, &record).unwrap();
+        }
+
+        let desired = mesh.desired();
+        let set = desired.endpoints[&address(BYSTANDER)].egress;
+        let uses_mtls = desired
+            .policy
+            .keys()
+            .any(|key| key.set == set && key.peer == identity("a", 1000));
+        let blocked_pods = desired
+            .endpoints
+            .values()
+            .filter(|pod| pod.ingress == PolicySet::DENY_ALL)
+            .count();
+        if !uses_mtls || blocked_pods != case.blocked_pods {
+            failures.push(format!(
+                "{}: mTLS {uses_mtls}, blocked {blocked_pods} pods",
+                case.name
+            ));
+        }
+        assert!(desired.policy.len() <= 4096, "{}", case.name);
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
 /// Returns a policy from a template: all pods have the same egress rule, but different ingress rules.
 fn templated_policy(index: u16) -> Policy {
     Policy {
