@@ -80,7 +80,13 @@ struct ClusterPorts {
 pub(super) enum Ports {
     /// The name resolves to the same port numbers on all pods of the identity.
     Same(BTreeSet<NamedPort>),
-    ByAddress(BTreeMap<IpAddr, BTreeSet<NamedPort>>),
+    /// The pods disagree on the port numbers, or some rule with this name selects by address.
+    ByAddress {
+        addresses: BTreeMap<IpAddr, BTreeSet<NamedPort>>,
+        /// The ports of all pods, if they agree. Rules that select the whole identity use these
+        /// ports, so that their cost does not depend on other rules.
+        shared: Option<BTreeSet<NamedPort>>,
+    },
 }
 
 impl Receivers {
@@ -156,7 +162,7 @@ impl Receivers {
             let ports = with_name(ports, name);
             match known.and_then(|known| known.by_name.get(name)?.get(&identity)) {
                 Some(Ports::Same(known)) => *known == ports,
-                Some(Ports::ByAddress(_)) => false,
+                Some(Ports::ByAddress { .. }) => false,
                 None => ports.is_empty(),
             }
         })
@@ -224,7 +230,7 @@ impl PolicyContext<'_> {
             // rule selects them by address.
             if ports
                 .values()
-                .any(|ports| matches!(ports, Ports::ByAddress(_)))
+                .any(|ports| matches!(ports, Ports::ByAddress { .. }))
             {
                 self.add_addresses(cluster, records, name, &mut ports);
                 cluster_ports.has_addresses = true;
@@ -283,7 +289,8 @@ impl PolicyContext<'_> {
         };
 
         for (ip, owner) in records.ips() {
-            let Some(Ports::ByAddress(addresses)) = identity_ports.get_mut(&owner.identity) else {
+            let Some(Ports::ByAddress { addresses, .. }) = identity_ports.get_mut(&owner.identity)
+            else {
                 continue;
             };
             if let Some(ports) = ports_of(*ip, owner).filter(|ports| !ports.is_empty()) {
@@ -303,15 +310,27 @@ fn ports_by_identity(
     let mut identity_ports: BTreeMap<NumericIdentity, Ports> = BTreeMap::new();
     for (identity, ports) in pods {
         let ports = with_name(ports, name);
-        let is_different = by_address && !ports.is_empty();
         let known = identity_ports
             .entry(*identity)
             .or_insert_with(|| Ports::Same(ports.clone()));
-        if is_different || matches!(known, Ports::Same(same) if *same != ports) {
-            *known = Ports::ByAddress(BTreeMap::new());
+        if matches!(known, Ports::Same(same) if *same != ports) {
+            *known = Ports::ByAddress {
+                addresses: BTreeMap::new(),
+                shared: None,
+            };
         }
     }
     identity_ports.retain(|_, ports| !matches!(ports, Ports::Same(same) if same.is_empty()));
+
+    for ports in identity_ports.values_mut() {
+        if by_address && let Ports::Same(same) = ports {
+            let shared = Some(std::mem::take(same));
+            *ports = Ports::ByAddress {
+                addresses: BTreeMap::new(),
+                shared,
+            };
+        }
+    }
     identity_ports
 }
 

@@ -178,7 +178,17 @@ impl PolicyContext<'_> {
             };
             match ports {
                 Ports::Same(ports) => selected_pods.extend(receiver((None, ports))),
-                Ports::ByAddress(addresses) => {
+                Ports::ByAddress {
+                    shared: Some(ports),
+                    ..
+                } if self.is_peer(rule, identity, labels, None) => {
+                    selected_pods.push(Receiver {
+                        address: None,
+                        identity,
+                        ports,
+                    });
+                }
+                Ports::ByAddress { addresses, .. } => {
                     selected_pods.extend(
                         addresses
                             .iter()

@@ -205,10 +205,8 @@ fn a_peer_has_named_ports_at_its_own_addresses_only() {
     assert!(is_open(4, 80) && !is_open(4, 22) && !is_open(2, 22) && !is_open(2, 80));
 }
 
-/// Otherwise, a connected cluster could fill the maps, which blocks all pods with such a policy.
-#[test]
-fn a_peer_with_many_ports_by_address_affects_only_rules_for_its_pods() {
-    let to_http = |peers, deny| PolicyRule {
+fn http_rule(peers: Option<Vec<PolicyPeer>>, deny: bool) -> PolicyRule {
+    PolicyRule {
         peers,
         deny,
         ports: Some(Vec::new()),
@@ -217,7 +215,63 @@ fn a_peer_with_many_ports_by_address_affects_only_rules_for_its_pods() {
             name: "http".to_owned(),
         }],
         ..PolicyRule::default()
+    }
+}
+
+fn allow_http_to(peers: Option<Vec<PolicyPeer>>) -> Policy {
+    Policy {
+        egress: Some(vec![http_rule(peers, false)]),
+        ..Policy::default()
+    }
+}
+
+/// Adds 4,096 pods whose port `http` is 80 to the first identity of cluster b.
+fn add_many_remote_pods(mesh: &mut Mesh) {
+    let (key, value) = records(5, (0, Some(80))).remove(0);
+    let value = String::from_utf8(value).unwrap();
+    for number in 0..4096 {
+        let replace = |text: &str| {
+            text.replace(
+                "10.2.1.11",
+                &format!("10.2.{}.{}", 16 + number / 256, number % 256),
+            )
+        };
+        put(mesh, &(replace(&key), replace(&value).into_bytes())).unwrap();
+    }
+}
+
+#[test]
+fn a_cidr_with_a_port_name_does_not_make_other_peers_need_addresses() {
+    let cidr = PolicyPeer::Addresses {
+        range: "10.1.0.0/16".parse().unwrap(),
+        except: Vec::new(),
+        mesh: true,
     };
+    let all_pods = PolicyPeer::Pods(Selector::default());
+    let mut mesh = mesh_of(&[(0, Some(80)); 5], &[]);
+    add_many_remote_pods(&mut mesh);
+    let other_policy = allow_http_to(Some(vec![cidr.clone()]));
+    put(&mut mesh, &policy("tenant/cidr", &other_policy)).unwrap();
+
+    for peers in [
+        None,
+        Some(vec![PolicyPeer::Entity(Entity::ClusterMesh)]),
+        Some(vec![all_pods.clone()]),
+        Some(vec![all_pods, cidr]),
+    ] {
+        put(&mut mesh, &policy("shop/p", &allow_http_to(peers.clone()))).unwrap();
+
+        let content = mesh.desired();
+        let set = content.endpoints[&address("10.1.1.10")].egress;
+        let server = (identity("b", 0), ip("10.2.16.1"));
+        assert!(map_allows_at(&content, set, server, 6, 80), "{peers:?}");
+        assert_eq!(mesh.problems(), [], "{peers:?}");
+    }
+}
+
+/// Otherwise, a connected cluster could fill the maps, which blocks all pods with such a policy.
+#[test]
+fn a_peer_with_many_ports_by_address_affects_only_rules_for_its_pods() {
     let pods = [
         (0, None),
         (0, None),
@@ -230,17 +284,7 @@ fn a_peer_with_many_ports_by_address_affects_only_rules_for_its_pods() {
         cidrs: 4096,
         ..MapLimits::NONE
     };
-    let (key, value) = records(5, (0, Some(80))).remove(0);
-    let value = String::from_utf8(value).unwrap();
-    for number in 0..4096 {
-        let replace = |text: &str| {
-            text.replace(
-                "10.2.1.11",
-                &format!("10.2.{}.{}", 16 + number / 256, number % 256),
-            )
-        };
-        put(&mut mesh, &(replace(&key), replace(&value).into_bytes())).unwrap();
-    }
+    add_many_remote_pods(&mut mesh);
     // Whether port 80 is open in this cluster and in the other one, and whether there is a problem.
     let mut result_of = |rules| {
         put(
@@ -267,15 +311,18 @@ fn a_peer_with_many_ports_by_address_affects_only_rules_for_its_pods() {
         )
     };
     assert_eq!(
-        result_of(vec![to_http(
+        result_of(vec![http_rule(
             Some(vec![PolicyPeer::Entity(Entity::Cluster)]),
             false
         )]),
         ([true, false], false)
     );
-    assert_eq!(result_of(vec![to_http(None, false)]), ([true, false], true));
     assert_eq!(
-        result_of(vec![PolicyRule::default(), to_http(None, true)]),
+        result_of(vec![http_rule(None, false)]),
+        ([true, false], true)
+    );
+    assert_eq!(
+        result_of(vec![PolicyRule::default(), http_rule(None, true)]),
         ([false, false], true)
     );
 }
