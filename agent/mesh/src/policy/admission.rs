@@ -62,8 +62,8 @@ struct Section<'a> {
     /// The cost of building the rules, or `None` if even counting them exceeds the budget.
     cost: Option<usize>,
     cached: CachedSection,
-    /// Whether an admitted pod uses the section.
-    is_used: bool,
+    /// The policies through which admitted pods use the section.
+    users: BTreeSet<&'a NamespacedName>,
 }
 
 /// The distinct sections of the policies that select local pods.
@@ -192,10 +192,10 @@ impl Policies {
         }
 
         for section in &sections.list {
-            if section.is_used && section.key.direction == Direction::Egress {
-                let policy = &self.records[section.record];
-                let problem = context.receiver_problem(section.record, policy, &self.receivers);
-                self.peer_problems.extend(problem);
+            if !section.users.is_empty() && section.key.direction == Direction::Egress {
+                let problems =
+                    context.receiver_problems(&section.users, section.key.rules, &self.receivers);
+                self.peer_problems.extend(problems);
             }
         }
         self.resolved = sections.into_cache();
@@ -275,7 +275,7 @@ impl<'a> Sections<'a> {
                 length: budget::length_of(key.rules.iter()),
                 cost: None,
                 cached: cached.unwrap_or_default(),
-                is_used: false,
+                users: BTreeSet::new(),
             });
             self.list.len() - 1
         })
@@ -352,7 +352,7 @@ impl<'a> Sections<'a> {
     /// Returns the resolved rules of a policy, or `None` if they do not fit into the policy map.
     fn build(
         &mut self,
-        instance: &Instance<'_>,
+        instance: &Instance<'a>,
         receivers: &Receivers,
         selectors: &mut SelectorCache,
         context: &PolicyContext<'_>,
@@ -363,9 +363,11 @@ impl<'a> Sections<'a> {
             ..ResolvedPolicy::default()
         };
         if let Some(index) = instance.ingress {
+            self.list[index].users.insert(instance.name);
             resolved.ingress = Some(self.list[index].build(None, selectors, context)?);
         }
         if let Some(index) = instance.egress {
+            self.list[index].users.insert(instance.name);
             resolved.egress = Some(self.list[index].build(Some(receivers), selectors, context)?);
         }
         Some(resolved)
@@ -375,7 +377,7 @@ impl<'a> Sections<'a> {
         let mut cache = SectionCache::new();
         for mut section in self.list {
             // No budget has paid for unused rules, and their selectors may no longer be tracked.
-            if !section.is_used {
+            if section.users.is_empty() {
                 section.cached.rule_set = OnceLock::new();
             }
             cache
@@ -394,7 +396,6 @@ impl Section<'_> {
         selectors: &mut SelectorCache,
         context: &PolicyContext<'_>,
     ) -> Option<Arc<RuleSet>> {
-        self.is_used = true;
         let rule_set = self.cached.rule_set.get_or_init(|| {
             context.resolve(
                 self.record,

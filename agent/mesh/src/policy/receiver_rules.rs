@@ -6,8 +6,8 @@ use std::net::IpAddr;
 
 use landbridge_bpf_maps::{PeerKind, PolicyKey, PolicyVerdict};
 use landbridge_kvstore_schema::{
-    ClusterName, Entity, IpPrefix, Labels, NamedPort, NamespacedName, NumericIdentity, Policy,
-    PolicyPeer, PolicyRule,
+    ClusterName, Entity, IpPrefix, Labels, NamedPort, NamespacedName, NumericIdentity, PolicyPeer,
+    PolicyRule,
 };
 
 use super::address_rules::IpBlock;
@@ -123,22 +123,18 @@ impl PolicyContext<'_> {
         entries
     }
 
-    /// Reports the first cluster in which the port names of one of the policy's egress rules match
-    /// more pods or ports than a single rule may resolve to.
-    pub(super) fn receiver_problem(
+    /// Reports the first cluster in which the port names of one of the egress `rules` match more
+    /// pods or ports than a single rule may resolve to. Each of `policies` gets its own problem.
+    pub(super) fn receiver_problems(
         &self,
-        name: &NamespacedName,
-        policy: &Policy,
+        policies: &BTreeSet<&NamespacedName>,
+        rules: &[PolicyRule],
         receivers: &Receivers,
-    ) -> Option<Problem> {
-        let mut rules = policy
-            .egress
-            .iter()
-            .flatten()
-            .filter(|rule| !rule.port_names.is_empty());
+    ) -> Vec<Problem> {
+        let mut rules = rules.iter().filter(|rule| !rule.port_names.is_empty());
         let may_exceed_limits =
             |cluster| receivers.has_addresses(cluster) || receivers.count(cluster) > MAX_PORTS;
-        let (cluster, _) = rules.find_map(|rule| {
+        let exceeded = rules.find_map(|rule| {
             self.all_records()
                 .filter(|(cluster, _)| may_exceed_limits(cluster))
                 .find(|(cluster, records)| {
@@ -147,14 +143,20 @@ impl PolicyContext<'_> {
                         &self.selected(rule, cluster, records, receivers),
                     )
                 })
-        })?;
+        });
+        let Some((cluster, _)) = exceeded else {
+            return Vec::new();
+        };
 
-        Some(Problem::TooManyReceivers {
-            policy: name.clone(),
-            cluster: cluster.clone(),
-            addresses: MAX_ADDRESSES,
-            ports: MAX_PORTS,
-        })
+        policies
+            .iter()
+            .map(|&name| Problem::TooManyReceivers {
+                policy: name.clone(),
+                cluster: cluster.clone(),
+                addresses: MAX_ADDRESSES,
+                ports: MAX_PORTS,
+            })
+            .collect()
     }
 
     /// Returns the destination pods in `cluster` that an egress rule selects and that have a

@@ -393,6 +393,26 @@ fn a_peer_with_many_ports_under_one_name_affects_only_rules_for_its_pods() {
     );
 }
 
+#[test]
+fn each_policy_that_shares_a_rule_with_too_many_receivers_is_reported() {
+    let policies = [
+        allow_http_to(None),
+        allow_http_to(None),
+        allow_http_to(Some(vec![PolicyPeer::Entity(Entity::Cluster)])),
+    ];
+    let mut mesh = mesh_of(&[(0, Some(8080)); 5], &policies);
+    add_many_remote_pods(&mut mesh);
+    mesh.desired();
+
+    let mut reported = Vec::new();
+    for problem in mesh.problems() {
+        if let Problem::TooManyReceivers { policy, .. } = problem {
+            reported.push(policy);
+        }
+    }
+    assert_eq!(reported, [named("shop/p0"), named("shop/p1")]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
