@@ -21,7 +21,7 @@ use crate::body::Revocation;
 use crate::dialer::{DialError, DialMethod, Dialer, Hop, Network};
 use crate::events::Recorder;
 use crate::mtls::{Authenticator, HANDSHAKE_TIMEOUT, is_rejection};
-use crate::quota::{Share, TlsMemory};
+use crate::quota::{Priority, Share, TlsMemory};
 use crate::rules::{Access, Rules};
 use crate::sockets::Origin;
 use crate::sync::lock;
@@ -291,7 +291,7 @@ impl Connection {
         let _ = tokio::time::timeout(HANDSHAKE_TIMEOUT, first_data).await;
 
         let ends = self.ends();
-        let memory = TlsMemory::reserve(&self.share.account)?;
+        let memory = TlsMemory::reserve(&self.share.account, Priority::NewClient)?;
         let handshake = self.context.dialer.authenticator.accept(&ends, client);
         let (client, peer) = Box::pin(handshake).await.map_err(DialError::from)?;
 

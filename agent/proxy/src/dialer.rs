@@ -11,7 +11,7 @@ use landbridge_proxy_contract::events::Details;
 use crate::authorization::Security;
 use crate::events::{Recorder, printable_reason};
 use crate::mtls::{Authenticator, HandshakeError, Peer, is_rejection};
-use crate::quota::{Account, TlsMemory};
+use crate::quota::{Account, Priority, TlsMemory};
 use crate::routes::BackendTls;
 use crate::sockets::{self, Origin};
 use crate::transport::{self, Transport};
@@ -146,7 +146,7 @@ impl Dialer {
                 peer: None,
             }),
             DialMethod::WithMtls => {
-                let memory = TlsMemory::reserve(&hop.account)?;
+                let memory = TlsMemory::reserve(&hop.account, Priority::Established)?;
                 let handshake = self.authenticator.connect(&hop.ends, transport);
                 let (transport, peer) = Box::pin(handshake).await?;
                 Ok(Dialed {
@@ -155,7 +155,7 @@ impl Dialer {
                 })
             }
             DialMethod::AsGatewayWithTls(tls) => {
-                let memory = TlsMemory::reserve(&hop.account)?;
+                let memory = TlsMemory::reserve(&hop.account, Priority::Established)?;
                 match Box::pin(tls.connect(transport)).await {
                     Ok(transport) => Ok(Dialed {
                         transport: memory.finish_handshake(transport),

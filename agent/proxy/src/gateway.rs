@@ -30,7 +30,7 @@ use crate::events::printable_reason;
 use crate::mtls::HANDSHAKE_TIMEOUT;
 use crate::protocols::http::{self, Destination};
 use crate::protocols::{FIRST_REQUEST_TIMEOUT, Side, tls, tunnel};
-use crate::quota::TlsMemory;
+use crate::quota::{Priority, TlsMemory};
 use crate::routes::{GatewayPort, LocalGateway, Routes, draw_backend};
 use crate::sync::when_woken;
 use crate::transport::encrypted;
@@ -213,7 +213,7 @@ async fn accept_tls(
     config: Arc<ServerConfig>,
     client: Side,
 ) -> io::Result<Side> {
-    let memory = TlsMemory::reserve(&connection.share.account)?;
+    let memory = TlsMemory::reserve(&connection.share.account, Priority::NewClient)?;
 
     // Replay the buffered `ClientHello` into the TLS session. Errors are ignored, because
     // the handshake then fails and sends the TLS alert.

@@ -23,7 +23,7 @@ use landbridge_proxy_contract::quotas::ExhaustedQuota;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::warn;
 
-pub(crate) use self::memory::{Reservation, TlsMemory, header_bytes};
+pub(crate) use self::memory::{Priority, Reservation, TlsMemory, header_bytes};
 use self::refusals::Refusals;
 use crate::sockets::client_network;
 
@@ -39,6 +39,9 @@ const NAMESPACE_MEMORY_BYTES: usize = 2 << 30;
 /// The memory that every connection counts as: the two buffers of a tunnel, or the four initial
 /// buffers of HTTP/1.
 const CONNECTION_BYTES: usize = 32 << 10;
+/// One part in this many of each memory quota is headroom for established traffic. The rest of a
+/// client's quota must hold a large HTTP/1 response on each of its connections.
+const HEADROOM_DIVISOR: usize = 16;
 /// The maximum number of quotas that a connection counts against: client, server and namespace.
 const MAX_OWNERS: usize = 3;
 /// The shortest time between two warnings about refused connections.
@@ -215,12 +218,18 @@ impl Quota {
         &self.semaphores[Resource::Memory as usize]
     }
 
+    /// Whether the headroom for established traffic would still be free after reserving `bytes`.
+    fn keeps_headroom(&self, bytes: usize) -> bool {
+        let headroom_bytes = self.owner.limit(Resource::Memory) / HEADROOM_DIVISOR;
+        self.memory().available_permits() >= bytes + headroom_bytes
+    }
+
     /// Returns the resource of which too little is left for another connection, if any.
     fn shortage(&self) -> Option<Resource> {
         if self.free_connections() == 0 {
             return Some(Resource::Connections);
         }
-        (self.memory().available_permits() < CONNECTION_BYTES).then_some(Resource::Memory)
+        (!self.keeps_headroom(CONNECTION_BYTES)).then_some(Resource::Memory)
     }
 
     fn free_connections(&self) -> usize {
@@ -230,7 +239,7 @@ impl Quota {
 
 impl Quotas {
     /// Returns the quotas that a new connection counts against, or `None` if its client, server or
-    /// namespace has too many connections or no memory left.
+    /// namespace has too many connections or too little memory left.
     ///
     /// `namespace` is the namespace of the pod on this node. It is unknown for a moment after the pod has started.
     pub(crate) fn share(
@@ -273,7 +282,10 @@ impl Quotas {
             account,
         };
         share.connection = share.try_take(Resource::Connections)?;
-        share.memory.grow_to(CONNECTION_BYTES).ok()?;
+        share
+            .memory
+            .grow_with_priority(CONNECTION_BYTES, Priority::NewClient)
+            .ok()?;
         Some(share)
     }
 
@@ -498,6 +510,23 @@ mod tests {
 
         drop(data);
         assert!(!share.is_short_of_memory() && share.reserve(600 << 20).is_ok());
+    }
+
+    #[test]
+    fn only_handshakes_for_established_clients_may_use_the_headroom() {
+        let share = Quotas::default()
+            .share(&ends(1, 2, true), ClientKind::Single, None, usize::MAX)
+            .unwrap();
+        let free_bytes = || share.account.quotas[0].memory().available_permits();
+        let handshake = |priority| TlsMemory::reserve(&share.account, priority);
+        let _occupied = share
+            .reserve(free_bytes() - (48 << 20) - (144 << 10))
+            .unwrap();
+
+        let _last_handshake = handshake(Priority::NewClient).unwrap();
+        assert_eq!(free_bytes(), 48 << 20);
+        assert!(handshake(Priority::NewClient).is_err());
+        assert!(handshake(Priority::Established).is_ok());
     }
 
     #[test]

@@ -11,7 +11,7 @@ use super::{Side, tunnel};
 use crate::authorization::{Traffic, authorize};
 use crate::connection::Connection;
 use crate::mtls::HANDSHAKE_TIMEOUT;
-use crate::quota::TlsMemory;
+use crate::quota::{Priority, Reservation};
 
 /// The first byte of a `ClientHello`, which is the type of its record.
 pub(crate) const HANDSHAKE: u8 = 22;
@@ -50,11 +50,11 @@ pub(crate) async fn read_server_name(
     connection: &Connection,
     client: &mut Side,
 ) -> io::Result<Option<String>> {
-    let _memory = TlsMemory::reserve(&connection.share.account)?;
-    timeout(HANDSHAKE_TIMEOUT, Box::pin(parse_hello(client))).await?
+    let memory = connection.share.empty_reservation();
+    timeout(HANDSHAKE_TIMEOUT, Box::pin(parse_hello(client, memory))).await?
 }
 
-async fn parse_hello(client: &mut Side) -> io::Result<Option<String>> {
+async fn parse_hello(client: &mut Side, mut memory: Reservation) -> io::Result<Option<String>> {
     let mut acceptor = Acceptor::default();
     let mut parsed_bytes = 0;
 
@@ -63,6 +63,10 @@ async fn parse_hello(client: &mut Side) -> io::Result<Option<String>> {
         if needs_more && client.transport.read_buf(&mut client.unread).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
+        // The acceptor keeps its own copy of the bytes in the read buffer.
+        let buffered_bytes = client.unread.capacity() + client.unread.len();
+        memory.grow_with_priority(buffered_bytes, Priority::NewClient)?;
 
         let Ok(len @ 1..) = acceptor.read_tls(&mut &client.unread[parsed_bytes..]) else {
             break;

@@ -21,6 +21,14 @@ const TLS_SESSION_BYTES: usize = 48 << 10;
 /// The estimated additional memory during a TLS handshake, whose messages can have 64 KiB.
 const TLS_HANDSHAKE_BYTES: usize = 96 << 10;
 
+/// Whether a reservation may use the headroom that each quota keeps for established traffic.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Priority {
+    /// A new connection from a client, or its TLS handshake, must leave the headroom free.
+    NewClient,
+    Established,
+}
+
 /// An amount of memory that counts against a connection's quotas until it is dropped. It may
 /// outlive the connection.
 #[cfg_attr(test, derive(Default))]
@@ -80,10 +88,16 @@ impl Account {
 }
 
 impl TlsMemory {
-    pub(crate) fn reserve(account: &Arc<Account>) -> io::Result<Self> {
+    pub(crate) fn reserve(account: &Arc<Account>, priority: Priority) -> io::Result<Self> {
+        let mut session = Reservation::empty(account);
+        session.grow_with_priority(TLS_SESSION_BYTES, priority)?;
+
+        let mut handshake = Reservation::empty(account);
+        handshake.grow_with_priority(TLS_HANDSHAKE_BYTES, priority)?;
+
         Ok(Self {
-            session: account.reserve(TLS_SESSION_BYTES)?,
-            _handshake: account.reserve(TLS_HANDSHAKE_BYTES)?,
+            session,
+            _handshake: handshake,
         })
     }
 
@@ -101,9 +115,18 @@ impl Reservation {
         }
     }
 
+    /// Raises a reservation for established traffic to at least `bytes`.
+    pub(crate) fn grow_to(&mut self, bytes: usize) -> io::Result<()> {
+        self.grow_with_priority(bytes, Priority::Established)
+    }
+
     /// Raises the reservation to at least `bytes`. If a quota has no room, records the refusal and
     /// leaves the reservation unchanged.
-    pub(crate) fn grow_to(&mut self, bytes: usize) -> io::Result<()> {
+    pub(crate) fn grow_with_priority(
+        &mut self,
+        bytes: usize,
+        priority: Priority,
+    ) -> io::Result<()> {
         if bytes <= self.bytes {
             return Ok(());
         }
@@ -111,11 +134,13 @@ impl Reservation {
 
         let mut permits: [Option<SemaphorePermit<'_>>; MAX_OWNERS] = Default::default();
         for (permit, quota) in permits.iter_mut().zip(&self.account.quotas) {
-            let Ok(acquired) = quota.memory().try_acquire_many(missing_bytes) else {
+            if priority == Priority::Established || quota.keeps_headroom(bytes - self.bytes) {
+                *permit = quota.memory().try_acquire_many(missing_bytes).ok();
+            }
+            if permit.is_none() {
                 self.account.record_refusal(quota, Resource::Memory);
                 return Err(io::Error::other("the memory quota is exhausted"));
-            };
-            *permit = Some(acquired);
+            }
         }
 
         for permit in permits.into_iter().flatten() {

@@ -345,6 +345,12 @@ impl Client {
             .collect()
     }
 
+    /// Uses up the memory quota of this client, except for `free_bytes`.
+    pub(super) fn leave_memory(&self, free_bytes: usize) -> Reservation {
+        let share = &self.connection.share;
+        share.reserve(free_memory(share) - free_bytes).unwrap()
+    }
+
     pub(super) fn used_memory(&self) -> usize {
         used_memory(&self.connection)
     }

@@ -243,12 +243,16 @@ impl Scene {
 
     /// Stalls streams until one is refused, and checks that the proxy has accepted about
     /// `quota_bytes` and still serves another namespace.
-    async fn assert_flood_is_limited(&mut self, transfer: Transfer, quota_bytes: usize) {
+    async fn assert_flood_is_limited(
+        &mut self,
+        greedy: &SendRequest<Bytes>,
+        transfer: Transfer,
+        quota_bytes: usize,
+    ) {
         let case = format!("{:?} {transfer:?}", self.path);
-        let greedy = self.connect_http2("greedy", 1).await;
         let mut accepted_bytes = 0;
 
-        while let Some(bytes) = self.stall_stream(&greedy, transfer).await {
+        while let Some(bytes) = self.stall_stream(greedy, transfer).await {
             accepted_bytes += bytes;
             // The margin is for the last few streams, whose data the proxy has discarded.
             assert!(
@@ -273,10 +277,11 @@ async fn unread_http2_data_stays_within_the_memory_quota_of_its_namespace() {
     for path in [Path::Direct, Path::Balanced] {
         for transfer in [Transfer::Upload, Transfer::Download] {
             let mut scene = Scene::new(path);
+            let greedy = scene.connect_http2("greedy", 1).await;
             scene.crowd_namespace();
 
             scene
-                .assert_flood_is_limited(transfer, NAMESPACE_REST_BYTES)
+                .assert_flood_is_limited(&greedy, transfer, NAMESPACE_REST_BYTES)
                 .await;
             scene.assert_reported("namespace greedy");
         }
@@ -286,10 +291,11 @@ async fn unread_http2_data_stays_within_the_memory_quota_of_its_namespace() {
 #[tokio::test(start_paused = true)]
 async fn unread_http2_data_stays_within_the_memory_quota_of_its_client() {
     let mut scene = Scene::new(Path::Balanced);
+    let greedy = scene.connect_http2("greedy", 1).await;
     scene.occupy(1, (768 - 32) << 20);
 
     scene
-        .assert_flood_is_limited(Transfer::Upload, 32 << 20)
+        .assert_flood_is_limited(&greedy, Transfer::Upload, 32 << 20)
         .await;
     scene.assert_reported("10.1.0.1 in namespace greedy");
 }
@@ -298,10 +304,13 @@ async fn unread_http2_data_stays_within_the_memory_quota_of_its_client() {
 async fn unfinished_http1_headers_stay_within_the_memory_quota_of_their_namespace() {
     let head = format!("GET / HTTP/1.1\r\nCookie: {}", "a".repeat(60 << 10));
     let mut scene = Scene::new(Path::Direct);
+    let silent_clients: Vec<_> = (0..600)
+        .map(|_| scene.connect("greedy", 1).unwrap())
+        .collect();
     scene.crowd_namespace();
     let mut clients = Vec::new();
 
-    while let Some(mut client) = scene.connect("greedy", 1) {
+    for mut client in silent_clients {
         client.write_all(head.as_bytes()).await.unwrap();
         sleep(STANDSTILL).await;
         if client.peer_state() != PeerState::Open {
@@ -343,11 +352,47 @@ fn node_with_service(server: Listener) -> Node {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handshakes_and_idle_pooled_connections_count_against_the_memory_quota() {
-    let gateway_node = gateway::node_with_listener("tlsPassthrough", &[]);
-    let mut tls_client = gateway::connect(&gateway_node, "192.0.2.1");
-    tls_client.send("\x16").await;
+async fn a_client_hello_counts_as_it_arrives_and_leaves_headroom() {
+    let node = gateway::node_with_listener("tlsPassthrough", &[]);
+    let mut client = gateway::connect(&node, "192.0.2.1");
+    sleep(STANDSTILL).await;
+    assert_eq!(client.used_memory(), 0);
 
+    // Send a part of a handshake record of 16 KiB.
+    client.send("\x16\x03\x01\x40\x00").await;
+    client.send(&"a".repeat(10_000)).await;
+    sleep(STANDSTILL).await;
+    let used_bytes = client.used_memory();
+    assert!((20_000..40_000).contains(&used_bytes), "{used_bytes}");
+
+    let _occupied = client.leave_memory(32 << 20);
+    client.send("a").await;
+    sleep(STANDSTILL).await;
+    assert!(matches!(client.transport.peer_state(), PeerState::Reset));
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_connections_leave_headroom_for_established_traffic() {
+    for path in [Path::Direct, Path::Balanced] {
+        let mut scene = Scene::new(path);
+        let established = scene.connect_http2("greedy", 1).await;
+        scene.crowd_namespace();
+
+        assert!(scene.connect("greedy", 2).is_none(), "{path:?}");
+        scene.assert_reported("namespace greedy");
+
+        let ends = scene.ends(2);
+        let namespace = ObjectName::new("greedy").unwrap();
+        let is_full = scene.quotas.is_server_full(&ends, Some(&namespace));
+        assert_eq!(is_full, ends.is_ingress, "{path:?}");
+
+        let accepted_bytes = scene.stall_stream(&established, Transfer::Upload).await;
+        assert!(accepted_bytes.is_some(), "{path:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_pooled_connections_count_against_the_memory_quota() {
     let http1_node = node_with_service(Web::default().listener());
     let mut http1_client = http1_node.connect_balanced();
     assert_eq!(http1_client.status("GET /").await, 200);
@@ -359,7 +404,6 @@ async fn handshakes_and_idle_pooled_connections_count_against_the_memory_quota()
 
     sleep(STANDSTILL).await;
     for (case, client, expected_bytes) in [
-        ("TLS handshake", tls_client, 144 << 10),
         ("HTTP/1 pool", http1_client, 16 << 10),
         ("HTTP/2 pool", http2_client, 32 << 10),
     ] {
