@@ -427,6 +427,37 @@ async fn the_memory_quota_has_room_for_a_download_on_every_http1_connection() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_memory_shortage_closes_http1_connections_that_uploads_have_enlarged() {
+    for (upload_bytes, free_bytes, status, should_close) in [
+        (20_000, 700 << 20, "200", false),
+        (20_000, 100 << 20, "200", true),
+        (20_000, 0, "503", true),
+        (100, 100 << 20, "200", false),
+        (100, 0, "503", false),
+    ] {
+        let node = node_with_service(Web::default().listener());
+        let mut client = node.connect_balanced();
+        client
+            .send_request(&format!("POST /read|Content-Length: {upload_bytes}"))
+            .await;
+        client.send(&"a".repeat(upload_bytes)).await;
+        assert!(client.receive().await.unwrap().starts_with("HTTP/1.1 200"));
+        sleep(STANDSTILL).await;
+
+        let _occupied = client.leave_memory(free_bytes);
+        let response = client.ask("GET /").await.to_ascii_lowercase();
+
+        let case = format!("{upload_bytes} uploaded, {free_bytes} free: {response}");
+        assert_eq!(&response[9..12], status, "{case}");
+        assert_eq!(
+            response.contains("connection: close"),
+            should_close,
+            "{case}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_exhausted_memory_quota_resets_a_stream_without_blaming_the_backend() {
     let node = node_with_service(Web::http2(100).listener());
     let mut client = node.connect_balanced();

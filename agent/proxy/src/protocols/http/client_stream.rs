@@ -43,6 +43,7 @@ pub(super) struct ClientStream {
 /// Estimates how far the HTTP/1 buffers of a connection have grown. They keep their size while the
 /// connection is idle.
 struct Http1Buffers {
+    signals: Arc<ClientSignals>,
     memory: Reservation,
     /// The number of bytes that the client has sent since the proxy's last write.
     current_request_bytes: usize,
@@ -56,6 +57,8 @@ pub(super) struct ClientSignals {
     /// True once the previous HTTP request, including its body, has been read completely.
     pub(super) is_between_requests: Arc<AtomicBool>,
     pub(super) has_two_lengths: AtomicBool,
+    /// True once a request or a response has enlarged the HTTP/1 buffers.
+    pub(super) has_grown_buffers: AtomicBool,
     pub(super) ping: Notify,
 }
 
@@ -80,6 +83,7 @@ impl ClientSignals {
         Self {
             is_between_requests: Arc::new(AtomicBool::new(true)),
             has_two_lengths: AtomicBool::new(false),
+            has_grown_buffers: AtomicBool::new(false),
             ping: Notify::new(),
         }
     }
@@ -101,6 +105,7 @@ impl Http1Buffers {
     fn reserve(&mut self) -> io::Result<()> {
         let bytes =
             buffer_growth(self.largest_request_bytes) + buffer_growth(self.largest_write_bytes);
+        self.signals.has_grown_buffers.store(bytes > 0, Relaxed);
         self.memory.grow_to(bytes)
     }
 }
@@ -131,8 +136,9 @@ impl ClientStream {
             transport,
             pending: Bytes::new(),
             protocol,
-            signals,
+            signals: Arc::clone(&signals),
             buffers: Http1Buffers {
+                signals,
                 memory,
                 current_request_bytes: first.len(),
                 largest_request_bytes: 0,

@@ -3,6 +3,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -353,10 +354,12 @@ impl Exchange {
             let len = response.body().size_hint().exact();
             let ends_with_connection = self.kind.version == Version::HTTP_10 && len.is_none();
 
-            // A large response enlarges the connection's buffers for good. Free them if memory is
+            // A large message enlarges the connection's buffers for good. Free them if memory is
             // short, so that idle connections do not use up the quota.
             let is_large = len.is_none_or(|len| len > INITIAL_BUFFER_BYTES as u64);
-            let frees_buffers = is_large && self.session.connection.share.is_short_of_memory();
+            let has_grown_buffers = self.session.signals.has_grown_buffers.load(Relaxed);
+            let frees_buffers = (is_large || has_grown_buffers)
+                && self.session.connection.share.is_short_of_memory();
             let is_last = ends_with_connection || frees_buffers || self.session.wants_reconnect();
 
             if is_last && lock(&self.session.tunnel).is_none() {
