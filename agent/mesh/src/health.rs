@@ -15,7 +15,8 @@
 //!   becomes unreachable after the usual timeout. When the agent has just started, wait for
 //!   [`Prober::is_settled`], because a dead node counts as reachable until then.
 //! - The first reply from a target's address makes the target reachable at once, even after a
-//!   timeout, because a node is usually published before its agent runs.
+//!   timeout, because a node is usually published before its agent runs. If the target has missed
+//!   probes, it may be flapping, so it is probed at every interval for another 2 s.
 //! - A target times out only after enough probes were sent and the last probe had time for a reply.
 //!   Suspending the agent therefore does not make other nodes unreachable.
 //! - After two lost probes, a target is probed three times as often, so that occasional packet loss

@@ -34,6 +34,8 @@ pub(super) struct Target {
     history: History,
     /// When the node last replied, or `None` if it has never replied at its current address.
     last_reply: Option<Instant>,
+    /// Until when the node is probed at every interval, because it has skipped the hold-down.
+    probation_until: Option<Instant>,
     /// The start of the period without probe replies: the time of the last reply, or of the first
     /// probe after a pause in probing.
     silent_since: Instant,
@@ -130,6 +132,7 @@ impl Target {
             pending: Vec::new(),
             history: History::default(),
             last_reply: None,
+            probation_until: None,
             silent_since: first_probe,
             lost: 0,
             first_lost: None,
@@ -342,7 +345,9 @@ impl Target {
     fn needs_probes(&self, now: Instant, options: &HealthOptions) -> bool {
         let is_stable = match self.state {
             State::New | State::Recovering(_) => false,
-            State::Reachable => self.lost == 0,
+            State::Reachable => {
+                self.lost == 0 && self.probation_until.is_none_or(|until| now >= until)
+            }
             // Keep probing an unreachable node for a while after another node has announced its
             // failure or recovery. A single probe may be lost, or the node may return a moment
             // later.
@@ -433,13 +438,19 @@ impl Target {
         let change =
             (self.state == State::Unreachable && !is_announced).then_some(Change::Returned);
 
+        // A node whose first reply is late may be flapping. Its watchers would then announce no
+        // further failure, so this node has to keep probing it.
         let is_first_reply = self.last_reply.replace(now).is_none();
+        if is_first_reply && (!self.is_reachable() || self.lost >= 2) {
+            self.probation_until = Some(now + options.hold_down);
+        }
+
         self.role = self.next_role;
         self.is_lost = false;
         self.reset_silence(now);
 
-        // The hold-down guards against flapping. A node that replies for the first time has not
-        // flapped: usually, its agent has only just started.
+        // The hold-down guards against flapping. A node that replies for the first time skips it,
+        // because its agent has usually only just started.
         self.state = if is_first_reply {
             State::Reachable
         } else {

@@ -324,6 +324,32 @@ fn a_replacement_node_is_reachable_from_its_first_reply() {
     }
 }
 
+/// The watchers of a flapping node still count it as unreachable, so they announce no failure.
+#[test]
+fn a_swept_node_is_probed_for_the_hold_down_time_after_a_late_first_reply() {
+    // These nodes sort before b1, which leaves b1 to the sweep.
+    let names: Vec<_> = (0..40).map(|number| format!("a{number}")).collect();
+    let mut targets = vec![B1];
+    targets.extend(names.iter().map(|name| (name.as_str(), "10.2.9.2")));
+    let without_b1 = |node: &str, _: Duration| (node != "b1").then(|| millis(5));
+
+    for (case, silence, uptime, is_failure_noticed) in [
+        ("timed out", 3_000, 1_000, true),
+        ("missed some probes", 700, 1_000, true),
+        ("outlasted the hold-down", 3_000, 3_000, false),
+        ("answered the first probe", 0, 1_000, false),
+    ] {
+        let mut network = Network::new(&targets);
+        network.prober.postpone_sweep();
+        network.run(millis(silence), without_b1);
+        network.run(millis(uptime), |_, _| Some(millis(5)));
+        assert!(network.is_reachable("b1"), "{case}");
+
+        network.run(millis(2_000), without_b1);
+        assert_eq!(!network.is_reachable("b1"), is_failure_noticed, "{case}");
+    }
+}
+
 #[test]
 fn targets_can_be_added_moved_and_removed() {
     let always = |_: &str, _: Duration| Some(millis(5));
