@@ -73,7 +73,9 @@ impl ServiceSpec {
     /// Creates a service frontend from its backend list in the BPF maps, which it splits into
     /// active and standby backends.
     pub fn new(settings: ServiceSettings, all: Vec<Backend>) -> Self {
-        let (backends, standby) = all.into_iter().partition(|backend| backend.is_standby == 0);
+        let (backends, standby) = all
+            .into_iter()
+            .partition(|backend| !backend.role.is_standby());
         Self {
             settings,
             backends,

@@ -911,7 +911,7 @@ fn drop_weights(spec: &mut ServiceSpec) -> bool {
         spec.backends
             .iter_mut()
             .for_each(|backend| backend.weight = 1);
-        if spec.settings.algorithm == Algorithm::MaglevByCluster {
+        if spec.settings.algorithm == Algorithm::MaglevByGroup {
             spec.settings.algorithm = Algorithm::Maglev;
         }
     }

@@ -137,8 +137,9 @@ impl ServiceMaps {
         };
 
         // Standby backends are only used for failover, so they stay out of the lookup table.
-        let (mut standby_backends, backends): (Vec<_>, Vec<_>) =
-            backends.iter().partition(|backend| backend.is_standby != 0);
+        let (mut standby_backends, backends): (Vec<_>, Vec<_>) = backends
+            .iter()
+            .partition(|backend| backend.role.is_standby());
         standby_backends.truncate(Backend::MAX_STANDBY);
         let standby_count = u8::try_from(standby_backends.len()).unwrap_or_default();
 
@@ -148,7 +149,7 @@ impl ServiceMaps {
         };
         let mut table = lookup_table(&backend_list);
         let maglev_len = u32::try_from(table.len()).unwrap_or_default();
-        if settings.algorithm == Algorithm::MaglevByCluster {
+        if settings.algorithm == Algorithm::MaglevByGroup {
             table.extend(weight_slots(&backend_list));
         }
         let slot_count = maglev_len + weight_slot_count(settings.algorithm, backend_count);
@@ -192,7 +193,7 @@ impl ServiceMaps {
         let entry = self.services.get(key)?.unwrap_or_default();
         Ok(self
             .backends_of(&entry)
-            .filter(|backend| backend.is_standby == 0)
+            .filter(|backend| !backend.role.is_standby())
             .collect())
     }
 

@@ -119,9 +119,9 @@ pub use proxy::{
 };
 pub use reason::Reason;
 pub use service::{
-    AffinityEntry, AffinityKey, Algorithm, BACKENDS_LEN, Backend, CONNECTED_LEN, ConnectedSocket,
-    MAGLEV_LEN, SLOTS_PER_GROUP, ServiceEntry, ServiceKey, ServiceSettings, SlotGroup,
-    SocketTranslation, Source, SourceKey, UdpPeerKey,
+    AffinityEntry, AffinityKey, Algorithm, BACKENDS_LEN, Backend, BackendRole, CONNECTED_LEN,
+    ConnectedSocket, MAGLEV_LEN, SLOTS_PER_GROUP, ServiceEntry, ServiceKey, ServiceSettings,
+    SlotGroup, SocketTranslation, Source, SourceKey, UdpPeerKey,
 };
 pub use service_flow::{ServiceFlow, ServiceFlowKey};
 pub use step::Step;
@@ -130,7 +130,7 @@ pub use step::Step;
 ///
 /// Increase the version when the size, layout or meaning of a map type changes. Renaming a field
 /// needs no new version, because neither the kernel nor the loader compares field names.
-pub const SCHEMA: u32 = 15;
+pub const SCHEMA: u32 = 16;
 
 /// Asserts the size of each type and implements `aya::Pod` for it.
 macro_rules! map_element {

@@ -81,9 +81,10 @@ pub enum Algorithm {
     Maglev = 2,
     /// Hashing that is cheaper than [`Algorithm::Maglev`], but not consistent: most connections get another backend when the backends change.
     TupleHash = 3,
-    /// The variant of [`Algorithm::Maglev`] for services with cluster weights. It selects a cluster
-    /// first, and then a backend of that cluster.
-    MaglevByCluster = 4,
+    /// The variant of [`Algorithm::Maglev`] for services whose connections are divided by cluster
+    /// weights or between preferred and fallback backends. It selects a [group](Backend::group)
+    /// first, and then a backend of that group.
+    MaglevByGroup = 4,
 }
 
 impl Algorithm {
@@ -94,7 +95,7 @@ impl Algorithm {
             1 => Self::RoundRobin,
             2 => Self::Maglev,
             3 => Self::TupleHash,
-            4 => Self::MaglevByCluster,
+            4 => Self::MaglevByGroup,
             _ => Self::Random,
         }
     }
@@ -212,7 +213,7 @@ pub struct ServiceEntry {
     pub is_restricted: u8,
     /// 1 if the `NodePort` applies only to this node (`externalTrafficPolicy: Local`).
     pub is_for_this_node: u8,
-    /// Number of [standby](Backend::is_standby) backends, which follow the others in the `BACKENDS` array.
+    /// Number of [standby](BackendRole::STANDBY) backends, which follow the others in the `BACKENDS` array.
     pub standby_count: u8,
     /// The maximum number of backends that a connection attempts. See [`ServiceSettings::tries`].
     pub tries: u8,
@@ -258,21 +259,77 @@ pub struct Backend {
     pub address: Address,
     /// The backend port, in network byte order.
     pub port: [u8; 2],
-    /// ID of the backend's cluster. Only [`Algorithm::MaglevByCluster`] uses it to select a backend.
+    /// ID of the backend's cluster. Only [`Algorithm::MaglevByGroup`] uses it to select a backend.
     pub cluster: u16,
     /// The backend's load balancing weight, relative to the other backends. With a weight of 0, the
     /// backend serves only the clients that are already bound to it by session affinity.
     pub weight: u16,
-    /// 1 for a standby backend. It gets only connection retries, and the connections that are
-    /// diverted from backends that outlier detection has ejected.
-    pub is_standby: u8,
+    pub role: BackendRole,
     /// 1 if the backend replies directly to external clients (direct server return).
     pub has_dsr: u8,
+}
+
+/// Whether a backend gets new connections, and in which tier. The lowest bit is set for a standby
+/// backend, and the other bits hold the tier.
+#[repr(transparent)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct BackendRole(u8);
+
+impl BackendRole {
+    /// The backend gets new connections according to its weight, and belongs to no tier.
+    pub const ACTIVE: Self = Self(0);
+    /// The backend gets only connection retries, and the connections that are diverted from
+    /// backends that outlier detection has ejected.
+    pub const STANDBY: Self = Self(1);
+    pub const MAX_TIER: u8 = u8::MAX >> 1;
+
+    /// Returns the role of an active backend in a tier. A tier is a set of backends that receives a
+    /// fixed fraction of the connections while preferred backends spill over to fallback backends.
+    ///
+    /// Tiers are numbered from 1. All tiers from [`BackendRole::MAX_TIER`] on are treated as one.
+    #[must_use]
+    pub const fn in_tier(tier: u8) -> Self {
+        let tier = if tier < Self::MAX_TIER {
+            tier
+        } else {
+            Self::MAX_TIER
+        };
+        Self(tier << 1)
+    }
+
+    #[inline]
+    #[must_use]
+    pub const fn is_standby(self) -> bool {
+        self.0 & Self::STANDBY.0 != 0
+    }
+
+    /// Returns the number of the backend's tier, or 0 if the backend belongs to no tier.
+    #[inline]
+    #[must_use]
+    pub const fn tier(self) -> u8 {
+        self.0 >> 1
+    }
 }
 
 impl Backend {
     /// Largest number of standby backends of a frontend.
     pub const MAX_STANDBY: usize = 8;
+    /// The number of different values that [`Backend::group`] can have.
+    pub const GROUP_IDS: usize = Self::CLUSTER_IDS as usize + BackendRole::MAX_TIER as usize + 1;
+    /// The number of cluster IDs in the largest mesh.
+    const CLUSTER_IDS: u16 = 512;
+
+    /// Returns the ID of the group that [`Algorithm::MaglevByGroup`] selects before it selects this
+    /// backend. The group is the backend's [tier](BackendRole::in_tier) if it has one, and otherwise
+    /// its cluster.
+    #[inline]
+    #[must_use]
+    pub const fn group(&self) -> u16 {
+        match self.role.tier() {
+            0 => self.cluster,
+            tier => Self::CLUSTER_IDS + tier as u16,
+        }
+    }
 
     /// Creates a standby backend, which receives only connection retries and the connections of
     /// ejected backends.
@@ -283,7 +340,7 @@ impl Backend {
             port,
             cluster,
             weight: 0,
-            is_standby: 1,
+            role: BackendRole::STANDBY,
             has_dsr: 0,
         }
     }
@@ -296,7 +353,7 @@ impl Backend {
             port,
             cluster,
             weight: 1,
-            is_standby: 0,
+            role: BackendRole::ACTIVE,
             has_dsr: 0,
         }
     }
@@ -313,7 +370,7 @@ pub const MAGLEV_LEN: u32 = 1 << 20;
 /// Each entry is an index into the service's backend list. The entries are stored in chunks because
 /// the kernel rounds the size of an array element up to 8 bytes.
 ///
-/// With [`Algorithm::MaglevByCluster`], the weight and ID of each cluster follow the lookup table.
+/// With [`Algorithm::MaglevByGroup`], the weight and ID of each group follow the lookup table.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotGroup(pub [u16; SLOTS_PER_GROUP as usize]);

@@ -68,7 +68,7 @@ impl ServiceFlow {
     pub const DSR: u32 = 1 << 30;
 
     /// A flag, stored with the backend index in `position`, that marks a connection as having
-    /// fallen back to a [standby](crate::Backend::is_standby) backend because outlier detection
+    /// fallen back to a [standby](crate::BackendRole::STANDBY) backend because outlier detection
     /// ejected the regular backend.
     pub const STANDBY: u32 = 1 << 29;
 

@@ -153,7 +153,7 @@ pub extern "C" fn connection_hash_global(
     tuple_hash(key, service, &flow_key.client, flow_key.client_port).into()
 }
 
-/// Ranks up to 2,048 backends or clusters for rendezvous hashing. Takes the lowest rank so far as
+/// Ranks up to 2,048 backends or groups for rendezvous hashing. Takes the lowest rank so far as
 /// `best`, and returns the new lowest rank. See [`Services::rank_block`].
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -170,7 +170,7 @@ pub extern "C" fn rank_block_global(
     rank_block(&Maps, service, Query(query), first, best)
 }
 
-/// Ranks up to 64 backends or clusters for rendezvous hashing. Takes the lowest rank so far as
+/// Ranks up to 64 backends or groups for rendezvous hashing. Takes the lowest rank so far as
 /// `best`, and returns the new lowest rank. See [`Services::rank_row`].
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -187,7 +187,7 @@ pub extern "C" fn rank_row_global(
     rank_row(&Maps, service, Query(query), first, best)
 }
 
-/// Ranks one backend or cluster for rendezvous hashing. Takes the lowest rank so far as
+/// Ranks one backend or group for rendezvous hashing. Takes the lowest rank so far as
 /// `best`, and returns the new lowest rank. See [`Services::rank_one`].
 #[unsafe(no_mangle)]
 #[inline(never)]

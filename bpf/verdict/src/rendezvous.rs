@@ -8,9 +8,10 @@
 //! - The result depends only on the current backends, so all nodes agree, whenever they have started.
 //! - A new connection costs one hash for each backend.
 //!
-//! With cluster weights, a backend gains weight when another backend of its cluster leaves, and would take connections from
-//! other clusters. [`Algorithm::MaglevByCluster`] therefore selects a cluster first. Both algorithms rank the backends of
-//! one cluster in the same order, so a service can switch between them when a single cluster remains.
+//! If a group of backends has a fixed share of the connections, a backend gains weight when another backend of its group
+//! leaves, and would take connections from other groups. That happens with cluster weights, and while preferred backends spill
+//! over to fallback backends. [`Algorithm::MaglevByGroup`] therefore selects a [group](Backend::group) first. Both algorithms
+//! rank the backends of one group in the same order, so a service can switch between them when a single group remains.
 
 use core::hint::black_box;
 
@@ -36,10 +37,11 @@ const POSITION_BITS: u32 = MAX_BACKENDS.ilog2();
 /// backend has been found.
 const UNRANKED: u64 = u64::MAX;
 
-/// The number of [`weight_slots`] for each cluster.
-const SLOTS_PER_CLUSTER: u32 = 2;
-/// The number of cluster IDs in the largest mesh.
-const CLUSTER_IDS: u32 = 512;
+/// The number of [`weight_slots`] for each group.
+const SLOTS_PER_WEIGHT: u32 = 2;
+/// The largest number of groups of a service. It is enough for each cluster of the largest mesh,
+/// and for a second tier in the local cluster.
+const MAX_GROUPS: u32 = 512;
 
 /// The number 1 in fixed-point format with 32 fractional bits.
 const ONE: u64 = 1 << 32;
@@ -48,38 +50,38 @@ const LN_2: u64 = 0xb172_17f8;
 
 /// Returns the number of [`weight_slots`] that follow the lookup table of a service.
 ///
-/// A service entry does not record its number of clusters, so there is room for one cluster per
+/// A service entry does not record its number of groups, so there is room for one group per
 /// backend.
 #[must_use]
 pub fn weight_slot_count(algorithm: Algorithm, backends: u32) -> u32 {
-    if algorithm == Algorithm::MaglevByCluster {
-        backends.min(CLUSTER_IDS) * SLOTS_PER_CLUSTER
+    if algorithm == Algorithm::MaglevByGroup {
+        backends.min(MAX_GROUPS) * SLOTS_PER_WEIGHT
     } else {
         0
     }
 }
 
-/// Returns the slots that follow the lookup table for [`Algorithm::MaglevByCluster`]. This function
+/// Returns the slots that follow the lookup table for [`Algorithm::MaglevByGroup`]. This function
 /// runs in user space.
 ///
-/// Each cluster has two slots: the total weight of its backends, scaled to 16 bits, and its ID.
+/// Each group has two slots: the total weight of its backends, scaled to 16 bits, and its ID.
 /// Unused slots are 0.
 pub fn weight_slots(backends: &[Backend]) -> impl Iterator<Item = u16> {
-    let mut totals = [0_u64; CLUSTER_IDS as usize];
+    let mut totals = [0_u64; Backend::GROUP_IDS];
     for backend in backends {
-        if let Some(total) = totals.get_mut(usize::from(backend.cluster)) {
+        if let Some(total) = totals.get_mut(usize::from(backend.group())) {
             *total += u64::from(backend.weight);
         }
     }
     let largest_total = totals.iter().copied().max().unwrap_or_default();
 
     let backend_count = u32::try_from(backends.len()).unwrap_or(u32::MAX);
-    let slot_count = weight_slot_count(Algorithm::MaglevByCluster, backend_count);
+    let slot_count = weight_slot_count(Algorithm::MaglevByGroup, backend_count);
     totals
         .into_iter()
         .zip(0_u16..)
         .filter(|(total, _)| *total > 0)
-        .flat_map(move |(total, cluster)| [normalized(total, largest_total), cluster])
+        .flat_map(move |(total, group)| [normalized(total, largest_total), group])
         .chain(core::iter::repeat(0))
         .take(slot_count as usize)
 }
@@ -90,15 +92,15 @@ fn normalized(weight: u64, largest: u64) -> u16 {
     u16::try_from(scaled).unwrap_or(u16::MAX)
 }
 
-/// The hash of a connection, and the scope that says what to rank for it: the clusters, all
-/// backends, or the backends with one cluster ID.
+/// The hash of a connection, and the scope that says what to rank for it: the groups, all
+/// backends, or the backends with one group ID.
 ///
 /// Both values share one number, because only four BPF registers survive a call.
 #[derive(Clone, Copy, Debug)]
 pub struct Query(pub u64);
 
 impl Query {
-    const CLUSTERS: u64 = 1 << 16;
+    const GROUPS: u64 = 1 << 16;
     const ALL_BACKENDS: u64 = 1 << 17;
 
     #[inline(always)]
@@ -131,9 +133,9 @@ pub fn best_position<S: Services>(
         return None;
     }
 
-    let scope = if service.algorithm == Algorithm::MaglevByCluster as u8 {
-        // All clusters fit into the first block.
-        let query = Query::new(connection, Query::CLUSTERS);
+    let scope = if service.algorithm == Algorithm::MaglevByGroup as u8 {
+        // All groups fit into the first block.
+        let query = Query::new(connection, Query::GROUPS);
         maps.rank_block(service, query, 0, UNRANKED) % u64::from(MAX_BACKENDS)
     } else {
         Query::ALL_BACKENDS
@@ -202,10 +204,10 @@ fn is_past_end(service: &ServiceEntry, position: u64) -> bool {
     position >= u64::from(reloaded(service).backend_count)
 }
 
-/// Scores the backend or cluster at index `position` of a service. Returns its rank if that is
+/// Scores the backend or group at index `position` of a service. Returns its rank if that is
 /// lower than `best`, and `best` otherwise.
 ///
-/// A rank packs the score and the backend's index, or the cluster's ID, into one number.
+/// A rank packs the score and the backend's index, or the group's ID, into one number.
 #[inline(always)]
 #[expect(
     clippy::cast_possible_truncation,
@@ -218,8 +220,8 @@ pub fn rank_one<S: Services + ?Sized>(
     position: u64,
     best: u64,
 ) -> u64 {
-    let rank = if query.scope() == Query::CLUSTERS {
-        cluster_rank(maps, service, query, position as u32)
+    let rank = if query.scope() == Query::GROUPS {
+        group_rank(maps, service, query, position as u32)
     } else {
         backend_rank(maps, service, query, position as u32)
     };
@@ -239,7 +241,7 @@ fn backend_rank<S: Services + ?Sized>(
     // `black_box` makes the compiler extract the scope again. Keeping the scope during the map
     // lookup would take stack space.
     let scope = black_box(query).scope();
-    if scope != Query::ALL_BACKENDS && scope != u64::from(backend.cluster) {
+    if scope != Query::ALL_BACKENDS && scope != u64::from(backend.group()) {
         return None;
     }
 
@@ -259,15 +261,15 @@ fn backend_rank<S: Services + ?Sized>(
     Some((score << POSITION_BITS) | u64::from(position))
 }
 
-/// Returns the rank of a cluster in the [`weight_slots`], or `None` if `position` holds no cluster.
+/// Returns the rank of a group in the [`weight_slots`], or `None` if `position` holds no group.
 #[inline(always)]
-fn cluster_rank<S: Services + ?Sized>(
+fn group_rank<S: Services + ?Sized>(
     maps: &S,
     service: &ServiceEntry,
     query: Query,
     position: u32,
 ) -> Option<u64> {
-    if position >= CLUSTER_IDS {
+    if position >= MAX_GROUPS {
         return None;
     }
 
@@ -275,18 +277,18 @@ fn cluster_rank<S: Services + ?Sized>(
         .maglev_group
         .wrapping_mul(SLOTS_PER_GROUP)
         .wrapping_add(service.maglev_len)
-        .wrapping_add(position * SLOTS_PER_CLUSTER);
+        .wrapping_add(position * SLOTS_PER_WEIGHT);
     let weight = maps.slot(weight_slot / SLOTS_PER_GROUP, weight_slot % SLOTS_PER_GROUP)?;
     if weight == 0 {
         return None;
     }
 
     let id_slot = weight_slot.wrapping_add(1);
-    let cluster = u64::from(maps.slot(id_slot / SLOTS_PER_GROUP, id_slot % SLOTS_PER_GROUP)?);
+    let group = u64::from(maps.slot(id_slot / SLOTS_PER_GROUP, id_slot % SLOTS_PER_GROUP)?);
 
-    let hash = Hash::new().word(cluster).word(query.connection());
+    let hash = Hash::new().word(group).word(query.connection());
     let score = weighted_score(fraction_of(hash), weight)?;
-    Some((score << POSITION_BITS) | cluster)
+    Some((score << POSITION_BITS) | group)
 }
 
 /// Returns `-ln(fraction) / weight`, scaled to fill the score bits of a rank. Returns `None` for the

@@ -58,19 +58,19 @@ pub trait Services {
         tuple_hash(key, service, &flow_key.client, flow_key.client_port)
     }
 
-    /// Scores up to 2,048 backends or clusters for rendezvous hashing. See [`rank_block`].
+    /// Scores up to 2,048 backends or groups for rendezvous hashing. See [`rank_block`].
     #[inline(always)]
     fn rank_block(&self, service: &ServiceEntry, query: Query, first: u64, best: u64) -> u64 {
         rank_block(self, service, query, first, best)
     }
 
-    /// Scores up to 64 backends or clusters for rendezvous hashing. See [`rank_row`].
+    /// Scores up to 64 backends or groups for rendezvous hashing. See [`rank_row`].
     #[inline(always)]
     fn rank_row(&self, service: &ServiceEntry, query: Query, first: u64, best: u64) -> u64 {
         rank_row(self, service, query, first, best)
     }
 
-    /// Scores one backend or cluster for rendezvous hashing. See [`rank_one`].
+    /// Scores one backend or group for rendezvous hashing. See [`rank_one`].
     #[inline(always)]
     fn rank_one(&self, service: &ServiceEntry, query: Query, position: u64, best: u64) -> u64 {
         rank_one(self, service, query, position, best)

@@ -259,7 +259,7 @@ pub fn consistent_position<S: Services>(
     attempt: u32,
 ) -> Option<u32> {
     if service.algorithm != Algorithm::Maglev as u8
-        && service.algorithm != Algorithm::MaglevByCluster as u8
+        && service.algorithm != Algorithm::MaglevByGroup as u8
     {
         return None;
     }
@@ -309,7 +309,7 @@ pub const fn entry_of(service: &ServiceEntry, index: u32, backend: &Backend) -> 
         client_port: ServiceFlow::SAME_PORT,
         position: index.wrapping_sub(service.first_backend)
             | (backend.has_dsr as u32 * ServiceFlow::DSR)
-            | (backend.is_standby as u32 * ServiceFlow::STANDBY),
+            | (backend.role.is_standby() as u32 * ServiceFlow::STANDBY),
     }
 }
 

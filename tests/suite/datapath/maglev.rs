@@ -92,8 +92,8 @@ fn a_node_without_state_selects_the_same_backends_after_others_have_left() {
 
     // The first backend leaves, and the other backend of its cluster inherits its weight.
     for (old_weights, new_weights) in [([1, 1, 1, 1], [0, 1, 2, 1]), ([9, 5, 1, 5], [0, 1, 2, 1])] {
-        let before = select(Algorithm::MaglevByCluster, &old_weights);
-        let after = select(Algorithm::MaglevByCluster, &new_weights);
+        let before = select(Algorithm::MaglevByGroup, &old_weights);
+        let after = select(Algorithm::MaglevByGroup, &new_weights);
 
         for (client, backend) in before {
             let expected = if backend == 1 { 3 } else { backend };

@@ -36,10 +36,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU16;
 
-use landbridge_bpf_maps::{Address, Algorithm, Backend, ServiceKey, ServiceSettings};
+use landbridge_bpf_maps::{Address, Algorithm, Backend, BackendRole, ServiceKey, ServiceSettings};
 use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
 use landbridge_kvstore_schema::{
-    ClusterName, FailoverReport, LocalService, PassiveHealth, PathFault, Protocol, Ramp,
+    BalanceAlgorithm, ClusterName, FailoverReport, LocalService, PassiveHealth, PathFault,
+    Protocol, Ramp,
 };
 
 use crate::ServiceSpec;
@@ -47,7 +48,7 @@ use crate::maps::protocol_numbers;
 use crate::services::backend_weights::{BackendShare, Destination, Group, with_weights};
 use crate::services::can_translate;
 use crate::services::dsr::DsrBackends;
-use crate::services::failover::{Health, loads};
+use crate::services::failover::{Health, loads, tier_of};
 use crate::services::frontends::{BackendScope, Frontend};
 use crate::services::nearest_backends::{Nearness, retain_nearest};
 
@@ -226,14 +227,13 @@ impl Candidates<'_> {
         let conditions = self.by_condition(frontend);
         let backends = self.best(service, frontend, &conditions);
 
-        // If all backends have to be healthy, a cluster loses weight with each failed backend. Its
-        // other backends then keep their weights, so selecting a backend directly is consistent.
-        let clusters_keep_weights = service.balance.failover.min_healthy_percent < 100;
-        if settings.algorithm == Algorithm::Maglev
-            && clusters_keep_weights
-            && self.is_split_by_weight(&conditions, &backends)
-        {
-            settings.algorithm = Algorithm::MaglevByCluster;
+        if settings.algorithm == Algorithm::Maglev {
+            let has_tiers = backends.iter().any(|backend| backend.role.tier() > 0);
+            let has_cluster_groups =
+                clusters_keep_weights(service) && self.is_split_by_weight(&conditions, &backends);
+            if has_tiers || has_cluster_groups {
+                settings.algorithm = Algorithm::MaglevByGroup;
+            }
         }
 
         let PassiveHealth {
@@ -465,10 +465,15 @@ impl Candidates<'_> {
                         .map(|(destination, backend)| (*destination, backend.cluster)),
                 );
             }
-            groups.extend(self.by_distance(backends, *scope, capacity, min_healthy));
+            let level_groups = self.by_distance(backends, *scope, capacity, min_healthy);
+            for (mut group, offset) in level_groups.into_iter().zip(0..) {
+                group.role = BackendRole::in_tier(tier_of(*level) + offset);
+                groups.push(group);
+            }
         }
 
         distribute_load(&mut groups);
+        clear_needless_tiers(&mut groups, service);
 
         let mut backends = with_weights(&groups, service.balance.algorithm);
         if service.balance.session_affinity_seconds > 0 && service.global {
@@ -547,6 +552,7 @@ impl Candidates<'_> {
         Group {
             load,
             backends: backends.collect(),
+            role: BackendRole::ACTIVE,
         }
     }
 
@@ -689,6 +695,28 @@ fn distribute_load(groups: &mut Vec<Group>) {
         group.load = load;
     }
     groups.retain(|group| group.load > 0);
+}
+
+/// Removes the groups from their [tiers](BackendRole::in_tier), unless consistent hashing needs a
+/// tier to keep the connections of a failed backend within its group. In a group with cluster
+/// weights, each cluster already serves that purpose.
+fn clear_needless_tiers(groups: &mut [Group], service: &LocalService) {
+    let needs_tiers = service.balance.algorithm == BalanceAlgorithm::Maglev && groups.len() > 1;
+
+    for group in groups {
+        let is_split_by_cluster = group.has_cluster_weights() && clusters_keep_weights(service);
+        if !needs_tiers || is_split_by_cluster {
+            group.role = BackendRole::ACTIVE;
+        }
+    }
+}
+
+/// Whether a weighted cluster can keep its weight when one of its backends fails.
+///
+/// If all backends have to be healthy, a cluster instead loses weight with each failed backend. Its
+/// other backends then keep their weights, so hashing is consistent without selecting a cluster.
+const fn clusters_keep_weights(service: &LocalService) -> bool {
+    service.balance.failover.min_healthy_percent < 100
 }
 
 /// Candidate backends, grouped by their suitability for new connections and then by the failover

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use landbridge_bpf_maps::{Address, Backend};
+use landbridge_bpf_maps::{Address, Backend, BackendRole};
 use landbridge_kvstore_schema::BalanceAlgorithm;
 
 const MAX_WEIGHT: u64 = u16::MAX as u64;
@@ -33,6 +33,17 @@ pub(crate) struct Group {
     /// most [`Ramp::ALL`](landbridge_kvstore_schema::Ramp::ALL).
     pub(crate) load: u32,
     pub(crate) backends: BTreeMap<Destination, BackendShare>,
+    /// The role that the group's backends get in the BPF maps.
+    pub(crate) role: BackendRole,
+}
+
+impl Group {
+    /// Whether cluster weights divide the group's connections.
+    pub(crate) fn has_cluster_weights(&self) -> bool {
+        self.backends
+            .values()
+            .any(|backend| backend.weight.is_some_and(|weight| weight > 0))
+    }
 }
 
 /// Computes the load balancing weight of each backend. The connections of a backend group are
@@ -46,7 +57,7 @@ pub(crate) struct Group {
 pub(crate) fn with_weights(groups: &[Group], algorithm: BalanceAlgorithm) -> Vec<Backend> {
     let weights: Vec<Vec<u64>> = groups
         .iter()
-        .map(|group| reduced(scaled(&group.backends, algorithm)))
+        .map(|group| reduced(scaled(group, algorithm)))
         .collect();
 
     let sums = || weights.iter().map(|weights| weights.iter().sum::<u64>());
@@ -58,25 +69,31 @@ pub(crate) fn with_weights(groups: &[Group], algorithm: BalanceAlgorithm) -> Vec
             .map(move |weight| weight * u64::from(group.load) * multiple / sum)
     });
 
-    let backends = groups.iter().flat_map(|group| &group.backends);
-    let backends =
-        backends
-            .zip(reduced(weights.collect()))
-            .map(|(((address, port), backend), weight)| Backend {
-                weight: u16::try_from(weight).unwrap_or(u16::MAX),
+    let backends = groups.iter().flat_map(|group| {
+        group
+            .backends
+            .iter()
+            .map(|((address, port), backend)| Backend {
+                role: group.role,
                 ..Backend::new(*address, *port, backend.cluster)
-            });
-    let mut backends: Vec<Backend> = backends.collect();
+            })
+    });
+    let mut backends: Vec<Backend> = backends
+        .zip(reduced(weights.collect()))
+        .map(|(backend, weight)| Backend {
+            weight: u16::try_from(weight).unwrap_or(u16::MAX),
+            ..backend
+        })
+        .collect();
     backends.sort_unstable();
     backends
 }
 
 /// Splits each cluster's weight evenly among its backends, and scales down backends that are
 /// draining or in slow start. The weights are not yet reduced to the smallest integers.
-fn scaled(backends: &BTreeMap<Destination, BackendShare>, algorithm: BalanceAlgorithm) -> Vec<u64> {
-    let has_weights = backends
-        .values()
-        .any(|backend| backend.weight.is_some_and(|weight| weight > 0));
+fn scaled(group: &Group, algorithm: BalanceAlgorithm) -> Vec<u64> {
+    let backends = &group.backends;
+    let has_weights = group.has_cluster_weights();
     if has_weights && algorithm == BalanceAlgorithm::Maglev {
         return scaled_within_clusters(backends);
     }
@@ -188,6 +205,7 @@ mod tests {
         let group = Group {
             load: Ramp::ALL,
             backends: all.collect(),
+            ..Group::default()
         };
         let backends = with_weights(&[group], BalanceAlgorithm::Random);
         backends

@@ -21,7 +21,7 @@ use landbridge_kvstore_schema::{ClusterName, LocalService, Ramp};
 /// A penalty that moves a cluster behind others in the failover order, regardless of the order that
 /// the service configures. It is added once if the local copy of the cluster's records may be
 /// outdated, and twice if the cluster's traffic weight is 0.
-const TIER: usize = 1 << 20;
+const PENALTY: usize = 1 << 20;
 
 /// Returns the failover priority level of a cluster for clients in `local_cluster`. Level 0 is the
 /// most preferred.
@@ -40,12 +40,25 @@ pub(crate) fn level(
     is_stale: bool,
 ) -> usize {
     let preference = service.preference(local_cluster, cluster);
-    let tier = if is_stale { TIER } else { 0 };
+    let penalty = if is_stale { PENALTY } else { 0 };
     match weight {
-        None => tier + preference,
-        Some(0) => 2 * TIER + tier + preference,
-        Some(_) => tier,
+        None => penalty + preference,
+        Some(0) => 2 * PENALTY + penalty + preference,
+        Some(_) => penalty,
     }
+}
+
+/// Returns the number of the [tier](landbridge_bpf_maps::BackendRole::in_tier) for the nearest
+/// backends of a priority level, from 1 to 119. The level's other backends use the next number.
+///
+/// The number depends only on the level, so it does not change when another level loses its
+/// backends. All positions in the cluster order from the fifteenth on share one tier.
+pub(crate) fn tier_of(level: usize) -> u8 {
+    const POSITIONS: usize = 15;
+
+    let penalties = level / PENALTY;
+    let position = (level % PENALTY).min(POSITIONS - 1);
+    u8::try_from(1 + 2 * (penalties * POSITIONS + position)).unwrap_or(u8::MAX - 1)
 }
 
 /// Counts of a service's total and healthy backends, in one cluster or summed over several.

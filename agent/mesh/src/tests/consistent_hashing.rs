@@ -82,22 +82,31 @@ fn remote_service(cluster_name: &str, addresses: &[&str]) -> Record {
 /// Returns a mesh with a Maglev service that has these weights for the clusters a, b and c.
 fn mesh_with_weights(weights: &[u32], min_healthy_percent: u8) -> Mesh {
     let clusters = ["a", "b", "c"].into_iter().map(cluster);
-    let mut service = LocalService {
+    let mut balance = LoadBalancing {
+        weights: clusters.zip(weights.iter().copied()).collect(),
+        ..LoadBalancing::default()
+    };
+    balance.failover.min_healthy_percent = min_healthy_percent;
+
+    mesh_with_maglev(balance)
+}
+
+/// Returns a mesh with a Maglev service that has two backends each in a and b, and one in c.
+fn mesh_with_maglev(balance: LoadBalancing) -> Mesh {
+    let service = LocalService {
         addresses: vec![ip(VIP)],
         ports: vec![local_port(HTTP)],
         global: true,
         shared: true,
         balance: LoadBalancing {
             algorithm: BalanceAlgorithm::Maglev,
-            weights: clusters.zip(weights.iter().copied()).collect(),
-            ..LoadBalancing::default()
+            ..balance
         },
         backends: [ON_A1, ON_A2]
             .map(|text| (ip(text), ready_backend(&[HTTP])))
             .into(),
         ..LocalService::default()
     };
-    service.balance.failover.min_healthy_percent = min_healthy_percent;
 
     mesh_with_nodes([
         local_service("shop/cart", &service),
@@ -212,5 +221,141 @@ fn min_healthy_moves_no_connections_at_or_above_its_threshold_or_when_it_is_100_
             .zip(&after)
             .filter(|(old, new)| !Event::NodeFails.affects(old) && old.address != new.address);
         assert_eq!(moved.count(), 0, "{min_healthy_percent} %");
+    }
+}
+
+/// The settings of a service whose preferred clusters pass some connections to the other clusters.
+#[derive(Clone, Copy, Debug, Default)]
+struct Spillover {
+    order: &'static [&'static str],
+    weights: &'static [(&'static str, u32)],
+    /// The clusters that are half drained.
+    draining: &'static [&'static str],
+    /// Whether the node b2 is down, with a `min-healthy` of 70 %.
+    is_below_min_healthy: bool,
+}
+
+impl Spillover {
+    fn mesh(self) -> Mesh {
+        let mut balance = LoadBalancing::default();
+        balance.failover.order = self.order.iter().copied().map(cluster).collect();
+        for (name, weight) in self.weights {
+            balance.weights.insert(cluster(name), *weight);
+        }
+        if self.is_below_min_healthy {
+            balance.failover.min_healthy_percent = 70;
+        }
+
+        let mut mesh = mesh_with_maglev(balance);
+        for name in self.draining {
+            let drains = Drains {
+                cluster: Some(Ramp::constant(500)),
+                ..Drains::default()
+            };
+            let key = Drains::copy_key(&cluster(name)).to_string();
+            put(&mut mesh, &(key, drains.encode())).unwrap();
+        }
+        self.fail_nodes(&mut mesh, &[]);
+        mesh
+    }
+
+    fn fail_nodes(self, mesh: &mut Mesh, nodes: &[(&str, &str)]) {
+        let mut nodes = nodes.to_vec();
+        if self.is_below_min_healthy {
+            nodes.push(("b", "b2"));
+        }
+        mesh.set_reachability(&unreachable(&nodes));
+    }
+}
+
+#[test]
+fn a_failure_during_a_spillover_moves_only_the_connections_of_the_failed_backend() {
+    let ordered = Spillover {
+        order: &["b"],
+        draining: &["b"],
+        ..Spillover::default()
+    };
+    let weighted = Spillover {
+        weights: &[("b", 1)],
+        draining: &["b"],
+        ..Spillover::default()
+    };
+    let split_by_weight = Spillover {
+        weights: &[("b", 70), ("c", 30)],
+        draining: &["b", "c"],
+        ..Spillover::default()
+    };
+    let below_min_healthy = Spillover {
+        order: &["b"],
+        is_below_min_healthy: true,
+        ..Spillover::default()
+    };
+
+    // Each row has the failing node, its backend, and the percentage that cluster b keeps.
+    let rows = [
+        (ordered, ("b", "b2"), ON_B2, 50),
+        (ordered, ("c", "c1"), ON_C1, 50),
+        (ordered, ("a", "a2"), ON_A2, 50),
+        (weighted, ("b", "b2"), ON_B2, 50),
+        (weighted, ("c", "c1"), ON_C1, 50),
+        (split_by_weight, ("b", "b2"), ON_B2, 35),
+        (split_by_weight, ("a", "a2"), ON_A2, 35),
+        (below_min_healthy, ("c", "c1"), ON_C1, 71),
+        (below_min_healthy, ("a", "a2"), ON_A2, 71),
+    ];
+
+    for (spillover, node, failed_backend, percent_in_b) in rows {
+        let case = format!("{spillover:?}, {node:?} fails");
+        let mut mesh = spillover.mesh();
+        let before = selected_backends(&mut mesh);
+        spillover.fail_nodes(&mut mesh, &[node]);
+        let after = selected_backends(&mut mesh);
+
+        let has_failed = |backend: &Backend| backend.address == address(failed_backend);
+        assert!(before.iter().any(has_failed), "{case}");
+        assert!(!after.iter().any(has_failed), "{case}");
+
+        let moved = before
+            .iter()
+            .zip(&after)
+            .filter(|(old, new)| !has_failed(old) && old.address != new.address);
+        assert_eq!(moved.count(), 0, "{case}");
+
+        let in_b = after
+            .iter()
+            .filter(|backend| backend.cluster == id("b").get());
+        let found = in_b.count() * 100 / after.len();
+        assert!(found.abs_diff(percent_in_b) <= 3, "{case}: {found} % in b");
+    }
+}
+
+#[test]
+fn a_gradual_drain_of_the_preferred_cluster_moves_only_its_own_connections() {
+    let ordered = Spillover {
+        order: &["b"],
+        ..Spillover::default()
+    };
+    let weighted = Spillover {
+        weights: &[("b", 1)],
+        ..Spillover::default()
+    };
+
+    for spillover in [ordered, weighted] {
+        let mut mesh = spillover.mesh();
+        let mut before = selected_backends(&mut mesh);
+
+        for share in [900, 500, 100, 0] {
+            let event = Event::ClusterDrains(share);
+            event.apply(&mut mesh);
+            let after = selected_backends(&mut mesh);
+
+            // A connection may leave cluster b, but must not move in any other way.
+            let moved = before.iter().zip(&after).filter(|(old, new)| {
+                let has_left = event.affects(old) && !event.affects(new);
+                old.address != new.address && !has_left
+            });
+            assert_eq!(moved.count(), 0, "{spillover:?}, {event:?}");
+            before = after;
+        }
     }
 }

@@ -197,7 +197,7 @@ impl NodeState<'_> {
         let algorithm = match settings.algorithm {
             Algorithm::Random => "random",
             Algorithm::RoundRobin => "round robin",
-            Algorithm::Maglev | Algorithm::MaglevByCluster => "maglev",
+            Algorithm::Maglev | Algorithm::MaglevByGroup => "maglev",
             Algorithm::TupleHash => "hash",
         };
         Service {
