@@ -207,7 +207,8 @@ impl core::ops::AddAssign for ConnectStats {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Allowance {
-    /// The number of new connections that the backend may still get. The BPF programs decrement it.
+    /// The number of new connections that the backend may still get. The BPF programs decrement it
+    /// for a new connection. For a connection limit, they also increment it when a connection ends.
     pub connections: i64,
     /// When the connection limit expires, in nanoseconds of the monotonic clock. The expiry lifts
     /// the limit soon after the agent stops.

@@ -151,7 +151,9 @@ fn check<T: Rules + Ipcache + Connections>(
     // connection even if it reuses the ports of an old one.
     if !is_syn(flow) {
         if let Some(status) = tables.update_connection(&connection, flags, now) {
-            let kept_flags = ConntrackStatus::UPDATED.union(ConntrackStatus::PROXIED);
+            let kept_flags = ConntrackStatus::UPDATED
+                .union(ConntrackStatus::PROXIED)
+                .union(ConntrackStatus::ENDED);
             return Ok(ConntrackStatus(status.0 & kept_flags.0).union(audited));
         }
         if is_syn_ack(flow) {

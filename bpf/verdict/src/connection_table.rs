@@ -263,8 +263,9 @@ pub fn update<G: Group>(
     {
         // Another CPU updated the connection at the same time. This is rare, so retry only once.
         let state = group.state(slot);
-        if let Some(updated) = apply_to(state) {
-            group.compare_exchange(slot, state, pack_state(fingerprint, &updated.entry));
+        if let Some(retried) = apply_to(state) {
+            group.compare_exchange(slot, state, pack_state(fingerprint, &retried.entry));
+            return Some(retried);
         }
     }
     Some(updated)

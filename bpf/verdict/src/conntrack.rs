@@ -137,6 +137,11 @@ impl ConntrackStatus {
     pub const AUDITED: Self = Self(16);
     /// The connection goes through the proxy, or the proxy has opened it.
     pub const PROXIED: Self = Self(32);
+    /// The packet ends a TCP connection that its server has answered before: it is the first FIN
+    /// from the server, or the first RST from either side.
+    pub const ENDED: Self = Self(64);
+    /// The packet is the first reply of its connection.
+    pub const FIRST_REPLY: Self = Self(128);
 
     /// Whether a packet to a pod needs reverse service NAT or proxy handling before it is delivered.
     #[inline(always)]
@@ -347,6 +352,8 @@ pub struct UpdatedEntry {
     /// Whether the connection must be written back to the table, because its flags changed or its
     /// expiry time advanced by at least `REFRESH_INTERVAL`.
     pub is_changed: bool,
+    /// The flags that the connection had before the packet.
+    pub previous_flags: u32,
 }
 
 impl UpdatedEntry {
@@ -358,7 +365,19 @@ impl UpdatedEntry {
         } else {
             ConntrackStatus(0)
         };
-        updated.union(ConntrackStatus::from_flags(self.entry.flags))
+
+        let added_flags = self.entry.flags & !self.previous_flags;
+        let is_first_reply = added_flags & ConnectionEntry::REPLIED != 0;
+        let was_answered = self.previous_flags & ConnectionEntry::REPLIED != 0;
+        let is_closed = added_flags & ConnectionEntry::CLOSED_BY_DESTINATION != 0;
+
+        // Multiply instead of branching, because the verifier would follow every branch.
+        let first_reply = ConntrackStatus::FIRST_REPLY.0 * is_first_reply as u8;
+        let ended = ConntrackStatus::ENDED.0 * (was_answered & is_closed) as u8;
+
+        updated
+            .union(ConntrackStatus(first_reply | ended))
+            .union(ConntrackStatus::from_flags(self.entry.flags))
     }
 }
 
@@ -406,5 +425,6 @@ pub fn update_entry(
     Some(UpdatedEntry {
         entry: updated,
         is_changed,
+        previous_flags: entry.flags,
     })
 }

@@ -17,6 +17,10 @@
 //! - The client gets the refusal of the last attempt. If an earlier backend has not answered yet,
 //!   that backend first gets one more retransmission timeout, so that a slow backend does not lose
 //!   to a crashed backend.
+//! - A connection counts against a backend's connection limit from its SYN-ACK on, so a client that a
+//!   policy denies cannot use up the limit. If the limit is reached between a SYN and its SYN-ACK, the
+//!   SYN-ACK is withheld. If the backend is still at its limit when the client repeats its SYN, that
+//!   SYN starts another attempt, or is refused if there is none.
 //! - Each [`ConnectResult`] is a bit of the [`State`], so that it is counted once, and can be taken back.
 
 use landbridge_bpf_maps::{ConnectResult, MAX_TRIES, TriedBackend};
@@ -64,10 +68,12 @@ const OVERDUE: u64 = 1 << 7;
 /// Set if the current backend has refused the SYN more than once. This flag comes after the bits
 /// that hold the results of the connection attempts.
 const REFUSED_AGAIN: u64 = 1 << 40;
-/// Set if the service has a connection limit, against which each attempt is counted.
+/// Set if a SYN-ACK is passed to the client only while its backend is below its connection limit.
 const LIMITED: u64 = 1 << 41;
+/// Set if the current backend's SYN-ACK was withheld because of its connection limit.
+const OVER_LIMIT: u64 = 1 << 42;
 /// The flags that are cleared when the connection is retried with another backend.
-const PER_ATTEMPT_FLAGS: u64 = DENIED | OVERDUE | REFUSED_AGAIN;
+const PER_ATTEMPT_FLAGS: u64 = DENIED | OVERDUE | REFUSED_AGAIN | OVER_LIMIT;
 
 /// Returns the bit of the handshake state which records that connection attempt number `attempt`
 /// had `result`. Each kind of result has four bits, one per attempt.
@@ -103,14 +109,33 @@ impl State {
         Self(self.0 | ((has_limit as u64 & 1) * LIMITED))
     }
 
-    /// Whether a denial of the current attempt must return a connection to the backend's limit.
-    /// This is true only until the first denial, because retransmissions are not counted again.
+    /// Whether the backend's connection limit must be checked before a SYN-ACK is passed on.
     #[inline(always)]
     #[must_use]
-    pub const fn is_refundable(self) -> bool {
-        let answered = bits_of_all_attempts(ConnectResult::Accepted)
-            | bit(ConnectResult::Refused, self.present());
-        self.has(LIMITED) && !self.has(DENIED | SKIPPED | answered)
+    pub const fn needs_limit_check(self) -> bool {
+        self.has(LIMITED) && !self.is_accepted()
+    }
+
+    /// Whether the current backend's SYN-ACK was withheld because of its connection limit.
+    #[inline(always)]
+    #[must_use]
+    pub const fn is_over_limit(self) -> bool {
+        self.has(OVER_LIMIT)
+    }
+
+    /// Whether the connection may go to another backend. Only a skipped backend can be replaced
+    /// during the last attempt.
+    #[inline(always)]
+    #[must_use]
+    pub const fn can_move(self) -> bool {
+        self.is_skipped() || self.has_tries_left()
+    }
+
+    /// Whether the connection has to be refused if no other backend can take it.
+    #[inline(always)]
+    #[must_use]
+    pub const fn cannot_stay(self) -> bool {
+        self.has(SKIPPED | OVER_LIMIT)
     }
 
     /// Returns the number of the current connection attempt, counted from 0. Once a backend has
@@ -175,7 +200,7 @@ impl State {
     #[inline(always)]
     #[must_use]
     pub const fn wants_other_backend(self) -> bool {
-        !self.is_accepted() && (self.is_skipped() || self.has(OVERDUE) && self.has_tries_left())
+        !self.is_accepted() && (self.cannot_stay() || self.has(OVERDUE) && self.has_tries_left())
     }
 
     /// Whether the recorded results of a connection attempt differ between `previous_state` and this
@@ -246,14 +271,29 @@ impl State {
                 }
             }
             _ if self.is_accepted() => self.0,
+            // The backend has answered, so it has not failed. If it is the current backend, the
+            // client's next SYN needs another backend.
+            Event::OverLimit(attempt) => {
+                let failures =
+                    bit(ConnectResult::Unanswered, attempt) | bit(ConnectResult::Failed, attempt);
+                let over_limit = if attempt == current_attempt {
+                    OVER_LIMIT
+                } else {
+                    0
+                };
+                (self.0 & !failures) | over_limit
+            }
             // The client has retransmitted its SYN, so the backend's SYN-ACK is overdue. Count the
-            // attempt as unanswered, unless a policy dropped the SYN or the backend refused it.
-            Event::Repeated if self.has(DENIED | bit(ConnectResult::Refused, current_attempt)) => {
+            // attempt as unanswered, unless a policy dropped the SYN or the backend has answered.
+            Event::Repeated
+                if self.has(DENIED | OVER_LIMIT | bit(ConnectResult::Refused, current_attempt)) =>
+            {
                 self.0 | OVERDUE
             }
             Event::Repeated => {
                 self.0 | OVERDUE | bit(ConnectResult::Unanswered, current_attempt) | failed_if_last
             }
+            Event::BelowLimit => self.0 & !OVER_LIMIT,
             Event::Denied => self.0 | DENIED,
             Event::Skipped => self.0 | SKIPPED,
             // Switching backends does not use up a connection attempt if the SYN was never sent to
@@ -283,17 +323,22 @@ impl State {
             Event::Refused(attempt) => {
                 attempt == self.present() && (self.is_accepted() || self.is_hopeless())
             }
+            Event::OverLimit(_) => false,
             _ => true,
         }
     }
 }
 
-/// An event that updates the retry state of a TCP handshake. `Accepted` and `Refused` carry the
+/// An event that updates the retry state of a TCP handshake. The answers of a backend carry the
 /// number of the connection attempt that the backend has answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     Accepted(u32),
     Refused(u32),
+    /// The backend has sent a SYN-ACK, but has reached its connection limit since the SYN.
+    OverLimit(u32),
+    /// The backend whose SYN-ACK was withheld has room for the connection now.
+    BelowLimit,
     /// The client has sent its SYN again.
     Repeated,
     /// A policy of this node has dropped the SYN.
@@ -320,6 +365,8 @@ impl Event {
             Self::Skipped => 16,
             Self::Moved => 20,
             Self::Stayed => 24,
+            Self::BelowLimit => 28,
+            Self::OverLimit(attempt) => 32 + (attempt & 3),
         }
     }
 
@@ -334,7 +381,9 @@ impl Event {
             3 => Self::Denied,
             4 => Self::Skipped,
             5 => Self::Moved,
-            _ => Self::Stayed,
+            6 => Self::Stayed,
+            7 => Self::BelowLimit,
+            _ => Self::OverLimit(packed & 3),
         }
     }
 }

@@ -690,7 +690,8 @@ pub fn track_request<T: Connections>(
         let flags = flags | (dsr * ConnectionEntry::REPLIED);
         if let Some(status) = tables.update_connection_as(&connection, timeout_protocol, flags, now)
         {
-            return Ok(ConntrackStatus(status.0 & ConntrackStatus::UPDATED.0));
+            let kept_flags = ConntrackStatus::UPDATED.union(ConntrackStatus::ENDED);
+            return Ok(ConntrackStatus(status.0 & kept_flags.0));
         }
 
         // The connection is unknown. Neither a SYN-ACK nor a RST may create it.

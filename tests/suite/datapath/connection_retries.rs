@@ -12,6 +12,7 @@ use landbridge_bpf_loader::maps::{
 };
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Host, Impairment, WAIT_TIMEOUT};
+use rustix::net::sockopt;
 
 use super::fixture::{Mesh, Routing, wait_until};
 use super::masquerade::{both, start};
@@ -27,6 +28,10 @@ const SETTINGS: ServiceSettings = ServiceSettings {
     timeout_shift: 3,
     has_limit: false,
     is_per_request: false,
+};
+const LIMITED: ServiceSettings = ServiceSettings {
+    has_limit: true,
+    ..SETTINGS
 };
 const VIPS: [&str; 2] = ["10.96.0.7:80", "[fd96::7]:80"];
 const NODE_PORT: u16 = 30_080;
@@ -133,6 +138,31 @@ impl ServiceWithClient {
         stream
             .and_then(read)
             .unwrap_or_else(|error| format!("{:?}", error.kind()))
+    }
+
+    /// Sets how many more connections each of `backends` may get.
+    fn limit(&mut self, backends: &[SocketAddr], free_connections: u32) {
+        let allowances = backends.iter().map(|backend| {
+            let key = BackendKey::limit(backend.ip().into(), backend.port().to_be_bytes());
+            (key, free_connections)
+        });
+        self.health
+            .set_allowances(&allowances.collect(), Duration::from_mins(5))
+            .unwrap();
+    }
+
+    /// Starts a server in a pod that accepts connections only when the test asks for it.
+    fn listener(&self, name: &str) -> TcpListener {
+        let (host, address) = self.pod(name);
+        host.inside(|| TcpListener::bind((address, 0)))
+            .unwrap()
+            .unwrap()
+    }
+
+    /// Connects from a pod, and leaves the connection open.
+    fn connect(&self, pod: &str, to: SocketAddr) -> std::io::Result<TcpStream> {
+        let connect = || TcpStream::connect_timeout(&to, WAIT_TIMEOUT);
+        self.pod(pod).0.inside(connect).unwrap()
     }
 
     /// Returns how often a backend had a result since the last call.
@@ -363,43 +393,174 @@ fn ejected_backends_and_those_at_their_limit_get_no_connection() {
 }
 
 #[test]
-fn attempts_that_the_node_denies_do_not_change_a_connection_limit() {
+fn attempts_that_no_backend_accepts_do_not_change_a_connection_limit() {
+    /// What keeps the attempt of the first pod from reaching its backend.
+    #[derive(Clone, Copy, Debug)]
+    enum Obstacle {
+        EgressPolicy,
+        IngressPolicyOnThisNode,
+        IngressPolicyOnAnotherNode,
+    }
+
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
-    let mut setup = ServiceWithClient::new(start("trydenied", 2, Routing::Overlay));
-    let backend = setup.server("b1");
-    let key = BackendKey::limit(backend.ip().into(), backend.port().to_be_bytes());
-    let limited = ServiceSettings {
-        has_limit: true,
-        ..SETTINGS
-    };
-    setup.mesh.a.enforce(0, Direction::Egress, &[]);
+    let mut setup = ServiceWithClient::new(start("trydenied", 3, Routing::Overlay));
 
-    // An attempt through a service without a limit takes nothing, so it must not return anything.
-    for (settings, free_connections, expected) in
-        [(SETTINGS, 0, "ConnectionRefused"), (limited, 1, "b1")]
-    {
-        setup.serve(settings, &[backend]);
-        setup
-            .health
-            .set_allowances(&[(key, free_connections)].into(), Duration::from_mins(5))
-            .unwrap();
+    for (obstacle, server) in [
+        (Obstacle::EgressPolicy, "b2"),
+        (Obstacle::IngressPolicyOnThisNode, "a3"),
+        (Obstacle::IngressPolicyOnAnotherNode, "b1"),
+    ] {
+        let listener = setup.listener(server);
+        let backend = listener.local_addr().unwrap();
+        setup.serve(LIMITED, &[backend]);
+        setup.limit(&[backend], 1);
 
-        let denials = || {
-            setup
-                .mesh
-                .a
-                .packets(Reason::POLICY_DENIED, Direction::Egress)
+        let (node, pod, direction) = match obstacle {
+            Obstacle::EgressPolicy => (&mut setup.mesh.a, 0, Direction::Egress),
+            Obstacle::IngressPolicyOnThisNode => (&mut setup.mesh.a, 2, Direction::Ingress),
+            Obstacle::IngressPolicyOnAnotherNode => (&mut setup.mesh.b, 0, Direction::Ingress),
         };
-        let earlier_denials = denials();
+        node.enforce(pod, direction, &[]);
+        let earlier_denials = node.packets(Reason::POLICY_DENIED, direction);
+        let client = setup.mesh.a.pods[0].host.clone();
+
         let service = setup.service();
         let connect = || TcpStream::connect_timeout(&service, Duration::from_millis(10));
-        setup.pod("a1").0.inside(connect).unwrap().unwrap_err();
-        wait_until("the SYN to be denied", || denials() > earlier_denials);
+        client.inside(connect).unwrap().unwrap_err();
 
-        setup.serve(limited, &[backend]);
-        assert_eq!(setup.call(Client::Outside), expected);
+        let node = match obstacle {
+            Obstacle::IngressPolicyOnAnotherNode => &mut setup.mesh.b,
+            _ => &mut setup.mesh.a,
+        };
+        wait_until("the SYN to be denied", || {
+            node.packets(Reason::POLICY_DENIED, direction) > earlier_denials
+        });
+        node.stop_enforcing(pod, direction);
+
+        let first = setup.connect("a2", service);
+        assert!(first.is_ok(), "{obstacle:?}: {first:?}");
+        let second = setup.connect("a2", service).unwrap_err();
+        assert_eq!(second.kind(), ErrorKind::ConnectionRefused, "{obstacle:?}");
+    }
+}
+
+#[test]
+fn each_connection_returns_exactly_one_place_to_a_connection_limit() {
+    #[derive(Clone, Copy, Debug)]
+    enum Ending {
+        ServerCloses,
+        ClientResets,
+        /// The client sends data to the closed connection, and gets a reset after the FIN.
+        ServerClosesAndResets,
+    }
+
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let mut setup = ServiceWithClient::new(start("tryreturn", 2, Routing::Overlay));
+
+    for ending in [
+        Ending::ServerCloses,
+        Ending::ClientResets,
+        Ending::ServerClosesAndResets,
+    ] {
+        for is_direct in [false, true] {
+            let case = format!("{ending:?}, direct: {is_direct}");
+            let listener = setup.listener("b1");
+            let backend = listener.local_addr().unwrap();
+            setup.serve(LIMITED, &[backend]);
+            setup.limit(&[backend], 1);
+
+            let destination = if is_direct { backend } else { setup.service() };
+            let mut client = setup.connect("a1", destination).unwrap();
+            let mut server = listener.accept().unwrap().0;
+            match ending {
+                Ending::ServerCloses => {
+                    drop(server);
+                    assert_eq!(client.read(&mut [0]).unwrap(), 0);
+                }
+                Ending::ClientResets => {
+                    sockopt::set_socket_linger(&client, Some(Duration::ZERO)).unwrap();
+                    drop(client);
+                    server.read(&mut [0]).unwrap_err();
+                }
+                Ending::ServerClosesAndResets => {
+                    drop(server);
+                    assert_eq!(client.read(&mut [0]).unwrap(), 0);
+                    wait_until("the reset to arrive", || client.write(b"?").is_err());
+                }
+            }
+
+            let first = setup.connect("a2", setup.service());
+            assert!(first.is_ok(), "{case}: {first:?}");
+            let second = setup.connect("a2", setup.service());
+            assert!(second.is_err(), "{case}: the limit has grown");
+        }
+    }
+}
+
+#[test]
+fn simultaneous_connections_do_not_exceed_a_connection_limit() {
+    const CLIENTS: usize = 8;
+
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let mut setup = ServiceWithClient::new(start("tryburst", 2, Routing::Overlay));
+
+    // With this delay, all SYNs are sent before the first answer arrives.
+    let delay = Impairment {
+        delay: Duration::from_millis(40),
+        ..Impairment::NONE
+    };
+    setup.mesh.lab.link("b").unwrap().set_both(delay).unwrap();
+
+    // Each row has the number of attempts, and how many connections each backend may get.
+    for (tries, limits) in [(3, [2, 2]), (3, [1, 7]), (1, [3, 3])] {
+        let case = format!("{tries} attempts, limits {limits:?}");
+        let listeners = ["b1", "b2"].map(|name| setup.listener(name));
+        let backends = [0, 1].map(|index| listeners[index].local_addr().unwrap());
+        setup.serve(ServiceSettings { tries, ..LIMITED }, &backends);
+
+        let allowances = backends.iter().zip(limits).map(|(backend, limit)| {
+            let key = BackendKey::limit(backend.ip().into(), backend.port().to_be_bytes());
+            (key, limit)
+        });
+        setup
+            .health
+            .set_allowances(&allowances.collect(), Duration::from_mins(5))
+            .unwrap();
+
+        let client = setup.pod("a1").0;
+        let service = setup.service();
+        let connect = || TcpStream::connect_timeout(&service, WAIT_TIMEOUT);
+        let outcomes: Vec<_> = thread::scope(|scope| {
+            let threads = [(); CLIENTS].map(|()| scope.spawn(|| client.inside(connect).unwrap()));
+            threads.map(|thread| thread.join().unwrap()).into()
+        });
+
+        let errors: Vec<_> = outcomes
+            .iter()
+            .filter_map(|outcome| outcome.as_ref().err().map(std::io::Error::kind))
+            .collect();
+        let refusals = CLIENTS - limits.iter().sum::<u32>() as usize;
+        assert_eq!(
+            errors,
+            [ErrorKind::ConnectionRefused].repeat(refusals),
+            "{case}"
+        );
+
+        for (listener, limit) in listeners.iter().zip(limits) {
+            listener.set_nonblocking(true).unwrap();
+            let mut accepted = Vec::new();
+            wait_until("the backend to accept its connections", || {
+                accepted.extend(listener.accept());
+                accepted.len() == limit as usize
+            });
+            assert!(listener.accept().is_err(), "{case}");
+        }
     }
 }
 

@@ -492,8 +492,7 @@ impl Node {
         direction: Direction,
         rules: &[(PeerKind, u32, u8, u16, PolicyVerdict)],
     ) {
-        let pod = &mut self.pods[pod];
-        let set = PolicySet(2 * u32::from(pod.endpoint.id) + direction as u32);
+        let set = PolicySet(2 * u32::from(self.pods[pod].endpoint.id) + direction as u32);
         for (kind, peer, protocol, port, verdict) in rules {
             let key = PolicyKey {
                 set,
@@ -511,6 +510,16 @@ impl Node {
             };
             self.datapath.policy().upsert(&key, &entry).unwrap();
         }
+        self.assign_rule_set(pod, direction, set);
+    }
+
+    /// Allows all traffic of a pod in one direction again.
+    pub(super) fn stop_enforcing(&mut self, pod: usize, direction: Direction) {
+        self.assign_rule_set(pod, direction, PolicySet::NOT_ENFORCED);
+    }
+
+    fn assign_rule_set(&mut self, pod: usize, direction: Direction, set: PolicySet) {
+        let pod = &mut self.pods[pod];
         match direction {
             Direction::Ingress => pod.endpoint.ingress = set,
             Direction::Egress => pod.endpoint.egress = set,

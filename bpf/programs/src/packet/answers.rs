@@ -1,6 +1,6 @@
 //! Tracks how backends answer TCP [handshakes](landbridge_bpf_verdict::handshake), so that a failed
-//! connection can be retried on another backend. Also stops counting closed connections against
-//! their backend's connection limit.
+//! connection can be retried on another backend. Also counts each connection against its backend's
+//! connection limit, from the SYN-ACK until the connection ends.
 
 use aya_ebpf::{
     bindings::{__sk_buff, xdp_md},
@@ -18,9 +18,23 @@ use landbridge_bpf_verdict::{
 
 use crate::packet::datagrams::{self, Client};
 use crate::packet::frame::{Frame, XdpFrame};
-use crate::state::backends::allowance;
+use crate::state::backends::{CHECK_ONLY, adjust_limit, allowance};
 use crate::state::handshakes::{apply, handshake, remove_handshake, state_of, tried};
 use crate::state::tables::{Maps, to_result};
+
+/// The change to a backend's free connections when the backend accepts a connection.
+const OPENED: i64 = -1;
+/// The change to a backend's free connections when a connection ends.
+pub const CLOSED: i64 = 1;
+
+/// What a packet from a server means for its client's handshake.
+enum Effect {
+    None,
+    /// The packet is the first SYN-ACK that reaches the client.
+    OpensConnection,
+    /// The packet must not reach the client, because its backend does not get the connection.
+    Withheld,
+}
 
 /// Returns the sequence number of the SYN that a packet carries or answers. See [`syn_sequence`].
 #[inline(always)]
@@ -205,7 +219,6 @@ pub extern "C" fn after_check_global(
             Reason::POLICY_DENIED | Reason::POLICY_DENIED_BY_DENYLIST
         );
         if is_denied && let Some(handshake) = handshake_of_syn(skb, flow) {
-            refund_denied_global(handshake);
             apply(handshake, Event::Denied);
         }
         return checked;
@@ -217,14 +230,14 @@ pub extern "C" fn after_check_global(
         return checked;
     }
 
-    // A closed connection no longer counts against the backend's connection limit. The client's FIN
-    // does not close the connection, because the backend may still send.
-    let closing_flags = if ingress != 0 {
-        tcp::FIN | tcp::RST
+    let effect = if ingress != 0 {
+        record_answer(skb, flow, tag, status)
     } else {
-        tcp::RST
+        Effect::None
     };
-    // The proxy's own connections do not count towards the connection limit.
+
+    // The proxy's own connections do not count towards the connection limit. All other connections
+    // count, even if they bypass the service, because the agent's recount includes them.
     let client_port = u16::from_be_bytes(if ingress != 0 {
         flow.destination_port
     } else {
@@ -232,18 +245,17 @@ pub extern "C" fn after_check_global(
     });
     let is_proxy_connection =
         status.contains(ConntrackStatus::PROXIED) && client_port >= Proxy::FIRST_PORT;
-    if flow.tcp_flags & closing_flags != 0
-        && status.contains(ConntrackStatus::UPDATED)
-        && !is_proxy_connection
-    {
-        give_back_global(flow, ingress);
-    }
 
-    if ingress != 0 && is_withheld(skb, flow, tag, status) {
-        Reason::TRIED_ELSEWHERE.0.into()
-    } else {
-        checked
+    let change = match effect {
+        Effect::Withheld => return Reason::TRIED_ELSEWHERE.0.into(),
+        Effect::OpensConnection => OPENED,
+        Effect::None if status.contains(ConntrackStatus::ENDED) => CLOSED,
+        Effect::None => return checked,
+    };
+    if !is_proxy_connection {
+        count_connection_global(flow, ingress, change);
     }
+    checked
 }
 
 /// Returns the tracked handshake that a SYN belongs to, or `None` for other packets.
@@ -266,29 +278,37 @@ pub fn is_tried_again(ctx: &TcContext, flow: &Flow) -> bool {
     })
 }
 
-/// Records a backend's SYN-ACK or refusal in the connection's retry state, if there is any. Returns
-/// true if the reply must be hidden from the client because another backend takes the connection.
+/// Records a backend's SYN-ACK or refusal in the connection's retry state, if there is any.
 #[inline(always)]
-fn is_withheld(skb: *mut __sk_buff, flow: &Flow, tag: u32, status: ConntrackStatus) -> bool {
+fn record_answer(skb: *mut __sk_buff, flow: &Flow, tag: u32, status: ConntrackStatus) -> Effect {
+    let effect_without_handshake = || {
+        if flow.tcp_flags & tcp::SYN != 0 && status.contains(ConntrackStatus::FIRST_REPLY) {
+            Effect::OpensConnection
+        } else {
+            Effect::None
+        }
+    };
     let Some(sequence) = sequence(skb, flow) else {
-        return false;
+        return Effect::None;
     };
     let Some(handshake) = handshake(&flow.destination, sequence) else {
-        return false;
+        return effect_without_handshake();
     };
 
     // Find the connection attempt that went to the replying backend.
     let attempt = try_of_global(handshake, flow) as u32;
     if attempt >= MAX_TRIES.into() {
-        return false;
+        return effect_without_handshake();
     }
 
-    let answer = if flow.tcp_flags & tcp::SYN != 0 {
-        Event::Accepted(attempt)
-    } else {
-        Event::Refused(attempt)
-    };
     let previous_state = state_of(handshake);
+    let answer = if flow.tcp_flags & tcp::SYN == 0 {
+        Event::Refused(attempt)
+    } else if previous_state.needs_limit_check() && is_below_limit_global(flow) == 0 {
+        Event::OverLimit(attempt)
+    } else {
+        Event::Accepted(attempt)
+    };
     let state = apply(handshake, answer);
 
     // If a backend that was tried earlier is the first to accept the connection, send the client's
@@ -302,14 +322,22 @@ fn is_withheld(skb: *mut __sk_buff, flow: &Flow, tag: u32, status: ConntrackStat
         );
     }
 
-    let reaches_client = state.passes(answer);
+    if !state.passes(answer) {
+        return Effect::Withheld;
+    }
+
     // Stop tracking the handshake once a backend's reply reaches the client. If the connection was
     // retried on another backend, keep tracking it, so that late replies to the other attempts can
     // be dropped.
-    if reaches_client && !state.is_redirected() {
+    if !state.is_redirected() {
         remove_handshake(&flow.destination, sequence);
     }
-    !reaches_client
+
+    if state.is_accepted() && !previous_state.is_accepted() {
+        Effect::OpensConnection
+    } else {
+        Effect::None
+    }
 }
 
 /// Returns the index of the connection attempt that went to the backend that sent this reply, or
@@ -386,30 +414,23 @@ pub extern "C" fn return_to_backend_global(
     .into()
 }
 
-/// Stops counting a denied attempt against the connection limit of its backend. Call this before
-/// the denial is recorded in the handshake.
+/// Returns 1 if the backend that has sent `reply` may get another connection.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn refund_denied_global(handshake: *mut Handshake) -> u64 {
+pub extern "C" fn is_below_limit_global(reply: *const Flow) -> u64 {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
-    let Some(handshake) = (unsafe { handshake.as_mut() }) else {
-        return 0;
+    let Some(reply) = (unsafe { reply.as_ref() }) else {
+        return 1;
     };
-    let state = state_of(handshake);
-    if !state.is_refundable() {
-        return 0;
-    }
-
-    let Some(backend) = tried(handshake, state.present()) else {
-        return 0;
-    };
-    allowance(&BackendKey::limit(backend.address, backend.port), 1).into()
+    let key = BackendKey::limit(reply.origin, reply.source_port);
+    allowance(&key, CHECK_ONLY).into()
 }
 
-/// Stops counting a closed connection against the connection limit of its backend.
+/// Counts a connection against the connection limit of its backend, or stops counting it. `change`
+/// is [`OPENED`] or [`CLOSED`]. Always returns 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn give_back_global(flow: *const Flow, is_reply: u32) -> u64 {
+pub extern "C" fn count_connection_global(flow: *const Flow, is_reply: u32, change: i64) -> u64 {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
@@ -418,5 +439,6 @@ pub extern "C" fn give_back_global(flow: *const Flow, is_reply: u32) -> u64 {
         0 => BackendKey::limit(flow.destination, flow.destination_port),
         _ => BackendKey::limit(flow.origin, flow.source_port),
     };
-    allowance(&key, 1).into()
+    adjust_limit(&key, change);
+    0
 }

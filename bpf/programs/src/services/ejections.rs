@@ -20,7 +20,9 @@ use landbridge_bpf_verdict::{
 
 use crate::services::tries::{EXISTING, NEW, Search, find_substitute, redirect_global};
 use crate::services::{Maps as ServiceMaps, service};
-use crate::state::backends::{allowance, client_allowance, has_allowance, is_ejected, observe};
+use crate::state::backends::{
+    TAKE_ONE, allowance, client_allowance, has_allowance, is_ejected, observe,
+};
 use crate::state::handshakes::{is_of_external_client, new_handshake};
 use crate::state::tables::Maps;
 
@@ -69,7 +71,7 @@ pub extern "C" fn admit_node_global(
         backend.port,
     )
     .with_udp(is_udp != 0);
-    let is_admitted = allowance(&key, -1);
+    let is_admitted = allowance(&key, TAKE_ONE);
     if is_udp != 0 {
         observe(&mut key);
     }
@@ -128,7 +130,7 @@ pub extern "C" fn must_leave_backend(
     // An ejected backend loses all its flows. A backend that is being tested for recovery keeps its
     // existing flows, but accepts only a limited number of new flows.
     if has_allowance(&key)
-        && (is_ejected(&key) || (is_new_flow_global(flow, tag) != 0 && !allowance(&key, -1)))
+        && (is_ejected(&key) || (is_new_flow_global(flow, tag) != 0 && !allowance(&key, TAKE_ONE)))
     {
         return 1;
     }
@@ -284,7 +286,7 @@ pub extern "C" fn admit_global(handshake: *const Handshake) -> u64 {
     .with_udp(handshake.frontend.protocol == protocol::UDP);
 
     let is_external = is_of_external_client(handshake);
-    let is_admitted = client_allowance(&mut key, is_external, -1);
+    let is_admitted = client_allowance(&mut key, is_external, TAKE_ONE);
     if is_external {
         key.client = BackendKey::OUTSIDE;
     }

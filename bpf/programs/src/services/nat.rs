@@ -15,7 +15,7 @@ use landbridge_bpf_verdict::{
     conntrack::{is_syn, to_nanoseconds},
     dsr::is_outsider,
     handshake::is_whole_syn,
-    packet::{protocol, tcp},
+    packet::protocol,
     selection::{Request, Services},
     service_nat::{
         self, Candidate, Direct, connection_key, direct_reply_key, entry_of, hairpin_address,
@@ -25,7 +25,7 @@ use landbridge_bpf_verdict::{
 };
 
 use crate::config::is_beside_kube_proxy;
-use crate::packet::answers::{ReadSyn, check_external_reply, give_back_global};
+use crate::packet::answers::{CLOSED, ReadSyn, check_external_reply, count_connection_global};
 use crate::packet::events::trace_translation;
 use crate::packet::policy::to_status;
 use crate::packet::rewrite::{End, rewrite, rewrite_sender};
@@ -247,8 +247,8 @@ fn store_if_new(
 #[inline(always)]
 pub fn track_request(flow: &Flow, backend: u32, has_dsr: bool) -> Result<ConntrackStatus, Reason> {
     let status = to_status(track_request_global(flow, backend, has_dsr.into()))?;
-    if !has_dsr && flow.tcp_flags & tcp::RST != 0 && status.contains(ConntrackStatus::UPDATED) {
-        give_back_global(flow, 0);
+    if !has_dsr && status.contains(ConntrackStatus::ENDED) {
+        count_connection_global(flow, 0, CLOSED);
     }
     Ok(status)
 }

@@ -22,7 +22,7 @@ use crate::config::cluster_shift;
 use crate::packet::answers::{ReadSyn, Syn};
 use crate::services::sockets::{called_service, translation_of_sender};
 use crate::services::{Maps as ServiceMaps, find_service, service};
-use crate::state::backends::{allowance, client_allowance, count_result};
+use crate::state::backends::{CHECK_ONLY, TAKE_ONE, allowance, client_allowance, count_result};
 use crate::state::handshakes::{
     apply, insert_handshake, is_of_external_client, new_handshake, now, remove_handshake, state_of,
     tried,
@@ -34,11 +34,6 @@ use crate::state::tables::{Maps, ipcache_entry};
 pub const EXISTING: u64 = 256;
 /// Result code for a new connection, whose NAT entries are not stored yet.
 pub const NEW: u64 = 257;
-
-/// The quota adjustment that only checks whether a backend may get another connection.
-const CHECK_ONLY: i64 = 0;
-/// The quota adjustment that uses up one of the new connections that a backend may still get.
-const TAKE_ONE: i64 = -1;
 
 /// Whether a pod's TCP packet must go to a backend other than the backend that its socket is
 /// connected to. For a first SYN, this also starts tracking the handshake.
@@ -86,7 +81,10 @@ pub fn redirect(ctx: &impl ReadSyn, flow: &Flow, tag: u16, receiver: &mut Servic
     };
 
     if state_of(handshake).wants_other_backend() && leave_backend_global(handshake) == 0 {
-        remove_handshake_global(ctx.syn(flow).0, flow);
+        // A backend that has got the SYN repeats its SYN-ACK, which still needs the handshake.
+        if !state_of(handshake).is_over_limit() {
+            remove_handshake_global(ctx.syn(flow).0, flow);
+        }
         return Reason::CONNECTION_LIMIT.0.into();
     }
 
@@ -146,10 +144,32 @@ pub extern "C" fn repeated_global(syn: u64, flow: *const Flow) -> u64 {
     let state = state_of(handshake);
     let is_duplicate = now().wrapping_sub(handshake.sent_at) < MIN_TIMEOUT || state.is_skipped();
     if is_duplicate {
-        state.0
-    } else {
-        apply(handshake, Event::Repeated).0
+        return state.0;
     }
+
+    // If a backend has room again after its SYN-ACK was withheld, its attempt starts over.
+    if state.is_over_limit() && has_room_global(handshake) != 0 {
+        handshake.sent_at = now();
+        return apply(handshake, Event::BelowLimit).0;
+    }
+    apply(handshake, Event::Repeated).0
+}
+
+/// Returns 1 if the backend of the current attempt is below its connection limit.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn has_room_global(handshake: *mut Handshake) -> u64 {
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
+    let Some(handshake) = (unsafe { handshake.as_mut() }) else {
+        return 0;
+    };
+    let attempt = state_of(handshake).present();
+    let Some(backend) = tried(handshake, attempt) else {
+        return 0;
+    };
+
+    let key = BackendKey::limit(backend.address, backend.port);
+    allowance(&key, CHECK_ONLY).into()
 }
 
 /// Returns 1 if a connection was retried on a backend other than the backend that its socket is
@@ -247,12 +267,12 @@ pub extern "C" fn begin_global(syn: u64, flow: *const Flow) -> u64 {
     // A connection gets at most one attempt per backend.
     handshake.service = service.service;
     handshake.state = State::new(service.all_backends().min(service.tries.into())).0;
+    handshake.state = State(handshake.state).with_limit(service.has_limit).0;
     // A SYN with data (TCP Fast Open) gets a single attempt, so that its data cannot reach two
-    // backends.
+    // backends. Its SYN-ACK is never withheld, because the backend has already got the data.
     if Syn(syn).has_data() {
         handshake.state = State::new(1).0;
     }
-    handshake.state = State(handshake.state).with_limit(service.has_limit).0;
 
     // Do not send the SYN to the selected backend if outlier detection has ejected it, or if it is
     // at its connection limit.
@@ -293,8 +313,10 @@ pub extern "C" fn remove_handshake_global(syn: u64, flow: *const Flow) -> u64 {
     0
 }
 
-/// Counts a new connection against two quotas of a backend: the quota that outlier detection sets
-/// for this client, and the backend's overall connection limit. Returns 0 if either is used up.
+/// Counts a new connection against the quota that outlier detection sets for this client and
+/// backend, and checks the backend's overall connection limit. Returns 0 if either is used up.
+///
+/// The connection counts against the overall limit only when the backend accepts it.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn take_allowance_global(
@@ -323,7 +345,7 @@ pub extern "C" fn take_allowance_global(
     // the service in the map key before looking up the limit.
     key.client = BackendKey::OUTSIDE;
     key.service = BackendKey::UNKNOWN_SERVICE;
-    u64::from(service.has_limit == 0 || allowance(&key, TAKE_ONE))
+    u64::from(service.has_limit == 0 || allowance(&key, CHECK_ONLY))
 }
 
 /// Moves a connection attempt to the best substitute backend, if there is one. Returns 0 if the
@@ -346,11 +368,15 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
 
     let frontend = handshake.frontend;
     let service = service(&frontend).unwrap_or(core::ptr::null_mut());
-    let substitute_index = find_substitute(service, handshake, Search::RANDOM);
+    let substitute_index = if state.can_move() {
+        find_substitute(service, handshake, Search::RANDOM)
+    } else {
+        None
+    };
     let Some(backend) = substitute_index.and_then(|index| ServiceMaps.backend(index)) else {
-        // No other backend is usable, so keep trying the current backend. If that backend was
-        // skipped as ejected or at its connection limit, refuse the connection instead.
-        if state.is_skipped() {
+        // No other backend is usable, so keep trying the current backend. If that backend is
+        // ejected or at its connection limit, refuse the connection instead.
+        if state.cannot_stay() {
             count_failure(service);
             return 0;
         }
@@ -367,7 +393,7 @@ pub extern "C" fn leave_backend_global(handshake: *mut Handshake) -> u64 {
     };
     next_backend.address = backend.address;
     next_backend.port = backend.port;
-    // Count the connection against the new backend's quotas.
+    // Count the connection against the client's quota for the new backend.
     take_allowance_global(handshake_ptr, service, next_backend);
     handshake.sent_at = now();
     apply(handshake, Event::Moved);

@@ -29,6 +29,11 @@ static ALLOWANCES: ByBackend<Allowance, { BACKEND_KEYS_LEN as usize }> = HashMap
 static OBSERVED: LruHashMap<BackendKey, ObservedBackend, { OBSERVED_LEN as usize }> =
     LruHashMap::new();
 
+/// The quota adjustment that only checks whether a backend may get another connection.
+pub const CHECK_ONLY: i64 = 0;
+/// The quota adjustment that uses up one of the new connections that a backend may still get.
+pub const TAKE_ONE: i64 = -1;
+
 /// The initial value of a statistics entry. It is a static because the stack has no room for it.
 static NO_STATS: ConnectStats = ConnectStats([0; 7]);
 
@@ -190,9 +195,19 @@ pub fn allowance(key: &BackendKey, change: i64) -> bool {
         let connections = &raw mut (*entry).connections;
         let is_allowed =
             connections.read_volatile() > 0 || (*entry).expires_at < bpf_ktime_get_coarse_ns();
-        if change > 0 || change < 0 && is_allowed {
+        if change != CHECK_ONLY && is_allowed {
             add(connections, change);
         }
         is_allowed
+    }
+}
+
+/// Adds `change` to the number of connections that a backend with a connection limit may still get.
+/// The number becomes negative if connections that cannot be refused exceed the limit.
+#[inline(always)]
+pub fn adjust_limit(key: &BackendKey, change: i64) {
+    if let Some(entry) = ALLOWANCES.get_ptr_mut(key) {
+        // SAFETY: the kernel keeps the entry while the program runs.
+        unsafe { add(&raw mut (*entry).connections, change) };
     }
 }

@@ -173,7 +173,7 @@ fn the_status_tells_what_a_packet_is_to_its_connection() {
     assert_eq!(status(true, tcp::SYN, 0), Ok(new));
     assert_eq!(
         status(false, tcp::SYN | tcp::ACK, 1),
-        Ok(updated_reply),
+        Ok(updated_reply.union(ConntrackStatus::FIRST_REPLY)),
         "the first reply"
     );
     assert_eq!(
@@ -255,7 +255,7 @@ fn audit_mode_reports_denied_packets_and_lets_them_and_their_replies_pass() {
     assert_eq!(first, Ok(new.union(ConntrackStatus::AUDITED)));
     assert_eq!(
         status(&tables, reply(tcp::SYN | tcp::ACK), Direction::Egress, 1),
-        Ok(old)
+        Ok(old.union(ConntrackStatus::FIRST_REPLY))
     );
     let established = status(&tables, call(tcp::ACK), Direction::Ingress, 2);
     assert_eq!(

@@ -340,7 +340,7 @@ proptest! {
             } else {
                 let expected = model.get(&key).and_then(|entry| update_entry(entry, Lifetimes::of(key.protocol), flags, now));
                 prop_assert_eq!(table.update(&key, flags, now), expected);
-                if let Some(UpdatedEntry { entry, is_changed: true }) = expected {
+                if let Some(UpdatedEntry { entry, is_changed: true, .. }) = expected {
                     model.insert(key, entry);
                 }
             }

@@ -20,23 +20,36 @@ fn counts(state: State, result: ConnectResult) -> [i64; 3] {
 const NEXT: [Event; 2] = [Event::Repeated, Event::Moved];
 
 #[test]
-fn each_counted_attempt_is_refunded_at_most_once() {
-    let cases: [(&[Event], bool); 8] = [
-        (&[], true),
-        (&[Event::Denied, Event::Repeated], false),
-        (&[Event::Denied, Event::Repeated, Event::Stayed], false),
-        (&[Event::Denied, Event::Repeated, Event::Moved], true),
-        (&[Event::Skipped], false),
-        (&[Event::Skipped, Event::Moved], true),
-        (&[Event::Accepted(0)], false),
-        (&[Event::Refused(0)], false),
-    ];
-    for (events, expected) in cases {
-        let limited = State::new(3).with_limit(1);
-        let state = events.iter().copied().fold(limited, State::after);
-        assert_eq!(state.is_refundable(), expected, "{events:?}");
-        assert!(!after(events).is_refundable(), "{events:?}");
+fn a_backend_at_its_limit_loses_the_connection_without_a_failure() {
+    let last_attempt_is_overdue = [&NEXT[..], &NEXT, &[Event::Repeated]].concat();
+
+    for (earlier_events, attempt) in [(&[][..], 0), (&NEXT, 1), (&last_attempt_is_overdue, 2)] {
+        let answer = Event::OverLimit(attempt);
+        let state = after(&[earlier_events, &[answer, Event::Repeated]].concat());
+
+        assert!(!state.passes(answer) && state.wants_other_backend() && state.cannot_stay());
+        assert_eq!(state.can_move(), attempt < 2);
+        for result in [Accepted, Refused, Unanswered, Failed] {
+            assert_eq!(counts(state, result)[attempt as usize], 0, "{result:?}");
+        }
+
+        assert!(
+            !after(&[earlier_events, &[answer, Event::BelowLimit]].concat()).wants_other_backend()
+        );
+
+        if state.can_move() {
+            let moved = state.after(Event::Moved);
+            assert!(moved.present() == attempt + 1 && !moved.wants_other_backend());
+        }
     }
+}
+
+#[test]
+fn a_late_answer_from_a_backend_at_its_limit_leaves_the_current_attempt_alone() {
+    let state = after(&[&NEXT[..], &[Event::OverLimit(0)]].concat());
+
+    assert!(state.present() == 1 && !state.wants_other_backend());
+    assert_eq!(counts(state, Unanswered), [0; 3]);
 }
 
 #[test]
