@@ -11,6 +11,7 @@ use hyper_util::rt::TokioIo;
 pub(crate) use self::http2::{Http2Connections, Http2Limits, Http2Status, Http2Stream, StreamSlot};
 pub(crate) use self::server_stream::ServerStream;
 use crate::body::BoxError;
+use crate::quota::{guarded, spawn_metered};
 use crate::transport::Transport;
 
 /// Size limit for the headers of a message, and for one read of HTTP/1.
@@ -50,10 +51,10 @@ pub(crate) async fn start_http1<B: OutgoingBody>(
         .allow_obsolete_multiline_headers_in_responses(true)
         .max_headers(MAX_HEADERS)
         .max_buf_size(MAX_HEAD_BYTES as usize)
-        .handshake(TokioIo::new(ServerStream::new(transport)))
+        .handshake(TokioIo::new(ServerStream::new(guarded(transport))))
         .await?;
 
-    tokio::spawn(async move {
+    spawn_metered(async move {
         // A connection error can be ignored here, because the affected request also receives it.
         let _ = connection.with_upgrades().await;
         on_end();

@@ -60,3 +60,4 @@ mod sockets;
 mod sync;
 
 pub use process::{Args, run};
+pub use quota::MeteringAllocator;

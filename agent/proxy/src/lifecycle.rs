@@ -25,6 +25,7 @@ use crate::connection::Connection;
 use crate::gateway;
 use crate::protocols::http::{self, Destination};
 use crate::protocols::{FIRST_BYTES, FIRST_REQUEST_TIMEOUT, Side, kafka, tls, tunnel};
+use crate::quota::charged_to;
 use crate::routes::LocalGateway;
 use crate::rules::Access;
 use crate::sync::when_woken;
@@ -78,6 +79,8 @@ pub(crate) async fn serve(
             }
         }
     };
+
+    let serving = charged_to(Arc::clone(&connection.share.account), serving);
 
     tokio::select! {
         biased;

@@ -3,8 +3,11 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use landbridge_proxy::Args;
+use landbridge_proxy::{Args, MeteringAllocator};
 use tracing::error;
+
+#[global_allocator]
+static ALLOCATOR: MeteringAllocator = MeteringAllocator;
 
 fn main() -> ExitCode {
     let args = Args::parse();

@@ -7,12 +7,14 @@
 //! proportion to the free descriptors, which always leaves some for a newcomer. Switches share their buffers in the same way
 //! (Choudhury and Hahne, "Dynamic Queue Length Thresholds").
 
+mod heap;
 mod memory;
 mod refusals;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use std::{io, iter};
 
@@ -23,6 +25,8 @@ use landbridge_proxy_contract::quotas::ExhaustedQuota;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::warn;
 
+pub use self::heap::MeteringAllocator;
+pub(crate) use self::heap::{MeteredExecutor, charged_to, guarded, spawn_metered};
 pub(crate) use self::memory::{Priority, Reservation, TlsMemory, header_bytes};
 use self::refusals::Refusals;
 use crate::sockets::client_network;
@@ -93,6 +97,9 @@ pub(crate) enum ClientKind {
 struct Quota {
     owner: Owner,
     semaphores: [Arc<Semaphore>; Resource::ALL.len()],
+    /// The [measured](heap) heap memory of the owner's connections. It has the same limit as the
+    /// reserved memory, which estimates mostly the same buffers.
+    heap_bytes: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -108,6 +115,8 @@ pub(crate) struct Account {
     quotas: Vec<Arc<Quota>>,
     namespace: Option<ObjectName>,
     refusals: Arc<Refusals>,
+    /// The [measured](heap) heap memory that is charged to this account.
+    heap_bytes: AtomicUsize,
 }
 
 /// An admitted connection's access to its quotas. The connection counts against them until this is
@@ -207,6 +216,7 @@ impl Quota {
         Arc::new(Self {
             owner: owner.clone(),
             semaphores,
+            heap_bytes: AtomicUsize::new(0),
         })
     }
 
@@ -221,7 +231,14 @@ impl Quota {
     /// Whether the headroom for established traffic would still be free after reserving `bytes`.
     fn keeps_headroom(&self, bytes: usize) -> bool {
         let headroom_bytes = self.owner.limit(Resource::Memory) / HEADROOM_DIVISOR;
-        self.memory().available_permits() >= bytes + headroom_bytes
+        self.free_bytes() >= bytes + headroom_bytes
+    }
+
+    /// Returns the free memory according to the reservations or the measurement, whichever is less.
+    fn free_bytes(&self) -> usize {
+        let limit = self.owner.limit(Resource::Memory);
+        let unused_bytes = limit.saturating_sub(self.heap_bytes.load(Relaxed));
+        unused_bytes.min(self.memory().available_permits())
     }
 
     /// Returns the resource of which too little is left for another connection, if any.
@@ -275,6 +292,7 @@ impl Quotas {
             quotas,
             namespace: namespace.cloned(),
             refusals: Arc::clone(&self.refusals),
+            heap_bytes: AtomicUsize::new(0),
         });
         let mut share = Share {
             connection: Permit::default(),
@@ -352,16 +370,18 @@ impl Share {
 
     /// Whether one of the connection's quotas has less than a quarter of its memory left.
     pub(crate) fn is_short_of_memory(&self) -> bool {
-        self.account.quotas.iter().any(|quota| {
-            quota.memory().available_permits() < quota.owner.limit(Resource::Memory) / 4
-        })
+        self.account
+            .quotas
+            .iter()
+            .any(|quota| quota.free_bytes() < quota.owner.limit(Resource::Memory) / 4)
     }
 
     /// Whether all quotas of the connection have more than three quarters of their memory left.
     pub(crate) fn has_ample_memory(&self) -> bool {
-        self.account.quotas.iter().all(|quota| {
-            quota.memory().available_permits() > quota.owner.limit(Resource::Memory) / 4 * 3
-        })
+        self.account
+            .quotas
+            .iter()
+            .all(|quota| quota.free_bytes() > quota.owner.limit(Resource::Memory) / 4 * 3)
     }
 
     /// Takes one unit of a resource, if all quotas of the connection have a unit left.

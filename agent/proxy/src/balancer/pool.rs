@@ -18,6 +18,7 @@ use crate::http_client::{
     Http2Connections, Http2Limits, Http2Status, INITIAL_BUFFER_BYTES, POOLED_WINDOW_BYTES,
     StreamSlot, start_http1,
 };
+use crate::quota::charged_to;
 use crate::sync::lock;
 use crate::transport::{Transport, cut_unless_finished, cut_when, tapped};
 
@@ -51,7 +52,7 @@ pub(crate) enum Fault {
     Timeout,
     /// The response is not HTTP.
     Invalid,
-    /// The backend or the client has cancelled this request.
+    /// The backend or the client has cancelled this request, or a memory quota has ended it.
     Reset(hyper::Error),
 }
 
@@ -129,7 +130,12 @@ impl Fault {
             }
         }
 
-        if error.is_user() {
+        let is_over_quota = error
+            .source()
+            .and_then(|source| source.downcast_ref::<std::io::Error>())
+            .is_some_and(|cause| cause.kind() == std::io::ErrorKind::OutOfMemory);
+
+        if error.is_user() || is_over_quota {
             Self::Reset(error)
         } else if error.is_parse() {
             Self::Invalid
@@ -235,6 +241,7 @@ impl Pool {
                     .await
                     .map_err(|_| DialError::Refused)
             };
+            let opening = charged_to(sending.hop.account.for_pooled_connection(), opening);
             Box::pin(self.within(sending.connect_timeout, opening)).await?
         };
 
@@ -267,6 +274,7 @@ impl Pool {
             Box::pin(async {
                 let dial = self.dial_pooled(sending);
                 let opening = connections.reserve(sending.dialer, sending.hop, dial, || ());
+                let opening = charged_to(sending.hop.account.for_pooled_connection(), opening);
                 self.within(sending.connect_timeout, opening).await
             })
             .await?

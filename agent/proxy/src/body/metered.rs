@@ -21,7 +21,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::task::JoinHandle;
 
 use super::BoxError;
-use crate::quota::{Account, Reservation, Share};
+use crate::quota::{Account, Reservation, Share, spawn_metered};
 use crate::sync::lock;
 
 /// The size at which the queue is full.
@@ -153,7 +153,7 @@ impl ReadAhead {
 
         // Most small bodies arrive together with their headers, and need no task.
         let is_complete = producing.as_mut().now_or_never().is_some();
-        let producer = (!is_complete).then(|| tokio::spawn(producing));
+        let producer = (!is_complete).then(|| spawn_metered(producing));
 
         Self {
             queue,

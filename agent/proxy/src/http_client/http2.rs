@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hyper::client::conn::http2::{Builder, Connection as Driver, SendRequest};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{sleep, timeout};
@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{MAX_HEAD_BYTES, OutgoingBody, SEND_BUFFER_BYTES};
 use crate::dialer::{DialError, Dialer, Hop};
+use crate::quota::{MeteredExecutor, guarded, spawn_metered};
 use crate::sync::when_woken;
 use crate::transport::{Tap, Transport, cut_when, tapped};
 
@@ -179,13 +180,13 @@ impl<B: OutgoingBody> Connection<B> {
         // Abort the connection if this future is dropped before the server's SETTINGS arrive.
         let abort_on_drop = frozen.clone().drop_guard();
 
-        let transport = tapped(transport, ReadCounter(Arc::clone(&status)));
+        let transport = tapped(guarded(transport), ReadCounter(Arc::clone(&status)));
         let transport = cut_when(transport, async move {
             frozen.cancelled().await;
             "the server process does not respond"
         });
 
-        let (sender, driver) = Builder::new(TokioExecutor::new())
+        let (sender, driver) = Builder::new(MeteredExecutor)
             .initial_max_send_streams(0)
             .initial_stream_window_size(limits.stream_window_bytes)
             .initial_connection_window_size(limits.connection_window_bytes())
@@ -212,14 +213,14 @@ impl<B: OutgoingBody> Connection<B> {
         status.server_max_streams.store(server_limit, Relaxed);
         abort_on_drop.disarm();
 
-        tokio::spawn(Self::drive(driver, Arc::clone(&status), prober, on_end));
+        spawn_metered(Self::drive(driver, Arc::clone(&status), prober, on_end));
         Ok(Self { sender, status })
     }
 
     /// Runs an HTTP/2 connection until it closes. Keeps the server's stream limit in `status` up to
     /// date, and aborts the connection if the server process stops responding.
     async fn drive(
-        mut driver: Driver<TokioIo<Transport>, B, TokioExecutor>,
+        mut driver: Driver<TokioIo<Transport>, B, MeteredExecutor>,
         status: Arc<Http2Status>,
         prober: Prober,
         on_end: impl FnOnce() + Send + 'static,

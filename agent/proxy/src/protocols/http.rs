@@ -32,7 +32,7 @@ use hyper::http::request::Parts;
 use hyper::server::conn::{http1, http2};
 use hyper::upgrade::OnUpgrade;
 use hyper::{Request, Response};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
@@ -46,6 +46,7 @@ use crate::connection::{Connection, Grant};
 use crate::http_client::{
     Http2Limits, Http2Status, MAX_HEAD_BYTES, MAX_HEADERS, SEND_BUFFER_BYTES, ServerStream,
 };
+use crate::quota::{MeteredExecutor, guarded};
 use crate::routes::GatewayPort;
 use crate::sync::{lock, when_woken};
 use crate::transport::{PeerState, SharedTransport, Stream as _, Transport};
@@ -157,7 +158,8 @@ pub(crate) async fn serve(
         Destination::Service { service, tag } => Forwarding::Service { service, tag },
         Destination::Gateway(port) => Forwarding::Gateway(port),
     };
-    let session = Arc::new(Session::new(connection, forwarding, client.transport));
+    let transport = guarded(client.transport);
+    let session = Arc::new(Session::new(connection, forwarding, transport));
     let stream = ClientStream::new(
         session.client.clone(),
         client.unread.freeze(),
@@ -237,7 +239,7 @@ impl Session {
             }
         }
 
-        let served = http2::Builder::new(TokioExecutor::new())
+        let served = http2::Builder::new(MeteredExecutor)
             .max_concurrent_streams(HTTP2_LIMITS.max_streams)
             .initial_stream_window_size(HTTP2_LIMITS.stream_window_bytes)
             .initial_connection_window_size(HTTP2_LIMITS.connection_window_bytes())

@@ -23,7 +23,7 @@ use super::fixture::{
 use super::gateway;
 use crate::connection::Connection;
 use crate::lifecycle::{Mode, serve};
-use crate::quota::{ClientKind, Quotas, Reservation, Share};
+use crate::quota::{ClientKind, Quotas, Reservation, Share, charged_to};
 use crate::transport::memory::pipe;
 use crate::transport::{PeerState, Transport};
 
@@ -171,6 +171,23 @@ impl Scene {
         }
     }
 
+    /// Allocates memory on behalf of other pods in the namespace `greedy`, until `free_bytes` of its
+    /// quota are left. The pages are never touched, so they need no physical memory.
+    async fn fill_heap_of_namespace(&mut self, free_bytes: usize) -> Vec<Vec<u8>> {
+        let mut buffers = Vec::new();
+
+        for pod in 100..104 {
+            let ends = Intercepted {
+                server: backend(pod),
+                ..self.ends(pod)
+            };
+            let account = Arc::clone(&self.admit("greedy", &ends).unwrap().account);
+            let allocate = async { Vec::with_capacity(((2 << 30) - free_bytes) / 4) };
+            buffers.push(charged_to(account, allocate).await);
+        }
+        buffers
+    }
+
     fn connect(&mut self, namespace: &str, pod: u8) -> Option<Transport> {
         let ends = self.ends(pod);
         let share = self.admit(namespace, &ends)?;
@@ -298,6 +315,53 @@ async fn unread_http2_data_stays_within_the_memory_quota_of_its_client() {
         .assert_flood_is_limited(&greedy, Transfer::Upload, 32 << 20)
         .await;
     scene.assert_reported("10.1.0.1 in namespace greedy");
+}
+
+/// The HTTP/2 library keeps a queue entry for each message, which is larger than a short message.
+#[tokio::test(start_paused = true)]
+async fn the_queues_for_unread_short_messages_stay_within_the_memory_quota() {
+    const FREE_BYTES: usize = 1 << 20;
+    const MESSAGE: &[u8] = &[0; 32];
+    // The messages fit into the window of one stream, and into an eighth of the free memory.
+    const MESSAGES: usize = 4_000;
+
+    for path in [Path::Direct, Path::Balanced] {
+        for transfer in [Transfer::Upload, Transfer::Download] {
+            let case = format!("{path:?} {transfer:?}");
+            let mut scene = Scene::new(path);
+            let greedy = scene.connect_http2("greedy", 1).await;
+            let _buffers = scene.fill_heap_of_namespace(FREE_BYTES).await;
+            assert!(scene.connect("greedy", 2).is_none(), "{case}");
+
+            let mut sent_bytes = 0;
+            while let Some(sender) = scene.open(&greedy, transfer).await {
+                for _ in 0..MESSAGES {
+                    let _ = sender.send_data(Bytes::from_static(MESSAGE), false);
+                }
+                sleep(STANDSTILL).await;
+
+                sent_bytes += MESSAGES * MESSAGE.len();
+                assert!(sent_bytes < FREE_BYTES / 2, "{case}: nothing was refused");
+
+                // A balanced request gets a new server connection if the last one was closed.
+                let reset = poll_fn(|context| sender.poll_reset(context));
+                if timeout(STANDSTILL, reset).await.is_ok() {
+                    break;
+                }
+            }
+            assert!(sent_bytes > 0, "{case}");
+            scene.assert_reported("namespace greedy");
+            for counts in scene.node.context.directory.take_results() {
+                assert_eq!(counts.parts().1.server_errors, 0, "{case}");
+            }
+
+            let other = scene.connect_http2("shop", 2).await;
+            assert!(
+                scene.stall_stream(&other, transfer).await.is_some(),
+                "{case}"
+            );
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -29,6 +29,7 @@ use crate::balancer::{Attempt, Fault, PooledBody, Service};
 use crate::body::{BoxError, Replay, Revocable};
 use crate::connection::{Connection, Selection};
 use crate::dialer::{DialError, Hop};
+use crate::quota::spawn_metered;
 use crate::sockets::Origin;
 
 /// Time limit for a mirrored request, including its response.
@@ -331,7 +332,7 @@ pub(super) fn spawn_mirror(
 
     // The mirror task can run detached: the service's request limit bounds the number of
     // such tasks, and the timeout bounds their lifetime.
-    tokio::spawn(timeout(MIRROR_TIMEOUT, mirror));
+    spawn_metered(timeout(MIRROR_TIMEOUT, mirror));
 }
 
 /// Sends a mirrored request to one backend, without retries, and discards the response. Returns
