@@ -51,7 +51,8 @@ impl CiliumConfirmer {
         }
     }
 
-    /// Adds the current epoch to `samples`, and confirms the latest sample that is old enough.
+    /// Adds the current epoch to `samples`, and confirms the latest sample that is old enough. A
+    /// peer that watches for the first time gets the current epoch.
     async fn check(&self, samples: &mut VecDeque<Sample>) -> Result<(), ClientError> {
         let peers = self.cilium_peers();
         if peers.is_empty() {
@@ -65,16 +66,19 @@ impl CiliumConfirmer {
         });
 
         let old_count = samples.partition_point(|sample| sample.read_at.elapsed() >= DELIVERY_TIME);
-        let Some(delivered) = samples.drain(..old_count).next_back() else {
-            return Ok(());
-        };
+        let delivered = samples.drain(..old_count).next_back();
 
         for peer in peers {
             let user = User::Remote(peer.clone()).common_name(&self.cluster);
-            let watching_since = self.watching_users.watching_since(&user);
-            if watching_since.is_some_and(|since| since <= delivered.read_at) {
-                self.confirm(&peer, delivered.epoch, epoch.number).await?;
-            }
+            let Some(watching_since) = self.watching_users.watching_since(&user) else {
+                continue;
+            };
+
+            let delivered_epoch = match &delivered {
+                Some(sample) if watching_since <= sample.read_at => sample.epoch,
+                _ => 0,
+            };
+            self.confirm(&peer, delivered_epoch, epoch.number).await?;
         }
         Ok(())
     }
@@ -98,8 +102,9 @@ impl CiliumConfirmer {
         let key = Confirmations::copy_key(peer).to_string();
         let stored: Confirmations = read(&self.store, &key).await?;
 
-        // A peer counts as up to date until its first confirmation. Starting with an earlier epoch
-        // would cut the connections that the peer has established in the meantime.
+        // A peer counts as up to date until its first confirmation, so it gets one as soon as it
+        // starts to watch. It has just listed the records, and an earlier epoch would cut its
+        // connections to pods with reused addresses.
         let epoch = if stored.epoch == 0 {
             current_epoch
         } else {
