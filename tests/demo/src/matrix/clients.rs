@@ -6,6 +6,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use self::Balancing::{ConnectionLimit, Maglev};
 use self::Frontend::{Balanced, ClusterIp, Dsr, Gateway, HostNetwork, Import, NodePort};
 use self::Policy::{EgressRule, IngressRule, Mtls, Port};
 use self::Protocol::{Dns, Grpc, GrpcStream, Http, Https, Tcp, Tls, Udp, WebSocket};
@@ -35,6 +36,8 @@ pub const CLIENTS: &[Client] = &[
     client("gateway-tls",     Gateway,     Tls,        Port,        "an external client of a TLSRoute, with passthrough"),
     client("gateway-tcp",     Gateway,     Tcp,        Port,        "an external client of a TCPRoute"),
     client("gateway-udp",     Gateway,     Udp,        Port,        "an external client of a UDPRoute"),
+    client("maglev",          NodePort,    Tcp,        Port,        "`node-port`, with Maglev and cluster weights").with(Maglev),
+    client("limited",         ClusterIp,   Tcp,        Port,        "`tcp`, with `max-connections`").with(ConnectionLimit),
     admin("admin-tcp",        ClusterIp,   Tcp,        Port,        "`tcp`, allowed only for `role: admin`"),
     admin("admin-ingress",    ClusterIp,   Http,       IngressRule, "`ingress-rule`, to a path for `role: admin`"),
     admin("admin-egress",     ClusterIp,   Http,       EgressRule,  "`egress-rule`, to a path for `role: admin`"),
@@ -54,6 +57,7 @@ pub struct Client {
     pub(super) frontend: Frontend,
     pub(super) protocol: Protocol,
     pub(super) policy: Policy,
+    pub(super) balancing: Balancing,
     /// Whether policies allow its requests only while the client pod has the label `role: admin`.
     pub(super) needs_admin_role: bool,
 }
@@ -105,6 +109,15 @@ pub(super) enum Policy {
     EgressRule,
     /// The proxies on both nodes authenticate each other.
     Mtls,
+}
+
+/// The load balancing settings of a client's service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Balancing {
+    Default,
+    /// Consistent hashing, with a different weight for each cluster.
+    Maglev,
+    ConnectionLimit,
 }
 
 /// Where a client runs.
@@ -165,6 +178,7 @@ const fn client(
         frontend,
         protocol,
         policy,
+        balancing: Balancing::Default,
         needs_admin_role: false,
     }
 }
@@ -183,6 +197,10 @@ const fn admin(
 }
 
 impl Client {
+    const fn with(self, balancing: Balancing) -> Self {
+        Self { balancing, ..self }
+    }
+
     /// Finds a kind of client by its name.
     ///
     /// # Errors

@@ -31,7 +31,7 @@ const AGENT_STATUS_ADDRESS: &str = "127.0.0.1:9879";
 pub enum Fault {
     /// Nothing fails
     None,
-    /// A pod that policies deny calls the same services as the client pod
+    /// A pod that policies deny calls the same services as the client pod, and floods the service with a connection limit
     DeniedClient,
     /// A pod of another namespace on the clients' node has DNS rules for 5,200 ports
     GreedyTenant,

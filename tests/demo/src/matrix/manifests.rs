@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde_json::{Value, json};
 
-use super::clients::{Backend, CLIENTS, Client, Frontend, Origin, Policy, Protocol};
+use super::clients::{Backend, Balancing, CLIENTS, Client, Frontend, Origin, Policy, Protocol};
 use super::probe::{Certificate, SERVER_NAME};
 use super::scene::CLIENT_NODE;
 
@@ -239,6 +239,15 @@ pub(super) fn service(client: Client, name: &str, cluster: Backend) -> Vec<Value
         }
         Frontend::Gateway if has_clients => objects.push(route(client, name)),
         _ => {}
+    }
+
+    match client.balancing {
+        Balancing::Default => {}
+        Balancing::Maglev => {
+            annotations["service.cilium.io/lb-algorithm"] = "maglev".into();
+            annotations["landbridge.io/weights"] = "a=3, b=4, c=5".into();
+        }
+        Balancing::ConnectionLimit => annotations["landbridge.io/max-connections"] = "20".into(),
     }
 
     service["metadata"]["annotations"] = annotations;

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 use landbridge_lab::{Host, Process, WAIT_TIMEOUT, try_wait_until};
 
 use super::Settings;
-use super::clients::{Backend, Cell, Client, Lifetime, Origin};
+use super::clients::{Backend, Balancing, Cell, Client, Lifetime, Origin};
 use super::probe::{Probe, Role, Sample};
 use super::scene::{STRANGER_POD, Scene};
 
@@ -19,6 +19,8 @@ const LONG_LIVED_INTERVAL: Duration = Duration::from_secs(1);
 const PINNED_TIMEOUTS: u32 = 8;
 /// The time between two connections of the denied pod, for each of its cells.
 const STRANGER_INTERVAL: Duration = Duration::from_secs(1);
+/// The same time for a service with a connection limit. The attempts would use up the limit if they counted.
+const STRANGER_FLOOD_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The running clients. They end when this is dropped.
 pub(super) struct Traffic {
@@ -79,7 +81,10 @@ impl Traffic {
             |cell: Cell| cell.lifetime == Lifetime::New && cell.client.origin() == Origin::Pod;
         let mut probes = self.probes(scene, settings, is_wanted)?;
         for probe in &mut probes {
-            probe.interval = STRANGER_INTERVAL;
+            probe.interval = match self.records[probe.cell].cell.client.balancing {
+                Balancing::ConnectionLimit => STRANGER_FLOOD_INTERVAL,
+                Balancing::Default | Balancing::Maglev => STRANGER_INTERVAL,
+            };
         }
 
         let pod = scene.cluster(Backend::A).pod(STRANGER_POD)?.host();

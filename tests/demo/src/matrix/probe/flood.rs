@@ -11,17 +11,26 @@ use super::REFUSED;
 use crate::layer7::Client;
 
 /// The pause after a refused connection. `status` reports a quota only while the proxy keeps refusing connections.
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Opens one connection after another until the process is killed.
+/// How many connections are opened at the same time. One at a time takes minutes on a busy machine.
+const THREADS: usize = 16;
+
+/// Opens connections until the process is killed.
 pub(super) fn run(target: SocketAddr) -> anyhow::Result<()> {
+    for _ in 1..THREADS {
+        thread::spawn(move || leak_connections(target));
+    }
+    leak_connections(target)
+}
+
+fn leak_connections(target: SocketAddr) -> anyhow::Result<()> {
     let mut open_connections = Vec::new();
     loop {
         match connect(target) {
             Ok(connection) => open_connections.push(connection),
             Err(error) => {
-                let count = open_connections.len();
-                print_line(format!("{REFUSED} after {count} connections: {error}"))?;
+                print_line(format!("{REFUSED}: {error}"))?;
                 thread::sleep(RETRY_INTERVAL);
             }
         }
