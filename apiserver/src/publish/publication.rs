@@ -13,6 +13,7 @@ mod address_owners;
 mod affected;
 mod authentication;
 mod prefilters;
+mod service_budgets;
 mod stored_records;
 mod wanted_labels;
 
@@ -35,16 +36,18 @@ use landbridge_objects::gateway::Plan;
 use landbridge_objects::identities::{IdentityAllocator, identity_labels, labels_with};
 use landbridge_objects::label_keys::NAMESPACE_LABEL;
 use landbridge_objects::selectors::labels_besides_identities;
-use landbridge_objects::{ClusterIps, EndpointSlice, Objects, Pod, PolicyName};
+use landbridge_objects::{ClusterIps, EndpointSlice, Objects, Pod, PolicyName, Service};
 
 use self::address_owners::AddressOwners;
 use self::affected::affected;
+use self::service_budgets::{ServiceBudgets, ServiceSize};
 use self::stored_records::StoredRecords;
 use super::cilium_peers::CiliumPeers;
 use super::keys::{ProtectedRecords, in_order};
 use super::policies::{isolating_record, policy_records, published_records};
 use super::records::{
     ClusterFacts, MAX_RECORD_BYTES, Records, allocation_records, canaries, cluster_records,
+    largest_record_bytes, total_record_bytes,
 };
 use super::services::ServiceBackends;
 
@@ -110,6 +113,7 @@ pub struct Publication {
     peer_stores: BTreeMap<IpAddr, ClusterName>,
     /// The keys of the endpoint slices that are published for each service.
     slice_keys: BTreeMap<NamespacedName, Vec<String>>,
+    service_budgets: ServiceBudgets,
     gateways: Arc<Plan>,
     stored: StoredRecords,
     pending: PendingWork,
@@ -151,6 +155,7 @@ impl Publication {
             cilium: CiliumPeers::default(),
             peer_stores: BTreeMap::new(),
             slice_keys: BTreeMap::new(),
+            service_budgets: ServiceBudgets::default(),
             gateways: Arc::default(),
             stored: StoredRecords::new(hashes),
             pending: PendingWork {
@@ -293,6 +298,9 @@ impl Publication {
                 self.pending
                     .earlier_keys
                     .extend(self.slice_keys.remove(name).unwrap_or_default());
+                if !self.objects.services.contains_key(name) {
+                    self.service_budgets.remove(name);
+                }
             }
             self.pending
                 .earlier_keys
@@ -647,7 +655,13 @@ impl Publication {
             .collect();
         let nodes = nodes.into_iter().map(|(name, _)| Subject::Node(name));
         let pods = pods.into_iter().map(|(name, _)| Subject::Pod(name));
-        let services = services.into_iter().map(|(name, _)| Subject::Service(name));
+
+        // Published services come first, so that they keep their part of their namespace's budget
+        // after another replica has taken over.
+        let mut services: Vec<_> = services.into_iter().map(|(name, _)| name).collect();
+        services.sort_by_cached_key(|name| !self.is_published(name));
+        let services = services.into_iter().map(Subject::Service);
+
         let unreadable = self.objects.unreadable_policies.clone().into_iter();
         let policies = policies
             .into_iter()
@@ -697,7 +711,7 @@ impl Publication {
     /// from the store to `upserts`.
     fn update(&mut self, subject: Subject, upserts: &mut Vec<(String, Vec<u8>)>) {
         let Records {
-            records,
+            mut records,
             mut problems,
         } = self.records(&subject);
         let is_waiting_for_identity = records.is_empty() && self.lacks_identity(&subject);
@@ -715,6 +729,13 @@ impl Publication {
             self.stored.confirm(&NodeKeys::key(name).to_string());
         }
         if let Subject::Service(name) = &subject {
+            if let Err(reason) = self.admit_service(name, &records) {
+                // The previous records are deleted, because they would keep listing backends whose
+                // addresses other pods may get.
+                let keys = records.drain(..).map(|(key, _)| key);
+                self.pending.earlier_keys.extend(keys);
+                problems.push(format!("service {name} is not published: {reason}"));
+            }
             self.track_slice_keys(name, &records);
         }
 
@@ -742,6 +763,33 @@ impl Publication {
         } else {
             self.problems.insert(subject, problems);
         }
+    }
+
+    /// Charges the `records` of a service to its namespace. Returns the reason if they must not be
+    /// published.
+    fn admit_service(
+        &mut self,
+        name: &NamespacedName,
+        records: &[(String, Vec<u8>)],
+    ) -> Result<(), String> {
+        if records.is_empty() {
+            self.service_budgets.remove(name);
+            return Ok(());
+        }
+
+        let largest_bytes = largest_record_bytes(records);
+        if largest_bytes > MAX_RECORD_BYTES {
+            self.service_budgets.remove(name);
+            return Err(format!(
+                "it has {largest_bytes} bytes even without backends, and the limit is \
+                 {MAX_RECORD_BYTES}; use fewer ports or labels"
+            ));
+        }
+
+        let size = ServiceSize::of(records, &self.facts.origin.keyspace);
+        self.service_budgets
+            .admit(name, size)
+            .map_err(|error| error.to_string())
     }
 
     /// Remembers the store keys of the endpoint slices among a service's new `records`, and makes
@@ -967,10 +1015,10 @@ impl Publication {
             .collect::<Vec<_>>();
         let policy = self.objects.service_policy(service);
         let settings = policy.map(|(policy, _)| &policy.failover);
-        let backends = ServiceBackends::new(service, settings, slices.iter().map(AsRef::as_ref));
+        let mut backends =
+            ServiceBackends::new(service, settings, slices.iter().map(AsRef::as_ref));
 
-        let local_service = backends.local(&self.facts);
-        records.landbridge(&LocalService::key(name), &local_service);
+        *records = self.encode_fitting_service(service, &mut backends);
         records.problems.extend(backends.problems(&self.facts));
 
         if let Some((applied_policy, Some(ignored_policy))) = policy {
@@ -981,9 +1029,54 @@ impl Publication {
                  them select it"
             ));
         }
+    }
+
+    /// Leaves out backends until each record of a service fits into the store, and returns the
+    /// records. A published service also has to fit into the budget of its namespace, because
+    /// refusing it would cut off its clients.
+    fn encode_fitting_service(
+        &self,
+        service: &Service,
+        backends: &mut ServiceBackends<'_>,
+    ) -> Records {
+        let room_bytes = if self.is_published(&service.name) {
+            self.service_budgets.room_for(&service.name)
+        } else {
+            usize::MAX
+        };
+
+        loop {
+            let records = self.encode_service(service, backends);
+            let count = backends.address_count();
+            let largest_bytes = largest_record_bytes(&records.records);
+            let total_bytes = total_record_bytes(&records.records);
+
+            // The size of a record is roughly proportional to its number of backends.
+            let count_for_record = count * MAX_RECORD_BYTES / largest_bytes;
+            let count_for_budget = count.saturating_mul(room_bytes) / total_bytes;
+            let fitting_count = count_for_record.min(count_for_budget);
+            if fitting_count >= count {
+                return records;
+            }
+
+            // Leaving out a few more backends than necessary saves further rounds.
+            backends.truncate(fitting_count - fitting_count / 64);
+        }
+    }
+
+    fn is_published(&self, service: &NamespacedName) -> bool {
+        self.stored
+            .contains(&LocalService::key(service).to_string())
+    }
+
+    /// Returns the records of a service for this cluster's agents and for other clusters.
+    fn encode_service(&self, service: &Service, backends: &ServiceBackends<'_>) -> Records {
+        let mut records = Records::default();
+        let local_service = backends.local(&self.facts);
+        records.landbridge(&LocalService::key(&service.name), &local_service);
 
         if let Some(exported) = backends.exported(&self.cilium)
-            && self.objects.is_global(&name.namespace)
+            && self.objects.is_global(&service.name.namespace)
         {
             let origin = &self.facts.origin;
             records.add(
@@ -1007,6 +1100,7 @@ impl Publication {
                 );
             }
         }
+        records
     }
 
     /// Returns messages that explain which objects could not be published as declared, and why.
@@ -1034,6 +1128,13 @@ impl Iterator for Writes<'_> {
         let mut upserts = Vec::new();
         while upserts.len() < BATCH_RECORDS {
             let Some(subject) = subjects.next() else {
+                // The changes of this reconciliation may have made room for refused services.
+                let admitted = self.publication.service_budgets.admit_waiting();
+                if !admitted.is_empty() {
+                    *subjects = Box::new(admitted.into_iter().map(Subject::Service));
+                    continue;
+                }
+
                 self.subjects = None;
                 if self.compares_all {
                     upserts.extend(self.publication.changed_cluster_records(self.now));

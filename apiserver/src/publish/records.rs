@@ -44,6 +44,18 @@ pub struct ClusterFacts {
 /// Maximum size of a record. The store refuses requests of more than 1.5 MiB, as etcd does.
 pub(super) const MAX_RECORD_BYTES: usize = 1 << 20;
 
+/// Returns the size of the largest value among `records`, which are keys and values.
+pub(super) fn largest_record_bytes(records: &[(String, Vec<u8>)]) -> usize {
+    let sizes = records.iter().map(|(_, value)| value.len());
+    sizes.max().unwrap_or_default()
+}
+
+/// Returns the size of all keys and values of `records`.
+pub(super) fn total_record_bytes(records: &[(String, Vec<u8>)]) -> usize {
+    let sizes = records.iter().map(|(key, value)| key.len() + value.len());
+    sizes.sum()
+}
+
 /// The encoded store records that were computed for an object, and the problems found on the way.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Records {

@@ -14,6 +14,11 @@ use landbridge_objects::{Endpoint, EndpointSlice, FailoverSettings, Service};
 use super::cilium_peers::CiliumPeers;
 use super::records::ClusterFacts;
 
+/// The largest number of ports, summed over all backends, that are collected for a service. No more
+/// fit into a record. A small endpoint slice can have millions, because its ports apply to each of
+/// its addresses.
+const MAX_BACKEND_PORTS: usize = 1 << 15;
+
 /// A service with the backends of all its endpoint slices.
 pub(super) struct ServiceBackends<'a> {
     service: &'a Service,
@@ -21,6 +26,8 @@ pub(super) struct ServiceBackends<'a> {
     /// The backends by IP. An IP has several backends if several pods use the host network of one
     /// node.
     backends: BTreeMap<IpAddr, Vec<ServiceBackend>>,
+    /// The number of backend addresses that are left out, because the service is too large.
+    omitted_addresses: usize,
 }
 
 struct ServiceBackend {
@@ -47,18 +54,24 @@ impl<'a> ServiceBackends<'a> {
             service,
             balance,
             backends: BTreeMap::new(),
+            omitted_addresses: 0,
         };
         let is_headless = service.cluster_ips.is_headless();
+        let slices: Vec<_> = slices
+            .filter(|slice| is_headless || !slice.is_headless || service.export.is_some())
+            .collect();
+
+        let omitted = surplus_addresses(&slices);
+        service_backends.omitted_addresses = omitted.len();
         for slice in slices {
-            if is_headless || !slice.is_headless || service.export.is_some() {
-                service_backends.add(slice);
-            }
+            service_backends.add(slice, &omitted);
         }
         service_backends
     }
 
     /// Adds the endpoints of an endpoint slice to the service's backends, and merges duplicates.
-    fn add(&mut self, slice: &EndpointSlice) {
+    /// Skips the `omitted` addresses.
+    fn add(&mut self, slice: &EndpointSlice, omitted: &BTreeSet<IpAddr>) {
         let ports = slice.ports.iter().filter_map(|(name, (protocol, port))| {
             Some((
                 self.port_name(name)?.to_owned(),
@@ -72,6 +85,10 @@ impl<'a> ServiceBackends<'a> {
 
         for endpoint in &slice.endpoints {
             for address in &endpoint.addresses {
+                if omitted.contains(address) {
+                    continue;
+                }
+
                 let backend = ServiceBackend::new(endpoint, ports.clone());
                 let known = self.backends.entry(*address).or_default();
                 match known.iter_mut().find(|known| known.is_same(&backend)) {
@@ -80,6 +97,23 @@ impl<'a> ServiceBackends<'a> {
                 }
             }
         }
+    }
+
+    pub(super) fn address_count(&self) -> usize {
+        self.backends.len()
+    }
+
+    /// Keeps only the backends at `count` addresses, and prefers ready backends.
+    pub(super) fn truncate(&mut self, count: usize) {
+        let mut ranked: Vec<_> = std::mem::take(&mut self.backends).into_iter().collect();
+        ranked.sort_by_cached_key(|(address, backends)| {
+            let is_ready = backends.iter().any(|backend| backend.local.ready);
+            rank(*address, is_ready)
+        });
+
+        self.omitted_addresses += ranked.len().saturating_sub(count);
+        ranked.truncate(count);
+        self.backends = ranked.into_iter().collect();
     }
 
     /// Maps the port name of an endpoint slice to the service's port name. Returns `None` if a
@@ -347,7 +381,18 @@ impl<'a> ServiceBackends<'a> {
             )
         });
 
+        let size_problem = (self.omitted_addresses > 0).then(|| {
+            format!(
+                "service {name} uses only {} of its {} backend addresses, because more do not fit \
+                 into its record or into the budget of its namespace; split the service, or use \
+                 fewer ports",
+                self.address_count(),
+                self.address_count() + self.omitted_addresses
+            )
+        });
+
         [
+            size_problem,
             slice_sync_problem,
             self.sctp_problem(),
             self.port_name_problem(),
@@ -409,6 +454,57 @@ impl<'a> ServiceBackends<'a> {
             ))
         })
     }
+}
+
+/// Returns the position of a backend among the backends of a service that is too large. The first
+/// backends are kept.
+fn rank(address: IpAddr, is_ready: bool) -> impl Ord {
+    let bits: u128 = match address {
+        IpAddr::V4(address) => address.to_bits().into(),
+        IpAddr::V6(address) => address.to_bits(),
+    };
+
+    // Sorting by the reversed bits mixes nodes and IP families. It also keeps nearly the same
+    // backends when others come and go.
+    (!is_ready, bits.reverse_bits())
+}
+
+/// Returns the addresses to leave out, so that the other backends have at most
+/// [`MAX_BACKEND_PORTS`] ports.
+fn surplus_addresses(slices: &[&EndpointSlice]) -> BTreeSet<IpAddr> {
+    struct Entry {
+        address: IpAddr,
+        is_ready: bool,
+        port_count: usize,
+    }
+
+    let entries = || {
+        slices.iter().flat_map(|slice| {
+            slice.endpoints.iter().flat_map(|endpoint| {
+                endpoint.addresses.iter().map(|address| Entry {
+                    address: *address,
+                    is_ready: endpoint.ready,
+                    port_count: slice.ports.len().max(1),
+                })
+            })
+        })
+    };
+    if entries().map(|entry| entry.port_count).sum::<usize>() <= MAX_BACKEND_PORTS {
+        return BTreeSet::new();
+    }
+
+    let mut ranked: Vec<_> = entries().collect();
+    ranked.sort_by_key(|entry| rank(entry.address, entry.is_ready));
+
+    let mut surplus = BTreeSet::new();
+    let mut total_ports = 0;
+    for entry in ranked {
+        total_ports += entry.port_count;
+        if total_ports > MAX_BACKEND_PORTS {
+            surplus.insert(entry.address);
+        }
+    }
+    surplus
 }
 
 impl ServiceBackend {

@@ -11,6 +11,7 @@ mod policies;
 mod publication;
 mod reported_endpoints;
 mod reuse;
+mod service_records;
 mod services;
 mod shared_pools;
 mod support;

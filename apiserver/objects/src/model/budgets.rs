@@ -40,6 +40,13 @@ pub enum Resource {
     /// The number of health check node ports. The agent opens a listening socket for each port.
     HealthCheckPorts,
     ExternalAddresses,
+    /// The size of the store records of services, including their backends. Every agent loads them.
+    ServiceBytes,
+    /// The number of services that other clusters read. This and the next two budgets are half of
+    /// what a peer accepts from the whole cluster.
+    SharedServices,
+    Exports,
+    ExportBytes,
     Identities,
 }
 
@@ -53,13 +60,15 @@ impl Resource {
             Self::ConsumerPorts => 128,
             Self::HealthCheckPorts => 256,
             Self::Listeners => 512,
+            Self::Exports => 1000,
             Self::RoutePatterns | Self::ExternalAddresses => 1024,
             Self::PolicyPorts => 2048,
+            Self::SharedServices => 10_000,
             Self::Identities => 16_384,
             Self::RouteMatches => 65_536,
-            Self::CertificateBytes | Self::RouteBytes => 8 << 20,
+            Self::CertificateBytes | Self::RouteBytes | Self::ExportBytes => 8 << 20,
             Self::PolicyBytes => 16 << 20,
-            Self::RegexBytes => 64 << 20,
+            Self::RegexBytes | Self::ServiceBytes => 64 << 20,
         }
     }
 
@@ -80,6 +89,10 @@ impl Resource {
             Self::ConsumerPorts => "routed ports of other namespaces",
             Self::HealthCheckPorts => "health check node ports",
             Self::ExternalAddresses => "external addresses",
+            Self::ServiceBytes => "bytes of services and their backends",
+            Self::SharedServices => "services that are shared with other clusters",
+            Self::Exports => "ServiceExports",
+            Self::ExportBytes => "bytes of ServiceExports",
             Self::Identities => "identities",
         }
     }
@@ -166,5 +179,29 @@ impl Budgets {
         usage.amounts = amounts;
         usage.shared.extend(cost.shared.keys().cloned());
         Ok(())
+    }
+
+    /// Returns how much of a resource a namespace has left.
+    pub fn remaining(&self, namespace: &ObjectName, resource: Resource) -> usize {
+        let usage = self.0.get(namespace);
+        let used = usage.and_then(|usage| usage.amounts.get(&resource));
+        resource.limit() - used.copied().unwrap_or_default()
+    }
+
+    /// Returns a charged cost to its namespace. Shared resources stay charged, because other
+    /// objects may still use them.
+    pub fn release(&mut self, namespace: &ObjectName, cost: &Cost) {
+        let Some(usage) = self.0.get_mut(namespace) else {
+            return;
+        };
+
+        for (resource, amount) in &cost.exclusive {
+            if let Some(sum) = usage.amounts.get_mut(resource) {
+                *sum = sum.saturating_sub(*amount);
+            }
+        }
+        if usage.amounts.values().all(|sum| *sum == 0) {
+            self.0.remove(namespace);
+        }
     }
 }
