@@ -57,6 +57,8 @@ enum Obstacle {
     /// The interface has no default route, and its MTU is so small that using it as an uplink would
     /// lower the MTU of all pods.
     SmallerMtu,
+    /// The interface has a default route but no address for masquerading, as with BGP unnumbered.
+    NoAddress,
     TooMany,
 }
 
@@ -183,14 +185,17 @@ impl UnservedInterface {
             Obstacle::Vpn => "it is a VPN without the node IP",
             Obstacle::Virtual => "it is virtual and has no default route",
             Obstacle::SmallerMtu => "it would lower the MTU of all pods",
+            Obstacle::NoAddress => "it has no address",
             Obstacle::TooMany => "the node has the maximum number of uplinks",
         };
         let name = &self.name;
         let alternative = match self.obstacle {
             Obstacle::LinkType | Obstacle::TooMany => "",
-            Obstacle::NotListed | Obstacle::Vpn | Obstacle::Virtual | Obstacle::SmallerMtu => {
-                ", or list it there together with all other uplinks"
-            }
+            Obstacle::NotListed
+            | Obstacle::Vpn
+            | Obstacle::Virtual
+            | Obstacle::SmallerMtu
+            | Obstacle::NoAddress => ", or list it there together with all other uplinks",
         };
 
         Some(format!(
@@ -347,7 +352,7 @@ fn choose(
         let is_chosen = chosen.iter().any(|entry| entry.link.header.index == index);
         let has_address =
             !node_addresses.is_empty() || addresses_of(link, addresses).next().is_some();
-        if is_chosen || !has_address || is_excluded(name(link), selectors) {
+        if is_chosen || is_excluded(name(link), selectors) {
             continue;
         }
         let lacks_default_route = !default_routes(link, routes).any(is_default);
@@ -360,6 +365,8 @@ fn choose(
             Obstacle::NotListed
         } else if link.header.link_layer_type == LinkLayerType::None {
             Obstacle::Vpn
+        } else if !has_address {
+            Obstacle::NoAddress
         } else if lacks_default_route && is_virtual(link) {
             Obstacle::Virtual
         } else if lacks_default_route && mtu(link) < smallest_mtu {
@@ -770,9 +777,11 @@ mod tests {
                 .output_interface(index)
                 .build();
 
+            let mut has_address = true;
             for word in description.split_whitespace() {
                 match word {
                     "/32" => prefix_len = 32,
+                    "unnumbered" => has_address = false,
                     "default" => route.header.destination_prefix_length = 0,
                     "no-route" => route.attributes.clear(),
                     "remote-peer" => link.attributes.push(LinkAttribute::LinkNetNsId(0)),
@@ -793,12 +802,14 @@ mod tests {
 
             self.links.push(link);
             self.routes.push(route);
-            self.addresses.push(HostAddress {
-                interface: index,
-                address: [10, number, 0, 2].into(),
-                prefix_len,
-                is_secondary: false,
-            });
+            if has_address {
+                self.addresses.push(HostAddress {
+                    interface: index,
+                    address: [10, number, 0, 2].into(),
+                    prefix_len,
+                    is_secondary: false,
+                });
+            }
             self
         }
 
@@ -868,6 +879,8 @@ mod tests {
                 Role::Unserved(Obstacle::Vpn),
             ),
             ("ppp /32 default", Role::Unserved(Obstacle::LinkType)),
+            ("unnumbered default", Role::Unserved(Obstacle::NoAddress)),
+            ("unnumbered no-route", Role::Internal),
             ("bridge", Role::Internal),
             ("dummy", Role::Internal),
             ("veth remote-peer /32", Role::Internal),
