@@ -43,6 +43,7 @@ use crate::host::node_network::NodeNetworkError;
 use crate::host::pod_namespaces::NamespacePaths;
 use crate::host::pod_network::{PodNetwork, set_up_host_side};
 use crate::host::proxy_namespace::PROXY_INTERFACE;
+use crate::host::sysctl;
 
 pub(crate) struct Endpoints {
     table: EndpointTable,
@@ -491,10 +492,11 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Sets the host interfaces of pods up again, if another program has set them down or has removed their neighbour entries.
+    /// Sets the host interfaces of pods up again, if another program has set them down, removed their
+    /// neighbour entries, or turned off their forwarding.
     ///
     /// # Errors
-    /// Returns the first netlink error.
+    /// Returns the first error from netlink or from a kernel parameter.
     pub(crate) async fn repair_interfaces(&self) -> Result<(), NodeNetworkError> {
         // In CNI chaining mode there is nothing to repair, because the other CNI owns the
         // interfaces.
@@ -511,6 +513,14 @@ impl Endpoints {
                 continue;
             };
             let addresses: Vec<_> = cidr.of_each_family(record.address).collect();
+
+            // A pod's interface may already be gone, if the pod is being deleted.
+            let has_ipv6 = addresses.iter().any(IpAddr::is_ipv6);
+            if let Err(error) = sysctl::allow_forwarding_at(&record.host_interface, has_ipv6)
+                && sysctl::has_interface(&record.host_interface)
+            {
+                outcome = outcome.and(Err(error.into()));
+            }
 
             // An interface loses its neighbour entries when it is set down or its MAC address
             // changes. If it still has an entry for each pod IP, it needs no repair.

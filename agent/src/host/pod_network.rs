@@ -93,6 +93,7 @@ pub(crate) async fn set_up_host_side(
         sysctl::disable_link_local_address(name)?;
     }
     sysctl::set_ipv6(name, has_ipv6)?;
+    sysctl::allow_forwarding_at(name, has_ipv6)?;
 
     netlink.set_up(index, None).await?;
     for address in addresses {

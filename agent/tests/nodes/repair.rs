@@ -22,13 +22,14 @@ const SETTINGS: &str = "
     ip link show $POD | grep -o 'ether [^ ]*'
     cd /proc/sys/net
     grep . ipv$V/conf/all/forwarding ipv$V/conf/eth0/forwarding ipv$V/conf/lb_vxlan/forwarding
+    grep . ipv$V/conf/$POD/forwarding
     grep . ipv$V/neigh/eth0/proxy_delay ipv6/conf/eth0/proxy_ndp ipv6/conf/lb_vxlan/disable_ipv6
 ";
 
 const NEW_MAC: &str = "02:00:00:00:00:76";
 
 /// `$POD` is the host interface of a pod, and `$ADDRESS` is a load balancer address.
-const DAMAGES: [&str; 15] = [
+const DAMAGES: [&str; 16] = [
     "ip -$V route flush proto 76",
     "ip -$V address flush dev lb_vxlan",
     "ip link set lb_vxlan down",
@@ -41,6 +42,7 @@ const DAMAGES: [&str; 15] = [
     "echo 0 > /proc/sys/net/ipv$V/conf/all/forwarding",
     "echo 0 > /proc/sys/net/ipv$V/conf/eth0/forwarding",
     "echo 0 > /proc/sys/net/ipv$V/conf/lb_vxlan/forwarding",
+    "echo 0 > /proc/sys/net/ipv$V/conf/$POD/forwarding",
     "echo 80 > /proc/sys/net/ipv$V/neigh/eth0/proxy_delay",
     "echo 0 > /proc/sys/net/ipv6/conf/eth0/proxy_ndp",
     "echo 1 > /proc/sys/net/ipv6/conf/lb_vxlan/disable_ipv6",
