@@ -14,6 +14,8 @@ use tracing::debug;
 use super::message::Failure;
 use super::{Action, DnsProxy, Question, SERVER_TIMEOUT};
 
+/// The size of the header of a DNS message (RFC 1035, section 4.1.1).
+const HEADER_BYTES: usize = 12;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The idle timeout of DNS connections during shutdown. It leaves time for the AAAA query that
 /// resolvers send right after an A query.
@@ -130,10 +132,33 @@ async fn forward_query<S: AsyncRead + AsyncWrite + Unpin>(
     Ok(answer)
 }
 
+/// Reads one DNS message. Fails as soon as its header shows that the peer speaks another protocol.
+/// Waiting for the rest of the message would make a healthy server look unresponsive.
 async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut message = vec![0; stream.read_u16().await?.into()];
-    stream.read_exact(&mut message).await?;
+    let (header, rest) = message
+        .split_first_chunk_mut::<HEADER_BYTES>()
+        .ok_or(io::ErrorKind::InvalidData)?;
+
+    stream.read_exact(header).await?;
+    if !is_plausible(header) {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+
+    stream.read_exact(rest).await?;
     Ok(message)
+}
+
+/// Whether a header can belong to a DNS message. A message has at most one question (RFC 9619), and
+/// cannot hold more records than fit into 64 KiB.
+fn is_plausible(header: &[u8; HEADER_BYTES]) -> bool {
+    const SMALLEST_RECORD_BYTES: usize = 11;
+
+    let count_at = |offset: usize| u16::from_be_bytes([header[offset], header[offset + 1]]);
+    let questions = count_at(4);
+    let records: usize = [6, 8, 10].map(count_at).map(usize::from).iter().sum();
+
+    questions <= 1 && u16::try_from(records * SMALLEST_RECORD_BYTES).is_ok()
 }
 
 async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
@@ -142,4 +167,33 @@ async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Re
         .write_all(&[&len.to_be_bytes(), message].concat())
         .await?;
     stream.flush().await
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn another_protocol_is_rejected_without_waiting_for_more_data() {
+        let query = b"\0\x11\x12\x34\x01\0\0\x01\0\0\0\0\0\0\0\0\x02\0\x01";
+        let rows: [(&[u8], bool); 5] = [
+            (query, true),
+            (b"GET / HTTP/1.1\r\nHost: web\r\n\r\n", false),
+            (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", false),
+            // These are the first bytes of a TLS ClientHello, and of PostgreSQL's request for TLS.
+            (b"\x16\x03\x01\x02\0\x01\0\x01\xfc\x03\x03abc", false),
+            (b"\0\0\0\x08\x04\xd2\x16\x2f", false),
+        ];
+
+        for (first_bytes, is_dns) in rows {
+            let (mut client, mut server) = tokio::io::duplex(1024);
+            client.write_all(first_bytes).await.unwrap();
+
+            let message = read(&mut server).now_or_never();
+            let is_accepted = message.map(|message| message.is_ok());
+            assert_eq!(is_accepted, Some(is_dns), "{}", first_bytes.escape_ascii());
+        }
+    }
 }
