@@ -31,7 +31,9 @@ use landbridge_kvstore_peers::pace::Pace;
 use landbridge_kvstore_peers::shared_view::{SharedView, SharedWatcher};
 use landbridge_kvstore_peers::state::{PeerState, Phase};
 use landbridge_kvstore_peers::watcher::{Destination, PeerWatcher};
-use landbridge_kvstore_schema::{Addresses, ClusterName, DirectPeer, LandbridgeRecord, store_name};
+use landbridge_kvstore_schema::{
+    Addresses, ClusterName, DirectPeer, LandbridgeRecord, cluster_of_config_key, store_name,
+};
 use tokio::sync::{mpsc, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -80,6 +82,9 @@ pub(crate) struct DirectPeers {
 /// The handle and control channels of the task that watches one connected cluster's store.
 struct Watcher {
     record: DirectPeer,
+    /// Whether the cluster's config has been deleted, and with it the records that this watcher has
+    /// sent. If the config returns before the next check, only a new watcher sends them again.
+    was_disconnected: bool,
     rules: watch::Sender<AdmissionRules>,
     may_write: watch::Sender<bool>,
     state: watch::Receiver<PeerState>,
@@ -193,6 +198,11 @@ impl DirectPeers {
             };
         } else if key.starts_with("landbridge/local/") && key == Addresses::key().to_string() {
             self.own_addresses = value.and_then(|value| Addresses::decode(key, value).ok());
+        } else if value.is_none()
+            && let Ok(cluster) = cluster_of_config_key(key.as_bytes())
+            && let Some(watcher) = self.watchers.get_mut(&cluster)
+        {
+            watcher.was_disconnected = true;
         } else {
             return;
         }
@@ -372,7 +382,7 @@ impl DirectPeers {
 
     /// Returns a watcher for a connected cluster's store, after saving any changed TLS credentials.
     /// Reuses the `running` watcher with the new admission rules, unless the cluster's ID, store
-    /// endpoints or CA have changed.
+    /// endpoints or CA have changed, or the cluster has been disconnected in the meantime.
     fn watch(
         &self,
         running: Option<Watcher>,
@@ -401,7 +411,8 @@ impl DirectPeers {
         }
 
         let is_reusable = |watcher: &Watcher| {
-            watcher.record.peer.id == record.peer.id
+            !watcher.was_disconnected
+                && watcher.record.peer.id == record.peer.id
                 && watcher.record.peer.endpoints == record.peer.endpoints
                 && watcher.record.ca == record.ca
         };
@@ -482,6 +493,7 @@ impl DirectPeers {
 
         Watcher {
             record: record.clone(),
+            was_disconnected: false,
             rules,
             may_write,
             state,
