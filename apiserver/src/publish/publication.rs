@@ -14,6 +14,7 @@ mod affected;
 mod authentication;
 mod prefilters;
 mod service_budgets;
+mod service_records;
 mod stored_records;
 mod wanted_labels;
 
@@ -25,9 +26,9 @@ use std::time::SystemTime;
 
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    AuthenticationRule, ClusterEndpointSlice, ClusterName, IpOrPrefix, Keyspace, Kind, Labels,
-    LandbridgeRecord, LocalPod, LocalService, NamespacedName, NodeKeys, NumericIdentity,
-    ObjectName, Origin, Policy, PrefilterRecord, RecordName, ReuseRecord,
+    AuthenticationRule, ClusterName, IpOrPrefix, Keyspace, Labels, LandbridgeRecord, LocalPod,
+    LocalService, NamespacedName, NodeKeys, NumericIdentity, ObjectName, Origin, Policy,
+    PrefilterRecord, RecordName, ReuseRecord,
 };
 use landbridge_objects::addresses::service_cidrs;
 use landbridge_objects::budgets::{OverBudget, Resource};
@@ -36,20 +37,18 @@ use landbridge_objects::gateway::Plan;
 use landbridge_objects::identities::{IdentityAllocator, identity_labels, labels_with};
 use landbridge_objects::label_keys::NAMESPACE_LABEL;
 use landbridge_objects::selectors::labels_besides_identities;
-use landbridge_objects::{ClusterIps, EndpointSlice, Objects, Pod, PolicyName, Service};
+use landbridge_objects::{EndpointSlice, Objects, Pod, PolicyName};
 
 use self::address_owners::AddressOwners;
 use self::affected::affected;
-use self::service_budgets::{ServiceBudgets, ServiceSize};
+use self::service_budgets::ServiceBudgets;
 use self::stored_records::StoredRecords;
 use super::cilium_peers::CiliumPeers;
 use super::keys::{ProtectedRecords, in_order};
 use super::policies::{isolating_record, policy_records, published_records};
 use super::records::{
     ClusterFacts, MAX_RECORD_BYTES, Records, allocation_records, canaries, cluster_records,
-    largest_record_bytes, total_record_bytes,
 };
-use super::services::ServiceBackends;
 
 /// Maximum total size in bytes of the labels that make up a pod's security identity. Identities are
 /// backed up in groups of 256, and each group has to fit into one Kubernetes object.
@@ -656,10 +655,8 @@ impl Publication {
         let nodes = nodes.into_iter().map(|(name, _)| Subject::Node(name));
         let pods = pods.into_iter().map(|(name, _)| Subject::Pod(name));
 
-        // Published services come first, so that they keep their part of their namespace's budget
-        // after another replica has taken over.
         let mut services: Vec<_> = services.into_iter().map(|(name, _)| name).collect();
-        services.sort_by_cached_key(|name| !self.is_published(name));
+        services.sort_by_cached_key(|name| self.admission_priority(name));
         let services = services.into_iter().map(Subject::Service);
 
         let unreadable = self.objects.unreadable_policies.clone().into_iter();
@@ -711,7 +708,7 @@ impl Publication {
     /// from the store to `upserts`.
     fn update(&mut self, subject: Subject, upserts: &mut Vec<(String, Vec<u8>)>) {
         let Records {
-            mut records,
+            records,
             mut problems,
         } = self.records(&subject);
         let is_waiting_for_identity = records.is_empty() && self.lacks_identity(&subject);
@@ -727,16 +724,6 @@ impl Publication {
         {
             // Keep the public key record that the node's agent writes for as long as the node exists.
             self.stored.confirm(&NodeKeys::key(name).to_string());
-        }
-        if let Subject::Service(name) = &subject {
-            if let Err(reason) = self.admit_service(name, &records) {
-                // The previous records are deleted, because they would keep listing backends whose
-                // addresses other pods may get.
-                let keys = records.drain(..).map(|(key, _)| key);
-                self.pending.earlier_keys.extend(keys);
-                problems.push(format!("service {name} is not published: {reason}"));
-            }
-            self.track_slice_keys(name, &records);
         }
 
         for (key, value) in records {
@@ -765,55 +752,6 @@ impl Publication {
         }
     }
 
-    /// Charges the `records` of a service to its namespace. Returns the reason if they must not be
-    /// published.
-    fn admit_service(
-        &mut self,
-        name: &NamespacedName,
-        records: &[(String, Vec<u8>)],
-    ) -> Result<(), String> {
-        if records.is_empty() {
-            self.service_budgets.remove(name);
-            return Ok(());
-        }
-
-        let largest_bytes = largest_record_bytes(records);
-        if largest_bytes > MAX_RECORD_BYTES {
-            self.service_budgets.remove(name);
-            return Err(format!(
-                "it has {largest_bytes} bytes even without backends, and the limit is \
-                 {MAX_RECORD_BYTES}; use fewer ports or labels"
-            ));
-        }
-
-        let size = ServiceSize::of(records, &self.facts.origin.keyspace);
-        self.service_budgets
-            .admit(name, size)
-            .map_err(|error| error.to_string())
-    }
-
-    /// Remembers the store keys of the endpoint slices among a service's new `records`, and makes
-    /// the keys of its previous slices candidates for deletion.
-    fn track_slice_keys(&mut self, service: &NamespacedName, records: &[(String, Vec<u8>)]) {
-        let prefix = self
-            .facts
-            .origin
-            .keyspace
-            .watch_prefix(Kind::EndpointSlices);
-        let keys: Vec<_> = records
-            .iter()
-            .map(|(key, _)| key)
-            .filter(|key| prefix.contains(key.as_bytes()))
-            .cloned()
-            .collect();
-
-        let old_keys = self.slice_keys.remove(service).unwrap_or_default();
-        self.pending.earlier_keys.extend(old_keys);
-        if !keys.is_empty() {
-            self.slice_keys.insert(service.clone(), keys);
-        }
-    }
-
     fn lacks_identity(&self, subject: &Subject) -> bool {
         let Subject::Pod(name) = subject else {
             return false;
@@ -828,8 +766,8 @@ impl Publication {
     }
 
     /// Computes the desired store records of one item, such as a pod, service or policy. An item
-    /// that no longer exists has no records.
-    fn records(&self, subject: &Subject) -> Records {
+    /// that no longer exists has no records. A service is also charged to its namespace's budget.
+    fn records(&mut self, subject: &Subject) -> Records {
         let mut records = Records::default();
         match subject {
             Subject::Allocations => records
@@ -863,7 +801,7 @@ impl Publication {
             }
             Subject::WantedLabels => self.wanted_labels_record(&mut records),
             Subject::AuthenticationRules => self.authentication_record(&mut records),
-            Subject::Service(name) => self.service_records(name, &mut records),
+            Subject::Service(name) => return self.admit_service(name),
             Subject::Routing(key) => {
                 if let Some(value) = self.gateways.records.get(key) {
                     records.add(key.clone(), value.to_vec());
@@ -995,114 +933,6 @@ impl Publication {
         reachable.min_by(|one, other| rank(one).cmp(&rank(other)))
     }
 
-    /// Adds the record of a service for local agents and, if the service is shared, its records for
-    /// other clusters. `ExternalName` services have no records.
-    fn service_records(&self, name: &NamespacedName, records: &mut Records) {
-        let Some(service) = self.objects.services.get(name) else {
-            return;
-        };
-        if service.cluster_ips == ClusterIps::EXTERNAL_NAME {
-            return;
-        }
-
-        // An imported service takes its local backends from the Service that this cluster exports.
-        let slices = self
-            .slices
-            .get(service.export.as_ref().map_or(name, |export| &export.name))
-            .into_iter()
-            .flat_map(BTreeMap::values)
-            .map(|slice| slice.without_stale_endpoints(&self.objects))
-            .collect::<Vec<_>>();
-        let policy = self.objects.service_policy(service);
-        let settings = policy.map(|(policy, _)| &policy.failover);
-        let mut backends =
-            ServiceBackends::new(service, settings, slices.iter().map(AsRef::as_ref));
-
-        *records = self.encode_fitting_service(service, &mut backends);
-        records.problems.extend(backends.problems(&self.facts));
-
-        if let Some((applied_policy, Some(ignored_policy))) = policy {
-            let used = &applied_policy.name.name;
-            let other = &ignored_policy.name.name;
-            records.problems.push(format!(
-                "service {name} ignores GlobalServicePolicy {other}, because {used} selects it in the same way; let only one of \
-                 them select it"
-            ));
-        }
-    }
-
-    /// Leaves out backends until each record of a service fits into the store, and returns the
-    /// records. A published service also has to fit into the budget of its namespace, because
-    /// refusing it would cut off its clients.
-    fn encode_fitting_service(
-        &self,
-        service: &Service,
-        backends: &mut ServiceBackends<'_>,
-    ) -> Records {
-        let room_bytes = if self.is_published(&service.name) {
-            self.service_budgets.room_for(&service.name)
-        } else {
-            usize::MAX
-        };
-
-        loop {
-            let records = self.encode_service(service, backends);
-            let count = backends.address_count();
-            let largest_bytes = largest_record_bytes(&records.records);
-            let total_bytes = total_record_bytes(&records.records);
-
-            // The size of a record is roughly proportional to its number of backends.
-            let count_for_record = count * MAX_RECORD_BYTES / largest_bytes;
-            let count_for_budget = count.saturating_mul(room_bytes) / total_bytes;
-            let fitting_count = count_for_record.min(count_for_budget);
-            if fitting_count >= count {
-                return records;
-            }
-
-            // Leaving out a few more backends than necessary saves further rounds.
-            backends.truncate(fitting_count - fitting_count / 64);
-        }
-    }
-
-    fn is_published(&self, service: &NamespacedName) -> bool {
-        self.stored
-            .contains(&LocalService::key(service).to_string())
-    }
-
-    /// Returns the records of a service for this cluster's agents and for other clusters.
-    fn encode_service(&self, service: &Service, backends: &ServiceBackends<'_>) -> Records {
-        let mut records = Records::default();
-        let local_service = backends.local(&self.facts);
-        records.landbridge(&LocalService::key(&service.name), &local_service);
-
-        if let Some(exported) = backends.exported(&self.cilium)
-            && self.objects.is_global(&service.name.namespace)
-        {
-            let origin = &self.facts.origin;
-            records.add(
-                origin.keyspace.key(&exported.record_name()),
-                exported.encode(origin),
-            );
-            // Cilium after 1.20 reads endpoint slices instead of service records, so publish them
-            // if any peer runs Cilium.
-            if self.cilium.exist {
-                for slice in ClusterEndpointSlice::split(&exported, &origin.keyspace.cluster) {
-                    records.add(
-                        origin.keyspace.key(&slice.record_name()),
-                        slice.encode(origin),
-                    );
-                }
-            }
-            if let Some(export) = &service.export {
-                records.add(
-                    origin.keyspace.key(&export.record_name()),
-                    export.encode(&origin.keyspace),
-                );
-            }
-        }
-        records
-    }
-
     /// Returns messages that explain which objects could not be published as declared, and why.
     pub fn problems(&self) -> impl Iterator<Item = &String> {
         self.problems.values().flatten()
@@ -1128,7 +958,7 @@ impl Iterator for Writes<'_> {
         let mut upserts = Vec::new();
         while upserts.len() < BATCH_RECORDS {
             let Some(subject) = subjects.next() else {
-                // The changes of this reconciliation may have made room for refused services.
+                // The changes of this reconciliation may have made room for services that lacked it.
                 let admitted = self.publication.service_budgets.admit_waiting();
                 if !admitted.is_empty() {
                     *subjects = Box::new(admitted.into_iter().map(Subject::Service));

@@ -2,21 +2,22 @@
 //! namespace.
 //!
 //! The size of a service changes with each of its backends, so this module updates the budgets one
-//! service at a time. A new service that exceeds a budget is refused, and is admitted as soon as
-//! there is room for it. A published service is instead [limited](ServiceBudgets::room_for) to the
-//! backends that fit.
+//! service at a time. A service that exceeds a budget is refused or published in part, and is
+//! admitted completely as soon as there is room for it.
 
 use std::collections::BTreeMap;
 
-use landbridge_kvstore_schema::{Keyspace, Kind, NamespacedName};
+use landbridge_kvstore_schema::{Keyspace, Kind, NamespacedName, ObjectName};
 use landbridge_objects::budgets::{Budgets, Cost, OverBudget, Resource};
 
 #[derive(Debug, Default)]
 pub(super) struct ServiceBudgets {
     budgets: Budgets,
-    admitted: BTreeMap<NamespacedName, ServiceSize>,
-    refused: BTreeMap<NamespacedName, ServiceSize>,
-    /// Whether a refused service may fit, because room has been freed since the last search.
+    /// The size that is charged for each service.
+    charged: BTreeMap<NamespacedName, ServiceSize>,
+    /// The full size of each service that is refused or published in part.
+    waiting: BTreeMap<NamespacedName, ServiceSize>,
+    /// Whether a waiting service may fit, because room has been freed since the last search.
     has_new_room: bool,
 }
 
@@ -60,56 +61,86 @@ impl ServiceBudgets {
     /// Charges a service with its new size instead of its previous size.
     ///
     /// # Errors
-    /// [`OverBudget`] if the service does not fit. Nothing is charged for it then.
+    /// [`OverBudget`] if the service does not fit. Nothing is charged for it then, and it waits for
+    /// room.
     pub(super) fn admit(
         &mut self,
         name: &NamespacedName,
         size: ServiceSize,
     ) -> Result<(), OverBudget> {
-        if self.admitted.get(name) == Some(&size) {
+        self.waiting.remove(name);
+        if self.charged.get(name) == Some(&size) {
             return Ok(());
         }
-        self.remove(name);
 
-        if let Err(error) = self.budgets.charge(&name.namespace, &size.cost()) {
-            self.refused.insert(name.clone(), size);
-            return Err(error);
-        }
-        self.admitted.insert(name.clone(), size);
+        self.release(name);
+        self.charge(name, size).inspect_err(|_| {
+            self.waiting.insert(name.clone(), size);
+        })
+    }
+
+    /// Charges a service for which nothing is charged. After [`Self::admit`] has refused a service,
+    /// this charges a part of it, and the service keeps waiting for room for its full size.
+    ///
+    /// # Errors
+    /// [`OverBudget`] if `size` does not fit.
+    pub(super) fn charge(
+        &mut self,
+        name: &NamespacedName,
+        size: ServiceSize,
+    ) -> Result<(), OverBudget> {
+        self.budgets.charge(&name.namespace, &size.cost())?;
+        self.charged.insert(name.clone(), size);
         Ok(())
     }
 
-    /// Returns how many bytes the records of a service may have in total.
-    pub(super) fn room_for(&self, name: &NamespacedName) -> usize {
-        let own_bytes = self.admitted.get(name).map_or(0, |size| size.bytes);
-        let free_bytes = self
-            .budgets
-            .remaining(&name.namespace, Resource::ServiceBytes);
-        own_bytes + free_bytes
+    pub(super) fn is_charged(&self, name: &NamespacedName) -> bool {
+        self.charged.contains_key(name)
     }
 
-    /// Stops charging a service.
+    /// Returns how many more bytes the records of a namespace's services may have.
+    pub(super) fn free_bytes(&self, namespace: &ObjectName) -> usize {
+        self.budgets.remaining(namespace, Resource::ServiceBytes)
+    }
+
+    /// Forgets a service that has no records anymore.
     pub(super) fn remove(&mut self, name: &NamespacedName) {
-        self.refused.remove(name);
-        if let Some(size) = self.admitted.remove(name) {
-            self.budgets.release(&name.namespace, &size.cost());
-            self.has_new_room = true;
-        }
+        self.waiting.remove(name);
+        self.release(name);
     }
 
-    /// Admits the refused services for which there is room now, and returns their names. Their
+    /// Admits the waiting services for which there is room now, and returns their names. Their
     /// records still have to be published.
     pub(super) fn admit_waiting(&mut self) -> Vec<NamespacedName> {
-        if !std::mem::take(&mut self.has_new_room) {
+        if !self.has_new_room {
             return Vec::new();
         }
 
+        // Services that already have clients come first.
+        let mut waiting: Vec<_> = std::mem::take(&mut self.waiting).into_iter().collect();
+        waiting.sort_by_key(|(name, _)| !self.is_charged(name));
+
         let mut names = Vec::new();
-        for (name, size) in std::mem::take(&mut self.refused) {
+        for (name, size) in waiting {
+            let published_part = self.charged.get(&name).copied();
+
             if self.admit(&name, size).is_ok() {
                 names.push(name);
+            } else if let Some(part) = published_part {
+                let restored = self.charge(&name, part);
+                debug_assert!(restored.is_ok(), "the part has just been released");
             }
         }
+
+        // Each attempt above has released a service only in order to charge it again.
+        self.has_new_room = false;
         names
+    }
+
+    fn release(&mut self, name: &NamespacedName) {
+        if let Some(size) = self.charged.remove(name) {
+            self.budgets.release(&name.namespace, &size.cost());
+            self.has_new_room = true;
+        }
     }
 }

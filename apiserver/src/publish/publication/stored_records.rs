@@ -73,6 +73,11 @@ impl StoredRecords {
         self.values.contains_key(&self.hashes.hash_one(key))
     }
 
+    /// Whether the store has exactly this value at `key`.
+    pub(super) fn has(&self, key: &str, value: &[u8]) -> bool {
+        self.values.get(&self.hashes.hash_one(key)) == Some(&self.hashes.hash_one(value))
+    }
+
     pub(super) fn is_confirmed(&self, key: &str) -> bool {
         self.confirmed.contains(&self.hashes.hash_one(key))
     }

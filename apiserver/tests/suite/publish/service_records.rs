@@ -229,22 +229,79 @@ mod full {
     }
 
     #[test]
+    fn an_import_whose_export_outgrows_its_budget_keeps_serving_its_own_cluster() {
+        let shared_records = |cluster: &Cluster| {
+            let keys = cluster.store.keys();
+            keys.filter(|key| key.starts_with("cilium/")).count()
+        };
+
+        let mut cluster = Cluster::new();
+        let mut declared = objects(SERVICE);
+        let large_export = exported_service(1_000_000);
+        let others: Vec<_> = (0..8)
+            .map(|number| name("aaa", &format!("fits-{number}")))
+            .map(|name| add_copy(&mut declared, &large_export, name))
+            .collect();
+        let growing = name("aaa", "a-growing");
+        let import = add_copy(&mut declared, &exported_service(0), growing.clone());
+        assert_eq!(cluster.publish(&declared), [""; 0]);
+        let all_records = shared_records(&cluster);
+
+        // Peers lose the export and the backends of the service.
+        add_copy(&mut declared, &large_export, growing);
+        let problems = cluster.publish(&declared);
+        assert!(cluster.has_service(&import), "{problems:?}");
+        assert_eq!(shared_records(&cluster), all_records - 2);
+        assert_eq!(problems.len(), 1, "{problems:?}");
+        assert!(problems[0].contains("aaa/a-growing"), "{problems:?}");
+        assert!(problems[0].contains("is not shared"), "{problems:?}");
+
+        // The name of the growing service sorts first, but it must not displace the others.
+        let store = cluster.store.clone();
+        cluster.restart();
+        assert_eq!(cluster.publish(&declared), problems);
+        assert!(cluster.store == store);
+
+        declared.services.remove(&others[0]);
+        assert_eq!(cluster.publish(&declared), [""; 0]);
+        assert_eq!(shared_records(&cluster), all_records - 2);
+        assert!(
+            cluster
+                .store
+                .keys()
+                .any(|key| key.ends_with("/aaa/a-growing"))
+        );
+    }
+
+    #[test]
     fn a_published_service_that_outgrows_its_budget_keeps_the_backends_that_fit() {
         let addresses = |count| (1..=count).map(|number| Ipv4Addr::from(0x0a01_0000 + number));
         let template = shared_service(1_000_000);
         let mut cluster = Cluster::new();
 
-        for (backend_count, is_limited) in [(10, false), (2_000, true), (10, false)] {
-            // The other services leave about 60 kB of the budget.
+        // 67 other services leave about 60 kB of the budget.
+        for (backend_count, other_count, is_limited) in [
+            (10, 67, false),
+            (2_000, 67, true),
+            (10, 67, false),
+            (2_000, 67, true),
+            (2_000, 66, false),
+        ] {
             let mut declared = service_with(addresses(backend_count), 1);
-            for number in 0..67 {
+            for number in 0..other_count {
                 add_copy(
                     &mut declared,
                     &template,
-                    name("shop", &format!("large-{number}")),
+                    name("shop", &format!("x-large-{number}")),
                 );
             }
             let problems = cluster.publish(&declared);
+
+            // The name of the growing service sorts first, but it must not displace the others.
+            if is_limited {
+                cluster.restart();
+                assert_eq!(cluster.publish(&declared), problems);
+            }
 
             assert_eq!(problems.len(), usize::from(is_limited), "{problems:?}");
             let record = &cluster.store["landbridge/local/services/shop/web"];
