@@ -9,7 +9,8 @@ use std::time::Duration;
 use aya::Ebpf;
 use aya::maps::{HashMap, IterableMap as _, MapData};
 use landbridge_bpf_maps::{
-    Address, Allowance, BACKEND_KEYS_LEN, BackendKey, ConnectStats, Direction,
+    Address, Allowance, BACKEND_KEYS_LEN, BackendKey, ConnectStats, ConnectionEntry, ConnectionKey,
+    Direction, Proxy,
 };
 use landbridge_bpf_verdict::{conntrack::is_open, packet::protocol::TCP};
 
@@ -132,7 +133,7 @@ impl BackendHealth {
         has_client: impl Fn(&Address, u16) -> bool,
     ) -> BTreeMap<(Address, [u8; 2]), u32> {
         let now = now();
-        let mut open_counts = BTreeMap::new();
+        let mut by_server: BTreeMap<_, OpenConnections> = BTreeMap::new();
 
         self.connections.each(|key, entry| {
             if key.protocol == TCP
@@ -140,12 +141,44 @@ impl BackendHealth {
                 && is_open(&entry, now)
                 && (key.endpoint_tag == 0 || has_client(&key.source, key.endpoint_tag))
             {
-                *open_counts
-                    .entry((key.destination, key.destination_port))
-                    .or_default() += 1;
+                let server = (key.destination, key.destination_port);
+                by_server.entry(server).or_default().add(&key, &entry);
             }
         });
-        open_counts
+
+        by_server
+            .into_iter()
+            .map(|(server, open)| (server, open.total()))
+            .collect()
+    }
+}
+
+/// The open connections to one server, by how they reach it.
+#[derive(Default)]
+struct OpenConnections {
+    direct: u32,
+    /// The clients' connections that the proxy has intercepted.
+    to_proxy: u32,
+    /// The connections that the proxy has opened, from ports of [`Proxy::FIRST_PORT`] and above.
+    from_proxy: u32,
+}
+
+impl OpenConnections {
+    const fn add(&mut self, key: &ConnectionKey, entry: &ConnectionEntry) {
+        if entry.flags & ConnectionEntry::PROXIED == 0 {
+            self.direct += 1;
+        } else if u16::from_be_bytes(key.source_port) < Proxy::FIRST_PORT {
+            self.to_proxy += 1;
+        } else {
+            self.from_proxy += 1;
+        }
+    }
+
+    /// Estimates how many connections the server has. A proxied connection usually has an entry for
+    /// each side of the proxy. But the server may have closed an idle connection, and with L7 load
+    /// balancing, only the proxy's connection has the server's address.
+    fn total(&self) -> u32 {
+        self.direct + self.to_proxy.max(self.from_proxy)
     }
 }
 

@@ -153,14 +153,11 @@ impl Slots<'_> {
             return None;
         }
 
-        let Connection { key, peer, .. } = self.connection(slot)?;
-        Some((
-            key,
-            ConnectionEntry {
-                peer,
-                ..unpack_state(state)
-            },
-        ))
+        let connection = self.connection(slot)?;
+        let mut entry = unpack_state(state);
+        entry.peer = connection.peer;
+        entry.flags |= connection.flags & ConnectionEntry::PROXIED;
+        Some((connection.key, entry))
     }
 }
 

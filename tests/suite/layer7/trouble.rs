@@ -273,6 +273,35 @@ mod full {
         assert_eq!(responses, ["HTTP/1.1 200 OK"; 16]);
     }
 
+    #[test]
+    fn a_connection_through_the_proxy_counts_once() {
+        let Some(scene) = L7Scene::start("l7count", Flags::default(), "") else {
+            return;
+        };
+        let rules = policy("client", "egress", &http(&json!([{"method": "GET"}])));
+        scene.mesh.a.apply("egress.yaml", &rules).unwrap();
+        scene.mesh.a.apply("mirror.yaml", SERVICE).unwrap();
+        let service = "10.96.200.1:80".parse().unwrap();
+        scene.wait_for("client-a1", service, "PUT /", 403);
+
+        let mut clients = [(); 5].map(|()| scene.connect("client-a1", service));
+        for client in &mut clients {
+            assert_eq!(client.ask("GET /").unwrap().status(), 200);
+        }
+
+        wait_until("the agent to count five connections", || {
+            let metrics = scene.metrics("a1");
+            let sample = metrics
+                .lines()
+                .find(|line| line.contains("open_connections{") && line.contains("shop/mirror"));
+
+            match sample {
+                Some(line) if line.ends_with(" 5") => Ok(()),
+                _ => Err(format!("{sample:?}")),
+            }
+        });
+    }
+
     /// On one node, these connections have passed only the rules of the server.
     #[test]
     fn the_first_rule_of_a_client_ends_its_open_connections() {
