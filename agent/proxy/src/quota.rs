@@ -288,12 +288,7 @@ impl Quotas {
             quotas.push(Arc::clone(quota));
         }
 
-        let account = Arc::new(Account {
-            quotas,
-            namespace: namespace.cloned(),
-            refusals: Arc::clone(&self.refusals),
-            heap_bytes: AtomicUsize::new(0),
-        });
+        let account = Account::new(quotas, namespace.cloned(), Arc::clone(&self.refusals));
         let mut share = Share {
             connection: Permit::default(),
             memory: Reservation::empty(&account),
@@ -352,6 +347,19 @@ impl Quotas {
 }
 
 impl Account {
+    fn new(
+        quotas: Vec<Arc<Quota>>,
+        namespace: Option<ObjectName>,
+        refusals: Arc<Refusals>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            quotas,
+            namespace,
+            refusals,
+            heap_bytes: AtomicUsize::new(0),
+        })
+    }
+
     fn record_refusal(&self, quota: &Quota, resource: Resource) {
         self.refusals
             .record(&quota.owner, self.namespace.as_ref(), resource);

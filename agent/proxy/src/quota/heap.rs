@@ -12,13 +12,13 @@
 //! - Small allocations are not measured, and cost only a comparison. A library can only hold many of
 //!   them in a large queue or table, which is measured.
 //! - An allocation never fails because of a quota. Instead, while a quota is exceeded, [`guarded`]
-//!   ends those of its connections that hold much memory themselves, before they read more data.
+//!   ends the connections that use a large part of that quota, before they read more data.
 
 use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 
 use pin_project_lite::pin_project;
@@ -108,12 +108,11 @@ impl Account {
             .iter()
             .filter(|quota| !matches!(quota.owner, Owner::Client(..)));
 
-        Arc::new(Self {
-            quotas: shared_quotas.cloned().collect(),
-            namespace: self.namespace.clone(),
-            refusals: Arc::clone(&self.refusals),
-            heap_bytes: AtomicUsize::new(0),
-        })
+        Self::new(
+            shared_quotas.cloned().collect(),
+            self.namespace.clone(),
+            Arc::clone(&self.refusals),
+        )
     }
 
     fn charge(&self, bytes: usize) {
@@ -260,34 +259,39 @@ mod allocator {
         account
     }
 
+    /// Allocates memory with one of the system's functions, and charges it to the current account.
+    ///
+    /// # Safety
+    /// The size of `layout` must not be 0.
+    #[inline]
+    unsafe fn allocate_with(
+        allocate: unsafe fn(&System, Layout) -> *mut u8,
+        layout: Layout,
+    ) -> *mut u8 {
+        let Some(full_layout) = system_layout(layout.size(), layout.align()) else {
+            return ptr::null_mut();
+        };
+
+        // SAFETY: the size is not 0, and the allocation has the system layout.
+        unsafe {
+            let start = allocate(&System, full_layout);
+            attach_trailer(start, layout.size(), None);
+            start
+        }
+    }
+
     // SAFETY: all memory comes from `System`, and is returned with the layout that it was requested
     // with. Callers own only the requested bytes, so they never touch a trailer. Dropping a trailer
     // may free an account, which enters this allocator again but takes no lock.
     unsafe impl GlobalAlloc for MeteringAllocator {
         unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-            let Some(full_layout) = system_layout(layout.size(), layout.align()) else {
-                return ptr::null_mut();
-            };
-
             // SAFETY: the caller guarantees that the size is not 0.
-            unsafe {
-                let start = System.alloc(full_layout);
-                attach_trailer(start, layout.size(), None);
-                start
-            }
+            unsafe { allocate_with(System::alloc, layout) }
         }
 
         unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-            let Some(full_layout) = system_layout(layout.size(), layout.align()) else {
-                return ptr::null_mut();
-            };
-
             // SAFETY: the caller guarantees that the size is not 0.
-            unsafe {
-                let start = System.alloc_zeroed(full_layout);
-                attach_trailer(start, layout.size(), None);
-                start
-            }
+            unsafe { allocate_with(System::alloc_zeroed, layout) }
         }
 
         unsafe fn dealloc(&self, start: *mut u8, layout: Layout) {
