@@ -239,7 +239,9 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         | Fault::GreedyTenant
         | Fault::ExhaustedQuota
         | Fault::ManyGateways
+        | Fault::OversizedService
         | Fault::FifthUplink
+        | Fault::UnnumberedInterface
         | Fault::ForeignRoute
         | Fault::LabelChange
         | Fault::AgentUpgrade
@@ -362,7 +364,9 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::GreedyTenant
         | Fault::ExhaustedQuota
         | Fault::ManyGateways
+        | Fault::OversizedService
         | Fault::FifthUplink
+        | Fault::UnnumberedInterface
         | Fault::ForeignRoute
         | Fault::RemovedRoutes
         | Fault::NewMacAddress
@@ -429,6 +433,8 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
             node_problem(&["outgoing connections", "namespace aaa", "quota"], &[])
         }
         Fault::FifthUplink => node_problem(&["b1", "maximum number of uplinks"], &[]),
+        Fault::UnnumberedInterface => node_problem(&["b1", "unnumbered", "has no address"], &[]),
+        Fault::OversizedService => node_problem(&["aaa/huge", "backend addresses"], &[]),
         Fault::GreedyTenant => node_problem(&["aaa/many-ports", "budget"], &[]),
         Fault::ReusedAddress | Fault::ForgottenAddress | Fault::ReusedAddressDirectPeers => {
             Diagnosis {

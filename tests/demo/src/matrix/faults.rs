@@ -37,6 +37,8 @@ pub enum Fault {
     GreedyTenant,
     /// A pod of another namespace on the clients' node exhausts its quota of proxy connections, and keeps trying to open more
     ExhaustedQuota,
+    /// Another namespace in cluster a has a service whose backends do not fit into its record
+    OversizedService,
     /// Another namespace with a pod on the clients' node attaches a redirecting route to every service
     ForeignRoute,
     /// Another namespace creates more Gateways than the node in cluster b has free addresses. A new pod can still start there
@@ -111,6 +113,8 @@ pub enum Fault {
     VpnUplink,
     /// The node in cluster b gets four more network interfaces, which is one more than it can use as uplinks
     FifthUplink,
+    /// The node in cluster b gets an interface that has a default route but no address, as with BGP unnumbered
+    UnnumberedInterface,
     /// The IP addresses of the clients' node move to a new bond, which then carries all external traffic
     BondUplink,
     /// The IP addresses of the clients' node move to a VLAN on a new bond, which then carries all external traffic
@@ -240,6 +244,7 @@ impl Fault {
                 Self::ReusedAddress.inject(scene)?;
             }
             Self::GreedyTenant => tenant::move_in(scene, &[tenant::greedy_policy()])?,
+            Self::OversizedService => tenant::move_in(scene, &tenant::oversized_service())?,
             Self::ForeignRoute => tenant::move_in(scene, &tenant::foreign_routes(scene))?,
             Self::ManyGateways => tenant::add_gateways(scene)?,
             Self::RemovedRoutes => remove_routes(scene)?,
@@ -247,6 +252,7 @@ impl Fault {
             Self::RemovedFilters => filters::remove(scene)?,
             Self::NewMacAddress => interfaces::toggle_mac_address(scene)?,
             Self::FifthUplink => interfaces::add_four_uplinks(scene)?,
+            Self::UnnumberedInterface => interfaces::add_unnumbered(scene)?,
             Self::Drain => scene.operate(&["drain", "b", "--wait"])?,
             Self::LabelChange => scene.label_client(CLIENT_LABELS)?,
             Self::AgentUpgrade => {
@@ -334,7 +340,10 @@ impl Fault {
             }
             Self::DeadClientProxy => scene.cluster_mut(Backend::A).restart_agent(0)?,
             Self::ManyGateways => tenant::check_room_and_delete_gateways(scene)?,
-            Self::GreedyTenant | Self::ForeignRoute => tenant::move_out(scene)?,
+            Self::GreedyTenant | Self::OversizedService | Self::ForeignRoute => {
+                tenant::move_out(scene)?;
+            }
+            Self::UnnumberedInterface => interfaces::remove_unnumbered(scene)?,
             Self::ReusedAddress | Self::ForgottenAddress | Self::ReusedAddressDirectPeers => {
                 tenant::check_spy_and_restore_store(scene)?;
                 return Ok(Aftermath::NeedsNewLab);

@@ -7,6 +7,8 @@ use serde_json::Value;
 use super::clients::Backend;
 use super::scene::{CLIENT_NODE, ROUTER, Scene};
 
+const UNNUMBERED: &str = "unnumbered";
+
 /// Inverts the last byte of the MAC address of the clients' node, and waits until the router uses the new address. A second call
 /// restores the old address.
 pub(super) fn toggle_mac_address(scene: &Scene) -> Result<()> {
@@ -37,17 +39,38 @@ pub(super) fn toggle_mac_address(scene: &Scene) -> Result<()> {
 
 /// Connects the node in cluster b to the router with four more interfaces, each in its own subnet.
 pub(super) fn add_four_uplinks(scene: &Scene) -> Result<()> {
+    for number in 1..=4 {
+        let name = format!("extra{number}");
+        add_cable(scene, &name)?;
+
+        let add_address = format!("address add 198.19.{number}.1/24 dev {name}");
+        scene.ip(Backend::B.node(), &add_address)?;
+    }
+    Ok(())
+}
+
+/// Gives the node in cluster b an interface without an address, whose default route has an IPv6 link-local next hop (RFC 8950).
+pub(super) fn add_unnumbered(scene: &Scene) -> Result<()> {
+    add_cable(scene, UNNUMBERED)?;
+
+    let add_route = format!("-4 route add default via inet6 fe80::1 dev {UNNUMBERED} metric 4096");
+    scene.ip(Backend::B.node(), &add_route).map(drop)
+}
+
+pub(super) fn remove_unnumbered(scene: &Scene) -> Result<()> {
+    let delete_link = format!("link delete {UNNUMBERED}");
+    scene.ip(Backend::B.node(), &delete_link).map(drop)
+}
+
+/// Connects the node in cluster b to the router. The interface has the same name at both ends.
+fn add_cable(scene: &Scene, name: &str) -> Result<()> {
     let node = scene.lab.host(Backend::B.node())?;
     let router = scene.lab.host(ROUTER)?;
     let router_namespace = router.namespace_path().display();
 
-    for number in 1..=4 {
-        let name = format!("extra{number}");
-        node.shell(&format!(
-            "ip link add name {name} up type veth peer name {name} netns {router_namespace}"
-        ))?;
-        router.shell(&format!("ip link set {name} up"))?;
-        node.shell(&format!("ip address add 198.19.{number}.1/24 dev {name}"))?;
-    }
+    node.shell(&format!(
+        "ip link add name {name} up type veth peer name {name} netns {router_namespace}"
+    ))?;
+    router.shell(&format!("ip link set {name} up"))?;
     Ok(())
 }

@@ -38,6 +38,32 @@ pub(super) fn greedy_policy() -> Value {
     })
 }
 
+/// Returns a Service and its endpoint slice. The slice is small, but each of its 500 ports applies to each of its 200 addresses.
+pub(super) fn oversized_service() -> [Value; 2] {
+    let endpoints: Vec<_> = (1..=200)
+        .map(|number| json!({"addresses": [format!("198.18.0.{number}")]}))
+        .collect();
+    let ports: Vec<_> = (1..=500)
+        .map(|port| json!({"name": format!("port-{port}"), "port": port}))
+        .collect();
+
+    let service = json!({
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {"namespace": NAMESPACE, "name": "huge", "annotations": {"service.cilium.io/global": "true"}},
+        "spec": {"ports": [{"name": "port-1", "port": 80}]},
+    });
+    let slice = json!({
+        "apiVersion": "discovery.k8s.io/v1",
+        "kind": "EndpointSlice",
+        "metadata": {"namespace": NAMESPACE, "name": "huge", "labels": {"kubernetes.io/service-name": "huge"}},
+        "addressType": "IPv4",
+        "endpoints": endpoints,
+        "ports": ports,
+    });
+    [service, slice]
+}
+
 /// Returns a route for each service of the clients, which redirects all requests.
 pub(super) fn foreign_routes(scene: &Scene) -> Vec<Value> {
     let redirect =
