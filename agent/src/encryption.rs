@@ -516,6 +516,7 @@ impl Encryptor {
             &actual_peers,
         );
         device.change(&peer_changes).await?;
+        device.ensure_address(&self.netlink).await?;
 
         let interface_index = self.device.insert(device).index();
         self.routes

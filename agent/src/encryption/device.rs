@@ -20,7 +20,7 @@ use tokio::task::block_in_place;
 use tokio::time::sleep;
 use tracing::info;
 
-use crate::host::netlink::{Interface, InterfaceKind, KernelWireGuard, Netlink};
+use crate::host::netlink::{Interface, InterfaceKind, KernelWireGuard, Netlink, NetlinkError};
 use crate::host::node_network::WIREGUARD_INTERFACE;
 use crate::host::{sysctl, tun};
 
@@ -76,6 +76,11 @@ impl Device {
             Backend::Kernel(_) => WireGuardKind::Kernel,
             Backend::UserSpace(_) => WireGuardKind::UserSpace,
         }
+    }
+
+    /// Assigns the interface's placeholder address, unless the interface still has it.
+    pub(super) async fn ensure_address(&self, netlink: &Netlink) -> Result<(), NetlinkError> {
+        netlink.add_unused_address(self.index, UNUSED_ADDRESS).await
     }
 
     /// Sets the private key of the device. Returns whether the key changed.
@@ -217,9 +222,7 @@ impl DeviceOpener {
                 .await
                 .with_context(port_advice)?;
         }
-        netlink
-            .add_unused_address(link.index, UNUSED_ADDRESS)
-            .await?;
+        device.ensure_address(netlink).await?;
 
         // Flush the path MTU cache. The kernel may have cached a smaller MTU of this interface for
         // the node's own routes, and would fragment packets for ten minutes.

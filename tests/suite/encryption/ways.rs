@@ -120,6 +120,7 @@ mod full {
                 "strict reverse path filters",
                 "for f in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 1 >$f; done",
             ),
+            ("the device lost its address", "ip address flush dev lb_wg"),
             ("the device was set down", "ip link set lb_wg down"),
             (
                 "a network manager removed the rules",
