@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 use landbridge_agent_mesh::{DrainedBackend, DrainedBackends};
 use landbridge_daemon::chain;
 use landbridge_kvstore_schema::unix_time::unix_millis;
-use landbridge_kvstore_schema::{DrainedConnections, NamespacedName, Ramp};
+use landbridge_kvstore_schema::{DrainedConnections, NamespacedName, ObjectName, Ramp};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -77,7 +77,9 @@ impl DrainedSockets {
             return Ok(None);
         };
 
-        let paths = namespace_paths(&self.view.endpoints().await?);
+        let endpoints = self.view.endpoints().await?;
+        let paths = namespace_paths(&endpoints);
+        let backends = without_foreign_services(backends, &pod_owners(&endpoints));
 
         let now = unix_millis(SystemTime::now());
         // Find the drains whose period for closing connections has ended. They are recorded as
@@ -134,6 +136,38 @@ fn namespace_paths(endpoints: &[EndpointStatus]) -> BTreeMap<IpAddr, PathBuf> {
     paths
 }
 
+/// Returns the Kubernetes namespace of each pod, keyed by pod IP.
+fn pod_owners(endpoints: &[EndpointStatus]) -> BTreeMap<IpAddr, &ObjectName> {
+    let mut owners = BTreeMap::new();
+    for endpoint in endpoints {
+        for address in &endpoint.addresses {
+            owners.insert(*address, &endpoint.record.namespace);
+        }
+    }
+    owners
+}
+
+/// Leaves the port of a pod to the services in the pod's own namespace, if any of them lists it.
+///
+/// A server's socket does not show which service its client has called. Any tenant can list another
+/// tenant's pod as a backend, and would otherwise appear as the owner of that pod's connections.
+fn without_foreign_services(
+    mut backends: Vec<DrainedBackend>,
+    pod_owners: &BTreeMap<IpAddr, &ObjectName>,
+) -> Vec<DrainedBackend> {
+    let is_own_pod = |backend: &DrainedBackend| {
+        pod_owners.get(&backend.address.ip()) == Some(&&backend.service.namespace)
+    };
+    let listed_by_owner: BTreeSet<SocketAddr> = backends
+        .iter()
+        .filter(|backend| is_own_pod(backend))
+        .map(|backend| backend.address)
+        .collect();
+
+    backends.retain(|backend| is_own_pod(backend) || !listed_by_owner.contains(&backend.address));
+    backends
+}
+
 /// Enters each network namespace, and closes the connections of its drained backends that are due
 /// at `now` (Unix milliseconds). Returns the number of remaining connections by service, or `None`
 /// if the sockets cannot be listed.
@@ -168,20 +202,23 @@ fn close_and_count(
                 socket.id.source_address.to_canonical(),
                 socket.id.source_port,
             );
-            let Some(backend) = backends
-                .iter()
-                .find(|backend| backend.address == local_address)
-            else {
-                continue;
+            let listings = || {
+                backends
+                    .iter()
+                    .filter(|backend| backend.address == local_address)
             };
 
-            let should_close = backend
-                .close
-                .is_some_and(|schedule| is_due(socket.cookie(), &schedule, now));
+            let should_close = listings()
+                .filter_map(|backend| backend.close)
+                .any(|schedule| is_due(socket.cookie(), &schedule, now));
             if should_close && diagnosis.destroy(&socket).is_ok() {
                 closed_count += 1;
-            } else {
-                *open_by_service.entry(backend.service.clone()).or_default() += 1;
+                continue;
+            }
+
+            let services: BTreeSet<_> = listings().map(|backend| &backend.service).collect();
+            for service in services {
+                *open_by_service.entry(service.clone()).or_default() += 1;
             }
         }
     }
@@ -206,10 +243,51 @@ fn is_due(cookie: u64, ramp: &Ramp, now: i64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use landbridge_kvstore_schema::ObjectName;
+    use std::net::{TcpListener, TcpStream};
 
     use super::*;
     use crate::datapath::endpoints::record::{Activation, Attachment, EndpointRecord};
+
+    #[test]
+    fn a_connection_counts_for_each_service_of_its_pods_namespace() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let _client = TcpStream::connect(address).unwrap();
+        let _server = listener.accept().unwrap();
+
+        let shop = ObjectName::new("shop").unwrap();
+        let owners = BTreeMap::from([(address.ip(), &shop)]);
+        let listed_by = |service: &&str| {
+            let (namespace, name) = service.split_once('/').unwrap();
+            DrainedBackend {
+                service: NamespacedName {
+                    namespace: namespace.parse().unwrap(),
+                    name: name.parse().unwrap(),
+                },
+                address,
+                close: None,
+            }
+        };
+
+        // Each row has the services that list the server, and the expected counts.
+        let rows: [(&[&str], &[&str]); 4] = [
+            (&["aaa/spy", "shop/web"], &["shop/web 1"]),
+            (&["shop/api", "shop/web"], &["shop/api 1", "shop/web 1"]),
+            (&["shop/web", "shop/web"], &["shop/web 1"]),
+            (&["aaa/spy", "ops/web"], &["aaa/spy 1", "ops/web 1"]),
+        ];
+        for (services, expected) in rows {
+            let backends = services.iter().map(listed_by).collect();
+            let backends = without_foreign_services(backends, &owners);
+            let open = close_and_count(&BTreeMap::from([(None, backends)]), 0).unwrap();
+
+            let counts: Vec<_> = open
+                .iter()
+                .map(|(service, count)| format!("{service} {count}"))
+                .collect();
+            assert_eq!(counts, expected, "{services:?}");
+        }
+    }
 
     #[test]
     fn both_addresses_of_a_dual_stack_pod_lead_to_its_namespace() {
