@@ -185,7 +185,11 @@ impl OutlierDetector {
         self.forget_injected_failures();
 
         // Connection limits need a fresh count of open connections in every round.
-        if is_count_due || self.outliers.has_limits() {
+        let has_limits = self.outliers.has_limits();
+        if has_limits {
+            self.maps.begin_recount()?;
+        }
+        if is_count_due || has_limits {
             self.count_open_connections(now, is_count_due);
         }
         self.apply_decisions(now).await?;

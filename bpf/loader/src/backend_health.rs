@@ -32,6 +32,8 @@ pub struct BackendHealth {
     external_stats: HashMap<MapData, BackendKey, ConnectStats>,
     allowances: KernelMap<BackendKey, Allowance>,
     connections: Connections,
+    /// The free connections of each backend with a connection limit, when the current recount began.
+    free_before_recount: BTreeMap<BackendKey, i64>,
 }
 
 impl BackendHealth {
@@ -46,6 +48,7 @@ impl BackendHealth {
                 .map_err(MapError::reading(EXTERNAL_STATS))?,
             allowances: KernelMap::new(ALLOWANCES, BACKEND_KEYS_LEN, take(object, ALLOWANCES)?)?,
             connections: Connections::of(object, sizes)?,
+            free_before_recount: BTreeMap::new(),
         })
     }
 
@@ -79,6 +82,24 @@ impl BackendHealth {
         drain(EXTERNAL_STATS, &self.external_stats)
     }
 
+    /// Call this before counting the [open connections](Self::open_connections) from which new
+    /// connection limits are computed.
+    ///
+    /// The count may miss connections that backends accept while it runs. The next call to
+    /// [`Self::set_allowances`] therefore subtracts those connections from the limits.
+    ///
+    /// # Errors
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
+    pub fn begin_recount(&mut self) -> Result<(), MapError> {
+        let allowances = self.allowances.entries()?.into_iter();
+
+        self.free_before_recount = allowances
+            .filter(|(key, _)| key.service == BackendKey::UNKNOWN_SERVICE)
+            .map(|(key, allowance)| (key, allowance.connections))
+            .collect();
+        Ok(())
+    }
+
     /// Replaces all allowances. An allowance is the number of new connections that a backend may
     /// receive, and expires after `lifetime`.
     ///
@@ -92,11 +113,17 @@ impl BackendHealth {
         allowances: &BTreeMap<BackendKey, u32>,
         lifetime: Duration,
     ) -> Result<(), MapError> {
-        let stale_keys: Vec<_> = self
-            .allowances
-            .entries()?
-            .into_keys()
+        let current = self.allowances.entries()?;
+        let free_before_recount = std::mem::take(&mut self.free_before_recount);
+        let opened_during_recount = |key| match (free_before_recount.get(key), current.get(key)) {
+            (Some(before), Some(now)) => before.saturating_sub(now.connections).max(0),
+            _ => 0,
+        };
+
+        let stale_keys: Vec<_> = current
+            .keys()
             .filter(|key| !allowances.contains_key(key))
+            .copied()
             .collect();
         self.allowances
             .remove_all(&stale_keys)
@@ -108,7 +135,7 @@ impl BackendHealth {
             let connections = if key.is_udp != 0 && *allowed_connections == 0 {
                 Allowance::EJECTED
             } else {
-                (*allowed_connections).into()
+                (i64::from(*allowed_connections) - opened_during_recount(key)).max(0)
             };
             let allowance = Allowance {
                 connections,

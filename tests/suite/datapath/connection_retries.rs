@@ -502,6 +502,31 @@ fn each_connection_returns_exactly_one_place_to_a_connection_limit() {
 }
 
 #[test]
+fn a_recount_keeps_the_connections_that_open_while_it_runs() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let mut setup = ServiceWithClient::new(start("tryrecount", 2, Routing::Overlay));
+    let listener = setup.listener("b1");
+    let backend = listener.local_addr().unwrap();
+    setup.serve(LIMITED, &[backend]);
+    setup.limit(&[backend], 2);
+
+    // The recount finds no open connection, because it has passed the entry of the new one.
+    setup.health.begin_recount().unwrap();
+    let _first = setup.connect("a1", setup.service()).unwrap();
+    setup.limit(&[backend], 2);
+
+    let _second = setup.connect("a1", setup.service()).unwrap();
+    let third = setup.connect("a1", setup.service());
+    assert_eq!(third.unwrap_err().kind(), ErrorKind::ConnectionRefused);
+
+    // The correction applies only once.
+    setup.limit(&[backend], 1);
+    setup.connect("a1", setup.service()).unwrap();
+}
+
+#[test]
 fn simultaneous_connections_do_not_exceed_a_connection_limit() {
     const CLIENTS: usize = 8;
 
