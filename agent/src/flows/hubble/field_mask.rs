@@ -123,11 +123,19 @@ impl FieldMask {
                 .strip_prefix(outer)
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
         };
-        let is_wanted = |field| {
+        let is_requested = |field| {
             paths
                 .iter()
                 .any(|path| is_inside(path, field) || is_inside(field, path))
         };
+
+        // The Hubble CLI 1.20.5 prints DNS names in place of IP addresses, but its default mask
+        // (`hubble/pkg/defaults`) lacks them. So a client that gets the addresses also gets the names.
+        let is_wanted = |field| {
+            let is_dns_name = matches!(field, "source_names" | "destination_names");
+            is_requested(field) || (is_dns_name && is_requested("IP"))
+        };
+
         let unwanted = FIELDS
             .iter()
             .filter(|(field, _)| !paths.is_empty() && !is_wanted(field));
@@ -194,6 +202,19 @@ mod tests {
             };
             FieldMask::new(&[path.to_owned()]).apply(&mut flow);
             assert_eq!(flow.l7.as_ref(), expected, "{path}");
+        }
+    }
+
+    #[test]
+    fn dns_names_are_sent_with_the_addresses() {
+        for (path, has_names) in [("IP", true), ("destination_names", true), ("l4", false)] {
+            let mut flow = Flow {
+                destination_names: vec!["api.example.com".to_owned()],
+                ..Flow::default()
+            };
+            FieldMask::new(&[path.to_owned()]).apply(&mut flow);
+
+            assert_eq!(!flow.destination_names.is_empty(), has_names, "{path}");
         }
     }
 
