@@ -78,7 +78,8 @@ impl Device {
         }
     }
 
-    /// Assigns the interface's placeholder address, unless the interface still has it.
+    /// Assigns [`UNUSED_ADDRESS`] to the WireGuard interface if the address is missing. Without any
+    /// address, reverse path filtering drops the packets that arrive on the interface.
     pub(super) async fn ensure_address(&self, netlink: &Netlink) -> Result<(), NetlinkError> {
         netlink.add_unused_address(self.index, UNUSED_ADDRESS).await
     }

@@ -129,8 +129,9 @@ impl FieldMask {
                 .any(|path| is_inside(path, field) || is_inside(field, path))
         };
 
-        // The Hubble CLI 1.20.5 prints DNS names in place of IP addresses, but its default mask
-        // (`hubble/pkg/defaults`) lacks them. So a client that gets the addresses also gets the names.
+        // The Hubble CLI 1.20.5 prints DNS names in place of IP addresses, but its default field
+        // mask (`hubble/pkg/defaults`) does not request the DNS names. So a client that requests the
+        // IP addresses also gets the DNS names.
         let is_wanted = |field| {
             let is_dns_name = matches!(field, "source_names" | "destination_names");
             is_requested(field) || (is_dns_name && is_requested("IP"))

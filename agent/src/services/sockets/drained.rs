@@ -147,7 +147,8 @@ fn pod_owners(endpoints: &[EndpointStatus]) -> BTreeMap<IpAddr, &ObjectName> {
     owners
 }
 
-/// Leaves the port of a pod to the services in the pod's own namespace, if any of them lists it.
+/// Removes the backends of other namespaces' services, wherever a service in the pod's own namespace
+/// has the same backend address and port.
 ///
 /// A server's socket does not show which service its client has called. Any tenant can list another
 /// tenant's pod as a backend, and would otherwise appear as the owner of that pod's connections.

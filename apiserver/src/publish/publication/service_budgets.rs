@@ -79,8 +79,10 @@ impl ServiceBudgets {
         })
     }
 
-    /// Charges a service for which nothing is charged. After [`Self::admit`] has refused a service,
-    /// this charges a part of it, and the service keeps waiting for room for its full size.
+    /// Charges `size` to the namespace of a service that is currently not charged.
+    ///
+    /// After [`Self::admit`] has refused a service, call this with the size of the service's reduced
+    /// records. The service then still waits for room for its complete records.
     ///
     /// # Errors
     /// [`OverBudget`] if `size` does not fit.

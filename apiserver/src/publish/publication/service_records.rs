@@ -49,7 +49,7 @@ enum Admission {
 /// Which agents get the records of a service.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Audience {
-    /// The agents of this cluster, and those of other clusters if the service is shared.
+    /// The agents of this cluster. If the service is shared, also the agents of other clusters.
     AsDeclared,
     ThisCluster,
 }
