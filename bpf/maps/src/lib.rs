@@ -130,7 +130,7 @@ pub use step::Step;
 ///
 /// Increase the version when the size, layout or meaning of a map type changes. Renaming a field
 /// needs no new version, because neither the kernel nor the loader compares field names.
-pub const SCHEMA: u32 = 16;
+pub const SCHEMA: u32 = 17;
 
 /// Asserts the size of each type and implements `aya::Pod` for it.
 macro_rules! map_element {

@@ -286,7 +286,8 @@ impl BackendRole {
     /// Returns the role of an active backend in a tier. A tier is a set of backends that receives a
     /// fixed fraction of the connections while preferred backends spill over to fallback backends.
     ///
-    /// Tiers are numbered from 1. All tiers from [`BackendRole::MAX_TIER`] on are treated as one.
+    /// Tiers are numbered from 1, in their order of preference. All tiers from
+    /// [`BackendRole::MAX_TIER`] on are treated as one.
     #[must_use]
     pub const fn in_tier(tier: u8) -> Self {
         let tier = if tier < Self::MAX_TIER {
@@ -316,8 +317,8 @@ impl Backend {
     pub const MAX_STANDBY: usize = 8;
     /// The number of different values that [`Backend::group`] can have.
     pub const GROUP_IDS: usize = Self::CLUSTER_IDS as usize + BackendRole::MAX_TIER as usize + 1;
-    /// The number of cluster IDs in the largest mesh.
-    const CLUSTER_IDS: u16 = 512;
+    /// The number of cluster IDs in the largest mesh. Higher group IDs belong to tiers.
+    pub const CLUSTER_IDS: u16 = 512;
 
     /// Returns the ID of the group that [`Algorithm::MaglevByGroup`] selects before it selects this
     /// backend. The group is the backend's [tier](BackendRole::in_tier) if it has one, and otherwise
@@ -370,7 +371,7 @@ pub const MAGLEV_LEN: u32 = 1 << 20;
 /// Each entry is an index into the service's backend list. The entries are stored in chunks because
 /// the kernel rounds the size of an array element up to 8 bytes.
 ///
-/// With [`Algorithm::MaglevByGroup`], the weight and ID of each group follow the lookup table.
+/// With [`Algorithm::MaglevByGroup`], the share and ID of each group follow the lookup table.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotGroup(pub [u16; SLOTS_PER_GROUP as usize]);

@@ -12,6 +12,14 @@
 //! leaves, and would take connections from other groups. That happens with cluster weights, and while preferred backends spill
 //! over to fallback backends. [`Algorithm::MaglevByGroup`] therefore selects a [group](Backend::group) first. Both algorithms
 //! rank the backends of one group in the same order, so a service can switch between them when a single group remains.
+//!
+//! The share of a [tier](landbridge_bpf_maps::BackendRole::in_tier) must not depend on the tiers after it, so tiers do not compete
+//! by score. They divide the range of connection hashes in their order of preference:
+//!
+//! ```text
+//! 65,534                                                                        0
+//! │ clusters with weights, by score │ first tier │ second tier │ …              │
+//! ```
 
 use core::hint::black_box;
 
@@ -43,6 +51,9 @@ const SLOTS_PER_WEIGHT: u32 = 2;
 /// and for a second tier in the local cluster.
 const MAX_GROUPS: u32 = 512;
 
+/// The lowest score of a cluster. Lower scores belong to tiers.
+const MIN_CLUSTER_SCORE: u64 = Backend::GROUP_IDS as u64;
+
 /// The number 1 in fixed-point format with 32 fractional bits.
 const ONE: u64 = 1 << 32;
 /// The natural logarithm of 2 with 32 fractional bits.
@@ -64,8 +75,9 @@ pub fn weight_slot_count(algorithm: Algorithm, backends: u32) -> u32 {
 /// Returns the slots that follow the lookup table for [`Algorithm::MaglevByGroup`]. This function
 /// runs in user space.
 ///
-/// Each group has two slots: the total weight of its backends, scaled to 16 bits, and its ID.
-/// Unused slots are 0.
+/// Each group has two slots: a value from 1 to 65,535, and its ID. The value of a cluster is its
+/// relative weight. The value of a tier is the end of its range of hashes, which is the share of
+/// this tier and all later tiers together. Unused slots are 0.
 pub fn weight_slots(backends: &[Backend]) -> impl Iterator<Item = u16> {
     let mut totals = [0_u64; Backend::GROUP_IDS];
     for backend in backends {
@@ -74,6 +86,19 @@ pub fn weight_slots(backends: &[Backend]) -> impl Iterator<Item = u16> {
         }
     }
     let largest_total = totals.iter().copied().max().unwrap_or_default();
+    let service_total: u64 = totals.iter().sum();
+
+    // Groups are numbered in their order of preference, with all clusters before the tiers.
+    let mut remaining_total = service_total;
+    let slots_of = move |(total, group): (u64, u16)| {
+        let value = if group < Backend::CLUSTER_IDS {
+            normalized(total, largest_total)
+        } else {
+            normalized(remaining_total, service_total)
+        };
+        remaining_total -= total;
+        [value, group]
+    };
 
     let backend_count = u32::try_from(backends.len()).unwrap_or(u32::MAX);
     let slot_count = weight_slot_count(Algorithm::MaglevByGroup, backend_count);
@@ -81,7 +106,7 @@ pub fn weight_slots(backends: &[Backend]) -> impl Iterator<Item = u16> {
         .into_iter()
         .zip(0_u16..)
         .filter(|(total, _)| *total > 0)
-        .flat_map(move |(total, group)| [normalized(total, largest_total), group])
+        .flat_map(slots_of)
         .chain(core::iter::repeat(0))
         .take(slot_count as usize)
 }
@@ -261,7 +286,8 @@ fn backend_rank<S: Services + ?Sized>(
     Some((score << POSITION_BITS) | u64::from(position))
 }
 
-/// Returns the rank of a group in the [`weight_slots`], or `None` if `position` holds no group.
+/// Returns the rank of a group in the [`weight_slots`]. Returns `None` if `position` holds no group,
+/// or a tier that ends before the hash of the connection.
 #[inline(always)]
 fn group_rank<S: Services + ?Sized>(
     maps: &S,
@@ -286,9 +312,24 @@ fn group_rank<S: Services + ?Sized>(
     let id_slot = weight_slot.wrapping_add(1);
     let group = u64::from(maps.slot(id_slot / SLOTS_PER_GROUP, id_slot % SLOTS_PER_GROUP)?);
 
-    let hash = Hash::new().word(group).word(query.connection());
-    let score = weighted_score(fraction_of(hash), weight)?;
+    let score = if group < u64::from(Backend::CLUSTER_IDS) {
+        let hash = Hash::new().word(group).word(query.connection());
+        weighted_score(fraction_of(hash), weight)? + MIN_CLUSTER_SCORE
+    } else {
+        tier_score(query, group, weight)?
+    };
     Some((score << POSITION_BITS) | group)
+}
+
+/// Returns the score of a tier, or `None` if the hash of the connection is not below `range_end`.
+///
+/// Later tiers have lower scores, so the last tier that is not excluded gets the connection.
+#[inline(always)]
+fn tier_score(query: Query, group: u64, range_end: u16) -> Option<u64> {
+    let hash = Hash::new().word(Query::GROUPS).word(query.connection());
+    let place = (fraction_of(hash) * u64::from(u16::MAX)) >> 32;
+
+    (place < u64::from(range_end)).then(|| (MIN_CLUSTER_SCORE - 1).wrapping_sub(group))
 }
 
 /// Returns `-ln(fraction) / weight`, scaled to fill the score bits of a rank. Returns `None` for the

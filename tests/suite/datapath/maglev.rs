@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use landbridge_bpf_loader::maps::{
-    Algorithm, Backend, ServiceFlowKey, ServiceKey, ServiceSettings,
+    Algorithm, Backend, BackendRole, ServiceFlowKey, ServiceKey, ServiceSettings,
 };
 use landbridge_lab::requirement::{Requirement, met};
 
@@ -31,9 +31,9 @@ fn a_node_without_state_selects_the_same_backends_after_others_have_left() {
         scope: ServiceKey::INTERNAL,
     };
 
-    // The backends are the ports from 1 on, and alternate between two clusters. Returns the backend
-    // of each client port.
-    let mut select = |algorithm: Algorithm, weights: &[u16]| {
+    // The backends are the ports from 1 on, and alternate between two clusters. `tiers` has the tier
+    // of each backend, or is empty. Returns the backend of each client port.
+    let mut select = |algorithm: Algorithm, weights: &[u16], tiers: &[u8]| {
         let settings = ServiceSettings {
             algorithm,
             ..ServiceSettings::default()
@@ -46,6 +46,9 @@ fn a_node_without_state_selects_the_same_backends_after_others_have_left() {
                 ..Backend::new(server, port.to_be_bytes(), 2 + port % 2)
             })
             .collect();
+        for (backend, tier) in backends.iter_mut().zip(tiers) {
+            backend.role = BackendRole::in_tier(*tier);
+        }
         backends.retain(|backend| backend.weight > 0);
         mesh.a
             .datapath
@@ -92,13 +95,22 @@ fn a_node_without_state_selects_the_same_backends_after_others_have_left() {
 
     // The first backend leaves, and the other backend of its cluster inherits its weight.
     for (old_weights, new_weights) in [([1, 1, 1, 1], [0, 1, 2, 1]), ([9, 5, 1, 5], [0, 1, 2, 1])] {
-        let before = select(Algorithm::MaglevByGroup, &old_weights);
-        let after = select(Algorithm::MaglevByGroup, &new_weights);
+        let before = select(Algorithm::MaglevByGroup, &old_weights, &[]);
+        let after = select(Algorithm::MaglevByGroup, &new_weights, &[]);
 
         for (client, backend) in before {
             let expected = if backend == 1 { 3 } else { backend };
             assert_eq!(after[&client], expected, "{old_weights:?}");
         }
+    }
+
+    // The second tier fails, and the third takes its share.
+    let before = select(Algorithm::MaglevByGroup, &[1, 1, 0], &[1, 2, 3]);
+    let after = select(Algorithm::MaglevByGroup, &[1, 0, 1], &[1, 2, 3]);
+    assert_ne!(before, after);
+    for (client, backend) in before {
+        let expected = if backend == 2 { 3 } else { backend };
+        assert_eq!(after[&client], expected);
     }
 
     for (count, affected, weight) in [
@@ -109,9 +121,9 @@ fn a_node_without_state_selects_the_same_backends_after_others_have_left() {
         (6000, 2500, 0),
     ] {
         let mut weights = vec![10; count];
-        let before = select(Algorithm::Maglev, &weights);
+        let before = select(Algorithm::Maglev, &weights, &[]);
         weights[..affected].fill(weight);
-        let after = select(Algorithm::Maglev, &weights);
+        let after = select(Algorithm::Maglev, &weights, &[]);
 
         assert_ne!(before, after);
         let moved = before

@@ -48,7 +48,7 @@ use crate::maps::protocol_numbers;
 use crate::services::backend_weights::{BackendShare, Destination, Group, with_weights};
 use crate::services::can_translate;
 use crate::services::dsr::DsrBackends;
-use crate::services::failover::{Health, loads, tier_of};
+use crate::services::failover::{Health, loads};
 use crate::services::frontends::{BackendScope, Frontend};
 use crate::services::nearest_backends::{Nearness, retain_nearest};
 
@@ -465,15 +465,11 @@ impl Candidates<'_> {
                         .map(|(destination, backend)| (*destination, backend.cluster)),
                 );
             }
-            let level_groups = self.by_distance(backends, *scope, capacity, min_healthy);
-            for (mut group, offset) in level_groups.into_iter().zip(0..) {
-                group.role = BackendRole::in_tier(tier_of(*level) + offset);
-                groups.push(group);
-            }
+            groups.extend(self.by_distance(backends, *scope, capacity, min_healthy));
         }
 
         distribute_load(&mut groups);
-        clear_needless_tiers(&mut groups, service);
+        assign_tiers(&mut groups, service);
 
         let mut backends = with_weights(&groups, service.balance.algorithm);
         if service.balance.session_affinity_seconds > 0 && service.global {
@@ -697,16 +693,18 @@ fn distribute_load(groups: &mut Vec<Group>) {
     groups.retain(|group| group.load > 0);
 }
 
-/// Removes the groups from their [tiers](BackendRole::in_tier), unless consistent hashing needs a
-/// tier to keep the connections of a failed backend within its group. In a group with cluster
-/// weights, each cluster already serves that purpose.
-fn clear_needless_tiers(groups: &mut [Group], service: &LocalService) {
-    let needs_tiers = service.balance.algorithm == BalanceAlgorithm::Maglev && groups.len() > 1;
+/// Puts each group into its own [tier](BackendRole::in_tier), if consistent hashing needs one to keep
+/// the connections of a failed backend within its group. In a group with cluster weights, each
+/// cluster already serves that purpose.
+fn assign_tiers(groups: &mut [Group], service: &LocalService) {
+    if service.balance.algorithm != BalanceAlgorithm::Maglev || groups.len() < 2 {
+        return;
+    }
 
-    for group in groups {
+    for (group, position) in groups.iter_mut().zip(1_usize..) {
         let is_split_by_cluster = group.has_cluster_weights() && clusters_keep_weights(service);
-        if !needs_tiers || is_split_by_cluster {
-            group.role = BackendRole::ACTIVE;
+        if !is_split_by_cluster {
+            group.role = BackendRole::in_tier(u8::try_from(position).unwrap_or(u8::MAX));
         }
     }
 }

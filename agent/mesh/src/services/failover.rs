@@ -48,19 +48,6 @@ pub(crate) fn level(
     }
 }
 
-/// Returns the number of the [tier](landbridge_bpf_maps::BackendRole::in_tier) for the nearest
-/// backends of a priority level, from 1 to 119. The level's other backends use the next number.
-///
-/// The number depends only on the level, so it does not change when another level loses its
-/// backends. All positions in the cluster order from the fifteenth on share one tier.
-pub(crate) fn tier_of(level: usize) -> u8 {
-    const POSITIONS: usize = 15;
-
-    let penalties = level / PENALTY;
-    let position = (level % PENALTY).min(POSITIONS - 1);
-    u8::try_from(1 + 2 * (penalties * POSITIONS + position)).unwrap_or(u8::MAX - 1)
-}
-
 /// Counts of a service's total and healthy backends, in one cluster or summed over several.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Health {

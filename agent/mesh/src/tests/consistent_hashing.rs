@@ -224,6 +224,16 @@ fn min_healthy_moves_no_connections_at_or_above_its_threshold_or_when_it_is_100_
     }
 }
 
+/// Drains a remote cluster, so that `share` thousandths of its traffic remain.
+fn drain_cluster(mesh: &mut Mesh, name: &str, share: u32) {
+    let drains = Drains {
+        cluster: Some(Ramp::constant(share)),
+        ..Drains::default()
+    };
+    let key = Drains::copy_key(&cluster(name)).to_string();
+    put(mesh, &(key, drains.encode())).unwrap();
+}
+
 /// The settings of a service whose preferred clusters pass some connections to the other clusters.
 #[derive(Clone, Copy, Debug, Default)]
 struct Spillover {
@@ -248,12 +258,7 @@ impl Spillover {
 
         let mut mesh = mesh_with_maglev(balance);
         for name in self.draining {
-            let drains = Drains {
-                cluster: Some(Ramp::constant(500)),
-                ..Drains::default()
-            };
-            let key = Drains::copy_key(&cluster(name)).to_string();
-            put(&mut mesh, &(key, drains.encode())).unwrap();
+            drain_cluster(&mut mesh, name, 500);
         }
         self.fail_nodes(&mut mesh, &[]);
         mesh
@@ -326,6 +331,81 @@ fn a_failure_during_a_spillover_moves_only_the_connections_of_the_failed_backend
             .filter(|backend| backend.cluster == id("b").get());
         let found = in_b.count() * 100 / after.len();
         assert!(found.abs_diff(percent_in_b) <= 3, "{case}: {found} % in b");
+    }
+}
+
+#[test]
+fn the_failure_of_a_whole_cluster_during_a_spillover_moves_only_its_own_connections() {
+    let draining = Spillover {
+        order: &["b", "c", "a"],
+        draining: &["b"],
+        ..Spillover::default()
+    };
+    let below_min_healthy = Spillover {
+        order: &["b", "c", "a"],
+        is_below_min_healthy: true,
+        ..Spillover::default()
+    };
+    let weighted = Spillover {
+        order: &["b", "c", "a"],
+        weights: &[("b", 1)],
+        draining: &["b"],
+        ..Spillover::default()
+    };
+    let split_by_weight = Spillover {
+        weights: &[("b", 70), ("c", 30)],
+        draining: &["b", "c"],
+        ..Spillover::default()
+    };
+    let failures: [(&str, &[(&str, &str)]); 2] =
+        [("b", &[("b", "b1"), ("b", "b2")]), ("c", &[("c", "c1")])];
+
+    for spillover in [draining, below_min_healthy, weighted, split_by_weight] {
+        for (failed_cluster, nodes) in failures {
+            let mut mesh = spillover.mesh();
+            let before = selected_backends(&mut mesh);
+            spillover.fail_nodes(&mut mesh, nodes);
+            let after = selected_backends(&mut mesh);
+
+            let has_failed = |backend: &Backend| backend.cluster == id(failed_cluster).get();
+            let moved = before
+                .iter()
+                .zip(&after)
+                .filter(|(old, new)| !has_failed(old) && old.address != new.address);
+            assert_eq!(moved.count(), 0, "{spillover:?}, {failed_cluster} fails");
+            assert!(!after.iter().any(has_failed), "{spillover:?}");
+        }
+    }
+}
+
+#[test]
+fn a_gradual_drain_of_a_fallback_cluster_moves_only_its_own_connections() {
+    let spillover = Spillover {
+        order: &["b", "c", "a"],
+        draining: &["b"],
+        ..Spillover::default()
+    };
+    let mut mesh = spillover.mesh();
+    let mut before = selected_backends(&mut mesh);
+
+    // Each row has the share that remains for cluster c, and its percentage of the connections.
+    for (share, percent_in_c) in [(900, 50), (400, 40), (100, 10), (0, 0)] {
+        drain_cluster(&mut mesh, "c", share);
+        let after = selected_backends(&mut mesh);
+
+        let is_in_c = |backend: &Backend| backend.cluster == id("c").get();
+        let moved = before
+            .iter()
+            .zip(&after)
+            .filter(|(old, new)| !is_in_c(old) && old.address != new.address);
+        assert_eq!(moved.count(), 0, "share {share}");
+
+        let found = after.iter().filter(|backend| is_in_c(backend)).count() * 100 / after.len();
+        assert!(
+            found.abs_diff(percent_in_c) <= 3,
+            "share {share}: {found} %"
+        );
+        before = after;
     }
 }
 
