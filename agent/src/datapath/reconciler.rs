@@ -570,9 +570,6 @@ impl Reconciler {
     /// [`NetworkChanged`] if an interface or address that the programs depend on has changed.
     async fn audit(&mut self) -> Result<(), NetworkChanged> {
         self.datapath.make_room_for_sockets();
-        self.datapath
-            .check_queues(self.endpoints.is_any_paced())
-            .await;
         self.check_pod_cidr()?;
 
         let checked = self

@@ -3,6 +3,7 @@
 //! | part | restored by |
 //! |---|---|
 //! | routes to pods and nodes, forwarding, reverse path filters, tc filters | this module |
+//! | the `fq` qdiscs that limit the bandwidth of pods | this module |
 //! | the overlay interface with its addresses, the interfaces of pods and of the proxy | this module |
 //! | the WireGuard interface with its routes and rules | [`crate::encryption`] |
 //! | proxy neighbours and their kernel parameters | [`crate::services::address_announcer`] |
@@ -47,8 +48,8 @@ impl Reconciler {
         Ok(is_urgent)
     }
 
-    /// Restores the tc filters, interfaces, kernel parameters and routes that other software has
-    /// changed.
+    /// Restores the tc filters, qdiscs, interfaces, kernel parameters and routes that other
+    /// software has changed.
     ///
     /// # Errors
     /// [`NetworkChanged`] if an interface or address that the programs depend on has changed.
@@ -58,6 +59,9 @@ impl Reconciler {
         if let Err(error) = self.datapath.repair_filters().await {
             warn!(error = chain(&*error), "tc filters not checked");
         }
+        self.datapath
+            .check_queues(self.endpoints.is_any_paced())
+            .await;
         self.datapath
             .repair_network(self.endpoints.network())
             .await?;

@@ -53,30 +53,46 @@ impl Netlink {
                     "set the queueing discipline {} of interface {index}",
                     qdisc.kind
                 );
+                let is_root = qdisc.parent == TcHandle::ROOT;
                 let request = NewQueueDiscipline(qdisc.into_message(index));
                 let flags = NLM_F_CREATE | NLM_F_REPLACE;
-                match self.change_qdisc(request, flags, action).await {
-                    Err(error) if error.source.kind() == std::io::ErrorKind::NotFound => {
-                        // The kernel lacks `fq`, so remove any root qdisc that was installed for it.
-                        self.remove_fair_queues().await?;
-                        return Err(FairQueueError::Unsupported);
-                    }
-                    changed => changed?,
+                let Err(error) = self.change_qdisc(request, flags, action).await else {
+                    continue;
+                };
+
+                // The kernel gives the same error if it lacks `fq`, and if another program has just
+                // deleted the parent qdisc. Only the first case is permanent.
+                let is_not_found = error.source.kind() == std::io::ErrorKind::NotFound;
+                if is_not_found && (is_root || self.has_own_root_qdisc(index).await?) {
+                    self.remove_fair_queues().await?;
+                    return Err(FairQueueError::Unsupported);
                 }
+                return Err(error.into());
             }
         }
         Ok(())
     }
 
+    async fn has_own_root_qdisc(&self, index: u32) -> Result<bool, NetlinkError> {
+        let qdiscs = self.qdiscs().await?;
+        Ok(qdiscs
+            .iter()
+            .any(|(interface, qdisc)| *interface == index && is_own_root(qdisc)))
+    }
+
     /// Removes Landbridge's root qdiscs from all interfaces, which restores the kernel's default.
     pub(crate) async fn remove_fair_queues(&self) -> Result<(), NetlinkError> {
         for (index, qdisc) in self.qdiscs().await? {
-            if qdisc.parent == TcHandle::ROOT && qdisc.handle == HANDLE {
+            if is_own_root(&qdisc) {
                 self.remove_qdisc(index, qdisc).await?;
             }
         }
         Ok(())
     }
+}
+
+fn is_own_root(qdisc: &Qdisc) -> bool {
+    qdisc.parent == TcHandle::ROOT && qdisc.handle == HANDLE
 }
 
 /// Returns the qdiscs to install next so that every transmit queue of an interface uses `fq`.
