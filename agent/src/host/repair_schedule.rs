@@ -9,6 +9,10 @@ const SETTLE_TIME: Duration = Duration::from_millis(100);
 /// The pause after a network repair, as a multiple of the time that the repair took. A repair lists
 /// all routes, so the pause is needed to limit CPU usage.
 const PAUSE_FACTOR: u32 = 10;
+/// The longest pause after a network repair. It keeps the time until the next repair below one second
+/// on a busy node. A repair that took even longer is followed by a pause of its own duration, so
+/// that repairs never take more than half of the time.
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(crate) struct RepairSchedule {
@@ -32,7 +36,31 @@ impl RepairSchedule {
         self.due.take_if(|due| *due <= now).is_some()
     }
 
+    /// Starts the pause after a network repair that ran from `begin` until `now`.
     pub(crate) fn finished(&mut self, begin: Instant, now: Instant) {
-        self.paused_until = Some(now + (now - begin) * PAUSE_FACTOR);
+        let duration = now - begin;
+        let pause = (duration * PAUSE_FACTOR).min(MAX_PAUSE).max(duration);
+        self.paused_until = Some(now + pause);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_repair_does_not_delay_the_next_one_by_seconds() {
+        // Each row has the duration of a repair and the delay of the next one, in milliseconds.
+        let rows = [(1, 100), (30, 300), (60, 500), (300, 500), (2000, 2000)];
+
+        for (duration, expected_delay) in rows {
+            let begin = Instant::now();
+            let end = begin + Duration::from_millis(duration);
+            let mut schedule = RepairSchedule::default();
+            schedule.finished(begin, end);
+
+            let delay = schedule.request(end) - end;
+            assert_eq!(delay.as_millis(), expected_delay, "after {duration} ms");
+        }
     }
 }
