@@ -223,7 +223,6 @@ impl DeviceOpener {
                 .await
                 .with_context(port_advice)?;
         }
-        device.ensure_address(netlink).await?;
 
         // Flush the path MTU cache. The kernel may have cached a smaller MTU of this interface for
         // the node's own routes, and would fragment packets for ten minutes.
