@@ -166,6 +166,10 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             RETRY_DEADLINE,
             "Packets of the node itself have no route until the agent has restored it.",
         ),
+        Fault::RemovedAddresses => recovers(
+            RETRY_DEADLINE,
+            "The kernel drops packets from other clusters until the agent has restored the addresses.",
+        ),
         Fault::RemovedFilters => recovers(
             RETRY_DEADLINE,
             "Packets are not translated or redirected until the agent has restored the filters.",
@@ -369,6 +373,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::UnnumberedInterface
         | Fault::ForeignRoute
         | Fault::RemovedRoutes
+        | Fault::RemovedAddresses
         | Fault::NewMacAddress
         | Fault::Drain
         | Fault::LabelChange
@@ -403,6 +408,7 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
         Fault::None
         | Fault::DeniedClient
         | Fault::RemovedRoutes
+        | Fault::RemovedAddresses
         | Fault::DeletedBackend
         | Fault::Drain
         | Fault::LabelChange

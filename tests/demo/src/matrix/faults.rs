@@ -45,6 +45,8 @@ pub enum Fault {
     ManyGateways,
     /// Another program removes the agent's routes and resets `proxy_ndp` on the clients' node and on the node in cluster b
     RemovedRoutes,
+    /// Another program removes the addresses of the agent's interfaces on the clients' node and on the node in cluster b, and turns on reverse path filtering
+    RemovedAddresses,
     /// The uplink of the clients' node gets a new MAC address. The kernel announces the node IPs, but not the Gateway's addresses
     NewMacAddress,
     /// The process of the backend in cluster b is killed, while its pod stays ready
@@ -248,6 +250,7 @@ impl Fault {
             Self::ForeignRoute => tenant::move_in(scene, &tenant::foreign_routes(scene))?,
             Self::ManyGateways => tenant::add_gateways(scene)?,
             Self::RemovedRoutes => remove_routes(scene)?,
+            Self::RemovedAddresses => interfaces::remove_addresses(scene)?,
             Self::ExhaustedQuota => quota::exhaust(scene)?,
             Self::RemovedFilters => filters::remove(scene)?,
             Self::NewMacAddress => interfaces::toggle_mac_address(scene)?,
@@ -343,6 +346,7 @@ impl Fault {
             Self::GreedyTenant | Self::OversizedService | Self::ForeignRoute => {
                 tenant::move_out(scene)?;
             }
+            Self::RemovedAddresses => interfaces::stop_reverse_path_filtering(scene)?,
             Self::UnnumberedInterface => interfaces::remove_unnumbered(scene)?,
             Self::ReusedAddress | Self::ForgottenAddress | Self::ReusedAddressDirectPeers => {
                 tenant::check_spy_and_restore_store(scene)?;

@@ -37,6 +37,31 @@ pub(super) fn toggle_mac_address(scene: &Scene) -> Result<()> {
     })?)
 }
 
+/// Removes the addresses of the tunnel and WireGuard interfaces on two nodes. With reverse path filtering, which most distributions
+/// turn on, an interface without an address then receives no packets.
+pub(super) fn remove_addresses(scene: &Scene) -> Result<()> {
+    // `ip address flush` repeats until no address is left, and may lose that race against the agent.
+    const SCRIPT: &str = "echo 2 > /proc/sys/net/ipv4/conf/all/rp_filter
+        for interface in lb_vxlan lb_wg; do
+            ip link show $interface
+            ip address flush dev $interface || true
+        done";
+
+    run_on_both_nodes(scene, SCRIPT)
+}
+
+pub(super) fn stop_reverse_path_filtering(scene: &Scene) -> Result<()> {
+    run_on_both_nodes(scene, "echo 0 > /proc/sys/net/ipv4/conf/all/rp_filter")
+}
+
+/// Runs a shell script on the clients' node and on the node in cluster b.
+fn run_on_both_nodes(scene: &Scene, script: &str) -> Result<()> {
+    for node in [CLIENT_NODE, Backend::B.node()] {
+        scene.lab.host(node)?.shell(script)?;
+    }
+    Ok(())
+}
+
 /// Connects the node in cluster b to the router with four more interfaces, each in its own subnet.
 pub(super) fn add_four_uplinks(scene: &Scene) -> Result<()> {
     for number in 1..=4 {
