@@ -99,6 +99,7 @@ impl DatapathSettings {
             cluster: settings.local.id.get().into(),
             cluster_shift: settings.local.id.max_clusters().local_bits(),
             masquerade_ports: settings.masquerade_ports.clone().into_inner().into(),
+            tailscale_interface: node.uplinks.tailscale().map_or(0, |uplink| uplink.index),
             flags: self.flags,
             // The BPF loader fills in the remaining fields of the node configuration.
             ..NodeConfig::default()

@@ -83,6 +83,14 @@ impl Address {
         }
     }
 
+    /// Returns whether the address is in `100.64.0.0/10` (RFC 6598), from which Tailscale assigns its
+    /// IPv4 addresses.
+    #[inline]
+    #[must_use]
+    pub const fn is_in_shared_address_space(self) -> bool {
+        matches!(self.ipv4(), Some([100, 64..=127, _, _]))
+    }
+
     /// Returns the upper and lower half of the address as numbers, which sort in the same order as
     /// the addresses.
     #[must_use]

@@ -81,7 +81,8 @@ pub struct NodeConfig {
     pub masquerade_ports: [u16; 2],
     /// The first and last port of the `NodePort` range. Zeros select the Kubernetes default range.
     pub node_ports: [u16; 2],
-    pub reserved: u32,
+    /// The index of the uplink that belongs to Tailscale, or 0 if there is no such uplink.
+    pub tailscale_interface: u32,
     /// The kernel's timer frequency (`HZ`), which the BPF programs need to shorten the SYN
     /// retransmission timeout. If it is 0, they leave that timeout unchanged.
     pub ticks_per_second: u32,

@@ -18,7 +18,7 @@ static CONFIG: Global<NodeConfig> = Global::new(NodeConfig {
     flags: 0,
     masquerade_ports: [0; 2],
     node_ports: [0; 2],
-    reserved: 0,
+    tailscale_interface: 0,
     ticks_per_second: 0,
     netns_cookie: 0,
 });
@@ -97,6 +97,12 @@ pub fn uplink_number(interface: u32) -> u32 {
 #[inline(always)]
 pub fn is_uplink(interface: u32) -> bool {
     (0..MAX_UPLINKS as u32).any(|number| uplink_interface(number) == interface)
+}
+
+/// Returns the index of the uplink that belongs to Tailscale, if there is one.
+#[inline(always)]
+pub fn tailscale_interface() -> Option<u32> {
+    Some(config!(tailscale_interface)).filter(|index| *index != 0)
 }
 
 /// Returns the size in bytes of the largest packet that fits into a tunnel over IPv4, or 0 if the

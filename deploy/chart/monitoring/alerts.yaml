@@ -194,10 +194,10 @@ groups:
           command: clusterctl explain M0305
           runbook: docs/alerts.md#landbridgemapfull
       - alert: LandbridgeDrops
-        # Policy drops are intentional, and scans of closed ports are not a fault.
+        # Drops by policies and of nested tunnels are intentional, and scans of closed ports are not a fault.
         expr: >-
           sum by (cluster, instance, reason)
-          (rate(cilium_drop_count_total{job="landbridge-agent", reason!~"Policy denied.*|Connection goes to.*"}[5m])) > 10
+          (rate(cilium_drop_count_total{job="landbridge-agent", reason!~"Policy denied.*|Encapsulation.*|Connection goes to.*"}[5m])) > 10
         for: 10m
         labels: {severity: warning}
         annotations:

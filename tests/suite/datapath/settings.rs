@@ -62,6 +62,8 @@ impl Settings {
         }
         config.uplinks[..self.uplinks].fill(uplink);
         config.flags = self.flags;
+        // The second uplink is the loopback interface, which has the index 1.
+        config.tailscale_interface = u32::from(self.uplinks == 2);
         options.uplink_interfaces = ["eth0", "lo"]
             .into_iter()
             .take(self.uplinks)

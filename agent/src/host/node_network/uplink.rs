@@ -15,7 +15,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use landbridge_bpf_loader::maps::MAX_UPLINKS;
+use landbridge_bpf_loader::maps::{Address, MAX_UPLINKS};
 use landbridge_kvstore_schema::IpPrefix;
 use rtnetlink::packet_route::link::{
     InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
@@ -118,6 +118,20 @@ impl Uplinks {
     /// Returns the first uplink that is a WireGuard or TUN interface.
     pub(crate) fn vpn(&self) -> Option<&Uplink> {
         self.iter().find(|uplink| !uplink.is_ethernet)
+    }
+
+    /// Returns the uplink that belongs to Tailscale. Its name is configurable, so it is recognized
+    /// as a VPN interface that is the only uplink with an address in Tailscale's range.
+    pub(crate) fn tailscale(&self) -> Option<&Uplink> {
+        let mut candidates = self.iter().filter(|uplink| {
+            let address = uplink.ipv4.map(Address::from);
+            address.is_some_and(Address::is_in_shared_address_space)
+        });
+
+        match (candidates.next(), candidates.next()) {
+            (Some(uplink), None) if !uplink.is_ethernet => Some(uplink),
+            _ => None,
+        }
     }
 
     /// Returns the interfaces with external traffic that lack BPF programs. `attached` lists the uplinks that have programs.
@@ -727,6 +741,38 @@ mod tests {
             LinkAttribute::Mtu(1500),
         ];
         link
+    }
+
+    #[test]
+    fn only_a_vpn_that_has_the_shared_address_space_to_itself_counts_as_tailscale() {
+        // Each row has the address of an Ethernet uplink, the address of a VPN, and the result.
+        let rows = [
+            ("192.168.1.2", "100.64.0.1", true),
+            ("192.168.1.2", "100.127.255.254", true),
+            ("192.168.1.2", "100.128.0.1", false),
+            ("192.168.1.2", "10.0.0.1", false),
+            ("100.64.1.2", "10.0.0.1", false),
+            ("100.64.1.2", "100.100.0.1", false),
+        ];
+        let uplink = |address: &str, is_ethernet| Uplink {
+            name: address.to_owned(),
+            index: 2,
+            mtu: 1500,
+            is_ethernet,
+            ipv4: address.parse().ok(),
+            ipv6: None,
+        };
+
+        for (ethernet, vpn, is_tailscale) in rows {
+            let uplinks = Uplinks {
+                wanted: Vec::new(),
+                found: vec![uplink(ethernet, true), uplink(vpn, false)],
+                unserved: Vec::new(),
+            };
+
+            let found = uplinks.tailscale().map(|uplink| uplink.name.as_str());
+            assert_eq!(found, is_tailscale.then_some(vpn), "{ethernet}, {vpn}");
+        }
     }
 
     #[test]

@@ -6,20 +6,24 @@
 //!                    └─► refuse_plain                             marks
 //! ```
 //!
+//! If the node IPs belong to Tailscale, decrypted packets pass its interface before `lb_vxlan`.
+//!
 //! Routes direct tunnel packets into WireGuard. Other software may delete these routes, so nothing
 //! relies on them.
 
 use core::mem::MaybeUninit;
 
 use aya_ebpf::{
-    bindings::__sk_buff, helpers::bpf_skb_load_bytes_relative, macros::classifier,
+    bindings::{__sk_buff, BPF_F_INGRESS},
+    helpers::{bpf_redirect, bpf_skb_load_bytes_relative},
+    macros::classifier,
     programs::TcContext,
 };
 use landbridge_bpf_maps::{Address, Direction, NodeNumber, Reason, WIREGUARD_MARK, identity};
 use landbridge_bpf_verdict::encryption::{may_be_tunnel_packet, reveals_tunnel};
 
-use crate::config::overlay_port;
-use crate::packet::frame::{DROP, OrDrop, PASS, finish, mark};
+use crate::config::{overlay_interface, overlay_port, tailscale_interface};
+use crate::packet::frame::{DROP, OrDrop, PASS, finish, interface, mark};
 use crate::packet::tunnel::{TunnelKey, read_tunnel_key};
 use crate::state::metrics::count;
 use crate::state::tables::{encrypted, endpoint, ipcache_entry};
@@ -27,6 +31,11 @@ use crate::state::tables::{encrypted, endpoint, ipcache_entry};
 /// The packet mark for traffic that WireGuard has decrypted. The mark survives when the kernel
 /// removes the tunnel header.
 const DECRYPTED: u32 = 0x4c42_0005;
+
+/// The mark on the packets that Tailscale itself sends, and the bits that it uses for its marks
+/// (`LinuxBypassMark` and `LinuxFwmarkMask` in Tailscale 1.102).
+const TAILSCALE_MARK: u32 = 0x0008_0000;
+const TAILSCALE_MARK_MASK: u32 = 0x00ff_0000;
 
 /// Handles packets from WireGuard, which has already verified their source. These packets have no
 /// Ethernet header.
@@ -44,6 +53,17 @@ pub fn from_wireguard(ctx: TcContext) -> i32 {
     }
 
     ctx.set_mark(DECRYPTED);
+
+    // Tailscale's firewall expects packets from its addresses on its own interface, and drops them
+    // on any other. So deliver the decrypted packet there, like an unencrypted tunnel packet.
+    let mut source = Address::default();
+    if let Some(tailscale) = tailscale_interface()
+        && address_global(ctx.skb.skb, SOURCE, &mut source) != 0
+        && source.is_in_shared_address_space()
+    {
+        // SAFETY: the helper takes only integer arguments.
+        return unsafe { bpf_redirect(tailscale, BPF_F_INGRESS.into()) } as i32;
+    }
     PASS
 }
 
@@ -114,19 +134,35 @@ pub fn require_tunnel(ctx: TcContext) -> i32 {
     }
 }
 
-/// Drops WireGuard's own encrypted packets if they are routed back into the tunnel or into
-/// WireGuard. Such a loop is possible because a WireGuard peer can roam to any address and port.
+/// Drops the packets that carry the tunnel if they are routed back into the tunnel or into WireGuard.
+/// Such a loop is possible because a WireGuard peer can roam to any address and port.
 #[classifier]
 pub fn stop_loop(ctx: TcContext) -> i32 {
-    if mark(&ctx) != WIREGUARD_MARK {
+    if mark(&ctx) != WIREGUARD_MARK && !is_tailscale_loop(&ctx) {
         return PASS;
     }
+
     count(
         Reason::ENCAPSULATION_PROHIBITED,
         Direction::Egress,
         ctx.len(),
     );
     DROP
+}
+
+/// Whether Tailscale sends this packet through the tunnel to another node.
+///
+/// Tailscale probes every address of a peer, including those on the tunnel interface, and prefers
+/// private addresses. If such a probe succeeded, it would send the tunnel through itself.
+#[inline(always)]
+fn is_tailscale_loop(ctx: &TcContext) -> bool {
+    let mut destination = Address::default();
+
+    tailscale_interface().is_some()
+        && mark(ctx) & TAILSCALE_MARK_MASK == TAILSCALE_MARK
+        && interface(ctx) == overlay_interface()
+        && address_global(ctx.skb.skb, DESTINATION, &mut destination) != 0
+        && ipcache_entry(&destination).identity == identity::REMOTE_NODE
 }
 
 const SOURCE: u32 = 0;
