@@ -28,6 +28,7 @@ mod monitoring;
 mod outages;
 mod proxies;
 mod scene;
+mod tailscale;
 mod traffic;
 mod two_clusters;
 mod uplinks;

@@ -49,12 +49,15 @@ fn check_nodes_with_vpn(mesh: &Mesh, kind: VpnKind, nodes: &[&str]) {
         kernels::guest::a_node_port_reaches_both_clusters(mesh, node);
     }
     for node in nodes {
-        a_host_policy_applies(mesh, &mesh.lab.host(node).unwrap(), &router);
+        let node = mesh.lab.host(node).unwrap();
+        let gateways = mesh.lab.cluster("a").unwrap().router();
+        a_host_policy_applies(mesh, &node, &node.addresses().unwrap(), &gateways);
     }
     kernels::guest::the_service_fails_over(mesh);
 }
 
-fn clusterctl(mesh: &Mesh, arguments: &[&str]) -> Result<(), String> {
+/// Runs `clusterctl`, and returns its output as the error if it fails.
+pub(crate) fn clusterctl(mesh: &Mesh, arguments: &[&str]) -> Result<(), String> {
     let output = mesh.clusterctl(arguments).unwrap().output().unwrap();
 
     if output.status.success() {
@@ -99,17 +102,24 @@ fn until_masqueraded(mesh: &Mesh, node: &Host, router: &Host) {
     }
 }
 
-fn a_host_policy_applies(mesh: &Mesh, node: &Host, router: &Host) {
+/// Checks the host firewall of a node in cluster a, with connections from and to the lab's router.
+pub(crate) fn a_host_policy_applies(
+    mesh: &Mesh,
+    node: &Host,
+    node_addresses: &[IpAddr],
+    router_addresses: &[IpAddr],
+) {
     mesh.a.apply("firewall.yaml", HOST_POLICY).unwrap();
 
-    let inbound = node
-        .addresses()
-        .unwrap()
-        .map(|address| (router, node, address));
-    let gateways = mesh.lab.cluster("a").unwrap().router();
-    let outbound = gateways.map(|address| (node, router, address));
+    let router = &mesh.lab.host("wan").unwrap();
+    let inbound = node_addresses
+        .iter()
+        .map(|address| (router, node, *address));
+    let outbound = router_addresses
+        .iter()
+        .map(|address| (node, router, *address));
 
-    for (client, server, address) in inbound.into_iter().chain(outbound) {
+    for (client, server, address) in inbound.chain(outbound) {
         let connect = |port: u16, timeout: Duration| {
             let target = SocketAddr::new(address, port);
             client

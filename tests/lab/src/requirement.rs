@@ -52,6 +52,8 @@ pub enum Requirement {
     Spiffe,
     /// h2spec, and the interop client and server of grpc-go. `cargo xtask setup --full` builds them if there is a Go compiler.
     Interop,
+    /// Tailscale, and a coordination server for it. `cargo xtask setup --full` builds them if there is a Go compiler.
+    Tailscale,
     /// dpkg, which builds and installs our package.
     Dpkg,
     /// Helm 4, which renders the chart in `deploy/chart`.
@@ -98,6 +100,7 @@ impl Requirement {
             Self::Layer7 => "layer7",
             Self::Spiffe => "go-spiffe",
             Self::Interop => "interop",
+            Self::Tailscale => "tailscale",
             Self::Dpkg => "dpkg",
             Self::Helm => "helm",
             Self::Browser => "browser",
@@ -135,6 +138,9 @@ impl Requirement {
                 .is_none()
                 .then(|| not_built("the client with go-spiffe")),
             Self::Interop => interop("h2spec").is_none().then(|| not_built("h2spec")),
+            Self::Tailscale => programs_of("tailscale")
+                .is_none()
+                .then(|| not_built("Tailscale")),
             Self::Prometheus => prometheus().is_none().then(|| not_built("Prometheus")),
             Self::Layer7 => layer7_peers().is_none().then(|| {
                 "Kafka and Envoy are not installed: run `cargo xtask setup --full`".to_owned()

@@ -11,7 +11,7 @@ use landbridge_lab::{Host, Impairment, LabName, WAIT_TIMEOUT, wait_until};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, SocketType, bind, connect, ipproto, listen, socket};
 
-const NODE_PORT: u16 = 30_080;
+pub(crate) const NODE_PORT: u16 = 30_080;
 /// The port of Diameter. Services do not change the port of SCTP.
 const SCTP_PORT: u16 = 3868;
 const SCTP_SERVICE: &str = "10.96.200.1";
@@ -99,7 +99,8 @@ fn a_policy_drops_packets(mesh: &Mesh) {
     );
 }
 
-pub(crate) fn a_node_port_reaches_both_clusters(mesh: &Mesh, node: &str) {
+/// Creates a global service with the node port [`NODE_PORT`] in both clusters.
+pub(crate) fn publish_node_port(mesh: &Mesh) {
     let service = format!(
         "apiVersion: v1\nkind: Service\n\
          metadata: {{name: public, namespace: shop, annotations: {{service.cilium.io/global: 'true'}}}}\n\
@@ -109,6 +110,11 @@ pub(crate) fn a_node_port_reaches_both_clusters(mesh: &Mesh, node: &str) {
     for cluster in [&mesh.a, &mesh.b] {
         cluster.apply("public.yaml", &service).unwrap();
     }
+}
+
+pub(crate) fn a_node_port_reaches_both_clusters(mesh: &Mesh, node: &str) {
+    publish_node_port(mesh);
+
     let outside = mesh.lab.host("wan").unwrap();
     for address in mesh.lab.host(node).unwrap().addresses().unwrap() {
         let target = SocketAddr::new(address, NODE_PORT);

@@ -139,6 +139,15 @@ pub(crate) const INTEROP: GoModule = GoModule {
     ..PLAIN
 };
 
+pub(crate) const TAILSCALE: GoModule = GoModule {
+    folder: "tailscale",
+    name: "Tailscale",
+    packages: &["./coordinator", "tool"],
+    minutes: 4,
+    tools: &[("iptables", "iptables")],
+    ..PLAIN
+};
+
 impl GoModule {
     /// Whether the cache contains the programs as built from the current version of the Go module.
     pub(crate) fn is_built(&self, cache: &Cache) -> bool {

@@ -4,7 +4,7 @@
 
 use crate::setup::{
     Extra, GATEWAY_TESTS, HELM, HUBBLE, INTEROP, LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18,
-    LINUX_7_3, Linux, PROMETHEUS, SPIFFE,
+    LINUX_7_3, Linux, PROMETHEUS, SPIFFE, TAILSCALE,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,6 +82,12 @@ pub(super) const PARTS: &[Part] = &[
         "prometheus",
         "*::monitoring::full::*",
         &[Need::Setup(Extra::Programs(&PROMETHEUS))],
+    )
+    .with_root(),
+    part(
+        "tailscale",
+        "*::tailscale::full::*",
+        &[Need::Setup(Extra::Programs(&TAILSCALE))],
     )
     .with_root(),
     part("helm", "*::full::helm_*", &[HELM_CLI]),
