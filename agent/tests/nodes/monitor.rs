@@ -158,6 +158,11 @@ fn service_calls_have_client_service_and_backend() {
         ]);
         command.stderr(Stdio::null()).status().unwrap().success()
     };
+
+    // A connection that begins before the service is in the maps is translated in its packets, and
+    // that event has no socket cookie.
+    wait_until("the service to answer", || call("a1p1"));
+
     let calls = monitor(&agent, "calls", &["--type", "trace-sock"]);
     for host in ["a1p1", "a1"] {
         let is_caller = |source: &Value| match host {
