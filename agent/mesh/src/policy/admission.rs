@@ -20,8 +20,8 @@ use super::resolution::RuleKeys;
 use super::rule_sets::RuleSet;
 use super::selector_cache::SelectorCache;
 use super::{
-    Policies, PolicyContext, ResolvedPolicy, Subject, blocked_by, full_policy_map, namespaces_of,
-    selector,
+    Policies, PolicyContext, ResolvedPolicy, SelectedPolicies, Subject, blocked_by,
+    full_policy_map, namespaces_of, selector,
 };
 
 /// The cached results for each policy, by direction and by the pod ports that the rules name.
@@ -90,6 +90,21 @@ struct Candidate<'a> {
     rule_sets: [BTreeSet<usize>; 2],
 }
 
+/// What one namespace has spent on building the rules of its pods.
+struct Account<'a> {
+    budget: Budget,
+    /// The rule sets that have been charged, each as the indexes of its sections.
+    paid_rule_sets: BTreeSet<&'a BTreeSet<usize>>,
+}
+
+/// The result of building the rules of a group of pods.
+#[derive(Default)]
+struct BuiltRules {
+    active: ActivePolicies,
+    /// The policies that exceed the budget or do not fit into the policy map.
+    too_large: Vec<NamespacedName>,
+}
+
 /// Counts the entries of one namespace's policies.
 struct Counter<'a> {
     budget: Budget,
@@ -112,82 +127,41 @@ impl Policies {
         self.active.clear();
         self.without_room.clear();
 
-        // Split the policies into sections, and count the entries of each section.
-        let mut sections = Sections {
-            list: Vec::new(),
-            indexes: BTreeMap::new(),
-            previous_cache: std::mem::take(&mut self.resolved),
-        };
-        let mut known_instances = BTreeMap::<(&NamespacedName, BTreeSet<NamedPort>), _>::new();
-        let mut candidates = Vec::new();
-        for (subject, selected) in &self.selected {
-            let mut instances = Vec::new();
-            for name in &selected.names {
-                let Some(policy) = self.records.get(name) else {
-                    continue;
-                };
-                let instance = known_instances
-                    .entry((name, subject.ports_named_by(policy)))
-                    .or_insert_with_key(|(_, ports)| {
-                        sections.add_policy(name, policy, ports, unresolved.contains(name))
-                    });
-                instances.push(*instance);
-            }
-            candidates.push(Candidate::new(subject, instances));
-        }
+        let mut sections = Sections::new(std::mem::take(&mut self.resolved));
+        let mut candidates = sections.add_candidates(&self.selected, &self.records, unresolved);
         sections.count(&self.receivers, &mut self.selectors, context);
         candidates.sort_by_cached_key(|candidate| {
             sections.cost_of_rule_sets(candidate.rule_sets.iter(), limits.policy)
         });
 
-        // Build the rules of the pods whose namespace can afford them.
         let namespaces = namespaces_of(&self.subjects);
-        let mut budgets = BTreeMap::<&str, Budget>::new();
-        let mut paid_rule_sets = BTreeSet::<(&str, &BTreeSet<usize>)>::new();
+        let mut accounts = BTreeMap::<&str, Account<'_>>::new();
         let mut ranks = BTreeMap::new();
         for (rank, candidate) in candidates.iter().enumerate() {
             let subject = candidate.subject;
-            let namespace = namespaces[subject];
-            let budget = budgets
-                .entry(namespace)
-                .or_insert_with(|| Budget::new(limits));
-            let unpaid = candidate
-                .rule_sets
-                .iter()
-                .filter(|&rule_set| !paid_rule_sets.contains(&(namespace, rule_set)));
-            let cost = sections.cost_of_rule_sets(unpaid, limits.policy);
+            let account = accounts
+                .entry(namespaces[subject])
+                .or_insert_with(|| Account::new(Budget::new(limits)));
 
-            let mut active = ActivePolicies::new();
-            let mut too_large = Vec::<&NamespacedName>::new();
-            if cost.and_then(|cost| budget.spend(cost)).is_some() {
-                for rule_set in &candidate.rule_sets {
-                    paid_rule_sets.insert((namespace, rule_set));
-                }
-                for instance in &candidate.instances {
-                    match sections.build(instance, &self.receivers, &mut self.selectors, context) {
-                        Some(rules) => active.push((instance.name.clone(), rules)),
-                        None => too_large.push(instance.name),
-                    }
-                }
+            let rules = if account.pay_for(candidate, &sections, limits.policy) {
+                sections.build_all(candidate, &self.receivers, &mut self.selectors, context)
             } else {
-                too_large.push(sections.most_expensive(&candidate.instances));
-            }
-
-            let mut blocking_policies: Vec<_> = self.selected[subject]
-                .names
-                .iter()
-                .filter(|name| self.unreadable.contains_key(*name))
-                .cloned()
-                .collect();
-            for name in too_large {
+                BuiltRules {
+                    active: ActivePolicies::new(),
+                    too_large: vec![sections.most_expensive(&candidate.instances).clone()],
+                }
+            };
+            for name in &rules.too_large {
                 self.without_room
                     .insert(name.clone(), full_policy_map(limits.policy));
-                blocking_policies.push(name.clone());
             }
-            if !blocking_policies.is_empty() {
-                active = blocked_by(blocking_policies);
-            }
-            self.active.insert(subject.clone(), active);
+
+            let unreadable = self.selected[subject]
+                .names
+                .iter()
+                .filter(|name| self.unreadable.contains_key(*name));
+            self.active
+                .insert(subject.clone(), rules.into_active(unreadable));
             ranks.insert(subject.clone(), rank);
         }
 
@@ -198,8 +172,56 @@ impl Policies {
                 self.peer_problems.extend(problems);
             }
         }
+
         self.resolved = sections.into_cache();
         ranks
+    }
+}
+
+impl<'a> Account<'a> {
+    const fn new(budget: Budget) -> Self {
+        Self {
+            budget,
+            paid_rule_sets: BTreeSet::new(),
+        }
+    }
+
+    /// Charges the rule sets of a group of pods, except those that an earlier group has paid for.
+    /// Returns whether the budget has covered them.
+    fn pay_for(
+        &mut self,
+        candidate: &'a Candidate<'_>,
+        sections: &Sections<'_>,
+        map_size: usize,
+    ) -> bool {
+        let unpaid = candidate
+            .rule_sets
+            .iter()
+            .filter(|rule_set| !self.paid_rule_sets.contains(rule_set));
+        let cost = sections.cost_of_rule_sets(unpaid, map_size);
+
+        let is_paid = cost.and_then(|cost| self.budget.spend(cost)).is_some();
+        if is_paid {
+            self.paid_rule_sets.extend(&candidate.rule_sets);
+        }
+        is_paid
+    }
+}
+
+impl BuiltRules {
+    /// Returns the policies to enforce. If any policy of the pods is too large or `unreadable`,
+    /// these policies deny all traffic.
+    fn into_active<'a>(
+        self,
+        unreadable: impl Iterator<Item = &'a NamespacedName>,
+    ) -> ActivePolicies {
+        let blocking_policies: Vec<_> = unreadable.cloned().chain(self.too_large).collect();
+
+        if blocking_policies.is_empty() {
+            self.active
+        } else {
+            blocked_by(blocking_policies)
+        }
     }
 }
 
@@ -222,6 +244,43 @@ impl<'a> Candidate<'a> {
 }
 
 impl<'a> Sections<'a> {
+    const fn new(previous_cache: SectionCache) -> Self {
+        Self {
+            list: Vec::new(),
+            indexes: BTreeMap::new(),
+            previous_cache,
+        }
+    }
+
+    /// Adds the sections of all policies that select local pods, and returns a candidate for each
+    /// group of pods. `unresolved` are the policies whose peers could not be resolved to addresses.
+    fn add_candidates(
+        &mut self,
+        selected: &'a BTreeMap<Subject, SelectedPolicies>,
+        records: &'a BTreeMap<NamespacedName, Policy>,
+        unresolved: &BTreeSet<NamespacedName>,
+    ) -> Vec<Candidate<'a>> {
+        let mut known_instances = BTreeMap::<(&NamespacedName, BTreeSet<NamedPort>), _>::new();
+        let mut candidates = Vec::new();
+
+        for (subject, policies) in selected {
+            let mut instances = Vec::new();
+            for name in &policies.names {
+                let Some(policy) = records.get(name) else {
+                    continue;
+                };
+                let instance = known_instances
+                    .entry((name, subject.ports_named_by(policy)))
+                    .or_insert_with_key(|(_, ports)| {
+                        self.add_policy(name, policy, ports, unresolved.contains(name))
+                    });
+                instances.push(*instance);
+            }
+            candidates.push(Candidate::new(subject, instances));
+        }
+        candidates
+    }
+
     /// Adds the sections of a policy. `ports` are the pod ports that its ingress rules name.
     fn add_policy(
         &mut self,
@@ -347,6 +406,26 @@ impl<'a> Sections<'a> {
                 .max()
         });
         instance.expect("pods without policies cost nothing").name
+    }
+
+    /// Builds the rules of all policies that select a group of pods.
+    fn build_all(
+        &mut self,
+        candidate: &Candidate<'a>,
+        receivers: &Receivers,
+        selectors: &mut SelectorCache,
+        context: &PolicyContext<'_>,
+    ) -> BuiltRules {
+        let mut built = BuiltRules::default();
+
+        for instance in &candidate.instances {
+            let name = instance.name.clone();
+            match self.build(instance, receivers, selectors, context) {
+                Some(rules) => built.active.push((name, rules)),
+                None => built.too_large.push(name),
+            }
+        }
+        built
     }
 
     /// Returns the resolved rules of a policy, or `None` if they do not fit into the policy map.
