@@ -482,28 +482,28 @@ impl Outliers {
     /// example whether a policy dropped the traffic. They are sent after each measurement interval,
     /// and a reply counts only if it arrives within a second.
     pub fn inquiries(&self, now: Instant) -> BTreeSet<Inquiry> {
-        // Take queries from the services in rotation, so that a service with many unresponsive
-        // backends cannot use up the query limit.
-        let mut candidates = Vec::new();
-        for (position, service) in self.services.values().enumerate() {
-            let called = &service.called;
-            let rotated_position = position.wrapping_add(self.intervals) % self.services.len();
+        // The services take turns, so that a service with many unresponsive backends cannot use up
+        // the query limit. Another service has the first turn in each interval.
+        let mut services: Vec<_> = self.services.iter().collect();
+        let rotation = self.intervals.checked_rem(services.len()).unwrap_or(0);
+        services.rotate_right(rotation);
 
-            let silences = service.settlement.unexplained_silences(now, called);
-            for (turn, pair) in silences.into_iter().enumerate() {
+        let mut candidates = Vec::new();
+        for (id, service) in services {
+            let called = &service.called;
+            for pair in service.settlement.unexplained_silences(now, called) {
                 let mut inquiry = Inquiry::new(pair, called.dsr.contains(&pair.backend));
                 if let Some((gateway, _)) = self.gateways.get(&pair) {
                     inquiry.client = InquiryClient::Direct(*gateway);
                 }
-                candidates.push((turn, rotated_position, inquiry));
+                candidates.push((*id, inquiry));
             }
         }
 
-        candidates.sort_unstable();
-        candidates.truncate(MAX_INQUIRIES);
-        candidates
+        round_robin(candidates, |(service_id, _)| *service_id)
             .into_iter()
-            .map(|(_, _, inquiry)| inquiry)
+            .take(MAX_INQUIRIES)
+            .map(|(_, inquiry)| inquiry)
             .collect()
     }
 
