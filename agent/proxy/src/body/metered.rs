@@ -53,14 +53,22 @@ pub(crate) struct ReadAhead {
 struct Queue {
     frames: VecDeque<Frame<Bytes>>,
     bytes: usize,
-    /// The error that follows the queued frames.
-    error: Option<BoxError>,
-    /// Stays set after the error was returned, so that a truncated body never looks complete.
-    has_failed: bool,
-    has_ended: bool,
+    source: SourceState,
     /// Wakes the consumer of an empty queue, or the producer of a full queue. One waker is enough,
     /// because a queue is never both, and every change takes the waker.
     waker: Option<Waker>,
+}
+
+/// What follows the frames in a [`Queue`].
+#[derive(Default)]
+enum SourceState {
+    /// More frames may arrive.
+    #[default]
+    Open,
+    Ended,
+    /// The body has failed. The consumer takes the error, but the state remains, so that a
+    /// truncated body never looks complete.
+    Failed(Option<BoxError>),
 }
 
 /// Starts metering a body, of which hyper buffers up to `window_bytes` while it is not read.
@@ -145,9 +153,10 @@ impl ReadAhead {
             let filled = fill(&producer_queue, source, &account, window_bytes).await;
 
             let mut queue = lock(&producer_queue);
-            queue.has_ended = filled.is_ok();
-            queue.has_failed = filled.is_err();
-            queue.error = filled.err();
+            queue.source = match filled {
+                Ok(()) => SourceState::Ended,
+                Err(error) => SourceState::Failed(Some(error)),
+            };
             queue.wake();
         });
 
@@ -205,9 +214,28 @@ impl Queue {
 
     fn push(&mut self, frame: Frame<Bytes>, is_last: bool) {
         self.bytes += frame_bytes(&frame);
-        self.has_ended = is_last;
         self.frames.push_back(frame);
+        if is_last {
+            self.source = SourceState::Ended;
+        }
         self.wake();
+    }
+
+    /// Polls an empty queue for the end of the body.
+    fn poll_end(&mut self, context: &Context<'_>) -> Poll<Result<(), BoxError>> {
+        match &mut self.source {
+            SourceState::Open => {
+                self.waker = Some(context.waker().clone());
+                Poll::Pending
+            }
+            SourceState::Ended => Poll::Ready(Ok(())),
+            SourceState::Failed(error) => {
+                let error = error
+                    .take()
+                    .unwrap_or_else(|| "the body is incomplete".into());
+                Poll::Ready(Err(error))
+            }
+        }
     }
 
     fn poll_room(&mut self, context: &Context<'_>) -> Poll<()> {
@@ -237,18 +265,8 @@ impl Body for ReadAhead {
         let mut queue = lock(&body.queue);
 
         let Some(frame) = queue.frames.pop_front() else {
-            if queue.has_ended {
-                return Poll::Ready(None);
-            }
-            if queue.has_failed {
-                let error = queue
-                    .error
-                    .take()
-                    .unwrap_or_else(|| "the body is incomplete".into());
-                return Poll::Ready(Some(Err(error)));
-            }
-            queue.waker = Some(context.waker().clone());
-            return Poll::Pending;
+            ready!(queue.poll_end(context))?;
+            return Poll::Ready(None);
         };
         queue.bytes -= frame_bytes(&frame);
         queue.wake();
@@ -263,7 +281,7 @@ impl Body for ReadAhead {
 
     fn is_end_stream(&self) -> bool {
         let queue = lock(&self.queue);
-        queue.has_ended && queue.frames.is_empty()
+        matches!(queue.source, SourceState::Ended) && queue.frames.is_empty()
     }
 
     fn size_hint(&self) -> SizeHint {
