@@ -290,7 +290,10 @@ Run `clusterctl connect` again."
 The record was rejected and has no effect.
 
 A common cause is a change of pod CIDRs; in that case, run `clusterctl connect` again. For
-nodes in a new subnet, run `clusterctl node-cidrs CLUSTER PEER --add CIDR`."
+nodes in a new subnet, run `clusterctl node-cidrs CLUSTER PEER --add CIDR`.
+
+A service loses only the backends that are neither pods nor nodes of the remote cluster. In that
+cluster, remove those addresses from the service's EndpointSlices, or stop sharing the service."
 
     PEER_DRAINS "M0404" Peers "drains of connected clusters are followed"
     "The remote cluster published a drain that this cluster cannot parse. Local clients keep using
