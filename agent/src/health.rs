@@ -352,7 +352,7 @@ impl HealthProber {
         };
         if let Err(error) = send(socket) {
             // A failed send is only logged, because the prober handles it like a lost packet.
-            debug!(%address, %error, "probe, notice or inquiry not sent");
+            debug!(%address, %error, "cannot send a health probe, notice or inquiry");
         }
     }
 
@@ -467,7 +467,7 @@ fn log_quality(old_quality: &PathQuality, new_quality: &PathQuality, reachabilit
         .iter()
         .filter(|(node, _)| !old_quality.degraded.contains_key(node))
     {
-        warn!(%node, fault = fault.name(), "path to a node is bad, its backends get no traffic while others are healthy");
+        warn!(%node, fault = fault.name(), "the path to a node is degraded, so its backends are avoided while others are healthy");
     }
 
     let is_good = |node: &&NodeRef| {
@@ -476,13 +476,13 @@ fn log_quality(old_quality: &PathQuality, new_quality: &PathQuality, reachabilit
             && reachability.is_reachable(node)
     };
     for node in old_quality.degraded.keys().filter(is_good) {
-        info!(%node, "path to a node is good again");
+        info!(%node, "the path to a node has recovered");
     }
 }
 
 fn log_changes(old_state: &Reachability, new_state: &Reachability) {
     for node in new_state.unreachable.difference(&old_state.unreachable) {
-        warn!(%node, "node does not reply to probes, its backends get no traffic while others are healthy");
+        warn!(%node, "a node does not reply to probes, so its backends are avoided while others are healthy");
     }
     for node in old_state.unreachable.difference(&new_state.unreachable) {
         info!(%node, "node replies to probes again");

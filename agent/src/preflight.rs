@@ -54,14 +54,14 @@ impl fmt::Display for Missing {
             }
             Self::Tunnels(protocol) => write!(
                 f,
-                "the kernel has no {protocol} interfaces: install its module {}, and allow to load it",
+                "the kernel has no {protocol} interfaces: install the module {}, and allow it to be loaded",
                 protocol.name()
             ),
             Self::Kernel(error) => write!(f, "kernel cannot run the datapath: {}", chain(error)),
             Self::CgroupV2(path) => {
                 write!(
                     f,
-                    "no cgroup v2 at {}: mount it there, or set --cgroup to its path",
+                    "no cgroup v2 at {}: mount it there, or set --cgroup to its path (chart value cgroup.hostRoot)",
                     path.display()
                 )
             }
@@ -133,7 +133,7 @@ pub(crate) async fn check(
     match Uplinks::find(netlink, &config.node.uplinks).await {
         Ok(uplinks) if missing.is_empty() => {
             for selector in uplinks.missing() {
-                warn!(uplink = selector, used = %uplinks, "no interface has this name or address of --uplink");
+                warn!(uplink = selector, used = %uplinks, "no interface matches this name or address in --uplink");
             }
             return Ok(uplinks);
         }

@@ -57,7 +57,9 @@ impl Fault {
                     refuse: false,
                     withdraw: false,
                 }) => Ok(()),
-                Some(_) => Err("the leader of the store can only lose all requests".to_owned()),
+                Some(_) => Err(
+                    "the only fault for the store's leader is a loss of all requests".to_owned(),
+                ),
             },
             Some(Target::Remote(remote)) => {
                 remote.check()?;

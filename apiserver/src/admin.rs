@@ -267,7 +267,7 @@ async fn remove_expired(context: Arc<AdminContext>) {
         if *context.is_publisher.borrow()
             && let Err(error) = context.settle_traffic(now).await
         {
-            warn!(error = chain(&error), "cannot complete a shift of traffic");
+            warn!(error = chain(&error), "cannot complete a traffic shift");
         }
         if *context.is_publisher.borrow()
             && let Err(error) = context.derive_node_cidrs().await

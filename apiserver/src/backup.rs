@@ -387,7 +387,7 @@ fn apply_event(
             if let Ok(value) = str::from_utf8(&record.value) {
                 documents.set(&record.key, Some(value));
             } else {
-                warn!(key = record.key, "not backed up, the record is not text");
+                warn!(key = record.key, "cannot back up a record that is not text");
             }
         }
         FeedEvent::Delete { key, .. } => documents.set(&key, None),
@@ -469,7 +469,7 @@ impl Copies {
         ensure!(
             !is_new_cluster || documents.is_empty(),
             "there are copies of an earlier cluster, but not its CA: restore the Secret landbridge-ca, or \
-             delete all MeshPeers and the ConfigMaps with the label landbridge.io/backup to begin anew"
+             delete all MeshPeers and the ConfigMaps with the label landbridge.io/backup to start from scratch"
         );
         if !is_new_cluster {
             rebuild::restore(store, origin, &documents).await?;

@@ -65,7 +65,7 @@ use landbridge_pki::{Certificate, CertificateFiles};
 use self::age::skip_lost_revisions;
 use self::cluster::{
     Members, check_for_other_clusters, release_lost_lock, remove_former_replicas, stopped,
-    update_own_url, wait_for_majority,
+    update_own_url, wait_for_quorum,
 };
 use self::isolation::follow_isolation;
 use self::records::spawn_view;
@@ -159,7 +159,7 @@ impl LocalStore {
             ping_interval: PING_INTERVAL,
             ping_timeout: PING_TIMEOUT,
         });
-        let proxy = proxy.with_context(|| format!("cannot start the proxy of etcd at {listen}"))?;
+        let proxy = proxy.with_context(|| format!("cannot start the etcd proxy at {listen}"))?;
         let address = proxy.local_addr();
         let watching_users = proxy.watching_users().clone();
 
@@ -367,7 +367,7 @@ async fn is_other_replica_serving(replicas: &Replicas, port: u16) -> bool {
 async fn prepare_forced_cluster(engine: &mut EngineOptions) -> anyhow::Result<()> {
     ensure!(
         !has_running_cluster(engine).await,
-        "--force-new-cluster: the other replicas run without this one; start it without the flag"
+        "--force-new-cluster: the other replicas are running without this replica; start it without the flag"
     );
     engine.cluster.initial.clear();
     engine.cluster.state = ClusterState::New;
@@ -376,9 +376,9 @@ async fn prepare_forced_cluster(engine: &mut EngineOptions) -> anyhow::Result<()
 
 /// Waits until the replicas have a quorum and this replica has caught up with the Raft log.
 async fn wait_until_caught_up(engine: &Engine) -> anyhow::Result<()> {
-    wait_for_majority(engine).await?;
+    wait_for_quorum(engine).await?;
     while engine.read_barrier().await.is_err() {
-        wait_for_majority(engine).await?;
+        wait_for_quorum(engine).await?;
     }
     Ok(())
 }

@@ -40,7 +40,7 @@ struct Args {
 /// named `clusterctl`.
 const LONG_VERSION: &str = concat!(
     env!("CARGO_PKG_VERSION"),
-    "\nThis is clusterctl of Landbridge, not that of Cluster API."
+    "\nThis is Landbridge's clusterctl, not the Cluster API tool of the same name."
 );
 
 const EXAMPLES: &str = "\

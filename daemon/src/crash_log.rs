@@ -301,7 +301,7 @@ impl ActiveRun {
         if let Some(marker) = self.marker
             && let Err(error) = marker.set_len(0)
         {
-            warn!(%error, "the end of this process may be reported as a crash");
+            warn!(%error, "the exit of this process may be reported as a crash");
         }
     }
 }

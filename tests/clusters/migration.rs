@@ -126,7 +126,7 @@ pub(super) fn all_nodes_move(cluster: &Kubernetes) {
     assert!(
         clusterctl(cluster, "migrate node a3")
             .unwrap_err()
-            .contains("node a2 is half moved")
+            .contains("node a2 is partially migrated")
     );
     kubectl(cluster, "delete pdb none");
     migrate(cluster, "node a2 --force");
@@ -166,7 +166,7 @@ pub(super) fn all_nodes_move(cluster: &Kubernetes) {
             .status()
             .unwrap()
             .success(),
-        "all policies hold"
+        "all policies are enforced"
     );
     wait_until("no problems", || clusterctl(cluster, "status").is_ok());
 }

@@ -151,7 +151,7 @@ pub(super) fn load_balancers_have_addresses(cluster: &Kubernetes) {
             .unwrap()
     };
     wait_until("the conflict to be reported", || {
-        second().contains("which service default/balanced has")
+        second().contains("which is assigned to service default/balanced")
     });
     cluster
         .kubectl(&[

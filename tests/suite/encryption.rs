@@ -493,7 +493,7 @@ mod full {
         scene.assert_exit(
             "connect a b --encryption off",
             1,
-            "the encryption between a and b is as before",
+            "the encryption between a and b is unchanged",
         );
         traffic.assert_flows();
     }

@@ -76,7 +76,7 @@ impl ApplyError {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Problem {
     #[error(
-        "pod {pod} has the address of an earlier pod, and exchanges no packets with nodes that may not know this, such as {node}: \
+        "pod {pod} reuses the IP of an earlier pod, so its traffic is blocked for nodes that have not synced this change, such as {node}: \
          check the agent of that node, and that both clusters can read each other's stores"
     )]
     ReusedAddress { pod: NamespacedName, node: NodeRef },
@@ -152,12 +152,11 @@ pub enum Problem {
     )]
     Migration,
     #[error(
-        "Prefilter objects have no effect behind another CNI, which has the uplinks: delete them"
+        "Prefilter objects have no effect with CNI chaining, because the other CNI manages the uplinks: delete them"
     )]
     ChainedPrefilter,
     #[error(
-        "{pods} pods were started without Landbridge, such as {example}, so no policy applies to them: delete them, then their \
-         controllers create new ones"
+        "{pods} pods were started without Landbridge, such as {example}, so no policy applies to them: delete them, so that their controllers recreate them"
     )]
     UnmanagedPods {
         pods: usize,
@@ -184,7 +183,7 @@ pub enum Problem {
         ports: String,
     },
     /// A service uses a port that nodes need for themselves. See `reserved_ports`.
-    #[error("service {service} is not reachable at {address}: nodes need this port themselves")]
+    #[error("service {service} is not reachable at {address}: this port is reserved for the nodes")]
     ReservedPort {
         service: NamespacedName,
         /// The address, port and protocol of the rejected frontend.
@@ -196,7 +195,7 @@ pub enum Problem {
         /// The address, port and protocol of the rejected frontend.
         address: String,
     },
-    #[error("host port {port} of pod {pod} is not reachable: nodes need this port themselves")]
+    #[error("host port {port} of pod {pod} is not reachable: this port is reserved for the nodes")]
     ReservedHostPort {
         pod: NamespacedName,
         port: NonZeroU16,
@@ -247,7 +246,7 @@ pub enum Problem {
         map: FullMap,
     },
     #[error(
-        "load balancer address {address} is not announced: the machine with MAC address {mac} has it; remove it there, or start \
+        "load balancer address {address} is not announced: it is in use by the machine with MAC address {mac}; remove it there, or start \
          the agent if it is a node"
     )]
     AddressInUse { address: IpAddr, mac: String },
@@ -276,7 +275,7 @@ pub enum Problem {
         cluster: ClusterName,
     },
     #[error(
-        "policy {policy} selects more than {limit} addresses of cluster {cluster} by a label that identities leave out: the rule \
+        "policy {policy} selects more than {limit} addresses of cluster {cluster} by a label that is excluded from identities: the rule \
          allows none of them, or denies all; use a label that is part of identities"
     )]
     TooManyPeers {

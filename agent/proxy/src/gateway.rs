@@ -109,7 +109,7 @@ async fn serve_listener(
     // If no listener or route matches, reset the connection instead of sending a TLS alert.
     // The Gateway API conformance suite requires this.
     let plan = Plan::new(&directory.routes(), &port, protocol, &server_name)
-        .ok_or_else(|| io::Error::other("no listener or route takes the connection"))?;
+        .ok_or_else(|| io::Error::other("no listener or route matches the connection"))?;
 
     if let Some(termination) = plan.termination {
         let handshake = Box::pin(accept_tls(connection, termination.config, client));

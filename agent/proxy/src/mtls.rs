@@ -233,7 +233,7 @@ impl Authenticator {
         let rules = Arc::clone(&self.rules.borrow().settings.rules);
         let peer_domain = rules
             .trust_domain(ends.peer)
-            .context("the cluster of the peer publishes no CA for its pods")?;
+            .context("the peer's cluster publishes no CA for its pods")?;
 
         let own_pod = rules.pods.get(&ends.pod()).context("the rule is gone")?;
         let own_key = self.certificates.get(own_pod.identity).await?;
@@ -298,12 +298,12 @@ impl Parties {
         };
         ensure!(
             verify_server_name(&certificate.try_into()?, &self.peer_name()?).is_ok(),
-            "the certificate of the peer is not for its identity {}",
+            "the peer's certificate is not for its identity {}",
             self.peer_identity
         );
         let peer_id = spiffe_id(certificate, &self.peer_domain).with_context(|| {
             let domain = SpiffeId::trust_domain(&self.peer_domain.cluster);
-            format!("the certificate of the peer has no SPIFFE ID in {domain}")
+            format!("the peer's certificate has no SPIFFE ID in {domain}")
         })?;
 
         let peer = Peer {

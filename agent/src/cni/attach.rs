@@ -310,7 +310,7 @@ pub(super) async fn check(config: &NetworkConfig, target: &Target) -> Result<Ans
 
     let broken = |defect: String| {
         CniError::new(Code::Broken, defect)
-            .with_details("delete the pod, then its controller creates a new one")
+            .with_details("delete the pod, so that its controller recreates it")
     };
     let (up, addresses) = interface_state
         .ok_or_else(|| broken(format!("the container has no interface {interface}")))?;

@@ -485,7 +485,7 @@ impl Endpoints {
 
             warn!(
                 pod = %record.pod(), endpoint = record.id, interface = record.host_interface,
-                "interface of an endpoint is gone, deleting the endpoint"
+                "the endpoint's interface is gone, deleting the endpoint"
             );
             self.release(&record.attachment, &record.host_interface, datapath)?;
         }
@@ -534,7 +534,7 @@ impl Endpoints {
                 continue;
             };
 
-            warn!(pod = %record.pod(), interface = record.host_interface, "interface of an endpoint was changed, setting it up again");
+            warn!(pod = %record.pod(), interface = record.host_interface, "the endpoint's interface was modified, setting it up again");
             if interface.mac != activation.host_mac {
                 let restored = self.netlink.set_mac(*index, activation.host_mac).await;
                 outcome = outcome.and(restored.map_err(NodeNetworkError::from));

@@ -517,7 +517,7 @@ fn write_json(path: &Path, content: &impl Serialize) -> bool {
     let written = text.and_then(|text| files::replace(path, &text, 0o600));
     written
         .inspect_err(
-            |error| warn!(%error, path = %path.display(), "the proxy keeps its settings, retrying"),
+            |error| warn!(%error, path = %path.display(), "cannot update the proxy's settings, retrying"),
         )
         .is_ok()
 }

@@ -582,7 +582,7 @@ impl Reconciler {
         if let Err(error) = checked {
             warn!(
                 error = chain(&error),
-                "endpoints not compared with interfaces"
+                "cannot compare endpoints with their interfaces"
             );
         }
 

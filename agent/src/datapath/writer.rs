@@ -224,10 +224,10 @@ impl DatapathWriter {
                 let error = error.unwrap_or_default();
                 warn!(
                     failed_writes = failed,
-                    error, "maps not up to date, retrying"
+                    error, "cannot update the BPF maps, retrying"
                 );
             } else {
-                info!("maps up to date again");
+                info!("the BPF maps are up to date again");
             }
         }
         self.failed_writes = failed;
@@ -239,7 +239,7 @@ impl DatapathWriter {
         if let Err(error) = &replaced {
             warn!(
                 error = chain(error),
-                "programs of an older version not replaced, retrying"
+                "cannot replace the BPF programs of an older version, retrying"
             );
         }
         replaced.is_ok() && self.follow_optional_programs()
@@ -260,7 +260,7 @@ impl DatapathWriter {
         if let Err(error) = &attached {
             warn!(
                 error = chain(error),
-                "programs for host policies or encryption not changed, retrying"
+                "cannot update the BPF programs for the host firewall or encryption, retrying"
             );
         }
         attached.is_ok()
@@ -427,7 +427,10 @@ impl DatapathWriter {
             Err(error) => Err(error),
         };
         if let Err(error) = repaired {
-            warn!(error = chain(&error), "interface to the proxy not repaired");
+            warn!(
+                error = chain(&error),
+                "cannot repair the interface to the proxy"
+            );
         }
         Ok(())
     }

@@ -73,7 +73,9 @@ async fn probe_return_path(probes: &[ReturnProbe]) -> Option<bool> {
 fn publish(result: &watch::Sender<Option<bool>>, has_return_path: Option<bool>) {
     match (result.send_replace(has_return_path), has_return_path) {
         (None | Some(true), Some(false)) => {
-            warn!("the network drops packets with a foreign source, direct server return fails");
+            warn!(
+                "the network drops packets with a foreign source address, so direct server return fails"
+            );
         }
         (Some(false), Some(true)) => {
             info!("the network forwards packets with a foreign source again");
@@ -85,7 +87,9 @@ fn publish(result: &watch::Sender<Option<bool>>, has_return_path: Option<bool>) 
 async fn has_reply(from: IpAddr, to: IpAddr) -> bool {
     let replied = ping(from, to).await;
     replied
-        .inspect_err(|error| debug!(%from, %to, %error, "probe for direct server return not sent"))
+        .inspect_err(
+            |error| debug!(%from, %to, %error, "cannot send the probe for direct server return"),
+        )
         .unwrap_or_default()
 }
 

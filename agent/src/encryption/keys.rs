@@ -144,7 +144,7 @@ impl KeyFiles {
             self.endpoints.clone_from(endpoints);
             let text = serde_json::to_vec(endpoints).unwrap_or_default();
             if let Err(error) = files::replace(&self.folder.join(ENDPOINTS), &text, 0o644) {
-                warn!(%error, "endpoints of other nodes not saved");
+                warn!(%error, "cannot save the WireGuard endpoints of other nodes");
             }
         }
     }

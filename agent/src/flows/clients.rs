@@ -21,7 +21,7 @@ impl ClientLimit {
     pub(crate) fn admit(&self) -> Result<OwnedSemaphorePermit, Status> {
         Arc::clone(&self.0).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
-                "{MAX_CLIENTS} clients read from this node already: close one, or read through Hubble Relay"
+                "{MAX_CLIENTS} clients are already reading from this node: close one, or read through Hubble Relay"
             ))
         })
     }

@@ -98,7 +98,7 @@ pub(crate) fn log_dropping_chains(is_masquerading: bool, tunnel_port: u16) {
             ),
             (_, true) => info!(
                 chain,
-                "a firewall drops forwarded packets by default: pods reach the outside through the uplinks only, and not 169.254.0.0/16"
+                "a firewall drops forwarded packets by default: pods can reach external hosts only through the uplinks, and cannot reach 169.254.0.0/16"
             ),
             (_, false) => warn!(
                 chain,

@@ -119,7 +119,7 @@ pub(crate) async fn follow(
             if namespace.redirects_connections && previous_state != Some(namespace) {
                 info!(
                     interface,
-                    "pod redirects its connections, so its sockets keep the addresses of services"
+                    "the pod redirects its own connections, so socket load balancing is disabled for it"
                 );
             }
         }

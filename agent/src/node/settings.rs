@@ -245,7 +245,7 @@ impl NetworkArgs {
         ensure!(
             masquerade_ports.end() < node_ports.start()
                 || node_ports.end() < masquerade_ports.start(),
-            "--masquerade-ports: {}-{} overlaps the NodePort range {}; use other ports",
+            "--masquerade-ports: {}-{} overlaps the NodePort range {}; change --node-port-range, or use other ports",
             masquerade_ports.start(),
             masquerade_ports.end(),
             self.node_port_range

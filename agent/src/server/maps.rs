@@ -74,7 +74,7 @@ fn query(request: &ListRequest) -> Result<MapQuery, Status> {
         })?)),
         _ => {
             return Err(Status::invalid_argument(
-                "use either a pod or something else to select entries",
+                "select entries either by pod or by another filter, not both",
             ));
         }
     };

@@ -219,7 +219,7 @@ fn ejection_step(service: &NamespacedName, cause: EjectionCause) -> Step {
         "the backend {}, so it is ejected from service {service} for this client",
         cause.text()
     );
-    let advice = "look at the log of the backend; it is tried again by itself".to_owned();
+    let advice = "check the backend's log; the backend is retried automatically".to_owned();
     Step {
         name: "health".to_owned(),
         text,
@@ -242,7 +242,7 @@ fn socket_step(pod: &NamespacedName, packet: &FirstPacket, listener: Listening) 
                 "the process of {pod} at port {port} accepts only connections from the pod itself"
             ),
             Some(
-                "let the process listen at all addresses (0.0.0.0 or ::), not at localhost"
+                "configure the process to listen on all addresses (0.0.0.0 or ::) instead of localhost"
                     .to_owned(),
             ),
         ),

@@ -257,7 +257,7 @@ impl AddressAnnouncer {
         if let Err(error) = self.gateway_addresses.replace(&addresses) {
             warn!(
                 error = chain(&error),
-                "addresses of Gateways may stay on this node if its agent and proxy die"
+                "Gateway addresses may stay on this node if its agent and proxy fail"
             );
         }
     }
@@ -308,7 +308,7 @@ impl AddressAnnouncer {
                     warn!(
                         ?action,
                         error = chain(&*error),
-                        "load balancer address not announced, retrying"
+                        "cannot announce a load balancer address, retrying"
                     );
                 }
             }

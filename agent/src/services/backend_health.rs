@@ -135,7 +135,7 @@ impl OutlierDetector {
             {
                 warn!(
                     error = chain(&**error),
-                    "health of backends not updated, retrying"
+                    "cannot update backend health, retrying"
                 );
             }
             is_failing = outcome.is_err();

@@ -54,7 +54,7 @@ impl HelperCrashes {
         }
         for (program, log) in &self.logs {
             if let Err(error) = log.finish_run_in_this_container() {
-                warn!(program, %error, "the end of the program may be reported as a crash");
+                warn!(program, %error, "the program's exit may be reported as a crash");
             }
         }
     }

@@ -279,7 +279,7 @@ impl DirectPeers {
                     "check that the node reaches {}",
                     record.peer.endpoints.join(", ")
                 ),
-                None => "start the apiserver with --direct-peers".to_owned(),
+                None => "start the apiserver with --direct-peers (chart value clustermesh.apiserver.kvstoremesh.enabled=false)".to_owned(),
             };
             let text = format!(
                 "cannot read the store of cluster {peer}, and uses the apiserver's copy: {advice}"

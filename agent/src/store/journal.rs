@@ -99,7 +99,7 @@ impl JournalWriter {
 
         let text = format!(
             "cannot save the records in {} ({error}), so the node would not fail over after an agent restart without the \
-             store: make room there, then restart the agent",
+             store: free disk space there, then restart the agent",
             self.journal.path().display()
         );
         warn!(problem = text, "problem found");

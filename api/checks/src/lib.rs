@@ -206,7 +206,7 @@ about its pods.
 
 Set the agent's --node to the correct node name, or add the node."
 
-    DRILL "M0311" Nodes "no drill disturbs the traffic"
+    DRILL "M0311" Nodes "no drill is injecting faults"
     "`clusterctl drill run` has injected a fault. It may be the cause of other problems.
 
 The fault is removed when the drill ends, or at most a minute after `clusterctl` loses its
@@ -295,7 +295,7 @@ nodes in a new subnet, run `clusterctl node-cidrs CLUSTER PEER --add CIDR`.
 A service loses only the backends that are neither pods nor nodes of the remote cluster. In that
 cluster, remove those addresses from the service's EndpointSlices, or stop sharing the service."
 
-    PEER_DRAINS "M0404" Peers "drains of connected clusters are followed"
+    PEER_DRAINS "M0404" Peers "drains of connected clusters are applied"
     "The remote cluster published a drain that this cluster cannot parse. Local clients keep using
 the drained backends.
 
@@ -307,7 +307,7 @@ cluster. Once it expires, updates stop arriving.
 
 Run `clusterctl connect` again to renew the certificate."
 
-    PEER_ADDRESSES "M0406" Peers "connected clusters know where the store is"
+    PEER_ADDRESSES "M0406" Peers "connected clusters have the current store URLs"
     "This cluster's store has moved, but a connected Cilium cluster still uses the old addresses.
 Clients in that cluster keep sending traffic to terminated pods.
 
@@ -348,7 +348,7 @@ backoff.
 Check the pod's log and readiness probe. If the agent on the backend's node is down, a policy
 that denies the client causes the same symptom."
 
-    DRAINS "M0506" Mesh "drained parts get no new connections"
+    DRAINS "M0506" Mesh "drained targets receive no new connections"
     "A drained cluster, node or service still receives new connections. Do not shut it down yet.
 
 A service that has no other healthy backends falls back to the drained backends; start backends
@@ -381,7 +381,7 @@ only matches pods in the policy's namespace.
 You can ignore this if the pods have not been created yet. Otherwise, correct the labels, or
 add a match on io.kubernetes.pod.namespace (a namespaceSelector in a NetworkPolicy)."
 
-    POLICY_COVERED "M0605" Policies "no rule repeats another one"
+    POLICY_COVERED "M0605" Policies "no rule duplicates another rule"
     "This rule is shadowed: another rule for the same pods already covers all of its traffic. Deny
 rules always take precedence.
 
@@ -396,7 +396,7 @@ are denied.
 Add a match on io.cilium.k8s.policy.cluster to the selector: {operator: Exists} selects all
 clusters, and {operator: In, values: [a, b]} selects specific clusters."
 
-    POLICY_NAMES "M0607" Policies "rules for names have a rule for DNS"
+    POLICY_NAMES "M0607" Policies "toFQDNs rules have a matching DNS rule"
     "toFQDNs allows the IP addresses in the DNS responses that a pod has received. The node only
 sees these responses if rules.dns allows the query. Without a DNS rule, toFQDNs allows no
 traffic.

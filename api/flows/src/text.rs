@@ -317,7 +317,7 @@ fn policy(flow: &Flow) -> String {
 /// Returns a message for the user that explains why an agent lost flows.
 pub fn loss_reason(lost: &LostEvent) -> &'static str {
     match lost.source() {
-        LostEventSource::HubbleRingBuffer => "newer ones replaced them in the memory of its agent",
+        LostEventSource::HubbleRingBuffer => "newer flows overwrote them in the agent's buffer",
         _ => "the datapath reported more than its agent could read",
     }
 }

@@ -212,7 +212,7 @@ impl AdminContext {
             .client_key();
         self.store.put(&key, reader.encode(), None).await?;
         revocation::add_issued(&self.store, &client_key).await?;
-        info!(cluster = %peer, "signed a certificate, the cluster may read this one");
+        info!(cluster = %peer, "signed a certificate that lets a peer read this cluster's store");
         Ok(certificate)
     }
 

@@ -52,7 +52,7 @@ pub enum AdminError {
     )]
     PublicPods { name: ClusterName, cidr: IpPrefix },
     #[error(
-        "cluster {name} has nodes in {cidrs}, which are public or too many: ask for an invite that names them, with \
+        "cluster {name} has nodes in {cidrs}, which are public or too large: ask for an invite that names them, with \
          `clusterctl invite --node-cidr`"
     )]
     InvitedNodes { name: ClusterName, cidrs: String },
@@ -62,7 +62,9 @@ pub enum AdminError {
     Chained,
     #[error("there is no peer {name}; connect it with clusterctl connect")]
     NoPeer { name: ClusterName },
-    #[error("cluster {cluster} has no flow relay for others; enable it with --hubble-relay-listen")]
+    #[error(
+        "cluster {cluster} does not expose a flow relay to other clusters; enable it with --hubble-relay-listen"
+    )]
     NoFlowRelay { cluster: ClusterName },
     #[error("cluster {cluster} has no node {name}; it has {nodes}")]
     NoNode {
@@ -85,7 +87,7 @@ pub enum AdminError {
     #[error("cannot get random numbers from the operating system")]
     NoRandomness,
     #[error(
-        "cluster {cluster} has a connection with {name} already: an invite cannot change it. Use `clusterctl disconnect` first, or \
+        "cluster {cluster} is already connected to {name}: an invite cannot change it. Use `clusterctl disconnect` first, or \
          `clusterctl connect` to renew it"
     )]
     Connected {
@@ -96,23 +98,23 @@ pub enum AdminError {
         "only its own cluster can drain a node; drain the whole cluster, or one of its services"
     )]
     PeerNode,
-    #[error("a shift of traffic takes at most 7 days")]
+    #[error("a traffic shift can take at most 7 days")]
     Duration,
     #[error("weights are numbers from 0 to {max}, and at least one is above 0")]
     Weights { max: u32 },
     #[error(
-        "the store has {members} members; without its leader, it needs at least 3 to go on: run more apiserver replicas"
+        "the store has {members} members; without its leader, it needs at least 3 to keep its quorum: run more apiserver replicas"
     )]
     FewMembers { members: usize },
     #[error(
         "the store is an external etcd, whose leader Landbridge cannot isolate; stop that member yourself"
     )]
     ExternalStore,
-    #[error("fault {fault} isolates a member of the store already; remove it first")]
+    #[error("fault {fault} already isolates a member of the store; remove it first")]
     Isolated { fault: String },
     #[error("the store has no leader at the moment; try again")]
     NoLeader,
-    #[error("only the cluster of a backend can close its connections; drain it for all clusters")]
+    #[error("only a backend's own cluster can close its connections; drain it for all clusters")]
     ClosePeer,
     #[error("{key} is being modified concurrently; try again")]
     Contended { key: String },

@@ -50,7 +50,7 @@ impl Faults for FaultService {
         let fault = request.checked().map_err(Status::invalid_argument)?;
 
         if self.was_stopped(&fault.id).await {
-            return Err(Status::aborted("somebody has stopped the drill"));
+            return Err(Status::aborted("another user stopped the drill"));
         }
 
         let Some(Target::Remote(target)) = &fault.target else {

@@ -38,7 +38,9 @@ impl LoadService {
         let reports = reports(&self.0.store, &mut Vec::new()).await?;
         let node = reports.into_keys().next().ok_or_else(|| {
             let cluster = self.0.config.cluster();
-            Status::failed_precondition(format!("no agent of cluster {cluster} runs; start one"))
+            Status::failed_precondition(format!(
+                "no agent is running in cluster {cluster}; start one"
+            ))
         })?;
         Ok(node.to_string())
     }

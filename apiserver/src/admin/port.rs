@@ -268,9 +268,9 @@ mod tests {
     async fn the_service_account_of_the_token_decides_what_a_client_may_do() {
         for (token, expected) in [
             ("", "the token is not valid"),
-            ("system:landbridge-agent", "the token is of"),
-            ("other:landbridge-admin", "the token is of"),
-            ("other:landbridge-reader", "the token is of"),
+            ("system:landbridge-agent", "the token belongs to"),
+            ("other:landbridge-admin", "the token belongs to"),
+            ("other:landbridge-reader", "the token belongs to"),
         ] {
             let refusal = call_with(token).await.unwrap_err();
             assert!(refusal.starts_with(expected), "{token}: {refusal}");

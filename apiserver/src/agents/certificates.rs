@@ -258,7 +258,7 @@ mod tests {
             ),
             (
                 review(AUDIENCE, other, Some("a1")),
-                "not of system:serviceaccount:landbridge-system",
+                "not to system:serviceaccount:landbridge-system",
             ),
             (review(AUDIENCE, agent, None), "not bound to a node"),
         ] {

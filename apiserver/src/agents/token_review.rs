@@ -63,7 +63,7 @@ pub(crate) fn user_of(
     let name = user.username.as_deref().unwrap_or_default();
     let expected = format!("system:serviceaccount:{namespace}:{account}");
     if name != expected {
-        return Err(format!("the token is of {name}, not of {expected}"));
+        return Err(format!("the token belongs to {name}, not to {expected}"));
     }
     Ok(user)
 }

@@ -256,7 +256,7 @@ impl ClusterSettings {
         )?;
         ensure!(
             !(network.encryption && network.ipam == Ipam::Chained),
-            "--encryption: Landbridge cannot encrypt behind another CNI; leave it out"
+            "--encryption: Landbridge cannot encrypt with CNI chaining; remove the flag"
         );
 
         Ok(Self {
@@ -337,7 +337,7 @@ fn check_ranges(cidrs: &ClusterCidrs) -> anyhow::Result<()> {
         .iter()
         .find(|range| !is_host_address_range(range))
     {
-        bail!("--load-balancer-pool: {range} contains addresses that hosts cannot have");
+        bail!("--load-balancer-pool: {range} contains addresses that cannot be assigned to hosts");
     }
 
     let pod_cidrs = cidrs.pods.iter().map(|cidr| ("--pod-cidr", *cidr));
@@ -346,7 +346,7 @@ fn check_ranges(cidrs: &ClusterCidrs) -> anyhow::Result<()> {
     for (index, (flag, cidr)) in flagged_cidrs.iter().enumerate() {
         ensure!(
             is_host_range(cidr),
-            "{flag}: {cidr} contains addresses that hosts cannot have"
+            "{flag}: {cidr} contains addresses that cannot be assigned to hosts"
         );
 
         let earlier_cidrs = &flagged_cidrs[..index];

@@ -150,7 +150,7 @@ impl LoadBalancerAssigner {
         {
             warn!(
                 error = chain(&error),
-                "released load balancer addresses not saved"
+                "cannot save the released load balancer addresses"
             );
         }
     }
@@ -206,7 +206,7 @@ impl LoadBalancerAssigner {
         let event = Event {
             type_: EventType::Warning,
             reason: "NoLoadBalancerAddress".to_owned(),
-            note: Some(problem.to_owned()),
+            note: Some(translate_flags(problem).into_owned()),
             action: "AssignAddress".to_owned(),
             secondary: None,
         };

@@ -98,8 +98,7 @@ pub enum Conflict {
         other: ClusterName,
     },
     #[error(
-        "{what} of cluster {peer} have {family} addresses only, but those of {local} have none, so that they cannot \
-         reach each other; use the same IP family in both clusters"
+        "{what} of cluster {peer} have {family} addresses only, but those of {local} have none, so they cannot reach each other; use the same IP family in both clusters"
     )]
     NoCommonFamily {
         what: &'static str,
@@ -108,8 +107,7 @@ pub enum Conflict {
         local: ClusterName,
     },
     #[error(
-        "the store of cluster {peer} has {family} addresses only, but nodes of {local} have none; add a URL of the other IP \
-         family to --advertise of {peer}"
+        "the store of cluster {peer} has {family} addresses only, but nodes of {local} have none; add a URL of the other IP family to --advertise of {peer} (chart value clustermesh.apiserver.publicURLs)"
     )]
     StoreFamily {
         peer: ClusterName,

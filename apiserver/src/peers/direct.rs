@@ -76,7 +76,7 @@ impl DirectRecords {
         {
             return warn!(
                 error = chain(&error),
-                "cannot tell the agents how to read the peers"
+                "cannot publish the peer store endpoints for the agents"
             );
         }
         self.0 = Some(desired_records);

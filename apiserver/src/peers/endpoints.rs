@@ -144,7 +144,7 @@ impl EndpointUpdater {
         {
             files.use_staged_cas(&self.peer)?;
             self.keys.share(&self.peer).await?;
-            info!(cluster = %self.peer, "the peer replaces its CA");
+            info!(cluster = %self.peer, "the peer is replacing its CA");
         }
         Ok(())
     }

@@ -7,7 +7,7 @@
 //!
 //! - A private key leaves its directory encrypted, for other replicas (`shared_keys`). Agents get it only with `--direct-peers`.
 //! - The three files change together: a complete new directory replaces the old one atomically. A renewal
-//!   changes the certificate alone. If the peer replaces its CA, `ca.pem` has both, first the new one.
+//!   changes the certificate alone. If the peer is replacing its CA, `ca.pem` has both, first the new one.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

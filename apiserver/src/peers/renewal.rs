@@ -8,7 +8,7 @@
 //! ```
 //!
 //! - A new certificate for the same key is requested after two thirds of the validity period, or
-//!   when the peer replaces its CA.
+//!   when the peer is replacing its CA.
 //! - Only a peer whose read access is confirmed gets a certificate. Its permissions do not change.
 //! - Each cluster deletes its own request or certificate record once the peer no longer needs it.
 

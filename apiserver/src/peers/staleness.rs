@@ -60,7 +60,7 @@ impl Staleness {
             };
             stored_staleness = outcome.is_ok().then_some(is_stale);
             if let Err(error) = outcome {
-                debug!(cluster = %self.peer, error = chain(&error), "staleness of a peer not written, retrying");
+                debug!(cluster = %self.peer, error = chain(&error), "cannot record that a peer is stale, retrying");
             }
         }
     }

@@ -115,7 +115,7 @@ impl ImportedServices {
 
             if let Some(service) = &import.blocked_by {
                 self.problems.push(format!(
-                    "ServiceImport {name}: it needs the name of Service {service}; rename that"
+                    "ServiceImport {name}: it needs the name of Service {service}; rename that Service"
                 ));
             }
         }

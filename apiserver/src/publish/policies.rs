@@ -55,8 +55,7 @@ pub(crate) fn published_records(
 
         if let Some(label) = remove_unauthenticable(rule, &facts.identity_labels) {
             problems.push(format!(
-                "{name} allows nothing in a rule with authentication: a certificate cannot prove the label {label}, because \
-                 identities leave it out; select by another label"
+                "{name} allows nothing in a rule with authentication: a certificate cannot prove the label {label}, because it is excluded from identities; select by another label"
             ));
         }
 

@@ -243,7 +243,7 @@ pub(super) fn stopped(reason: Option<String>) -> anyhow::Error {
 ///
 /// # Errors
 /// [`Removed`], or if the store ends.
-pub(super) async fn wait_for_majority(engine: &Engine) -> anyhow::Result<()> {
+pub(super) async fn wait_for_quorum(engine: &Engine) -> anyhow::Result<()> {
     let waiting = async {
         let mut last_logged = Instant::now();
         while !engine.has_leader() {
@@ -286,7 +286,7 @@ pub(super) async fn check_for_other_clusters(
             && (member_count > 1 || !replicas.is_first())
         {
             return Err(anyhow!(
-                "replica {} has a cluster of its own, but the other replicas have one, too; delete `store/` in its \
+                "replica {} belongs to a different Raft cluster than the other replicas; delete `store/` in its \
                  data directory, so that it joins them",
                 replicas.own().name
             ));

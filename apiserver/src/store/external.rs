@@ -80,9 +80,9 @@ pub(super) async fn check_for_loss(mut health: watch::Receiver<EtcdHealth>) -> a
     health
         .wait_for(|health| *health == EtcdHealth::LostData)
         .await
-        .context("the proxy of etcd has ended")?;
+        .context("the etcd proxy has stopped")?;
     bail!(
-        "etcd has lost data, or is another one; the apiserver restores its records at the next start if etcd has none of them, \
+        "etcd has lost data or was replaced; the apiserver restores its records at the next start if etcd has none of them, \
          and otherwise only the revoked certificates"
     )
 }

@@ -88,7 +88,7 @@ impl Situation {
     }
 
     /// Returns the store members that are permanently gone, if the rest cannot form a quorum.
-    fn lost_majority(&self, own_node: &str) -> Option<BTreeSet<String>> {
+    fn lost_quorum(&self, own_node: &str) -> Option<BTreeSet<String>> {
         let members = &self.record.as_ref()?.members;
         let is_gone = |node: &String| {
             self.nodes.get(node).is_none_or(|responds| {
@@ -122,7 +122,7 @@ impl Situation {
 
         let member = record.members.get(own_node);
         let has_data = data_generation == Some(&record.generation);
-        match self.lost_majority(own_node) {
+        match self.lost_quorum(own_node) {
             // The store has lost its quorum, so rebuild it from the backup. A replica whose node
             // was deleted must not do this, because it is about to be stopped.
             Some(gone) if self.nodes.contains_key(own_node) => Step::Found(gone),
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn members_with_empty_disks_find_out_that_no_majority_has_data() {
+    fn members_with_empty_disks_find_out_that_no_quorum_has_data() {
         let mut all_new = situation("abc", "ABC");
         let mut report = |node: &str| {
             assert_eq!(all_new.step(node, None), Step::ReportLoss);

@@ -76,7 +76,7 @@ pub struct StoreArgs {
     #[arg(long, value_name = "NAME", requires = "placement")]
     pub name: Option<String>,
 
-    /// Continue as a single replica, after a majority of replicas have permanently lost their data
+    /// Continue as a single replica, after a permanent loss of quorum
     ///
     /// Writes that this replica has missed are lost. If it has no data either, it uses its backup. Start the others
     /// with an empty `store/` afterwards, and omit this flag from then on.

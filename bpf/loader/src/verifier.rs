@@ -89,7 +89,7 @@ impl fmt::Display for Rejection {
                 "use Linux {major}.{minor} or newer, or ask for support of this kernel"
             )?;
         } else {
-            write!(f, "this is a bug of Landbridge: report it")?;
+            write!(f, "this is a bug in Landbridge: report it")?;
         }
         write!(
             f,

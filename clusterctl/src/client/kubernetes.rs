@@ -104,8 +104,7 @@ impl Connection {
             host: url.host().unwrap_or_default().to_owned(),
             port: url.port_u16().unwrap_or(443),
         };
-        let client =
-            Client::try_from(config).context("cannot create a client of the Kubernetes API")?;
+        let client = Client::try_from(config).context("cannot create a Kubernetes API client")?;
         Ok(Self {
             client,
             context,

@@ -303,7 +303,7 @@ pub(crate) async fn join(
     // would otherwise get a certificate with that peer's permissions.
     if near.description.peers.contains(&far.description.name) {
         bail!(
-            "cluster {near} has the peer {far} already, and an invite cannot change it: use `clusterctl disconnect` first"
+            "cluster {near} is already connected to {far}, and an invite cannot change it: use `clusterctl disconnect` first"
         );
     }
 
@@ -705,7 +705,7 @@ fn print_proof(proof: &verify::Proof, progress: Progress) -> anyhow::Result<()> 
     if !proof.missing_nodes.is_empty() {
         let nodes = escaped(&proof.missing_nodes.join(", "));
         progress.step(format_args!(
-            "  - left out, because their agents do not report: {nodes}"
+            "  - skipped, because their agents do not report: {nodes}"
         ))?;
     }
 

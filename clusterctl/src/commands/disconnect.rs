@@ -301,7 +301,7 @@ async fn remove_peer(
     let peer = escaped(peer);
     if !removed && !peer_is_up {
         eprintln!(
-            "{} cluster {cluster} has no peer {peer}, and {peer} does not respond to tell its own name: find the \
+            "{} cluster {cluster} has no peer {peer}, and {peer} does not respond, so its name is unknown: find the \
              name with `clusterctl status {cluster}`, and use it in the configuration",
             Mark::Bad
         );

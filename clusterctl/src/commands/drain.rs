@@ -390,7 +390,7 @@ fn may_begin(part: &Part, responses: &[DrainResponse], force: bool) -> bool {
 
     for cluster in responses.iter().flat_map(|response| &response.unchecked) {
         eprintln!(
-            "{} cluster {} has not said whether its clients need {part}",
+            "{} cluster {} has not reported whether its clients need {part}",
             Mark::Warning,
             escaped(cluster)
         );
@@ -515,7 +515,7 @@ impl Undrain {
         let state = if is_in_service {
             self.describe_return_to_service(responses)
         } else {
-            "stays out of service, because it is drained for all clusters".to_owned()
+            "remains drained, because a drain for all clusters still applies".to_owned()
         };
         print_line(format_args!(
             "{} {part} {state}",

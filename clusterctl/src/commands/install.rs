@@ -122,7 +122,7 @@ impl Settings {
         }
         ensure!(
             problems.is_empty() || self.ignore_problems,
-            "nothing was changed; remove what is in the way, or add --ignore-problems"
+            "nothing was changed; resolve these problems, or add --ignore-problems"
         );
         Ok(())
     }
@@ -320,7 +320,7 @@ fn checked_values(
     let needs_other_cni = values.migration.enabled || values.is_chained();
     ensure!(
         mode != Mode::Replace || !needs_other_cni,
-        "--remove-others: these values need the present network; leave out the flag"
+        "--remove-others: these values require the existing CNI; remove the flag"
     );
     if values.migration.enabled {
         // Leave the pods of the previous CNI alone, because `clusterctl migrate` restarts them
@@ -415,8 +415,7 @@ async fn restart_pods(client: &Client, pods: &[OldPod]) -> anyhow::Result<()> {
             print_line(format_args!("restarted  Pod {namespace}/{name}"))?;
         } else {
             print_line(format_args!(
-                "{} Pod {namespace}/{name} has its address from another CNI, and no controller that would create it \
-                 again: do that yourself",
+                "{} Pod {namespace}/{name} has its address from another CNI, and no controller that would recreate it: recreate it manually",
                 Mark::Bad
             ))?;
         }
@@ -452,7 +451,7 @@ impl Rollout<'_> {
                 lacking_fields(&serde_json::to_value(&bundled_crd)?, &foreign_crd.data)
             {
                 print_line(format_args!(
-                    "{} {}; it belongs to another program, and stays",
+                    "{} {}; it belongs to another program, and is kept",
                     Mark::Warning,
                     escaped(&lacking)
                 ))?;

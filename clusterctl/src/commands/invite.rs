@@ -164,7 +164,7 @@ impl Invite {
             let id = created.invite.map(|invite| invite.id);
             let validity = humantime::format_duration(Duration::from_secs(valid_seconds));
             eprintln!(
-                "{} the token is valid for one cluster and {validity}; pass it on like a password",
+                "{} the token is valid for one cluster and {validity}; treat it like a password",
                 Mark::Good
             );
             eprintln!("  Use it: clusterctl join FILE --cluster THEIRS");

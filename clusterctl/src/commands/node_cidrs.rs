@@ -96,7 +96,7 @@ impl NodeCidrs {
                 listed(&node_cidrs)
             ))?;
             if !wide_cidrs.is_empty() {
-                print_line(format_args!("  {peer} can now take the traffic to any host in {}", listed(&wide_cidrs)))?;
+                print_line(format_args!("  {peer} can now receive the traffic for any host in {}", listed(&wide_cidrs)))?;
             }
             if !refused_nodes.is_empty() {
                 print_line(format_args!("  it rejects the nodes at {nodes}"))?;

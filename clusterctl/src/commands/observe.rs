@@ -274,7 +274,7 @@ fn parse_time(text: &str) -> Result<SystemTime, String> {
     if let Ok(age) = humantime::parse_duration(text) {
         return SystemTime::now()
             .checked_sub(age)
-            .ok_or_else(|| "this is before all dates".to_owned());
+            .ok_or_else(|| "this age is too large".to_owned());
     }
 
     let time: Timestamp = text

@@ -190,7 +190,7 @@ impl Report {
         let addresses = if self.with_addresses {
             "Addresses are included."
         } else {
-            "Addresses are replaced, each by the same word."
+            "Each address is consistently replaced by a placeholder."
         };
         format!(
             "Written by clusterctl {} of Landbridge.\n\n\

@@ -94,7 +94,7 @@ impl StatusArgs {
             return if answers.unreachable.is_empty() && !has_problems(&answers) {
                 Ok(ExitCode::SUCCESS)
             } else {
-                Err(anyhow::anyhow!("problems are left after {timeout}").context(TimedOut))
+                Err(anyhow::anyhow!("problems remain after {timeout}").context(TimedOut))
             };
         }
 
@@ -156,7 +156,7 @@ fn render(answers: &Answers, format: Format) -> anyhow::Result<String> {
             "CLIENTS IN",
             "SERVICE",
             "FAILED",
-            "BAD TRIES",
+            "BACKEND ERRORS",
             "EJECTED",
             "ACCEPTED BY",
         ],

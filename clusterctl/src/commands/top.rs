@@ -65,7 +65,7 @@ impl Top {
             traffic: PERIOD,
         };
         let empty_message = if self.requests {
-            "no request has passed a rule for HTTP or Kafka within the last 10 seconds; the rule `http: [{}]` allows and shows all"
+            "no request has passed an HTTP or Kafka rule within the last 10 seconds; the rule `http: [{}]` allows and shows all"
         } else {
             "no service was called within the last 10 seconds"
         };
@@ -97,7 +97,7 @@ fn listing(answers: &Answers) -> anyhow::Result<Listing> {
             "CONNECT P99",
             "SERVED BY",
         ],
-        &["BAD TRIES", "DROP REASONS"],
+        &["BACKEND ERRORS", "DROP REASONS"],
     );
 
     let period =

@@ -463,7 +463,7 @@ impl Why {
 
         if !pod.problem.is_empty() {
             answer.notes.push(format!(
-                "pod {cluster}/{name} {}, so that services do not use it",
+                "pod {cluster}/{name} {}, so services do not use it",
                 pod.problem
             ));
         }

@@ -236,7 +236,7 @@ fn a_cluster_is_not_connected_to_itself() {
     clusters.add_context("b", "a");
     let error = clusters.fail_to_connect(&[]);
     assert!(
-        error.contains("both arguments lead to cluster a"),
+        error.contains("both arguments refer to cluster a"),
         "{error}"
     );
 }

@@ -247,7 +247,7 @@ fn a_failover_is_measured(user: &Playground) {
     let folder = user.home.path().join(".local/share/landbridge/drills");
     let page = std::fs::read_to_string(folder.join(id).with_extension("html")).unwrap();
     assert!(
-        page.contains("cluster b is unreachable for all others"),
+        page.contains("cluster b is unreachable from all other nodes"),
         "{page}"
     );
     let (_, list) = user.run(&["drill", "list"]);

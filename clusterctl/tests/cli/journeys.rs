@@ -489,7 +489,7 @@ a - b  ok  N ms  N %  synced  WireGuard (user space)
 
 ✗ cluster a: node a2: its agent does not report; check that it runs and can reach the store
   clusterctl explain M0302
-✗ cluster a: Gateway shop/door: node a2 serves it only while its proxy lives, because its agent does not report
+✗ cluster a: Gateway shop/door: node a2 serves it only as long as its proxy keeps running, because its agent does not report
   clusterctl explain M0318";
 
 #[test]

@@ -74,7 +74,7 @@ spec:
       port: 80
       targetPort: http
 ---
-# The way in from outside: clusterctl demo exec wan -- curl 172.30.$NUMBER.239/cart
+# Entry point for external traffic: clusterctl demo exec wan -- curl 172.30.$NUMBER.239/cart
 apiVersion: gateway.networking.k8s.io/v1
 kind: Gateway
 metadata:

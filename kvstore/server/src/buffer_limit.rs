@@ -156,7 +156,8 @@ impl Shared {
             {
                 warn!(
                     response_bytes,
-                    request_bytes, "closing a stalled connection: others wait for its memory"
+                    request_bytes,
+                    "closing a stalled connection: other connections are waiting for its memory"
                 );
                 connection.close.cancel();
             }

@@ -326,7 +326,7 @@ fn warn_about_plaintext(listeners: &[BoundListener]) {
         let is_remote =
             matches!(&url.address, ListenAddress::Tcp(address) if !address.ip().is_loopback());
         if !url.tls && is_remote {
-            warn!(%url, "serving other machines without TLS: anybody may read and write");
+            warn!(%url, "serving remote clients without TLS: anyone can read and write");
         }
     }
 }

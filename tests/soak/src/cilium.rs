@@ -214,7 +214,7 @@ fn moved_store(clusters: &TwoClusters) -> Result<()> {
     kubectl(a, &format!("uncordon {node}"))?;
     kubectl(a, "delete pods --selector=app=web")?;
     try_wait_until("the problem", TIMEOUT, || {
-        clusters.clusterctl("status a", 3, "it knows our store only at")
+        clusters.clusterctl("status a", 3, "it only has the outdated store URLs")
     })?;
     try_wait_until("the agents to find the store", TIMEOUT, || {
         clusters.clusterctl("status a", 3, " 2/2 ")

@@ -204,7 +204,10 @@ mod full {
                 let mut open = scene.connect(OUTSIDE, to);
                 assert_eq!(open.ask("GET /shop").unwrap().status(), 200);
                 send_signal(agent, fault);
-                scene.expect("status a", "serves it only while its proxy lives");
+                scene.expect(
+                    "status a",
+                    "serves it only as long as its proxy keeps running",
+                );
                 scene.assert_only_answer_is_from(owner, to);
                 assert_eq!(open.ask("GET /shop").unwrap().status(), 200);
 

@@ -341,10 +341,7 @@ mod full {
         };
         assert_eq!(call("client-a2"), format!("{}\nTLS 1.3 200 OK\n", id("a")));
         for (pod, reason) in [
-            (
-                "web-a2",
-                "the certificate of the peer is not for its identity",
-            ),
+            ("web-a2", "the peer's certificate is not for its identity"),
             ("client-b2", "the handshake has failed"),
         ] {
             let answer = call(pod);

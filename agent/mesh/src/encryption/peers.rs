@@ -522,7 +522,7 @@ impl Peers {
                     return Some(key);
                 };
                 problems.insert(format!(
-                    "the key of node {name} is refused, because node {other} claims it, too: replace it with clusterctl rotate-keys"
+                    "the key of node {name} is refused, because node {other} also claims it: replace it with clusterctl rotate-keys"
                 ));
                 None
             };

@@ -29,7 +29,7 @@ pub enum ServiceAddressError {
         service: NamespacedName,
         ports: String,
     },
-    #[error("service {service} has no address of its own, because it is headless")]
+    #[error("service {service} has no cluster IP, because it is headless")]
     Headless { service: NamespacedName },
 }
 

@@ -1,7 +1,7 @@
 //! Resolves policy peers to IP addresses where security identities cannot distinguish them:
 //!
 //! - the backends of services
-//! - pods that a rule selects by a label that identities leave out ([`Policy::pod_labels`])
+//! - pods that a rule selects by a label that is excluded from identities ([`Policy::pod_labels`])
 //!
 //! Remote clusters publish such labels on request. If a cluster does not, an allow rule matches
 //! none of its pods, and a deny rule matches all pods that the rule's other conditions select.

@@ -7,7 +7,7 @@ use landbridge_kvstore_schema::{
 };
 
 /// Whether the selector matches a pod. `labels` are the labels of the pod's identity, and
-/// `extra_labels` are the pod labels that identities leave out.
+/// `extra_labels` are the pod labels that are excluded from identities.
 pub(super) fn selects_pod(
     selector: &Selector,
     labels: &Labels,

@@ -108,7 +108,7 @@ impl Health {
                 "{healthy} of {known} backends in {clusters} {verb} healthy, below {min_healthy_percent} %"
             )
         } else if self.largest_share == 0 {
-            format!("{clusters} is out of service")
+            format!("backends in {clusters} are drained")
         } else if self.is_starting {
             format!("backends in {clusters} have just become healthy (slow start)")
         } else {

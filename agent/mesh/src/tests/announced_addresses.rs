@@ -214,11 +214,9 @@ fn an_address_of_another_machine_is_a_problem() {
     let [problem @ Problem::AddressInUse { .. }] = &mesh.problems()[..] else {
         panic!("{:?}", mesh.problems())
     };
-    assert!(
-        problem
-            .to_string()
-            .contains("192.0.2.7 is not announced: the machine with MAC address 02:00:00:00:00:af")
-    );
+    assert!(problem.to_string().contains(
+        "192.0.2.7 is not announced: it is in use by the machine with MAC address 02:00:00:00:00:af"
+    ));
 }
 
 /// Returns the view of a node on three nodes that serve a Gateway with the address `192.0.2.7`, and whose agents run.

@@ -210,7 +210,7 @@ fn a_key_that_two_nodes_claim_is_refused() {
             .problems()
             .next()
             .unwrap()
-            .starts_with("the key of node b/b1 is refused, because node c/c1 claims it")
+            .starts_with("the key of node b/b1 is refused, because node c/c1 also claims it")
     );
 }
 

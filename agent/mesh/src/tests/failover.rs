@@ -245,7 +245,7 @@ fn a_report_says_why_connections_go_elsewhere() {
     };
     assert_eq!(mesh.failovers()[&named("shop/cart")], report);
     put(&mut mesh, &(key, drains(0))).unwrap();
-    assert_eq!(reason(&mut mesh), "b is out of service");
+    assert_eq!(reason(&mut mesh), "backends in b are drained");
     // A service without an order has no preferred clusters.
     assert_eq!(reason(&mut mesh_with(&service(Failover::default(), 0))), "");
 }

@@ -468,10 +468,22 @@ fn an_external_ip_takes_neither_a_pod_of_any_cluster_nor_ssh_or_a_node_port() {
         (("10.1.2.5", 80), false, Some("belongs to a pod")),
         (("10.2.1.5", 80), false, Some("belongs to a pod")),
         (("10.2.1.5", 80), true, Some("belongs to a pod")),
-        (("172.30.1.2", 22), false, Some("nodes need this port")),
+        (
+            ("172.30.1.2", 22),
+            false,
+            Some("this port is reserved for the nodes"),
+        ),
         (("172.30.1.2", 22), true, None),
-        (("172.30.1.2", 30_080), false, Some("nodes need this port")),
-        (("172.30.2.1", 30_080), false, Some("nodes need this port")),
+        (
+            ("172.30.1.2", 30_080),
+            false,
+            Some("this port is reserved for the nodes"),
+        ),
+        (
+            ("172.30.2.1", 30_080),
+            false,
+            Some("this port is reserved for the nodes"),
+        ),
         (("192.0.2.8", 30_080), false, None),
         (("192.0.2.8", 22), false, None),
     ] {

@@ -578,7 +578,7 @@ fn obstacles_before_the_first_packet_are_named() {
             pod_of_b("shop/x"),
             80,
             StepKind::Destination,
-            "knows no address of pod b/shop/x",
+            "has no IP for pod b/shop/x",
             "clusterctl status a",
         ),
         (

@@ -47,7 +47,7 @@ pub(crate) enum Cutoff {
     MtlsRequired,
     #[error("the CA of the peer is no longer trusted")]
     Distrusted,
-    #[error("the peer has a new identity with rights that its certificate has not proven")]
+    #[error("the peer has a new identity, whose permissions its certificate does not cover")]
     UnprovenIdentity,
     #[error("the client now has egress rules, which this connection would bypass")]
     ClientRules,

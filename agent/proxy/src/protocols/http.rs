@@ -220,7 +220,7 @@ impl Session {
         tokio::select! {
             biased;
             ended = self.drive(served, should_reconnect, shut_down) => ended,
-            () = self.client_left() => Err(io::Error::other("the client has left before the response")),
+            () = self.client_left() => Err(io::Error::other("the client disconnected before the response")),
         }
     }
 
@@ -234,7 +234,7 @@ impl Session {
                 biased;
                 started = Box::pin(upstream.wait_for_http2(&self.connection)) => started?,
                 () = self.client_closed() => {
-                    return Err(io::Error::other("the client has left before the server's SETTINGS"));
+                    return Err(io::Error::other("the client disconnected before the server's SETTINGS"));
                 }
             }
         }

@@ -34,7 +34,7 @@ pub(crate) enum EndpointError {
     )]
     OldPodCidr(IpPrefix),
     #[error(
-        "endpoint {id} of pod {pod} {defect}: delete the pod, then its controller creates a new one"
+        "endpoint {id} of pod {pod} {defect}: delete the pod, so that its controller recreates it"
     )]
     Broken {
         id: u16,

@@ -330,7 +330,7 @@ impl EndpointTable {
     /// prevent pod deletion. The next change saves the whole history again.
     fn save_history(&self) {
         if let Err(error) = block_in_place(|| self.state.save_address_history(&self.history)) {
-            warn!(error = chain(&error), "history of pod addresses not saved");
+            warn!(error = chain(&error), "cannot save the pod IP history");
         }
     }
 }

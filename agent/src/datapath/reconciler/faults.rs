@@ -67,7 +67,7 @@ impl Reconciler {
     /// Removes faults whose lease has ended.
     pub(super) async fn remove_expired_faults(&mut self) {
         if self.faults.remove_expired(boot_time()) {
-            info!("fault of a drill ended with its lease");
+            info!("a drill's fault ended because its lease expired");
             self.refresh_faults().await;
         }
     }
@@ -76,7 +76,7 @@ impl Reconciler {
     /// at its deadline anyway.
     pub(super) async fn refresh_faults(&mut self) {
         if let Err(error) = self.write_faults().await {
-            warn!(error = chain(&error), "faults of a drill not up to date");
+            warn!(error = chain(&error), "cannot update a drill's faults");
         }
     }
 

@@ -69,7 +69,7 @@ impl Reconciler {
             self.datapath.repair_proxy_interface().await?;
         }
         if let Err(error) = self.endpoints.repair_interfaces().await {
-            warn!(error = chain(&error), "interfaces of pods not repaired");
+            warn!(error = chain(&error), "cannot repair pod interfaces");
         }
         self.check_addresses().await?;
 

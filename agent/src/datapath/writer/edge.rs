@@ -57,7 +57,7 @@ impl DatapathWriter {
         if may_be_installed && let Err(error) = self.netlink.remove_fair_queues().await {
             warn!(
                 error = chain(&error),
-                "queueing disciplines for pacing not removed"
+                "cannot remove the queueing disciplines for pacing"
             );
         }
     }
@@ -101,7 +101,7 @@ impl DatapathWriter {
                     warn!(
                         interface,
                         reason = chain(error),
-                        "no pacing, new pods get a token bucket"
+                        "pacing is unavailable, so new pods are limited by a token bucket"
                     );
                 }
                 _ => {}

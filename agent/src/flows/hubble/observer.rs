@@ -186,12 +186,12 @@ fn selection(request: &GetFlowsRequest, filters: Filters) -> Result<Selection, S
     } = request;
     if *follow && *first {
         return Err(Status::invalid_argument(
-            "first and follow exclude each other: remove one",
+            "first and follow are mutually exclusive: remove one",
         ));
     }
     if *follow && until.is_some() {
         return Err(Status::invalid_argument(
-            "until and follow exclude each other: remove one",
+            "until and follow are mutually exclusive: remove one",
         ));
     }
 
@@ -300,7 +300,12 @@ mod tests {
         }
         let refused = service.get_flows(follow()).await.err().unwrap();
         assert_eq!(refused.code(), Code::ResourceExhausted);
-        assert!(refused.message().contains("100 clients read"), "{refused}");
+        assert!(
+            refused
+                .message()
+                .contains("100 clients are already reading"),
+            "{refused}"
+        );
         drop(followers.pop());
         assert!(service.get_flows(follow()).await.is_ok());
 

@@ -256,7 +256,12 @@ fn open(
     let translation = socket_cookie(&socket).ok().and_then(|cookie| {
         connected
             .translation(cookie)
-            .inspect_err(|error| debug!(error = chain(error), "backend of a call not found"))
+            .inspect_err(|error| {
+                debug!(
+                    error = chain(error),
+                    "cannot determine the backend of a call"
+                );
+            })
             .ok()?
     });
     let backend = translation.map(|translation| {

@@ -193,7 +193,7 @@ fn close_and_count(
             .inspect_err(|error| {
                 warn!(
                     error = chain(error),
-                    "connections of drained backends not counted"
+                    "cannot count the connections of drained backends"
                 );
             })
             .ok()?;

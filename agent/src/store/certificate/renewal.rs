@@ -143,7 +143,7 @@ impl CertificateRenewal {
         }
 
         write_private(&self.files.ca, &cas)?;
-        info!("the cluster replaces its CA");
+        info!("the cluster is replacing its CA");
         Ok(())
     }
 }

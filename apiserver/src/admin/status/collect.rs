@@ -62,7 +62,7 @@ impl AdminContext {
         let replicas = self.replicas(clock).await?;
         let traffic = match self.traffic().await {
             Err(AdminError::Record(error)) => {
-                unreadable.push(format!("shifts of traffic are ignored: {}", chain(&error)));
+                unreadable.push(format!("traffic shifts are ignored: {}", chain(&error)));
                 TrafficRecords::default()
             }
             read => read?,

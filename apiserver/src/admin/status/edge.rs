@@ -41,8 +41,8 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
         }
         if edge.has_return_path == Some(false) {
             problems.push(Problem::new(&checks::RETURN_PATH, format!(
-                "node {node}: the network drops its packets with a foreign source, so that direct server return fails; use the \
-                 forwarding mode snat, or switch off the source check"
+                "node {node}: the network drops its packets with a foreign source, so direct server return fails; use the \
+                 forwarding mode snat, or disable the source address check"
             )));
         }
     }

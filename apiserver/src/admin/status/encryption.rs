@@ -84,7 +84,7 @@ fn agent_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
 
         if !encryption.key_waits_for.is_empty() {
             let text = format!(
-                "the next WireGuard key waits for {}: check the agents there, and that their cluster reads this one",
+                "the next WireGuard key waits for {}: check the agents there, and that their cluster can read this cluster's store",
                 encryption.key_waits_for.join(", ")
             );
             let problem = Problem::new(&checks::ENCRYPTION, text);

@@ -25,7 +25,7 @@ pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
             problems.push(Problem::new(
                 &checks::GATEWAYS,
                 format!(
-                    "Gateway {gateway}: node {node} serves it only while its proxy lives, because its agent does not report"
+                    "Gateway {gateway}: node {node} serves it only as long as its proxy keeps running, because its agent does not report"
                 ),
             ));
         }

@@ -181,7 +181,7 @@ fn loss_problem(cluster: &ClusterName, link: &Link<'_>) -> Option<Problem> {
     let FaultyPaths { from, to, reports } =
         link.faulty_paths(cluster, |path| path.fault == Some(PathFault::Lossy))?;
     let loss = match reports.iter().map(|path| path.loss_percent).max() {
-        None | Some(0) => "have lost probes a moment ago".to_owned(),
+        None | Some(0) => "have recently lost probes".to_owned(),
         Some(percent) => format!("lose up to {percent} % of the probes"),
     };
     let text = format!("paths from {from} to {to} {loss}");
@@ -227,7 +227,7 @@ fn mtu_problem(
         )
     };
     let text = format!(
-        "packets from {from} to {to} do not fit into the path if they have more than {mtu} bytes; set --mtu {advice}"
+        "packets from {from} to {to} exceed the path MTU if they have more than {mtu} bytes; set --mtu {advice}"
     );
     Some(Problem::new(&checks::MTU, text))
 }

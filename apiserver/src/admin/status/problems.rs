@@ -108,7 +108,7 @@ fn drill_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
         .flat_map(|report| &report.datapath.faults)
         .collect();
     let describe =
-        |id| format!("a drill is running: nodes lose or delay packets on purpose (fault {id})");
+        |id| format!("a drill is running: nodes drop or delay packets on purpose (fault {id})");
     let texts = faults.into_iter().map(describe);
     problems.extend(texts.map(|text| Problem::new(&checks::DRILL, text)));
 }
@@ -138,7 +138,7 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
 
         if report.proxy == landbridge_kvstore_schema::ProxyState::Stopped {
             problems.push(Problem::new(&checks::PROXY, format!(
-                "node {node}: the proxy does not run, so that traffic with mTLS or with rules for DNS, HTTP, TLS or Kafka is dropped, and services \
+                "node {node}: the proxy is not running, so traffic with mTLS, DNS policies or L7 policies is dropped, and services \
                  are balanced per connection; see the logs of landbridge-proxy and of the agent"
             )));
         }
@@ -293,7 +293,7 @@ fn peer_problems(
         .any(|url| snapshot.store_urls.contains(url));
     if !given_urls.is_empty() && !knows_current_url {
         problems.push(Problem::new(&checks::PEER_ADDRESSES, format!(
-            "cluster {name} gets no changes, because it knows our store only at {}; run clusterctl connect again",
+            "cluster {name} receives no updates, because it only has the outdated store URLs {}; run clusterctl connect again",
             given_urls.join(", ")
         )));
     }
@@ -329,12 +329,12 @@ fn peer_record_problems(name: &ClusterName, peer: &PeerSnapshot, problems: &mut 
     if let Some(refusal) = &peer.state.refused_drains {
         problems.push(Problem::new(
             &checks::PEER_DRAINS,
-            format!("cluster {name}: cannot follow what it takes out of service: {refusal}"),
+            format!("cluster {name}: cannot apply its drains: {refusal}"),
         ));
     }
     if peer.state.shares_too_much {
         problems.push(Problem::new(&checks::PEER_DRAINS, format!(
-            "cluster {name}: cannot follow its drains, addresses and certificates, because its store has too many keys below \
+            "cluster {name}: cannot sync its drains, addresses and certificates, because its store has too many keys below \
              landbridge/shared/; delete those of other programs"
         )));
     }

@@ -212,7 +212,10 @@ fn a_gateway_on_a_node_without_an_agent_is_named() {
     assert_eq!(gateway_problems(&snapshot), "");
 
     snapshot.reports.remove(&name("n2"));
-    assert!(gateway_problems(&snapshot).contains("node n2 serves it only while its proxy lives"));
+    assert!(
+        gateway_problems(&snapshot)
+            .contains("node n2 serves it only as long as its proxy keeps running")
+    );
 
     let standby = snapshot.reports.get_mut(&name("n1")).unwrap();
     standby.taken_over_addresses.insert(address);
@@ -376,7 +379,7 @@ fn each_problem_is_reported() {
     );
     only(
         |snapshot| lyon(snapshot).record.given_urls = vec!["https://192.0.2.1:2379".to_owned()],
-        "it knows our store only at https://192.0.2.1:2379",
+        "it only has the outdated store URLs https://192.0.2.1:2379",
     );
     only(
         |snapshot| {

@@ -53,7 +53,7 @@ pub(crate) async fn publish_client_views(context: Arc<AdminContext>) {
             let updated = context.update_client_views().await;
             may_have_views = updated
                 .inspect_err(|error| {
-                    warn!(error = chain(error), "cannot answer the drains of peers");
+                    warn!(error = chain(error), "cannot confirm the drains of peers");
                 })
                 .unwrap_or(true);
         }

@@ -207,6 +207,6 @@ fn entitlement(
         _ => return Err("the pod has another identity"),
     };
     SpiffeId::of(labels).ok_or(
-        "identities leave out the service account: let --identity-labels include io.cilium.k8s.policy.serviceaccount",
+        "identities exclude the service account: add io.cilium.k8s.policy.serviceaccount to --identity-labels",
     )
 }

@@ -48,7 +48,13 @@ impl Limits {
     /// Reserves capacity for a client call that streams flows from the given number of agents and
     /// peer relays.
     pub(super) fn admit(&self, client: &Client, servers: usize) -> Result<Permits, Status> {
-        let streams = |limit| take(limit, servers, "clients read from too many nodes already");
+        let streams = |limit| {
+            take(
+                limit,
+                servers,
+                "clients are already reading from too many nodes",
+            )
+        };
         let mut permits = match client {
             Client::Own => {
                 vec![take(
@@ -58,14 +64,15 @@ impl Limits {
                 )?]
             }
             Client::Peer(peer) => {
-                let reason =
-                    format!("{MAX_CALLS_OF_PEER} clients of cluster {peer} read flows already");
+                let reason = format!(
+                    "{MAX_CALLS_OF_PEER} clients of cluster {peer} are already reading flows"
+                );
                 vec![
                     take(&self.of_peer(peer), 1, &reason)?,
                     take(
                         &self.peers,
                         1,
-                        "too many clients of connected clusters read flows already",
+                        "too many clients of connected clusters are already reading flows",
                     )?,
                     streams(&self.streams_of_peers)?,
                 ]

@@ -272,7 +272,7 @@ fn put_outdated_aside(
     };
     for name in outdated {
         put_aside(data_dir, name)?;
-        info!(data_dir = %data_dir.display(), name, "put outdated data aside, another data directory was used since");
+        info!(data_dir = %data_dir.display(), name, "moved outdated data aside, because another data directory has been used since");
     }
     Ok(())
 }

@@ -138,7 +138,7 @@ fn import_condition(
     ips: &[IpAddr],
 ) -> Value {
     if import.blocked_by.is_some() {
-        let message = format!("it needs the name of Service {derived}; rename that");
+        let message = format!("it needs the name of Service {derived}; rename that Service");
         condition("Ready", false, "Failed", &message)
     } else if import.is_headless() || !ips.is_empty() {
         condition("Ready", true, "Ready", "clients can use it")

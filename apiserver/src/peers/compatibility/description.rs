@@ -217,8 +217,7 @@ pub enum InvalidDescription {
         source: CertificateError,
     },
     #[error(
-        "the CA certificate of cluster {cluster} has the fingerprint {fingerprint}, not {expected}; one of \
-         them was changed on the way"
+        "the CA certificate of cluster {cluster} has the fingerprint {fingerprint}, not {expected}; one of them was modified in transit"
     )]
     Fingerprint {
         cluster: ClusterName,

@@ -302,7 +302,7 @@ fn invalid_descriptions_are_refused() {
     );
     refused(
         |description| description.ca_fingerprint = "00".to_owned(),
-        "not 00; one of them was changed",
+        "not 00; one of them was modified",
     );
     let late = now() + Duration::from_hours(20 * 365 * 24);
     let description = description("lyon", 2, &ca, &["10.2.0.0/16"], &[]);

@@ -44,7 +44,7 @@ impl CiliumConfirmer {
             if let Err(error) = self.check(&mut samples).await {
                 debug!(
                     error = chain(&error),
-                    "epochs of Cilium peers not confirmed, retrying"
+                    "cannot confirm the epochs of Cilium peers, retrying"
                 );
             }
             sleep(CHECK_INTERVAL).await;

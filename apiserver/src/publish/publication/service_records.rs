@@ -222,8 +222,7 @@ impl Publication {
             let used = &applied_policy.name.name;
             let other = &ignored_policy.name.name;
             records.problems.push(format!(
-                "service {name} ignores GlobalServicePolicy {other}, because {used} selects it in the same way; let only one of \
-                 them select it"
+                "service {name} ignores GlobalServicePolicy {other}, because {used} selects it in the same way; change one of their selectors"
             ));
         }
         records

@@ -105,8 +105,7 @@ impl Publication {
         for (policy, keys) in &self.wanted_labels {
             records.problems.extend(keys.difference(&request.keys).map(|key| {
                 format!(
-                    "{policy} cannot select pods of other clusters by the label {key}: all policies together may use {} labels \
-                     that identities leave out, with keys of up to {} bytes; use another label",
+                    "{policy} cannot select pods of other clusters by the label {key}: all policies together may use {} labels that are excluded from identities, with keys of up to {} bytes; use another label",
                     WantedLabels::MAX_KEYS,
                     WantedLabels::MAX_TEXT_BYTES
                 )

@@ -215,7 +215,7 @@ impl Placement {
                     .as_ref()
                     .and_then(StoreMembers::engine)
                     .cloned();
-                if let Some(gone) = situation.lost_majority(&self.own.name)
+                if let Some(gone) = situation.lost_quorum(&self.own.name)
                     && !engine.as_ref().is_some_and(Engine::has_leader)
                 {
                     bail!(

@@ -66,7 +66,7 @@ async fn drains_are_copied_and_survive_restarts_and_the_loss_of_the_store() {
         let problems = paris.status().await.problems;
         problems
             .iter()
-            .any(|problem| problem.contains("cannot follow what it takes out of service"))
+            .any(|problem| problem.contains("cannot apply its drains"))
             .then_some(())
     })
     .await;

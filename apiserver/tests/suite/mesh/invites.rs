@@ -198,9 +198,7 @@ async fn an_invited_cluster_connects_once() {
     let (token, _) = invite(&paris, "", 0).await;
     let refused = Guest::new(&lyon, &token, "lyon").await.refusal().await;
     assert!(
-        refused
-            .message()
-            .contains("has a connection with lyon already"),
+        refused.message().contains("is already connected to lyon"),
         "{refused}"
     );
     drop(other);
@@ -220,9 +218,7 @@ async fn a_guest_cannot_take_the_name_of_a_cluster_that_is_being_connected() {
     });
     let refused = guest.join.request_certificate(request).await.unwrap_err();
     assert!(
-        refused
-            .message()
-            .contains("has a connection with lyon already"),
+        refused.message().contains("is already connected to lyon"),
         "{refused}"
     );
     let listed = invites(&paris)

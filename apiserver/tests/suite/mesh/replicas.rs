@@ -489,7 +489,7 @@ async fn one_replica_can_go_on_alone_and_the_others_follow_it_to_a_new_ca() {
     paris.run_with(2, &["--force-new-cluster"]);
     let error = paris.error_of(2);
     assert!(
-        error.contains("--force-new-cluster: the other replicas run without this one"),
+        error.contains("--force-new-cluster: the other replicas are running without this replica"),
         "{error}"
     );
     paris.run(2);

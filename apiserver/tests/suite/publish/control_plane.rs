@@ -173,7 +173,7 @@ fn a_service_keeps_its_address_if_another_one_requests_it() {
     assert_eq!(
         after.problems,
         [format!(
-            "service shop/b requests clusterIP {address}, which service shop/a has; use another one, or omit \
+            "service shop/b requests clusterIP {address}, which is assigned to service shop/a; use another one, or omit \
              clusterIP"
         )]
     );

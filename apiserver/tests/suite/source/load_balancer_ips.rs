@@ -154,7 +154,7 @@ async fn a_service_without_an_address_says_why_and_gets_a_released_one() {
     };
     until(
         "zoo",
-        "has no IPv4 load balancer address, because the pool 192.0.2.1-192.0.2.2 has no free one",
+        "has no IPv4 load balancer address, because the pool 192.0.2.1-192.0.2.2 is exhausted",
     )
     .await;
     until(

@@ -609,7 +609,7 @@ fn a_wrong_rule_for_requests_is_named_and_allows_nothing() {
         (
             "egressDeny",
             list("http", "{}"),
-            "requests cannot be denied",
+            "deny rules do not support L7 rules",
         ),
     ] {
         let checked = check(&with_requests(direction, &to_ports));

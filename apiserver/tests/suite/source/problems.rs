@@ -94,7 +94,7 @@ fn invalid_settings_for_external_access_are_reported() {
         ("externalIPs: [0.0.0.0]", "0.0.0.0 is not reachable"),
         (
             "externalTrafficPolicy: Local",
-            "spec.externalTrafficPolicy: the service is not accessible from outside",
+            "spec.externalTrafficPolicy: the service receives no external traffic",
         ),
         (
             "internalTrafficPolicy: local",

@@ -230,7 +230,7 @@ fn check_names(mesh: &Mesh, sides: &[Side]) -> anyhow::Result<()> {
     for (listed, side) in mesh.clusters.iter().zip(sides) {
         if let Some(other) = names.insert(&side.description.name, listed) {
             bail!(
-                "{other} and {listed} both lead to a cluster with the name {side}: list each cluster once"
+                "{other} and {listed} both refer to a cluster named {side}: list each cluster once"
             );
         }
     }

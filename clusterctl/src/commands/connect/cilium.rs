@@ -228,7 +228,7 @@ impl Cilium {
         match &self.options.cilium_values {
             None => self.change(peer, None, false).await?,
             Some(path) if path.exists() => landbridge_output::eprintln!(
-                "the values in {} no longer work: delete the file, and take them out of Cilium's chart",
+                "the values in {} no longer work: delete the file, and remove them from Cilium's chart",
                 path.display()
             ),
             Some(_) => {}

@@ -60,7 +60,7 @@ pub(super) async fn switch(sides: [&Side; 2], options: Options) -> anyhow::Resul
     // Roll back, because traffic is interrupted while the clusters disagree about encryption.
     match set(sides, previous_modes).await {
         Ok(()) => eprintln!(
-            "the encryption between {} and {} is as before",
+            "the encryption between {} and {} is unchanged",
             sides[0], sides[1]
         ),
         Err(error) => {
@@ -114,7 +114,7 @@ async fn take_steps(
         apply_mode(sides, EncryptionMode::Prepared, target, short_timeout).await?;
         check_plain_paths(sides, paths_worked, timeout).await?;
         apply_mode(sides, EncryptionMode::Off, target, timeout).await?;
-        return progress.success(format_args!("all nodes send plain packets"));
+        return progress.success(format_args!("all nodes send unencrypted packets"));
     }
 
     // First let the nodes set up WireGuard sessions while they still send unencrypted packets. Skip
@@ -198,7 +198,7 @@ async fn check_plain_paths(
     let outcome = wait_for(sides, Instant::now() + recovery_time, all_paths_work).await;
     if let Err(silent_paths) = outcome {
         bail!(
-            "cannot switch the encryption off, after a moment with plain packets: {}",
+            "cannot switch the encryption off, after briefly sending unencrypted packets: {}",
             verify::with_advice(&silent_paths)
         );
     }

@@ -29,7 +29,7 @@ pub(super) fn reason(side: &Side, peer: &Side, dry_run: &AddPeerResponse) -> Opt
         ))
     } else if has_peer(side, peer) && !has_peer(peer, side) {
         Some(format!(
-            "cluster {side} has the peer {peer}, but not the other way round"
+            "cluster {side} has the peer {peer}, but not vice versa"
         ))
     } else {
         None

@@ -20,19 +20,19 @@ pub(super) fn check(
 ) -> anyhow::Result<bool> {
     if near.ca_fingerprint == far.ca_fingerprint {
         bail!(
-            "both arguments lead to cluster {}: name two clusters, or correct the addresses in the configuration",
+            "both arguments refer to cluster {}: name two clusters, or correct the addresses in the configuration",
             near.name
         );
     }
     if near.name == far.name {
         bail!(
-            "both clusters are named {}: give one of them another name (--cluster of landbridge-apiserver)",
+            "both clusters are named {}: give one of them another name (chart value cluster.name, or --cluster of landbridge-apiserver)",
             near.name
         );
     }
     if near.id == far.id {
         bail!(
-            "clusters {} and {} both have ID {}: give one of them another ID (--cluster-id of landbridge-apiserver)",
+            "clusters {} and {} both have ID {}: give one of them another ID (chart value cluster.id, or --cluster-id of landbridge-apiserver)",
             near.name,
             far.name,
             near.id
@@ -203,7 +203,7 @@ mod tests {
     fn a_cluster_is_not_connected_to_itself() {
         assert!(
             refusal(&cluster("a", 1), &cluster("a", 1))
-                .contains("both arguments lead to cluster a")
+                .contains("both arguments refer to cluster a")
         );
     }
 

@@ -422,7 +422,7 @@ fn advice(missing: &[String]) -> &'static str {
         "allow the tunnel between all nodes of both clusters (UDP port 8472 by default, 6081 with Geneve), or the pod CIDRs with \
          direct routing; across NAT, only --encryption on works"
     } else if has(LARGE_PACKETS) {
-        "set --mtu of all agents (chart value `MTU`) to the size that the network between the clusters carries"
+        "set --mtu of all agents (chart value `MTU`) to the MTU of the network between the clusters"
     } else {
         "see `clusterctl status` and the logs of both apiservers"
     }

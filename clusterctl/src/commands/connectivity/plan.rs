@@ -276,7 +276,7 @@ pub(super) fn encryption(status: &GetStatusResponse) -> Vec<Outcome> {
                 .iter()
                 .find(|paths| paths.cluster == *cluster && paths.mode == "on");
             let error = match encrypted_paths {
-                None => Some("the node sends plain packets".to_owned()),
+                None => Some("the node sends unencrypted packets".to_owned()),
                 Some(_) if node.wireguard.is_empty() => {
                     Some("the node has no WireGuard device".to_owned())
                 }

@@ -146,7 +146,7 @@ impl Probe {
                 // not mistaken for a policy denial.
                 in_time(greet(*open))
                     .await
-                    .context("cannot tell, because the open port fails, too")?;
+                    .context("inconclusive, because the allowed port also fails")?;
                 ensure!(
                     in_time(greet(*to)).await.is_err(),
                     "the connection was accepted"

@@ -372,12 +372,12 @@ impl Watched<'_> {
         match state {
             DrainState::Drain(drain) => return Some(*drain),
             DrainState::Undone => eprintln!(
-                "{} somebody has undone the drain of {}",
+                "{} another user cancelled the drain of {}",
                 Mark::Bad,
                 self.part
             ),
             DrainState::Unknown(error) => eprintln!(
-                "{} the drain of {} goes on, but its state is unknown: {error:#}",
+                "{} the drain of {} continues, but its state is unknown: {error:#}",
                 Mark::Bad,
                 self.part
             ),

@@ -572,7 +572,9 @@ impl fmt::Display for DrillFault {
                 disturbance,
                 ..
             } => match disturbance {
-                Disturbance::Loss(TOTAL_LOSS) => write!(f, "{place} is unreachable for all others"),
+                Disturbance::Loss(TOTAL_LOSS) => {
+                    write!(f, "{place} is unreachable from all other nodes")
+                }
                 Disturbance::Loss(loss) => {
                     write!(
                         f,
@@ -604,7 +606,7 @@ impl fmt::Display for DrillFault {
                     Disturbance::Loss(loss) => {
                         write!(
                             f,
-                            "{} % of the packets {path} get lost",
+                            "{} % of the packets {path} are dropped",
                             f64::from(*loss) / 10.0
                         )
                     }

@@ -42,7 +42,7 @@ pub(super) struct Stopped;
 
 impl fmt::Display for Stopped {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("somebody has stopped the drill")
+        f.write_str("another user stopped the drill")
     }
 }
 
@@ -105,7 +105,7 @@ impl Injection {
             let requested_at = Timestamp::now();
             // Give up if the lease has expired, because renewing it would inject the fault again.
             if renewed_at.elapsed() > LEASE {
-                bail!("the fault has ended with its lease, because this program was suspended");
+                bail!("the fault's lease expired, because this program was suspended");
             }
 
             let response = self.renew(missing).await;
@@ -244,7 +244,7 @@ impl Lease {
             u64::from(active.remaining_millis).div_ceil(1000),
         ));
         bail!(
-            "cluster {cluster} has the fault {id} of another drill; it ends within {time_left}, unless that drill goes on"
+            "cluster {cluster} has the fault {id} of another drill; it ends within {time_left}, unless that drill continues"
         );
     }
 
@@ -337,7 +337,7 @@ impl Lease {
         match removed.into_iter().find_map(Result::err) {
             None => Ok(()),
             Some(error) => Err(error.context(format!(
-                "cannot end the fault at once; it ends by itself within {} s",
+                "cannot end the fault immediately; it expires within {} s",
                 LEASE.as_secs()
             ))),
         }

@@ -181,7 +181,7 @@ impl Report {
         if self.skipped > 0 {
             let _ = write!(
                 text,
-                "\n  {} calls were left out, because too many were open",
+                "\n  {} calls were skipped, because too many were in flight",
                 self.skipped
             );
         }
@@ -220,7 +220,7 @@ impl Report {
                     .push("time to detect: none, because new connections did not avoid the fault".to_owned());
             }
             None => lines.push(format!(
-                "cluster {cluster} had no connections before the fault, so that this drill shows no failover"
+                "cluster {cluster} had no connections before the fault, so this drill shows no failover"
             )),
         }
 
@@ -230,7 +230,7 @@ impl Report {
             }
             Some(millis) => {
                 lines.push(format!(
-                    "time to recover: {}, until no call failed any more",
+                    "time to recover: {}, until the last failed call",
                     seconds(millis)
                 ));
             }
@@ -309,7 +309,7 @@ pub(super) mod tests {
             kind: KIND.to_owned(),
             id: "2026-11-20-3".to_owned(),
             started: "2026-11-20T15:04:05Z".to_owned(),
-            fault: "cluster b is unreachable for all others".to_owned(),
+            fault: "cluster b is unreachable from all other nodes".to_owned(),
             cluster: "b".to_owned(),
             command: "clusterctl drill run --kill b --service shop/cart".to_owned(),
             service: "shop/cart".to_owned(),

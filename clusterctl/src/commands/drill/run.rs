@@ -250,7 +250,7 @@ impl Run {
                 eprintln!("{mark} {danger}");
             }
             if !self.consent.force && !plan.dangers.is_empty() {
-                eprintln!("nothing has changed; use --force to start the drill nevertheless");
+                eprintln!("nothing has changed; use --force to start the drill anyway");
                 return Ok(ExitCode::from(REFUSED));
             }
 
@@ -260,7 +260,7 @@ impl Run {
                 return Ok(ExitCode::SUCCESS);
             }
             if !plan.is_demo && !self.consent.yes && !is_confirmed()? {
-                eprintln!("nothing has changed; use --yes to start the drill without a question");
+                eprintln!("nothing has changed; use --yes to start the drill without confirmation");
                 return Ok(ExitCode::from(REFUSED));
             }
 
@@ -437,7 +437,7 @@ impl Run {
             Some(Stop::Interrupted) => (DrillResult::Interrupted, String::new()),
             Some(Stop::TooManyErrors) if drill.phases.fault_on.is_none() => (
                 DrillResult::BudgetExceeded,
-                "the service fails without a fault, so there was none".to_owned(),
+                "the service already fails without a fault, so no fault was injected".to_owned(),
             ),
             Some(Stop::TooManyErrors) => {
                 let message = "the fault ended early; --keep-going shows how long the errors last";
@@ -687,7 +687,7 @@ impl Running {
         let source = escaped(&plan.source.name);
         Some(Stop::Failed(anyhow::anyhow!(
             "no call {} cluster {cluster}, so the fault would prove nothing; `clusterctl status` shows drains, weights and avoided paths, \
-             --remove-backends {source} takes the backends of the clients' own cluster away, and --force starts the drill nevertheless",
+             --remove-backends {source} removes the backends in the clients' own cluster, and --force starts the drill anyway",
             if is_isolated { "left" } else { "went to" }
         )))
     }
@@ -726,7 +726,7 @@ impl Running {
         let removed = tokio::select! {
             removed = plan.lease.remove() => removed,
             () = self.signals.next() => {
-                Err(anyhow::anyhow!("interrupted; the fault ends by itself within {} s", LEASE.as_secs()))
+                Err(anyhow::anyhow!("interrupted; the fault expires within {} s", LEASE.as_secs()))
             }
         };
         self.phases.fault_off = Some(self.load.start.elapsed());

@@ -51,7 +51,7 @@ impl Stop {
                 eprintln!("{} {error:#}", Mark::Bad);
             }
             if stopped_ids.is_empty() && mesh.unreachable.is_empty() {
-                print_line("no drill has a fault at the moment")?;
+                print_line("no drill is injecting a fault")?;
             }
 
             Ok(if mesh.unreachable.is_empty() {

@@ -223,7 +223,7 @@ impl Cluster {
             let state = if self.is_done(node, &pods, network) {
                 ""
             } else {
-                "half moved"
+                "partially migrated"
             };
             [
                 node.name_any(),
@@ -255,7 +255,7 @@ impl Cluster {
     }
 
     /// Migrates the selected nodes to the `destination` CNI one at a time. A node that an
-    /// interrupted run left cordoned ("half moved") goes first.
+    /// interrupted run left cordoned ("partially migrated") goes first.
     async fn move_nodes(&self, options: &Move, destination: Network) -> anyhow::Result<()> {
         let mut nodes = linux_nodes(&self.client).await?;
         if let Some(unknown) = options
@@ -281,7 +281,7 @@ impl Cluster {
         // nodes back to the former CNI is always allowed.
         ensure!(
             nodes.is_empty() || destination == Network::Former || stuck_node.is_none(),
-            "node {} is half moved: finish that one first, in either direction",
+            "node {} is partially migrated: finish that one first, in either direction",
             stuck_node.unwrap_or_default()
         );
         if nodes.is_empty() {
@@ -300,7 +300,7 @@ impl Cluster {
                 .await
                 .with_context(|| {
                     format!(
-                        "node {name} is half moved: repeat `clusterctl migrate {retry} {name}`, \
+                        "node {name} is partially migrated: repeat `clusterctl migrate {retry} {name}`, \
                          or use `clusterctl migrate {undo} {name}`"
                     )
                 })?;
@@ -452,7 +452,7 @@ impl Cluster {
                 .filter(|pod| is_chosen(pod))
             {
                 wait_reason
-                    .get_or_insert_with(|| format!("pod {} has not ended in time", name(pod)));
+                    .get_or_insert_with(|| format!("pod {} did not terminate in time", name(pod)));
                 if pod.metadata.deletion_timestamp.is_some() {
                     continue;
                 }
@@ -542,12 +542,12 @@ impl Cluster {
             };
             deploy(target, &settings, Mode::Upgrade).await?;
             print_line(format_args!(
-                "{} the migration is finished, and all policies hold",
+                "{} the migration is finished, and all policies are enforced",
                 Mark::Good
             ))?;
         } else {
             print_line(
-                "Set migration.enabled=false in the values of the chart, and upgrade it. Then all policies hold.",
+                "Set migration.enabled=false in the values of the chart, and upgrade it. All policies are then enforced.",
             )?;
         }
         print_line(

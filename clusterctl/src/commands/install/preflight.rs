@@ -223,7 +223,7 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
     let nodes = facts.nodes_for_apiservers(values);
     if !facts.nodes.is_empty() && nodes < replicas.into() {
         problems.push(format!(
-            "{replicas} apiservers need as many nodes, and {nodes} fit: change apiserver.replicas or apiserver.nodeSelector"
+            "{replicas} apiservers need as many nodes, but the cluster has {nodes} eligible: change apiserver.replicas or apiserver.nodeSelector"
         ));
     }
 
@@ -504,7 +504,7 @@ mod tests {
         assert_eq!(
             new_problems(&facts, &values),
             [
-                "3 apiservers need as many nodes, and 1 fit: change apiserver.replicas or apiserver.nodeSelector"
+                "3 apiservers need as many nodes, but the cluster has 1 eligible: change apiserver.replicas or apiserver.nodeSelector"
             ]
         );
     }

@@ -302,7 +302,7 @@ pub(crate) fn listing(
         ],
         &[
             "ORDER",
-            "BAD TRIES",
+            "BACKEND ERRORS",
             "CLUSTER IP",
             "EXTERNAL IP",
             "NODE PORT",

@@ -181,7 +181,7 @@ impl Change {
         } else if global {
             "is global"
         } else {
-            "is not global any more"
+            "is no longer global"
         }
     }
 

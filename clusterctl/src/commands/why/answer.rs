@@ -172,7 +172,7 @@ impl Answer {
                     way.add_drops(&way.node.clone(), response.drops);
                     if response.blocked_connections > 0 {
                         self.notes.push(format!(
-                            "{} connections from before are open, but their packets are dropped at {}, too: restart the client",
+                            "{} earlier connections are still open, but their packets are also dropped at {}: restart the client",
                             response.blocked_connections, way.node
                         ));
                     }
@@ -299,7 +299,7 @@ impl WayAnswer {
             self.steps.push(NodeStep::failed(
                 &self.node,
                 "mtls",
-                "only one of both nodes uses mTLS",
+                "only one of the two nodes uses mTLS",
                 advice,
             ));
         }

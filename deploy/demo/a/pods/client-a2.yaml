@@ -6,7 +6,7 @@ metadata:
   namespace: shop
   labels:
     app: client
-    # Identities leave this label out, so both clients share one. Policies can select by it nevertheless.
+    # Identities exclude this label, so both clients share an identity. Policies can still select by it.
     statefulset.kubernetes.io/pod-name: client-a2
 spec:
   # There is no scheduler, so the manifest selects the node.

@@ -181,7 +181,7 @@ impl Engine {
             error!(
                 member,
                 ?checksums,
-                "the data of a member differ from the others: the cluster refuses all writes"
+                "a member's data differs from that of the other members: the cluster refuses all writes"
             );
             if let Err(error) = self
                 .propose(Command::Alarm {

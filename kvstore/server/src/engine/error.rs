@@ -35,7 +35,7 @@ pub enum OpenError {
     /// The write-ahead log passes its integrity checks, but its content is invalid.
     #[error(
         "the log in {path} cannot be replayed: use the version that wrote it, restore this member's data directory from a \
-         backup, or remove the member and add it again, so that it copies the data of the others"
+         backup, or remove the member and add it again, so that it copies the data of the other members"
     )]
     Log {
         path: PathBuf,
@@ -46,7 +46,7 @@ pub enum OpenError {
     /// Earlier entries were purged from the log, but there is no snapshot that has them.
     #[error(
         "{path} has no snapshot of log entry {index}, with which the log continues: put it back, or remove the member and \
-         add it again, so that it copies the data of the others"
+         add it again, so that it copies the data of the other members"
     )]
     SnapshotLost {
         path: PathBuf,
@@ -62,7 +62,7 @@ pub enum OpenError {
     /// The Raft log is older than the member's snapshot.
     #[error(
         "{path} lacks the log that belongs to the snapshot beside it: put it back, or remove the member and add it again, \
-         so that it copies the data of the others"
+         so that it copies the data of the other members"
     )]
     LogLost { path: PathBuf },
     #[error(
@@ -79,14 +79,13 @@ pub enum OpenError {
     #[error("cannot listen for other members on {url}")]
     Listen { url: String, source: io::Error },
     #[error(
-        "the cluster has no leader after {waited:?}: check that a majority of its members is running"
+        "the cluster has no leader after {waited:?}: check that a quorum of its members is running"
     )]
     NoLeader { waited: Duration },
     /// The member could not add itself to the cluster. This occurs only with
     /// [`ClusterState::Joining`](super::ClusterState::Joining).
     #[error(
-        "{name} cannot join the cluster within {waited:?}: {reason}; check that a majority of the others runs, and no \
-         other member at {urls}"
+        "{name} cannot join the cluster within {waited:?}: {reason}; check that the other members have a quorum, and that no other member uses {urls}"
     )]
     CannotJoin {
         waited: Duration,
@@ -140,7 +139,7 @@ pub enum ProposeError {
     )]
     LeaderChanged,
     /// The cluster did not respond in time. The command may have been applied.
-    #[error("the cluster did not answer in time: check that a majority of its members is running")]
+    #[error("the cluster did not answer in time: check that a quorum of its members is running")]
     TimedOut {
         /// Whether there is a leader, as far as this member knows.
         has_leader: bool,
@@ -204,7 +203,7 @@ pub enum ReadError {
     NoLeader,
     #[error("this member is not the leader: send the request to member {leader:016x}")]
     NotLeader { leader: u64 },
-    #[error("the cluster did not answer in time: check that a majority of its members is running")]
+    #[error("the cluster did not answer in time: check that a quorum of its members is running")]
     TimedOut,
     #[error("the store is stopped: start it again")]
     Stopped,

@@ -43,8 +43,7 @@ const BLOCK_BYTES: usize = 256 << 10;
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     #[error(
-        "{path} is damaged at byte {offset}: remove this member and add it again, so that it copies the data of the \
-         others, or restore its data directory from a backup"
+        "{path} is damaged at byte {offset}: remove this member and add it again, so that it copies the data of the other members, or restore its data directory from a backup"
     )]
     Damaged {
         path: PathBuf,

@@ -114,7 +114,7 @@ impl Caller {
 }
 
 fn only_at_etcd() -> Status {
-    status::unimplemented("this is a proxy; make that call at etcd itself")
+    status::unimplemented("this is a proxy; send this request directly to etcd")
 }
 
 #[tonic::async_trait]

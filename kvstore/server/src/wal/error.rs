@@ -8,14 +8,12 @@ use std::path::{Path, PathBuf};
 pub enum WalError {
     /// Log data that was acknowledged as durable cannot be read.
     #[error(
-        "{path} is damaged at byte {offset}: remove this member and add it again, so that it copies the data of the \
-         others, or restore its data directory from a backup"
+        "{path} is damaged at byte {offset}: remove this member and add it again, so that it copies the data of the other members, or restore its data directory from a backup"
     )]
     Damaged { path: PathBuf, offset: u64 },
     /// A segment is missing from the middle of the log.
     #[error(
-        "{path} is missing: put it back, or remove this member and add it again, so that it copies the data of the \
-         others"
+        "{path} is missing: put it back, or remove this member and add it again, so that it copies the data of the other members"
     )]
     Missing { path: PathBuf },
     /// The log segment was written by a newer version of this program.

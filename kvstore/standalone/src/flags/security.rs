@@ -11,7 +11,7 @@ pub(super) const CLIENT_TLS: &[Flag] = &[
         "cert-file",
         Text,
         "",
-        "Certificate that the store shows to clients, PEM",
+        "Certificate that the store presents to clients, PEM",
     ),
     supported("key-file", Text, "", "Private key of --cert-file, PEM"),
     supported(

@@ -98,8 +98,8 @@ impl Refusal {
         let text = match self {
             Self::Denied => "Access denied",
             Self::Ambiguous(defect) => defect.text(),
-            Self::Overloaded => "The proxy of the node has too many open requests",
-            Self::Unreachable => "The proxy of the node cannot reach the server",
+            Self::Overloaded => "The node's proxy has too many open requests",
+            Self::Unreachable => "The node's proxy cannot reach the server",
             Self::BadResponse => "The response of the server is invalid",
             Self::NoBackend => "The service has no backend",
             Self::TooManyRequests => {
@@ -109,7 +109,7 @@ impl Refusal {
             Self::Interrupted => "The connection to the server has ended before the response",
             Self::NoRoute => "No route matches the request",
             Self::InvalidRoute => "The route has no valid backend; its status says why",
-            Self::Misdirected => "This host needs a connection of its own",
+            Self::Misdirected => "This host requires a separate connection",
             Self::Loop => "The request has passed too many proxies; its routes form a loop",
             Self::Handshake(reason) => {
                 return format!("The TLS handshake with the server has failed: {reason}").into();

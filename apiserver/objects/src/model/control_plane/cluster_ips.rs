@@ -180,7 +180,7 @@ fn reserve<A: Family + Item>(
         .check_reserve(&service.namespace)
         .map_err(|reserved| format!("but {reserved}; {SHORTAGE_ADVICE}"))?;
     allocator.reserve(address, service).map_err(|(_, owner)| {
-        format!("which service {owner} has; use another one, or omit clusterIP")
+        format!("which is assigned to service {owner}; use another one, or omit clusterIP")
     })?;
     shares.add(&service.namespace);
     Ok(())

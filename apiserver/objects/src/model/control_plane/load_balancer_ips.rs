@@ -262,7 +262,7 @@ fn assign_requested(
             } else if let Err(reserved) = shares.check_reserve(&name.namespace) {
                 format!("but {reserved}; {SHORTAGE_ADVICE}")
             } else if let Err((_, other)) = allocator.reserve(*address, &owner(name)) {
-                format!("which {other} has; use another one, or omit the request")
+                format!("which is assigned to {other}; use another one, or omit the request")
             } else {
                 shares.add(&name.namespace);
                 service_ips.insert(*address);
@@ -315,8 +315,7 @@ fn assign_free(
                     .insert(address);
             } else if needs_family {
                 let problem = format!(
-                    "service {name} has no {family} load balancer address, because the pool {pool} has no free one; add a \
-                     range to --load-balancer-pool"
+                    "service {name} has no {family} load balancer address, because the pool {pool} is exhausted; add a range to --load-balancer-pool"
                 );
                 assigned.problems.entry((*name).clone()).or_insert(problem);
             }

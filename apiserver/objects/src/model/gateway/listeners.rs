@@ -265,7 +265,10 @@ impl<'a> ResolvedGateway<'a> {
             condition("ResolvedRefs", &self.check_references()),
         ];
         if self.has_insecure_fallback() {
-            let fault = Fault::new("ConfigurationChanged", "clients need no valid certificate");
+            let fault = Fault::new(
+                "ConfigurationChanged",
+                "clients can connect without a valid certificate",
+            );
             conditions.push(with_reason("InsecureFrontendValidationMode", true, &fault));
         }
         (accepted, conditions)

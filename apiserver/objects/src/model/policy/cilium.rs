@@ -342,7 +342,7 @@ fn read_rule(
         }
         let error = path
             .field("nodeSelector")
-            .error("a rule selects either pods or nodes, use a rule for each");
+            .error("a rule selects either pods or nodes, use a separate rule for each");
         warnings.push(with_effect(error, Effect::RuleIsForPods));
     }
 
@@ -425,9 +425,8 @@ impl Rule {
         };
 
         if policy.ingress.is_none() && policy.egress.is_none() {
-            warnings.push(
-                path.error("the rule has neither ingress nor egress, so that it has no effect"),
-            );
+            warnings
+                .push(path.error("the rule has neither ingress nor egress, so it has no effect"));
         }
         policy
     }
@@ -614,7 +613,7 @@ impl DirectionRule {
             && let Some(second_field) = used_fields.next()
         {
             let message = format!(
-                "{second_field} cannot be combined with {first_field}, use a rule for each"
+                "{second_field} cannot be combined with {first_field}, use a separate rule for each"
             );
             return Err(path.field(second_field).error(message));
         }
@@ -670,9 +669,8 @@ impl DirectionRule {
         let ports_path = path.field("toPorts");
         let icmps_path = path.field("icmps");
         if !to_ports.is_empty() && !icmps.is_empty() {
-            return Err(
-                icmps_path.error("icmps cannot be combined with toPorts, use a rule for each")
-            );
+            return Err(icmps_path
+                .error("icmps cannot be combined with toPorts, use a separate rule for each"));
         }
 
         // Collect the warnings about L7 rules in a separate list, because `read_list` holds a
@@ -708,7 +706,7 @@ impl DirectionRule {
             // An egress deny rule with a named port would fail open for destinations whose port
             // names are unknown: new pods, and pods in clusters that publish no port names.
             return Err(
-                ports_path.error("names of ports are not supported in egressDeny, use numbers")
+                ports_path.error("named ports are not supported in egressDeny, use numbers")
             );
         }
         Ok(Some(rule_ports))

@@ -89,7 +89,7 @@ pub(super) fn external(
         .is_some_and(|policy| !policy.is_empty());
     if has_policy && !service_type.has_node_ports() && declared_ips.is_empty() {
         return Err(path.field("externalTrafficPolicy").error(
-            "the service is not accessible from outside, omit the policy, or use externalIPs or type \
+            "the service receives no external traffic, omit the policy, or use externalIPs or type \
              NodePort or LoadBalancer",
         ));
     }
@@ -121,7 +121,7 @@ pub(super) fn external(
         let address = ip(&path, text)?;
         if !is_reachable(address) {
             let message =
-                format!("{address} is not reachable from outside, use a routable address");
+                format!("{address} is not reachable by external clients, use a routable address");
             warnings.push(path.error(message));
         } else if cluster_ips.has_family_of(&address) {
             external.addresses.insert(address);

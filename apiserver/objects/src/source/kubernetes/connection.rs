@@ -20,8 +20,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(295);
 /// # Errors
 /// If the settings are missing or invalid. No connection is made yet.
 pub async fn connect(kubeconfig: Option<&Path>) -> anyhow::Result<Client> {
-    Client::try_from(config(kubeconfig).await?)
-        .context("cannot create a client of the Kubernetes API")
+    Client::try_from(config(kubeconfig).await?).context("cannot create a Kubernetes API client")
 }
 
 /// Resolves the addresses of the Kubernetes API server. Returns an empty set if the lookup fails or

@@ -234,7 +234,7 @@ impl Mesh {
             (None, _) => (Action::Disconnect, Vec::new()),
             (Some(_), 1) => (
                 Action::Repair,
-                vec!["only one of them has the other as its peer".to_owned()],
+                vec!["the connection is configured in only one of them".to_owned()],
             ),
             (Some(settings), 0) => (Action::Connect, settings.changes(&[])),
             (Some(settings), _) => {
@@ -331,7 +331,7 @@ mod tests {
         let star = "{clusters: [a, b, c, d], connections: [{hub: b, spokes: [a, c]}, {between: [b, d], encryption: off, shareFlows: true}]}";
         assert_eq!(
             differences(star, ["bc", "acd", "a", "b"]),
-            "- a - c; + b - c: only one of them has the other as its peer; ~ b - d: encryption off, shareFlows true"
+            "- a - c; + b - c: the connection is configured in only one of them; ~ b - d: encryption off, shareFlows true"
         );
         assert_eq!(
             differences(

@@ -47,7 +47,7 @@ const UNSUPPORTED: [UnsupportedSetting; 5] = [
     UnsupportedSetting {
         key: "enable-wireguard",
         value: "true",
-        problem: "it encrypts with WireGuard in its own way: set encryption.enabled=false",
+        problem: "it uses Cilium's incompatible WireGuard encryption: set encryption.enabled=false",
     },
     UnsupportedSetting {
         key: "enable-ipsec",

@@ -30,7 +30,7 @@ pub(super) const UNREAD_KINDS: [UnreadKind; 10] = [
     UnreadKind {
         api_version: "cilium.io/v2",
         kind: "CiliumEgressGatewayPolicy",
-        consequence: "pods leave with the address of their own node",
+        consequence: "egress traffic uses the IP of the pod's node",
     },
     UnreadKind {
         api_version: "cilium.io/v2",
@@ -551,7 +551,7 @@ impl CiliumCluster {
             .iter()
             .filter(|object| external_cidrs(object).next().is_some());
         let names = list_names(services)?;
-        let advice = "they work for the addresses in externalIPs.cidrs. Check these values: any tenant can have added one";
+        let advice = "they work for the addresses in externalIPs.cidrs. Check these values: any tenant could have added an address";
         Some(Finding {
             outcome: Differs,
             text: format!("externalIPs of {names}: {advice}"),

@@ -101,7 +101,7 @@ impl Mesh {
                 let node = IpAddr::from(node);
                 if reason == Reason::INVALID_IDENTITY {
                     format!(
-                        "the node knows {source} as an address that cannot have the identity {identity}"
+                        "the node's ipcache does not allow {source} to use the identity {identity}"
                     )
                 } else {
                     format!("the node does not know that {source} belongs to the node at {node}")

@@ -48,7 +48,7 @@ impl Mesh {
                     self.not_connected(cluster)
                 }
                 None => {
-                    let text = format!("the node knows no address of pod {cluster}/{pod}");
+                    let text = format!("the node has no IP for pod {cluster}/{pod}");
                     let advice = format!(
                         "check that the pod runs{}: clusterctl status {local}",
                         if cluster == local {
@@ -386,11 +386,12 @@ fn headless(name: &NamespacedName, service: &LocalService, port: &LocalPort) -> 
     });
     let targets: Targets = targets.collect();
     if targets.is_empty() {
-        let text = format!("service {name} has no ready pod, and no address of its own");
+        let text = format!("service {name} has no ready pod and no cluster IP");
         return fail(None, text, format!("look at the pods of Service {name}"));
     }
-    let text =
-        format!("service {name} has no address of its own; its clients connect to one of its pods");
+    let text = format!(
+        "service {name} has no cluster IP; its clients connect directly to one of its pods"
+    );
     (vec![Step::passed(StepKind::Service, text)], targets)
 }
 

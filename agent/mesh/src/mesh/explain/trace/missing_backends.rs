@@ -27,7 +27,7 @@ impl Mesh {
                 if service == name && cluster.is_none_or(|cluster| cluster == other))
         });
         if let Some(problem) = port_mismatch {
-            return ("has no backend that fits".to_owned(), problem.to_string());
+            return ("has no matching backend".to_owned(), problem.to_string());
         }
 
         if let Some(cluster) = cluster {

@@ -293,14 +293,14 @@ impl Mesh {
         }
 
         if reason == Reason::POLICY_DENIED_BY_DENYLIST {
-            let advice =
-                format!("a deny rule wins over all others: change {names} in cluster {local}");
+            let advice = format!(
+                "a deny rule takes precedence over all other rules: change {names} in cluster {local}"
+            );
             return (format!("denied by {names}"), obstacle(policies, advice));
         }
 
         if reason == Reason::AUTHENTICATION_REQUIRED {
-            let advice =
-                format!("let the rules with authentication in cluster {local} select only pods");
+            let advice = format!("select only pods in the authentication rules of cluster {local}");
             let text =
                 format!("{subject} requires mTLS at this port, and only pods have certificates");
             return (text, obstacle(policies, advice));

@@ -50,7 +50,7 @@ impl Authentication {
 
         if has_non_tcp_ports {
             let error = path.error(
-                "only TCP can have mTLS, allow UDP and SCTP in a rule without authentication",
+                "mTLS supports only TCP, allow UDP and SCTP in a rule without authentication",
             );
             warnings.push(with_effect(error, Effect::PartAllowsNothing));
         }
@@ -90,7 +90,7 @@ fn obstacle(rule: &PolicyRule) -> Option<&'static str> {
         .flatten()
         .any(|peer| matches!(peer, PolicyPeer::Addresses { .. }));
     if rule.deny {
-        Some("a rule that denies has no authentication, remove the field")
+        Some("a deny rule cannot require authentication, remove the field")
     } else if has_addresses
         || !rule.services.is_empty()
         || !rule.names.is_empty()
@@ -98,7 +98,7 @@ fn obstacle(rule: &PolicyRule) -> Option<&'static str> {
     {
         Some("only pods have certificates, select them by their labels")
     } else if rule.dns.is_some() || !rule.icmp_types.is_empty() {
-        Some("only TCP can have mTLS, use a rule without authentication for DNS and ICMP")
+        Some("mTLS supports only TCP, use a rule without authentication for DNS and ICMP")
     } else {
         None
     }
@@ -125,7 +125,7 @@ mod tests {
                 "required",
                 json!({"toPorts": ports("UDP")}),
                 "true []",
-                "only TCP can have mTLS",
+                "mTLS supports only TCP",
             ),
             (
                 "disabled",

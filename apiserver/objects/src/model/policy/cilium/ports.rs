@@ -146,9 +146,9 @@ pub(super) fn ports(
     match kind {
         L7Kind::Requests(read) => {
             if deny {
-                return Err(
-                    list_path.error("requests cannot be denied, use a rule that allows the others")
-                );
+                return Err(list_path.error(
+                    "deny rules do not support L7 rules, allow the other requests instead",
+                ));
             }
 
             let Some(ports) = ports.into_iter().map(for_tcp).collect::<Option<_>>() else {

@@ -166,7 +166,7 @@ impl Header {
             mismatch,
         } = self;
         let name = HeaderName::try_from(&name)
-            .map_err(|_| path.error(format!("invalid name of a header {name:?}")))?;
+            .map_err(|_| path.error(format!("invalid header name {name:?}")))?;
         if HeaderValue::try_from(&value).is_err() {
             return Err(path.error(format!("the value of header {name} has control characters")));
         }
@@ -214,7 +214,7 @@ impl Kafka {
             return invalid(
                 "apiKey",
                 format!(
-                    "unknown API {:?}, use a name of Kafka such as fetch",
+                    "unknown API {:?}, use a Kafka API name such as fetch",
                     self.api_key
                 ),
             );
