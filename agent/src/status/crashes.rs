@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use landbridge_daemon::CrashLog;
 use landbridge_kvstore_schema::RecentCrashes;
+use landbridge_kvstore_schema::unix_time::unix_seconds;
 use tracing::{debug, warn};
 
 /// The names of the agent's helper processes that forward traffic: the proxy and WireGuard.
@@ -65,10 +66,10 @@ fn summarize(times: &[SystemTime], now: SystemTime) -> Option<RecentCrashes> {
     // Also count crashes with a future timestamp, because the clock may have been set back.
     let window = now - RecentCrashes::WINDOW..now + RecentCrashes::WINDOW;
     let recent = times.iter().filter(|time| window.contains(*time));
-    let last = recent.clone().max()?.duration_since(UNIX_EPOCH).ok()?;
+    let last = recent.clone().max()?;
     Some(RecentCrashes {
         count: u32::try_from(recent.count()).unwrap_or(u32::MAX),
-        last_at: i64::try_from(last.as_secs()).ok()?,
+        last_at: unix_seconds(*last),
     })
 }
 
@@ -80,7 +81,7 @@ mod tests {
 
     #[test]
     fn a_crash_is_reported_for_ten_minutes() {
-        let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let times = [at(10_000), at(10_100)];
         for (now, count) in [
             (10_100, 2),
