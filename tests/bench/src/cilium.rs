@@ -149,8 +149,8 @@ fn traffic(TwoClusters { a, b, .. }: &TwoClusters) -> Result<Vec<Row>> {
     let (ours, cilium) = (echo_client(a)?, echo_client(b)?);
     let modes = [
         (Mode::ConnectExchange, "new connections", "1/s", 1.0),
-        (Mode::Exchange, "exchanges", "1/s", 1.0),
-        (Mode::Bulk, "bulk", "Gbit/s", 8e-9),
+        (Mode::Exchange, "request rate", "1/s", 1.0),
+        (Mode::Bulk, "throughput", "Gbit/s", 8e-9),
     ];
     let measure = |(mode, name, unit, factor): (Mode, &str, _, f64)| {
         let pairs: Vec<_> = (0..REPEATS)

@@ -66,7 +66,7 @@ impl Args {
                 Goal::RatioAtLeast(0.95),
             ),
             (
-                "bulk on a plain path, vs no encryption",
+                "throughput on a plain path, vs no encryption",
                 "Gbit/s",
                 bulk,
                 Goal::RatioAtLeast(0.95),
@@ -180,7 +180,7 @@ fn encrypted_path(ours: &Sample, rounds: usize, time: Duration) -> Result<[Figur
     Ok([cost, leave])
 }
 
-/// Returns the round trips of both meshes without encryption, then round trips and bulk with and without it.
+/// Returns the round trips of both meshes without encryption, then round trips and throughput with and without it.
 ///
 /// The speed of a shared machine changes within seconds, so the meshes take turns in short bursts. Each is once the encrypted one.
 fn plain_path(meshes: &[Sample; 2], bursts: usize) -> Result<[Figures; 3]> {

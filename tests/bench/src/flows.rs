@@ -76,7 +76,7 @@ impl Args {
         let modes = [
             (Mode::Connect, "connect and close", "/s"),
             (Mode::Exchange, "exchange on an open connection", "/s"),
-            (Mode::Bulk, "bulk", "Gbit/s"),
+            (Mode::Bulk, "throughput", "Gbit/s"),
         ];
         let mut results: BTreeMap<(Mode, bool), Vec<f64>> = BTreeMap::new();
         let mut clusters = [(with, true), (without, false)];

@@ -113,7 +113,7 @@ pub(super) fn rows(scale: Scale) -> Result<Vec<Row>> {
                 Goal::None,
             ),
             Row::new(
-                format!("bulk, {what}"),
+                format!("throughput, {what}"),
                 "Gbit/s",
                 pair(Mode::Bulk, |result| result.rate * 8.0 / 1e9),
                 at_least,

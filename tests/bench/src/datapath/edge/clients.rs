@@ -29,10 +29,10 @@ pub(super) fn rows(scale: Scale) -> Result<Vec<Row>> {
         ("pod to pod, one node", "a2p1", pod),
         ("pod to pod, two nodes", "a1p1", pod),
         ("pod to service", "a1p1", service()),
-        ("outside to service", "wan", service()),
+        ("external client to service", "wan", service()),
     ] {
         for (mode, what) in [
-            (Mode::Exchange, "exchanges"),
+            (Mode::Exchange, "request rate"),
             (Mode::ConnectExchange, "new connections"),
         ] {
             let mut rates = [Vec::new(), Vec::new()];
