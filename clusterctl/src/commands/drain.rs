@@ -90,9 +90,9 @@ Examples:
 
 Exit codes:
   0  success; with --wait: every node of every client cluster has confirmed
-  1  failure, or somebody has undone the drain meanwhile
+  1  failure, or another user cancelled the drain
   4  with --wait-idle: connections are still open after --wait-timeout
-  5  some clusters are unchanged or were not checked; with --wait: the part may still get new connections
+  5  some clusters are unchanged or were not checked; with --wait: the target may still get new connections
   6  refused, because services have no healthy backend elsewhere";
 
 /// The machine-readable output of `clusterctl drain`.
@@ -128,7 +128,7 @@ Examples:
 
 Exit codes:
   0  success
-  1  failure, or it stays drained
+  1  failure, or the target remains drained
   5  some clusters did not respond";
 
 /// What the commands change.

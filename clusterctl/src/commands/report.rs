@@ -77,7 +77,7 @@ Examples:
 Exit codes:
   0  success
   1  failure
-  5  some clusters did not respond, and are missing in the file";
+  5  some clusters did not respond, and are missing from the file";
 
 /// A text file in the report archive.
 #[derive(Clone)]

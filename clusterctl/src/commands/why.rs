@@ -94,7 +94,7 @@ Exit codes:
   0  the connection is allowed
   1  failure
   3  an obstacle was found
-  5  a cluster or node did not respond, so that a part of the answer is missing";
+  5  a cluster or node did not respond, so the answer is incomplete";
 
 fn http_request(text: &str) -> Result<String, &'static str> {
     match text.split_whitespace().collect::<Vec<_>>()[..] {

@@ -39,10 +39,10 @@ pub use crate::vpn::{VpnKind, move_node_to_vpn};
 
 /// Try Landbridge on this machine, without Kubernetes
 ///
-/// Every node and pod is a network namespace of this machine. Needs root.
+/// Each node and pod is a network namespace on this machine. Requires root.
 ///
-/// `up` starts two clusters with a small shop that stay until `down`. Commands like `clusterctl connect` know them as `a`
-/// and `b`. `run` shows what Landbridge does, and removes everything again.
+/// `up` starts two clusters with a sample shop, which keep running until `down`. Other commands
+/// refer to them as `a` and `b`. `run` gives a tour of Landbridge, and cleans up afterwards.
 #[derive(Parser)]
 #[command(name = PROGRAM, after_help = EXAMPLES)]
 pub struct Demo {
@@ -58,13 +58,13 @@ const FOR_DEVELOPERS: [&str; 4] = ["capture", "create", "load", "serve"];
 
 const EXAMPLES: &str = "\
 Examples:
-  # Start two clusters, connect them, and take one out of service
+  # Start two clusters, connect them, and drain one
   clusterctl demo up
   clusterctl connect a b
   clusterctl drain b
   clusterctl status
 
-  # Make the uplink of cluster b slow
+  # Add latency to the uplink of cluster b
   clusterctl demo link b --delay 50ms
 
   # Remove everything

@@ -36,13 +36,13 @@ const CART: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 96, 0, 20)
 
 /// Start two clusters with a small shop
 ///
-/// The clusters `a` and `b` stay until `down`. They are not connected yet: that is your first command.
+/// The clusters `a` and `b` keep running until `down`. Use `clusterctl connect a b` to connect them.
 #[derive(Args)]
 #[command(after_help = "Examples:\n  clusterctl demo up\n  clusterctl connect a b")]
 pub(crate) struct Up {
     #[command(flatten)]
     lab: LabChoice,
-    /// Treat the clusters as unused after this process has ended: `clean` then removes them
+    /// Treat the clusters as unused once this process has exited, so that `clean` removes them
     #[arg(long, value_name = "PID")]
     until_exit: Option<u32>,
 }

@@ -30,14 +30,15 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Start two clusters, show what Landbridge does, and clean up
 ///
-/// Connects the clusters, sends requests between their pods, enforces a policy across them, lets one
-/// cluster after the other fail under load, and then the link between them. Takes about a minute. Ctrl-C removes everything at any time.
+/// Connects the clusters, sends requests between their pods, and enforces a cross-cluster policy.
+/// Then each cluster fails under load, followed by the link between them. Takes about a minute.
+/// Ctrl-C cleans up at any time.
 #[derive(Args)]
 pub(crate) struct Run {
     /// Folder with your own manifests, in the subfolders `a` and `b` [default: those of deploy/demo]
     #[arg(long, value_name = "FOLDER")]
     manifests: Option<PathBuf>,
-    /// Use two real Kubernetes clusters, and install Landbridge on them. Takes some minutes
+    /// Use two real Kubernetes clusters, and install Landbridge on them. Takes a few minutes
     #[arg(long, conflicts_with = "manifests")]
     kubernetes: bool,
 }

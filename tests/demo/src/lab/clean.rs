@@ -5,7 +5,7 @@ use landbridge_output::print_line;
 
 /// Remove labs that a killed process left behind
 ///
-/// Labs of `up` and labs in use stay.
+/// Labs that `up` has created and labs that are in use are kept.
 #[derive(Args)]
 pub(crate) struct Clean {}
 

@@ -5,7 +5,7 @@ use landbridge_output::print_line;
 
 use super::LabChoice;
 
-/// Remove a lab and end everything that runs in it
+/// Remove a lab and stop all its processes
 #[derive(Args)]
 pub(crate) struct Down {
     #[command(flatten)]

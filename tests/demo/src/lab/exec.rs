@@ -10,7 +10,7 @@ use super::LabChoice;
 
 /// Run a program on a node or in a pod
 ///
-/// Ends with the exit code of the program.
+/// Exits with the program's exit code.
 #[derive(Args)]
 #[command(
     after_help = "Examples:\n  clusterctl demo exec a/web-1 -- bash\n  clusterctl demo exec a1 -- ip route"

@@ -12,7 +12,8 @@ use super::LabChoice;
 
 /// Cut or degrade a link, or show its state
 ///
-/// New settings replace the earlier ones of the same direction. Without settings, only shows the link.
+/// New settings replace the previous settings for the same direction. Without settings, the command
+/// prints the link's state.
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 #[expect(
@@ -24,16 +25,16 @@ pub(crate) struct LinkArgs {
     lab: LabChoice,
     /// Link: a node's name for its cable, or a cluster's name for its uplink to the router
     link: String,
-    /// Let nothing through
+    /// Drop all frames
     #[arg(long, help_heading = SETTINGS, conflicts_with_all = ["delay", "loss", "duplicate", "rate", "clear"])]
     cut: bool,
     /// Delay every frame, such as 50ms
     #[arg(long, help_heading = SETTINGS, value_name = "DURATION", value_parser = humantime::parse_duration)]
     delay: Option<Duration>,
-    /// Drop a share of the frames, such as 10%
+    /// Drop a percentage of frames, such as 10%
     #[arg(long, help_heading = SETTINGS, value_name = "SHARE")]
     loss: Option<Share>,
-    /// Send a share of the frames twice, such as 1%
+    /// Duplicate a percentage of frames, such as 1%
     #[arg(long, help_heading = SETTINGS, value_name = "SHARE")]
     duplicate: Option<Share>,
     /// Limit the bandwidth, such as 10mbit

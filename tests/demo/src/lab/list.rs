@@ -4,7 +4,7 @@ use clap::Args;
 use landbridge_lab::LabState;
 use landbridge_output::{Format, Listing};
 
-/// List the labs of this machine
+/// List the labs on this machine
 #[derive(Args)]
 pub(crate) struct List {
     /// Output format
