@@ -151,10 +151,9 @@ impl PeerRecords {
             }
         };
 
-        // The initial listing is ordered by key, so a record's revision does not show how far the
-        // peer's store has been read. The final `Synced` event provides the revision of the whole
-        // listing.
-        if self.list != ListState::Incomplete {
+        // A listing is ordered by key, so a record's revision does not show how far the peer's
+        // store has been read. The final `Synced` event provides the revision of the whole listing.
+        if self.list != ListState::Incomplete && self.relist.is_none() {
             self.revision = self.revision.max(revision);
         }
 
@@ -166,12 +165,15 @@ impl PeerRecords {
     }
 
     /// Returns the sync phase to report while the watch on the peer's store is interrupted, or
-    /// `None` if the watch works. A store may answer probes long before the watch recovers.
+    /// `None` if the watch works. A store may answer probes long before the watch recovers, and a
+    /// watch that has lost its history recovers only at the end of the next listing.
     pub(super) fn interrupted_phase(&self) -> Option<Phase> {
-        let error = self.interruption.as_ref()?;
-        Some(Phase::Syncing {
-            waiting_for: format!("the changes of its records: {error}"),
-        })
+        let waiting_for = match &self.interruption {
+            Some(error) => format!("the changes of its records: {error}"),
+            None if self.relist.is_some() => "the list of its records".to_owned(),
+            None => return None,
+        };
+        Some(Phase::Syncing { waiting_for })
     }
 
     /// Whether the watcher's timer has work to do: report new numbers of admitted and refused
@@ -272,6 +274,31 @@ mod tests {
             version: 1,
             lease: 0,
         })
+    }
+
+    #[test]
+    fn a_peer_is_not_synced_until_a_relist_has_finished() {
+        let origin = lyon().origin;
+        let service = service(&["10.2.1.7"]);
+        let key = origin.keyspace.key(&service.record_name());
+        let mut records = PeerRecords::new(lyon(), EndpointSlicesExportMode::ServicesOnly);
+
+        // Each step has an event, whether the copy is current afterwards, and its revision.
+        let steps = [
+            (FeedEvent::Synced { revision: 3 }, true, 3),
+            (FeedEvent::Relisting, false, 3),
+            (upsert(&key, service.encode(&origin)), false, 3),
+            (FeedEvent::Delete { key, revision: 9 }, false, 3),
+            (FeedEvent::Synced { revision: 9 }, true, 9),
+            (FeedEvent::Progress { revision: 11 }, true, 11),
+        ];
+        for (event, is_current, revision) in steps {
+            let step = format!("{event:?}");
+            records.apply(event);
+
+            assert_eq!(records.interrupted_phase().is_none(), is_current, "{step}");
+            assert_eq!(records.revision, revision, "{step}");
+        }
     }
 
     #[test]
