@@ -90,6 +90,11 @@ impl StoreProgress {
     /// Records that a store watch has reached `revision`. Revisions are tracked only after the
     /// watch has delivered its initial list.
     pub(super) fn advance(&mut self, feed: usize, revision: i64, now: Instant) {
+        // A listing is ordered by key, so earlier changes may still be missing.
+        if self.relisting.contains(&feed) {
+            return;
+        }
+
         if let Some(position) = &mut self.feeds[feed] {
             *position = Position {
                 revision: revision.max(position.revision),
@@ -232,6 +237,26 @@ mod tests {
 
             progress.synced(feed, 20, now);
             assert!(progress.follows_store());
+        }
+    }
+
+    #[test]
+    fn an_unfinished_relist_does_not_advance_the_revision() {
+        let synced_at = Instant::now();
+        let later = synced_at + PROBING_TIMEOUT;
+
+        for relisted_feed in 0..=LAST {
+            let mut progress = nearly_synced(false, synced_at);
+            progress.synced(LAST, 10, synced_at);
+
+            progress.relisting(relisted_feed);
+            (0..=LAST).for_each(|feed| progress.advance(feed, 20, later));
+            assert_eq!(progress.revision(), Some(10));
+            assert_eq!(progress.current_at(), Some(synced_at));
+
+            progress.synced(relisted_feed, 20, later);
+            assert_eq!(progress.revision(), Some(20));
+            assert_eq!(progress.current_at(), Some(later));
         }
     }
 
