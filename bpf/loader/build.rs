@@ -11,7 +11,7 @@ use std::env;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, ExitCode};
 
 const OBJECT: &str = "landbridge-bpf-programs";
 const TARGET: &str = "bpfel-unknown-none";
@@ -34,16 +34,20 @@ const VARIABLES: [&str; 5] = [
     "LANDBRIDGE_CACHE",
 ];
 
-fn main() {
+fn main() -> ExitCode {
     for variable in VARIABLES {
         println!("cargo::rerun-if-env-changed={variable}");
     }
     for source in SOURCES {
         println!("cargo::rerun-if-changed={source}");
     }
+
     if let Err(message) = build_objects() {
+        // Cargo shows the compiler's output only if this script also exits with an error.
         println!("cargo::error={message}");
+        return ExitCode::FAILURE;
     }
+    ExitCode::SUCCESS
 }
 
 fn build_objects() -> Result<(), String> {
@@ -150,7 +154,7 @@ impl Toolchain {
             .status()
             .map_err(|error| format!("cannot start {}: {error}", self.cargo.display()))?;
         if !status.success() {
-            return Err("bpf/programs did not compile, see the errors above".to_owned());
+            return Err("bpf/programs did not compile, see the errors below".to_owned());
         }
         Ok(target.join(TARGET).join("release").join(OBJECT))
     }
