@@ -29,7 +29,7 @@ use landbridge_kvstore_peers::mirror::Mirror;
 use landbridge_kvstore_peers::node_owners::NodeOwners;
 use landbridge_kvstore_peers::pace::Pace;
 use landbridge_kvstore_peers::shared_view::{SharedView, SharedWatcher};
-use landbridge_kvstore_peers::state::{PeerState, Phase};
+use landbridge_kvstore_peers::state::PeerState;
 use landbridge_kvstore_peers::watcher::{Destination, PeerWatcher};
 use landbridge_kvstore_schema::{
     Addresses, ClusterName, DirectPeer, LandbridgeRecord, cluster_of_config_key, store_name,
@@ -249,8 +249,7 @@ impl DirectPeers {
         let mut unread_peers = self.copies.peers();
         unread_peers.remove(&self.local.cluster);
         for (name, watcher) in &self.watchers {
-            let state = watcher.state.borrow();
-            let is_synced = state.outage.is_none() && state.phase == Phase::Synced;
+            let is_synced = watcher.state.borrow().is_synced();
             let is_read = is_synced && unread_peers.remove(name);
             // A resumed watcher resends all of its cluster's records, which then replace the local
             // apiserver's cached copy.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::KvClient;
-use landbridge_kvstore_peers::state::{PeerState, Phase};
+use landbridge_kvstore_peers::state::PeerState;
 use landbridge_kvstore_schema::{ClusterName, StalePeer};
 use tokio::sync::watch;
 use tracing::debug;
@@ -35,7 +35,7 @@ impl Staleness {
 
         // The loop needs no timer, because each periodic probe of the peer cluster wakes it.
         while self.state.changed().await.is_ok() {
-            let is_synced = self.is_current();
+            let is_synced = self.state.borrow().is_synced();
             if is_synced {
                 last_synced_at = Instant::now();
             }
@@ -63,10 +63,5 @@ impl Staleness {
                 debug!(cluster = %self.peer, error = chain(&error), "cannot record that a peer is stale, retrying");
             }
         }
-    }
-
-    fn is_current(&self) -> bool {
-        let state = self.state.borrow();
-        state.outage.is_none() && state.phase == Phase::Synced
     }
 }

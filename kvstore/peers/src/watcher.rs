@@ -256,9 +256,7 @@ impl<D: Destination> PeerWatcher<D> {
         housekeeping.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_config_read = Instant::now();
         let started = Instant::now();
-        self.set_phase(Phase::Syncing {
-            waiting_for: "the list of its records".to_owned(),
-        });
+        self.set_phase(records.phase());
 
         loop {
             let next_config_read = self.pace.next_check(last_config_read);
@@ -271,7 +269,9 @@ impl<D: Destination> PeerWatcher<D> {
                         drop((records, feed));
                         return self.wait_for_fewer_records(limit).await;
                     }
-                    if let Some(phase) = records.interrupted_phase() {
+                    // The peer counts as synced only after its records have been written.
+                    let phase = records.phase();
+                    if phase != Phase::Synced {
                         self.set_phase(phase);
                     }
                 }
@@ -418,7 +418,7 @@ impl<D: Destination> PeerWatcher<D> {
             // A standby replica counts as synced once it has read all records. The replica with the
             // publisher lock writes them.
             self.set_mirrored(records.revision);
-            self.set_phase(records.interrupted_phase().unwrap_or(Phase::Synced));
+            self.set_phase(records.phase());
             return;
         }
 
@@ -432,7 +432,7 @@ impl<D: Destination> PeerWatcher<D> {
                 }
                 self.state
                     .send_if_modified(|state| !std::mem::replace(&mut state.is_written, true));
-                self.set_phase(records.interrupted_phase().unwrap_or(Phase::Synced));
+                self.set_phase(records.phase());
             }
             Some(Err(error)) => {
                 warn!(cluster = %self.name, error = chain(&error), "cannot write records of a peer");

@@ -153,7 +153,7 @@ impl PeerRecords {
 
         // A listing is ordered by key, so a record's revision does not show how far the peer's
         // store has been read. The final `Synced` event provides the revision of the whole listing.
-        if self.list != ListState::Incomplete && self.relist.is_none() {
+        if !self.is_listing() {
             self.revision = self.revision.max(revision);
         }
 
@@ -164,16 +164,20 @@ impl PeerRecords {
         }
     }
 
-    /// Returns the sync phase to report while the watch on the peer's store is interrupted, or
-    /// `None` if the watch works. A store may answer probes long before the watch recovers, and a
-    /// watch that has lost its history recovers only at the end of the next listing.
-    pub(super) fn interrupted_phase(&self) -> Option<Phase> {
+    /// Returns [`Phase::Synced`] if the records in memory are current, and otherwise what they are
+    /// waiting for. A store may answer probes long before an interrupted watch recovers.
+    pub(super) fn phase(&self) -> Phase {
         let waiting_for = match &self.interruption {
             Some(error) => format!("the changes of its records: {error}"),
-            None if self.relist.is_some() => "the list of its records".to_owned(),
-            None => return None,
+            None if self.is_listing() => "the list of its records".to_owned(),
+            None => return Phase::Synced,
         };
-        Some(Phase::Syncing { waiting_for })
+        Phase::Syncing { waiting_for }
+    }
+
+    /// Whether the first listing, or a listing after the loss of the watch history, is unfinished.
+    fn is_listing(&self) -> bool {
+        self.list == ListState::Incomplete || self.relist.is_some()
     }
 
     /// Whether the watcher's timer has work to do: report new numbers of admitted and refused
@@ -296,7 +300,7 @@ mod tests {
             let step = format!("{event:?}");
             records.apply(event);
 
-            assert_eq!(records.interrupted_phase().is_none(), is_current, "{step}");
+            assert_eq!(records.phase() == Phase::Synced, is_current, "{step}");
             assert_eq!(records.revision, revision, "{step}");
         }
     }
