@@ -17,6 +17,8 @@
 //! reappear. The node therefore waits for a copy with an older epoch to catch up, and takes over a
 //! copy with a newer epoch completely.
 
+mod lead;
+
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +27,7 @@ use landbridge_kvstore_schema::{
     ClusterName, Drains, Epoch, LandbridgeRecord as _, cluster_of_config_key,
 };
 
+use self::lead::{Delivery, Lead, Source};
 use crate::store::feeds::{Change, PREFIXES, StoreEvent};
 
 pub(super) const CACHE_PREFIX: &str = "cilium/cache/";
@@ -75,6 +78,8 @@ struct PeerCopy {
     /// The keys whose latest change came from the apiserver's cache, and has not been sent to the
     /// reconciler yet.
     held: BTreeSet<String>,
+    /// Which source is ahead, since the direct read began.
+    lead: Lead,
 }
 
 impl Copies {
@@ -125,6 +130,7 @@ impl Copies {
         // The node may be ahead of the cache, so hold the change back. If direct reads have ended,
         // the held changes are released as soon as the cache has caught up.
         copy.hold(key, value);
+        copy.lead.deliver(Source::Cache, key, value);
         let mut events = if follows_cache && self.cache == CacheState::Watched {
             copy.follow_cache(&cluster)
         } else {
@@ -214,7 +220,7 @@ impl Copies {
                     value,
                 ))]
             }
-            Update::Changes(writes) if copy.is_direct => copy.apply(writes),
+            Update::Changes(writes) if copy.is_direct => copy.apply_direct_changes(writes),
             Update::Changes(writes) => match copy.outdated_list.take() {
                 Some(records) => copy.switch_to_direct(peer, records, writes),
                 // Direct reads always resume with a complete list of records.
@@ -366,7 +372,28 @@ impl PeerCopy {
         // Apply the epoch last, because it confirms that all earlier changes have been applied.
         writes.sort_by_key(|write| Epoch::peer_of(parts(write).0).is_some());
         self.held.clear();
+        self.lead = Lead::default();
         self.apply(writes)
+    }
+
+    /// Applies changes that the node has read directly.
+    fn apply_direct_changes(&mut self, writes: Vec<Write>) -> Vec<StoreEvent> {
+        let mut events = Vec::new();
+
+        for write in writes {
+            let (key, value) = parts(&write);
+            let key = key.to_owned();
+            let delivery = self.lead.deliver(Source::Direct, &key, value);
+            events.extend(self.apply(vec![write]));
+
+            // The cache has already replaced this value. It will not send the newer value again if
+            // the direct read fails now, so that value has to stay held.
+            if delivery == Delivery::Repeated && self.cache_differences.contains_key(&key) {
+                self.held.insert(key);
+            }
+        }
+
+        events
     }
 
     /// Applies `writes` to a connected cluster's records, and returns an event for the reconciler
@@ -429,6 +456,7 @@ fn parts(write: &Write) -> (&str, Option<&[u8]>) {
 
 #[cfg(test)]
 mod tests {
+    use itertools::Itertools as _;
     use landbridge_kvstore_client::KeyValue;
 
     use super::*;
@@ -587,6 +615,77 @@ mod tests {
                 assert!(states.iter().all(String::is_empty), "{case}");
             }
             assert_eq!(agent.copied("n2", Some("1")), "n2=1", "{case}");
+        }
+    }
+
+    /// Lets the two sources deliver the history of one record in the order of `schedule`, and checks
+    /// what the node has if the direct read then fails.
+    fn check_fallback(history: &[Option<&'static str>], schedule: &[Source]) {
+        let mut agent = Agent::default();
+        agent.copied(CONFIG, Some(""));
+        agent.read(Update::List, &[]);
+
+        let mut cached_count = 0;
+        let mut direct_count = 0;
+        for source in schedule {
+            match source {
+                Source::Cache => {
+                    agent.copied("n1", history[cached_count]);
+                    cached_count += 1;
+                }
+                Source::Direct => {
+                    let change = write(format!("{NODES}n1"), history[direct_count].map(Vec::from));
+                    agent.after(|copies, lyon| copies.update(lyon, Update::Changes(vec![change])));
+                    direct_count += 1;
+                }
+            }
+        }
+
+        // A cache that delivers a change is running, so it also delivers the rest of the history.
+        let mut nodes = agent.after(Copies::fall_back);
+        let is_cache_dead = direct_count > cached_count && schedule.last() == Some(&Source::Direct);
+        if !is_cache_dead {
+            for value in &history[cached_count..] {
+                nodes = agent.copied("n1", *value);
+            }
+            cached_count = history.len();
+        }
+
+        let newest = history[cached_count.max(direct_count) - 1];
+        let expected = newest.map(|value| format!("n1={value}"));
+        assert_eq!(
+            nodes,
+            expected.unwrap_or_default(),
+            "{history:?}, {schedule:?}"
+        );
+    }
+
+    #[test]
+    fn a_fallback_keeps_the_newest_value_of_a_record_whichever_source_lags() {
+        let histories: [&[_]; 5] = [
+            &[Some("1"), Some("2"), Some("3")],
+            &[Some("1"), Some("2"), Some("1")],
+            &[Some("1"), Some("2"), Some("1"), Some("2")],
+            &[Some("1"), None],
+            &[Some("1"), None, Some("1"), None],
+        ];
+
+        for history in histories {
+            let fits_history = |schedule: &Vec<Source>| {
+                let cached_count = schedule
+                    .iter()
+                    .filter(|&&source| source == Source::Cache)
+                    .count();
+                cached_count.max(schedule.len() - cached_count) <= history.len()
+            };
+
+            for length in 1..=2 * history.len() {
+                (0..length)
+                    .map(|_| [Source::Cache, Source::Direct])
+                    .multi_cartesian_product()
+                    .filter(fits_history)
+                    .for_each(|schedule| check_fallback(history, &schedule));
+            }
         }
     }
 
