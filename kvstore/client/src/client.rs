@@ -189,7 +189,8 @@ impl KvClient {
     }
 
     /// Reads one page of a key listing. `position` gives the start key and revision, and is `None`
-    /// for the first page. Retries with fewer keys while the response is too large.
+    /// for the first page. Retries with fewer keys while the response is too large. A timeout is
+    /// returned as an error, but also lowers `limit` for a feed's next attempt.
     pub(crate) async fn page(
         &self,
         prefix: &str,
@@ -204,6 +205,7 @@ impl KvClient {
         };
 
         let check = |response| Page::from_wire(range, &start, response);
+        let started = Instant::now();
         let page = loop {
             let options = options.clone().with_limit(limit.keys());
             match self
@@ -211,11 +213,20 @@ impl KvClient {
                 .await
             {
                 Err(ClientError::TooLarge { .. }) if limit.keys() > 1 => limit.decrease(),
+                // On a slow link, a page of the same size would never arrive in time.
+                Err(error @ ClientError::TimedOut { .. }) => {
+                    limit.decrease();
+                    return Err(error);
+                }
                 page => break page?,
             }
         };
 
-        limit.increase();
+        // Pages stop growing well before the timeout, because other requests queue behind them.
+        // A small page is slow for another reason than its size, such as a busy store.
+        if started.elapsed() < self.requests.timeout / 2 || page.is_small() {
+            limit.increase();
+        }
         self.requests.note_skipped(prefix, &page.skipped);
         Ok(page)
     }

@@ -22,7 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{Instrument, debug_span, info};
 
 use self::state::{FeedState, Input, Step};
-use self::watch::Watch;
+use self::watch::{CatchUpTimeout, Watch};
 use crate::backoff::delay;
 use crate::client::KvClient;
 use crate::error::ClientError;
@@ -149,10 +149,17 @@ impl Source {
         let mut state = FeedState::new(self.max_keys);
         let mut watch = None;
         let mut page_limit = PageLimit::default();
+        let mut catch_up_timeout = CatchUpTimeout::default();
         let mut queued_bytes = 0;
 
         loop {
-            let input = match self.act(state.step(), &mut watch, &mut page_limit).await {
+            let read = self.act(
+                state.step(),
+                &mut watch,
+                &mut page_limit,
+                &mut catch_up_timeout,
+            );
+            let input = match read.await {
                 Ok(input) => input,
                 Err(ClientError::RevisionGone { .. }) => Input::Compacted,
                 Err(error) => Input::Failed(error),
@@ -191,6 +198,7 @@ impl Source {
         step: Step,
         watch: &mut Option<Watch>,
         page_limit: &mut PageLimit,
+        catch_up_timeout: &mut CatchUpTimeout,
     ) -> Result<Input, ClientError> {
         let Self {
             client,
@@ -215,7 +223,7 @@ impl Source {
             ),
         };
 
-        match open_watch.next(client.requests()).await {
+        match open_watch.next(client.requests(), catch_up_timeout).await {
             // The watch response is too large to receive. A new watch would get the same response,
             // so catch up by listing the keys instead.
             Err(ClientError::TooLarge { .. }) => {

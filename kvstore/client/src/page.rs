@@ -8,9 +8,11 @@ use crate::key_value::{Header, KeyValue};
 /// Maximum number of keys per page. Small pages are costly for the store, which counts all
 /// remaining keys for each page. Large pages are costly for the client, which buffers the values.
 const PAGE_KEYS: i64 = 500;
+/// A page below this size needs about one round trip, because it fits into TCP's initial window.
+const SMALL_PAGE_BYTES: usize = 14_000;
 
-/// The number of keys to request in the next page. The limit adapts to the size of the values, much
-/// like a TCP congestion window.
+/// The number of keys to request in the next page. The limit adapts to the size of the values and
+/// to the bandwidth, much like a TCP congestion window.
 #[derive(Debug)]
 pub(crate) struct PageLimit(i64);
 
@@ -25,7 +27,8 @@ impl PageLimit {
         self.0
     }
 
-    /// Lowers the number of keys per page after a page has exceeded the maximum response size.
+    /// Lowers the number of keys per page after a page has exceeded the maximum response size or
+    /// the request timeout.
     pub(crate) fn decrease(&mut self) {
         self.0 = (self.0 / 4).max(1);
     }
@@ -57,6 +60,15 @@ pub(crate) struct Page {
 }
 
 impl Page {
+    /// Whether the page is too small for the bandwidth to determine how long it takes.
+    pub(crate) fn is_small(&self) -> bool {
+        let sizes = self
+            .key_values
+            .iter()
+            .map(|record| record.key.len() + record.value.len());
+        sizes.sum::<usize>() < SMALL_PAGE_BYTES
+    }
+
     /// Decodes the page of `range` that starts at `start`.
     pub(crate) fn from_wire(
         range: &KeyRange,

@@ -23,6 +23,28 @@ const FIRST_PROGRESS_REQUEST: Duration = Duration::from_millis(500);
 const PROGRESS_REQUEST_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a watch may stay silent after a progress request before it is treated as failed.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+/// The upper bound of a [`CatchUpTimeout`]. It lets a batch of 4 MiB pass a link of 256 kbit/s.
+const MAX_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(160);
+
+/// How long a watch may stay silent after a progress request, given how earlier watches ended.
+///
+/// The store decides how many changes one message has, and sends the same message to a watch that
+/// resumes. On a slow link, that message would never arrive within a fixed timeout. Keepalive pings
+/// still detect a dead connection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CatchUpTimeout(Duration);
+
+impl Default for CatchUpTimeout {
+    fn default() -> Self {
+        Self(PROGRESS_TIMEOUT)
+    }
+}
+
+impl CatchUpTimeout {
+    fn double(&mut self) {
+        self.0 = (self.0 * 2).min(MAX_CATCH_UP_TIMEOUT);
+    }
+}
 
 /// A running watch. Dropping it also cancels it at the store.
 pub(crate) struct Watch {
@@ -87,15 +109,21 @@ impl Watch {
 
     /// Waits for the next watch message and decodes it. Any error ends the watch.
     ///
+    /// Doubles `catch_up_timeout` if it expires, and resets it when the watch delivers an event.
+    ///
     /// # Errors
     /// [`ClientError`] if the stream breaks, stays silent for too long, or violates the etcd API.
-    pub(crate) async fn next(&mut self, requests: &Requests) -> Result<Input, ClientError> {
+    pub(crate) async fn next(
+        &mut self,
+        requests: &Requests,
+        catch_up_timeout: &mut CatchUpTimeout,
+    ) -> Result<Input, ClientError> {
         let call = Call {
             operation: OPERATION,
             key: self.prefix.clone(),
             endpoint: self.connection.endpoint.clone(),
         };
-        let input = match self.response(&call).await {
+        let input = match self.response(&call, catch_up_timeout.0).await {
             Ok(response) => wire::decode(response.0, &self.range, &call),
             Err(error) => Err(error),
         };
@@ -109,10 +137,14 @@ impl Watch {
                 // interval once the consumer gets an event.
                 if self.produces_event(&input) {
                     self.quiet_time = self.silence;
+                    *catch_up_timeout = CatchUpTimeout::default();
                 }
                 Ok(input)
             }
             Err(error) => {
+                if matches!(error, ClientError::TimedOut { .. }) {
+                    catch_up_timeout.double();
+                }
                 requests.report(&self.connection, &error);
                 Err(error)
             }
@@ -132,8 +164,12 @@ impl Watch {
     }
 
     /// Waits for the next response, and sends progress requests while the watch is silent.
-    /// Fails if the store stays silent for `PROGRESS_TIMEOUT` after the first of these requests.
-    async fn response(&mut self, call: &Call) -> Result<WatchResponse, ClientError> {
+    /// Fails if the store stays silent for `max_silence` after the first of these requests.
+    async fn response(
+        &mut self,
+        call: &Call,
+        max_silence: Duration,
+    ) -> Result<WatchResponse, ClientError> {
         let mut first_progress_request = None;
         loop {
             let quiet_time = if first_progress_request.is_some() {
@@ -163,7 +199,7 @@ impl Watch {
             let send_result =
                 timeout(PROGRESS_REQUEST_INTERVAL, self.requests.request_progress()).await;
             let send_failed = matches!(send_result, Ok(Err(_)));
-            if silent_for >= PROGRESS_TIMEOUT || send_failed {
+            if silent_for >= max_silence || send_failed {
                 return Err(ClientError::TimedOut {
                     call: call.clone(),
                     after: silent_for,

@@ -20,6 +20,8 @@ scenarios! {
     emptied_store_of_the_same_cluster_replaces_all_keys,
     feed_continues_over_another_endpoint,
     silent_connection_is_replaced,
+    listing_over_a_slow_link_uses_smaller_pages,
+    watch_over_a_slow_link_waits_for_a_large_change,
     slow_receiver_misses_nothing,
     slow_receiver_buffers_a_bounded_amount,
     feed_starts_when_the_store_becomes_available,
@@ -254,6 +256,45 @@ async fn silent_connection_is_replaced(kind: Kind) {
     proxy.restore();
     store.client().put("k/a", "", None).await.unwrap();
     view.until("the write", |view| view.keys.contains_key("k/a"))
+        .await;
+    assert_eq!(view.synced, 1);
+}
+
+async fn listing_over_a_slow_link_uses_smaller_pages(kind: Kind) {
+    let store = Store::start(kind).await;
+    let puts = (0..500).map(|number| Write::Put {
+        key: format!("k/{number:04}"),
+        value: vec![b'x'; 6_000],
+    });
+    store.client().apply(puts.collect()).await.unwrap();
+
+    // A single page with all keys would take three seconds.
+    let link = Proxy::start(store.address()).await;
+    link.slow_down(1_000_000);
+    let options = ClientOptions {
+        endpoints: vec![link.endpoint()],
+        tls: None,
+        request_timeout: Duration::from_secs(2),
+    };
+
+    let mut view = View::of(KvClient::untrusted(options).unwrap().feed("k/"));
+    view.until("the list", |view| view.synced == 1).await;
+    assert_eq!(view.keys.len(), 500);
+}
+
+async fn watch_over_a_slow_link_waits_for_a_large_change(kind: Kind) {
+    let store = Store::start(kind).await;
+    let link = Proxy::start(store.address()).await;
+    let client = client_of(&[&link.endpoint()]);
+    let mut view = View::of(client.feed_with_progress("k/", Duration::from_millis(500)));
+    view.until("the list", |view| view.synced == 1).await;
+
+    // The change takes 13 seconds, and a watch normally gives up after 10.
+    link.slow_down(100_000);
+    let value = vec![b'x'; 1_300_000];
+    store.client().put("k/large", value, None).await.unwrap();
+
+    view.until("the change", |view| view.keys.contains_key("k/large"))
         .await;
     assert_eq!(view.synced, 1);
 }

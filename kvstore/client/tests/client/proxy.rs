@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -13,6 +14,10 @@ use tokio::task::JoinSet;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
     Forward,
+    /// Forwards with a limited bandwidth on each connection.
+    Slow {
+        bytes_per_second: u32,
+    },
     /// Closes every connection.
     Cut,
     /// Keeps connections open, but forwards nothing.
@@ -66,6 +71,10 @@ impl Proxy {
         self.mode.send_replace(Mode::Silent);
     }
 
+    pub(crate) fn slow_down(&self, bytes_per_second: u32) {
+        self.mode.send_replace(Mode::Slow { bytes_per_second });
+    }
+
     pub(crate) fn restore(&self) {
         self.mode.send_replace(Mode::Forward);
     }
@@ -111,9 +120,12 @@ async fn relay(
         let mode = *modes.borrow_and_update();
         tokio::select! {
             changed = modes.changed() => if changed.is_err() { return },
-            read = from.read(&mut buffer), if mode == Mode::Forward => match read {
+            read = from.read(&mut buffer), if matches!(mode, Mode::Forward | Mode::Slow { .. }) => match read {
                 Ok(len @ 1..) if to.write_all(&buffer[..len]).await.is_ok() => {
                     forwarded.fetch_add(len, Ordering::Relaxed);
+                    if let Mode::Slow { bytes_per_second } = mode {
+                        tokio::time::sleep(Duration::from_secs(len as u64) / bytes_per_second).await;
+                    }
                 }
                 _ => return,
             },
