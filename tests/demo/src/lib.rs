@@ -5,6 +5,7 @@
 //! `demo up`, the tour of `demo run`, commands for a [`landbridge_lab::Lab`], and the programs that the demo's pods run.
 
 mod bond;
+mod fair_queues;
 mod fleet;
 pub mod guides;
 mod lab;
@@ -30,6 +31,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use landbridge_output::OutputArgs;
 
 pub use crate::bond::move_node_to_bond;
+pub use crate::fair_queues::check_fair_queue_repair;
 pub use crate::fleet::Fleet;
 pub use crate::map::Map;
 pub use crate::mesh::{Load, Mesh, WEB_PORT};

@@ -70,6 +70,8 @@ pub enum Requirement {
     Sctp,
     /// A kernel with the bonding and VLAN drivers.
     BondsAndVlans,
+    /// A kernel with the `fq` qdisc.
+    FairQueue,
 }
 
 /// Where Debian has them.
@@ -109,6 +111,7 @@ impl Requirement {
             Self::CniPlugins => "cni plugins",
             Self::Sctp => "sctp",
             Self::BondsAndVlans => "bonds and vlans",
+            Self::FairQueue => "fq",
         }
     }
 
@@ -157,6 +160,7 @@ impl Requirement {
                 .then(|| "there is no systemd-analyze: install systemd".to_owned()),
             Self::Guest(series) => missing_for_guest(series),
             Self::BondsAndVlans => missing_for_bonds_and_vlans(),
+            Self::FairQueue => missing_in_kernel("an fq qdisc", "tc qdisc add dev lo root fq"),
             Self::Sctp => socket(AddressFamily::INET, SocketType::STREAM, Some(ipproto::SCTP))
                 .err()
                 .map(|error| {
@@ -298,13 +302,18 @@ fn missing_for_ebpf() -> Option<String> {
 
 /// Creates both kinds of interface in a temporary network namespace, which also loads their kernel modules.
 fn missing_for_bonds_and_vlans() -> Option<String> {
-    const SCRIPT: &str = "PATH=$PATH:/usr/sbin
-        ip link add name bond1 type bond
+    const SCRIPT: &str = "ip link add name bond1 type bond
         ip link add name eth0 type veth peer name eth1
         ip link add link eth0 name eth0.7 type vlan id 7";
 
+    missing_in_kernel("a bond and a VLAN", SCRIPT)
+}
+
+/// Runs a script that creates `what` in an empty network namespace, and returns the reason if it fails.
+fn missing_in_kernel(what: &str, script: &str) -> Option<String> {
+    let script = format!("PATH=$PATH:/usr/sbin\n{script}");
     let result = Command::new("unshare")
-        .args(["--net", "sh", "-ec", SCRIPT])
+        .args(["--net", "sh", "-ec", &script])
         .output();
     let error = match result {
         Ok(output) if output.status.success() => return None,
@@ -312,7 +321,7 @@ fn missing_for_bonds_and_vlans() -> Option<String> {
         Err(error) => error.to_string(),
     };
     Some(format!(
-        "cannot create a bond and a VLAN ({error}): use a test kernel, see docs/kernels.md"
+        "cannot create {what} ({error}): use a test kernel, see docs/kernels.md"
     ))
 }
 

@@ -6,8 +6,9 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use landbridge_demo::check_fair_queue_repair;
 use landbridge_lab::requirement::{Requirement, met};
-use landbridge_lab::{Host, Lab, wait_until};
+use landbridge_lab::{Host, Lab};
 
 use super::{Edge, XDP_AND_DSR, run};
 use crate::datapath::fixture::{connect, echo_server, exchange};
@@ -83,28 +84,6 @@ fn measure(sender: &Host, (receiver, address): (&Host, IpAddr)) -> (f64, Duratio
     })
 }
 
-/// Checks that each repair of the node's network restores the `fq` qdiscs, and not only the periodic audit.
-fn deleted_queues_return(node: &Host) {
-    const ROUTE: &str = "10.1.2.0/24";
-
-    let prints = |command: &str, text: &str| node.shell(command).unwrap().contains(text);
-
-    for interface in ["eth0", "lb_wg"] {
-        let show_root = format!("tc qdisc show dev {interface} root");
-        wait_until(&format!("fq on {interface}"), || {
-            prints(&show_root, "qdisc fq ")
-        });
-        run(node, &format!("tc qdisc delete dev {interface} root"));
-
-        // The first repair may have begun before the qdisc was deleted, but the second cannot have.
-        for _ in 0..2 {
-            run(node, &format!("ip route delete {ROUTE}"));
-            wait_until("the route to return", || prints("ip route show", ROUTE));
-        }
-        assert!(prints(&show_root, "qdisc fq "), "{interface}");
-    }
-}
-
 #[test]
 fn virtio_net_has_xdp_and_pods_are_paced() {
     if !met(&[
@@ -157,7 +136,7 @@ fn virtio_net_has_xdp_and_pods_are_paced() {
     );
 
     edge.connect_clusters("on");
-    deleted_queues_return(&edge.mesh.lab.host("a1").unwrap());
+    check_fair_queue_repair(&edge.mesh.lab.host("a1").unwrap()).unwrap();
 
     let (a, b) = (&edge.mesh.a, &edge.mesh.b);
     let [paced, limited, near, far] = [

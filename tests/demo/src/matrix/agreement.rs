@@ -141,11 +141,17 @@ pub(super) fn is_current_problem(line: &str) -> bool {
     !line.starts_with("warning") && !line.contains("crashed")
 }
 
+/// Whether one of the lines contains all the words.
+pub(super) fn has_line_with(lines: &[String], words: &[&str]) -> bool {
+    lines
+        .iter()
+        .any(|line| words.iter().all(|word| line.contains(word)))
+}
+
 fn check_lines(lines: &[String], diagnosis: &Diagnosis) -> Option<String> {
     let words = diagnosis.words;
     if !words.is_empty() {
-        let is_named = |line: &String| words.iter().all(|word| line.contains(word));
-        return (!lines.iter().any(is_named)).then(|| format!("no line has all of {words:?}"));
+        return (!has_line_with(lines, words)).then(|| format!("no line has all of {words:?}"));
     }
 
     let has_problem = lines.iter().any(|line| is_current_problem(line));

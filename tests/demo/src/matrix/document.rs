@@ -167,9 +167,9 @@ fn describe_clients(fault: Fault, row: &Row) -> String {
 fn describe_expectation(expectation: Expectation) -> (String, &'static str) {
     match expectation {
         Expectation::Unaffected => ("No request fails.".to_owned(), ""),
-        Expectation::Avoids(backend) => (
+        Expectation::Avoids { backend, reason } => (
             format!("No request fails, and none goes to cluster {backend}."),
-            "That is the purpose of a drain.",
+            reason,
         ),
         Expectation::Recovers { deadline, reason } => {
             let seconds = deadline.as_secs();

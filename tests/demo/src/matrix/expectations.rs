@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::clients::Backend::{self, A, B, C};
 use super::clients::{Client, Frontend, Lifetime, Policy};
 use super::faults::Fault;
+use super::relist;
 
 /// From this time on, connection retries and health probes hide a fault.
 const RETRY_DEADLINE: Duration = Duration::from_secs(2);
@@ -25,7 +26,10 @@ pub(super) enum Expectation {
     /// No request fails, and no connection ends.
     Unaffected,
     /// No request fails, and this backend gets none.
-    Avoids(Backend),
+    Avoids {
+        backend: Backend,
+        reason: &'static str,
+    },
     /// Of the requests that are sent after the deadline, at most 1 in 1,000 fails.
     Recovers {
         deadline: Duration,
@@ -86,8 +90,10 @@ pub(super) struct Diagnosis {
 pub(super) fn expectation(fault: Fault, client: Client, lifetime: Lifetime) -> Expectation {
     match lifetime {
         Lifetime::Pinned => of_pinned_connections(fault, client),
-        // A drain leaves open UDP sessions where they are.
-        Lifetime::Pooled if fault == Fault::Drain && client.protocol.is_udp() => {
+        // Open UDP sessions stay with a backend that new connections avoid.
+        Lifetime::Pooled
+            if matches!(fault, Fault::Drain | Fault::LongRelist) && client.protocol.is_udp() =>
+        {
             Expectation::Unaffected
         }
         Lifetime::New | Lifetime::Pooled => of_requests(fault, client),
@@ -121,6 +127,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         },
 
         Fault::CutOffCluster
+        | Fault::MaglevSpillover
         | Fault::Partition
         | Fault::OneWayPartition
         | Fault::DeadApiserver
@@ -162,7 +169,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
                 reason: "Cluster a does not know that the backend is gone, so only the missing responses show it.",
             }
         }
-        Fault::RemovedRoutes => recovers(
+        Fault::RemovedRoutes | Fault::RemovedQdiscs => recovers(
             RETRY_DEADLINE,
             "Packets of the node itself have no route until the agent has restored it.",
         ),
@@ -190,7 +197,14 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             EJECTION_DEADLINE,
             "The agent has to load its programs for the new interface, and restart its services.",
         ),
-        Fault::Drain => Expectation::Avoids(B),
+        Fault::Drain => Expectation::Avoids {
+            backend: B,
+            reason: "That is the purpose of a drain.",
+        },
+        Fault::LongRelist => Expectation::Avoids {
+            backend: B,
+            reason: "Clients prefer clusters whose records are current.",
+        },
         Fault::LabelChange if client.needs_admin_role => Expectation::Denied {
             deadline: RESTART_DEADLINE,
             reason: "The policy no longer allows these requests.",
@@ -242,8 +256,10 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         | Fault::DeniedClient
         | Fault::GreedyTenant
         | Fault::ExhaustedQuota
+        | Fault::ExhaustedMemory
         | Fault::ManyGateways
         | Fault::OversizedService
+        | Fault::ManyExports
         | Fault::FifthUplink
         | Fault::UnnumberedInterface
         | Fault::ForeignRoute
@@ -294,6 +310,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         // The backend replies to the client directly, so no packet goes from cluster b to cluster a.
         Fault::OneWayPartition if client.frontend == Frontend::Dsr => Expectation::Unaffected,
         Fault::CutOffCluster
+        | Fault::MaglevSpillover
         | Fault::Partition
         | Fault::OneWayPartition
         | Fault::DeadApiserver
@@ -367,14 +384,18 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::DeniedClient
         | Fault::GreedyTenant
         | Fault::ExhaustedQuota
+        | Fault::ExhaustedMemory
         | Fault::ManyGateways
         | Fault::OversizedService
+        | Fault::ManyExports
         | Fault::FifthUplink
         | Fault::UnnumberedInterface
         | Fault::ForeignRoute
         | Fault::RemovedRoutes
+        | Fault::RemovedQdiscs
         | Fault::RemovedAddresses
         | Fault::NewMacAddress
+        | Fault::LongRelist
         | Fault::Drain
         | Fault::LabelChange
         | Fault::AgentUpgrade
@@ -408,6 +429,7 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
         Fault::None
         | Fault::DeniedClient
         | Fault::RemovedRoutes
+        | Fault::RemovedQdiscs
         | Fault::RemovedAddresses
         | Fault::DeletedBackend
         | Fault::Drain
@@ -428,16 +450,21 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
             unreachable: None,
             ..crashed(C, &[C])
         },
-        Fault::CutOffCluster | Fault::Partition | Fault::OneWayPartition | Fault::FlappingLink => {
-            Diagnosis {
-                unreachable: Some(B),
-                ..node_problem(&["M0306", "b1"], &[B])
-            }
-        }
+        Fault::CutOffCluster
+        | Fault::MaglevSpillover
+        | Fault::Partition
+        | Fault::OneWayPartition
+        | Fault::FlappingLink => Diagnosis {
+            unreachable: Some(B),
+            ..node_problem(&["M0306", "b1"], &[B])
+        },
         Fault::ManyGateways => node_problem(&["Gateway aaa/", "budget"], &[]),
         Fault::ExhaustedQuota => {
             node_problem(&["outgoing connections", "namespace aaa", "quota"], &[])
         }
+        Fault::ExhaustedMemory => node_problem(&["namespace aaa", "memory quota"], &[]),
+        Fault::ManyExports => node_problem(&["aaa/export-", "ServiceExports", "budget"], &[]),
+        Fault::LongRelist => node_problem(relist::STATUS_WORDS, &[]),
         Fault::FifthUplink => node_problem(&["b1", "maximum number of uplinks"], &[]),
         Fault::UnnumberedInterface => node_problem(&["b1", "unnumbered", "has no address"], &[]),
         Fault::OversizedService => node_problem(&["aaa/huge", "backend addresses"], &[]),

@@ -14,8 +14,9 @@ use rustix::process::{Signal, kill_process};
 use super::clients::{Backend, Client};
 use super::manifests::{ADMIN_LABELS, CLIENT_LABELS};
 use super::scene::{AGENT, CLIENT_NODE, PROXY, ROUTER, Scene, Setup, WIREGUARD};
-use super::{filters, interfaces, machine, quota, tenant};
+use super::{filters, interfaces, machine, quota, relist, spillover, tenant};
 use crate::bond::move_node_to_bond;
+use crate::fair_queues::check_fair_queue_repair;
 use crate::layer7::start_successor;
 use crate::vpn::{VpnKind, move_node_to_vpn};
 
@@ -37,8 +38,12 @@ pub enum Fault {
     GreedyTenant,
     /// A pod of another namespace on the clients' node exhausts its quota of proxy connections, and keeps trying to open more
     ExhaustedQuota,
+    /// A pod of another namespace on the clients' node exhausts its quota of proxy memory with uploads that their server never reads
+    ExhaustedMemory,
     /// Another namespace in cluster a has a service whose backends do not fit into its record
     OversizedService,
+    /// Another namespace in cluster a exports more services than its budget allows
+    ManyExports,
     /// Another namespace with a pod on the clients' node attaches a redirecting route to every service
     ForeignRoute,
     /// Another namespace creates more Gateways than the node in cluster b has free addresses. A new pod can still start there
@@ -77,6 +82,10 @@ pub enum Fault {
     HangingWireguardWithoutStore,
     /// The agent and the proxy of the clients' node are killed while their apiserver is dead, and then start again
     NewProxyWithoutStore,
+    /// A Maglev service spills over from cluster c to cluster b, and then the uplink of cluster b is cut. No flow leaves cluster c, even on a node without connection state
+    MaglevSpillover,
+    /// Cluster a has lost the watch history of cluster b, and needs minutes to list its records again over a slow link
+    LongRelist,
     /// While cluster a cannot read the store of cluster b, a pod of another namespace gets the address of b's backend. It receives no packet
     ReusedAddress,
     /// The same, but the node in cluster b also loses the files that say which addresses it has used
@@ -85,6 +94,8 @@ pub enum Fault {
     ReusedAddressDirectPeers,
     /// Another program deletes all tc filters on the clients' node and on the node in cluster b. The agents use `--tc clsact`, as before Linux 6.6
     RemovedFilters,
+    /// Another program deletes the bandwidth manager's `fq` qdiscs and a route on the clients' node. The agent restores them together
+    RemovedQdiscs,
     /// Cluster b is drained
     Drain,
     /// The client pod loses its label `role: admin`, and so gets a new identity
@@ -152,6 +163,7 @@ impl Fault {
     pub fn skip_reason(self) -> Option<String> {
         match self {
             Self::BondUplink | Self::VlanUplink => Requirement::BondsAndVlans.missing(),
+            Self::RemovedQdiscs => Requirement::FairQueue.missing(),
             _ => None,
         }
     }
@@ -161,6 +173,7 @@ impl Fault {
         match self {
             Self::ReusedAddressDirectPeers => Setup::DirectPeers,
             Self::RemovedFilters => Setup::TcFilters,
+            Self::RemovedQdiscs => Setup::BandwidthManager,
             _ => Setup::Default,
         }
     }
@@ -233,6 +246,11 @@ impl Fault {
                 kill_agent_and_proxy(scene, CLIENT_NODE)?;
                 restart_agent_without_store(scene)?;
             }
+            Self::MaglevSpillover => {
+                scene.maglev_flows = spillover::start(scene)?;
+                Self::CutOffCluster.inject(scene)?;
+            }
+            Self::LongRelist => relist::start(scene)?,
             Self::ReusedAddress | Self::ForgottenAddress => {
                 tenant::delete_backend_unnoticed(scene)?;
                 if self == Self::ForgottenAddress {
@@ -247,12 +265,15 @@ impl Fault {
             }
             Self::GreedyTenant => tenant::move_in(scene, &[tenant::greedy_policy()])?,
             Self::OversizedService => tenant::move_in(scene, &tenant::oversized_service())?,
+            Self::ManyExports => tenant::move_in(scene, &tenant::many_exports())?,
             Self::ForeignRoute => tenant::move_in(scene, &tenant::foreign_routes(scene))?,
             Self::ManyGateways => tenant::add_gateways(scene)?,
             Self::RemovedRoutes => remove_routes(scene)?,
             Self::RemovedAddresses => interfaces::remove_addresses(scene)?,
-            Self::ExhaustedQuota => quota::exhaust(scene)?,
+            Self::ExhaustedQuota => quota::exhaust_connections(scene)?,
+            Self::ExhaustedMemory => quota::exhaust_memory(scene)?,
             Self::RemovedFilters => filters::remove(scene)?,
+            Self::RemovedQdiscs => check_fair_queue_repair(&scene.lab.host(CLIENT_NODE)?)?,
             Self::NewMacAddress => interfaces::toggle_mac_address(scene)?,
             Self::FifthUplink => interfaces::add_four_uplinks(scene)?,
             Self::UnnumberedInterface => interfaces::add_unnumbered(scene)?,
@@ -312,6 +333,7 @@ impl Fault {
             Self::None
             | Self::DeniedClient
             | Self::RemovedRoutes
+            | Self::RemovedQdiscs
             | Self::AgentUpgrade
             | Self::ProxyUpgrade
             | Self::CrashedProxy
@@ -330,7 +352,7 @@ impl Fault {
                 restore_uplink(scene)?;
                 scene.cluster_mut(Backend::A).restart_apiserver()?;
             }
-            Self::ExhaustedQuota => quota::release(scene)?,
+            Self::ExhaustedQuota | Self::ExhaustedMemory => quota::release(scene)?,
             Self::RemovedFilters => filters::check_attached(scene)?,
             Self::NewMacAddress => {
                 scene.wait_until_gateway_is_on_client_node()?;
@@ -343,13 +365,24 @@ impl Fault {
             }
             Self::DeadClientProxy => scene.cluster_mut(Backend::A).restart_agent(0)?,
             Self::ManyGateways => tenant::check_room_and_delete_gateways(scene)?,
-            Self::GreedyTenant | Self::OversizedService | Self::ForeignRoute => {
+            Self::GreedyTenant
+            | Self::OversizedService
+            | Self::ManyExports
+            | Self::ForeignRoute => {
                 tenant::move_out(scene)?;
             }
             Self::RemovedAddresses => interfaces::stop_reverse_path_filtering(scene)?,
             Self::UnnumberedInterface => interfaces::remove_unnumbered(scene)?,
             Self::ReusedAddress | Self::ForgottenAddress | Self::ReusedAddressDirectPeers => {
                 tenant::check_spy_and_restore_store(scene)?;
+                return Ok(Aftermath::NeedsNewLab);
+            }
+            Self::MaglevSpillover => {
+                spillover::check_flows(scene, &scene.maglev_flows)?;
+                return Ok(Aftermath::NeedsNewLab);
+            }
+            Self::LongRelist => {
+                relist::wait_until_finished(scene)?;
                 return Ok(Aftermath::NeedsNewLab);
             }
             Self::BondUplink | Self::VlanUplink => {

@@ -8,6 +8,7 @@ mod connection;
 mod flood;
 mod server;
 mod tls;
+mod uploads;
 
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
@@ -23,7 +24,7 @@ use crate::runtime;
 
 /// The line that a backend prints once all its ports are open.
 pub(super) const LISTENING: &str = "listening";
-/// The start of the line that a flood prints for each connection that is refused.
+/// The start of the line that a flood prints for each connection or upload that is refused.
 pub(super) const REFUSED: &str = "refused";
 
 /// Run the clients or a backend of the guarantee matrix
@@ -47,6 +48,10 @@ pub(super) enum Role {
     },
     /// Opens as many HTTP connections as it can, and never closes them.
     Flood { target: SocketAddr },
+    /// Starts as many HTTP/2 uploads as it can, and never finishes them.
+    Uploads { target: SocketAddr },
+    /// Accepts HTTP/2 uploads, and never reads them.
+    StalledServer { address: SocketAddr },
 }
 
 /// The traffic of one cell.
@@ -105,6 +110,8 @@ impl ProbeArgs {
                 certificate,
             } => runtime()?.block_on(client::run(probes, certificate.connector()?)),
             Role::Flood { target } => flood::run(target),
+            Role::Uploads { target } => runtime()?.block_on(uploads::send(target)),
+            Role::StalledServer { address } => runtime()?.block_on(uploads::stall(address)),
         }
     }
 }

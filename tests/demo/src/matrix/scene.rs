@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use super::clients::{Backend, Cell, Client, Family, Frontend, Origin};
 use super::manifests::{self, EXTERNAL_IP_CIDRS, EXTERNAL_IPS, GATEWAY_IPS};
 use super::probe::{Certificate, LISTENING, Role};
+use super::spillover::Flows;
 use crate::mesh::{config_in, write_config};
 
 /// The node of the clients, at which external traffic enters.
@@ -42,6 +43,8 @@ pub(super) enum Setup {
     DirectPeers,
     /// BPF programs are attached as tc filters, even if the kernel has tcx links.
     TcFilters,
+    /// Agents install `fq` qdiscs to pace the traffic of pods.
+    BandwidthManager,
 }
 
 pub(super) struct Scene {
@@ -60,6 +63,8 @@ pub(super) struct Scene {
     generation: u32,
     /// The current services, as the status of cluster a lists them.
     pub(super) services: Vec<Value>,
+    /// The flows of a Maglev service before a fault that must not move them.
+    pub(super) maglev_flows: Flows,
 }
 
 impl Scene {
@@ -96,6 +101,7 @@ impl Scene {
             certificate,
             generation: 0,
             services: Vec::new(),
+            maglev_flows: Flows::new(),
         };
         for backend in Backend::ALL {
             scene.start_server(backend)?;
@@ -122,23 +128,32 @@ impl Scene {
                 .apply("services.yaml", &manifests::file(&objects))?;
         }
 
+        let names: Vec<_> = clients
+            .iter()
+            .map(|&client| self.service_name(client))
+            .collect();
+        self.services = self.wait_for_services(&names)?;
+        Ok(())
+    }
+
+    /// Waits until each of these services has its three backends. Returns the services as the status of cluster a lists them.
+    pub(super) fn wait_for_services(&self, names: &[String]) -> Result<Vec<Value>> {
         let all_backends = json!({"a": 1, "b": 1, "c": 1});
-        self.services = try_wait_until("all services to have backends", WAIT_TIMEOUT, || {
+
+        let what = "all services to have backends";
+        Ok(try_wait_until(what, WAIT_TIMEOUT, || {
             let status = self.status().map_err(|error| format!("{error:#}"))?;
             let listed = items(&status["clusters"][0]["services"]);
-            let ready_service = |&client: &Client| {
-                let name = self.service_name(client);
-                match listed.iter().find(|service| service["name"] == name) {
+            let ready_service =
+                |name: &String| match listed.iter().find(|service| service["name"] == *name) {
                     Some(service) if service["backends"] == all_backends => Ok(service.clone()),
                     found => Err(format!("{name} is {found:?}")),
-                }
-            };
-            clients
+                };
+            names
                 .iter()
                 .map(ready_service)
                 .collect::<Result<Vec<_>, String>>()
-        })?;
-        Ok(())
+        })?)
     }
 
     /// Confirms the deletion of the previous services in each cluster that would otherwise keep them for 30 s.
@@ -398,6 +413,7 @@ fn start_cluster(
             apiserver_flags.push("--direct-peers");
         }
         Setup::TcFilters => agent_flags.extend(["--tc", "clsact"]),
+        Setup::BandwidthManager => agent_flags.push("--bandwidth-manager"),
     }
 
     let flags = Flags {

@@ -64,6 +64,29 @@ pub(super) fn oversized_service() -> [Value; 2] {
     [service, slice]
 }
 
+/// Returns the tenant's Namespace with 1,001 exported Services, which is one more than its budget.
+pub(super) fn many_exports() -> Vec<Value> {
+    let namespace =
+        json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}});
+
+    let mut objects = vec![namespace];
+    for number in 0..=1000 {
+        let metadata = json!({"namespace": NAMESPACE, "name": format!("export-{number}")});
+        objects.push(json!({
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": metadata,
+            "spec": {"ports": [{"port": 80}]},
+        }));
+        objects.push(json!({
+            "apiVersion": "multicluster.x-k8s.io/v1beta1",
+            "kind": "ServiceExport",
+            "metadata": metadata,
+        }));
+    }
+    objects
+}
+
 /// Returns a route for each service of the clients, which redirects all requests.
 pub(super) fn foreign_routes(scene: &Scene) -> Vec<Value> {
     let redirect =
@@ -197,7 +220,7 @@ pub(super) fn check_spy_and_restore_store(scene: &Scene) -> Result<()> {
 }
 
 /// Adds or deletes the router's rule that drops what the store of cluster b sends to cluster a.
-fn change_store_blackhole(scene: &Scene, verb: &str) -> Result<()> {
+pub(super) fn change_store_blackhole(scene: &Scene, verb: &str) -> Result<()> {
     let rule =
         format!("rule {verb} from 172.30.2.0/24 to 172.30.1.0/24 ipproto tcp sport 2379 blackhole");
     scene.ip(ROUTER, &rule).map(drop)

@@ -73,7 +73,7 @@ fn judge_requests(
 
     let is_unexpected = |sample: &&Sample| match expectation {
         Expectation::Denied { .. } => sample.result.is_ok(),
-        Expectation::Avoids(backend) if sample.result == Ok(backend) => {
+        Expectation::Avoids { backend, .. } if sample.result == Ok(backend) => {
             sample.sent_at > timeline.injected_at
         }
         _ => sample.result.is_err(),
@@ -268,13 +268,17 @@ mod tests {
         let recovers = Expectation::Recovers { deadline, reason };
         let denied = Expectation::Denied { deadline, reason };
         let ejects = Expectation::Ejects { reason };
+        let avoids = |backend| Expectation::Avoids {
+            backend,
+            reason: "",
+        };
 
         // The range has the numbers of the requests that fail. There are ten a second.
         let cases = [
             (Expectation::Unaffected, 0..0, true),
             (Expectation::Unaffected, 0..1, false),
-            (Expectation::Avoids(Backend::B), 0..0, true),
-            (Expectation::Avoids(Backend::A), 0..0, false),
+            (avoids(Backend::B), 0..0, true),
+            (avoids(Backend::A), 0..0, false),
             (recovers, 0..20, true),
             (recovers, 0..21, false),
             (ejects, 0..106, true),

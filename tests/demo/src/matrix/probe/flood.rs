@@ -11,7 +11,7 @@ use super::REFUSED;
 use crate::layer7::Client;
 
 /// The pause after a refused connection. `status` reports a quota only while the proxy keeps refusing connections.
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How many connections are opened at the same time. One at a time takes minutes on a busy machine.
 const THREADS: usize = 16;

@@ -1,0 +1,130 @@
+//! Cluster a has to list all records of cluster b again, over a slow link.
+
+use anyhow::{Context as _, Result, ensure};
+use landbridge_lab::{WAIT_TIMEOUT, try_wait_until};
+use serde_json::{Map, Value, json};
+
+use super::clients::Backend;
+use super::scene::{ROUTER, Scene};
+use super::tenant::{self, NAMESPACE};
+use super::{agreement, manifests};
+
+/// The words with which `status` reports the unfinished listing.
+pub(super) const STATUS_WORDS: &[&str] = &["cluster b is syncing", "the list of its records"];
+
+/// The bandwidth from the store of cluster b to cluster a. A page of the default size takes far longer than the request timeout.
+const STORE_BANDWIDTH: &str = "128kbit";
+/// With about 4 kB for each service, the listing takes three minutes. The fault cannot last longer than that.
+const SERVICE_COUNT: usize = 700;
+const LABELS_PER_SERVICE: usize = 30;
+
+/// Makes cluster a lose its watch on the store of cluster b, and waits until it has begun to list the records again.
+pub(super) fn start(scene: &Scene) -> Result<()> {
+    tenant::change_store_blackhole(scene, "add")?;
+
+    let services: Vec<_> = (0..SERVICE_COUNT).map(large_service).collect();
+    scene
+        .cluster(Backend::B)
+        .apply("large-services", &manifests::file(&services))?;
+    let revision = wait_for_services(scene, Backend::B, "state")?;
+    etcdctl(scene, Backend::B, &format!("compact {revision}"))?;
+    wait_for_keys(scene, Backend::A, "landbridge/local/stale-peers/b", 1)?;
+
+    limit_store_bandwidth(scene)?;
+    tenant::change_store_blackhole(scene, "delete")?;
+
+    let what = "cluster a to list the records of cluster b";
+    Ok(try_wait_until(what, WAIT_TIMEOUT, || -> Result<()> {
+        let lines = agreement::status_lines(&scene.status()?);
+        ensure!(
+            agreement::has_line_with(&lines, STATUS_WORDS),
+            "status says {lines:?}"
+        );
+        Ok(())
+    })?)
+}
+
+/// Checks that the listing delivers all services, although the link stays slow.
+pub(super) fn wait_until_finished(scene: &Scene) -> Result<()> {
+    wait_for_services(scene, Backend::A, "cache").map(drop)
+}
+
+/// Returns a global service with many long labels, which are part of its record.
+fn large_service(number: usize) -> Value {
+    let labels: Map<_, _> = (0..LABELS_PER_SERVICE)
+        .map(|label| (format!("{label:063}"), json!("x".repeat(63))))
+        .collect();
+
+    json!({
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {
+            "namespace": NAMESPACE,
+            "name": format!("large-{number}"),
+            "labels": labels,
+            "annotations": {"service.cilium.io/global": "true"},
+        },
+        "spec": {"ports": [{"port": 80}]},
+    })
+}
+
+/// Waits until a store has all large services in its `state` or its `cache`. Returns the store's revision.
+fn wait_for_services(scene: &Scene, cluster: Backend, area: &str) -> Result<u64> {
+    let prefix = format!("cilium/{area}/services/v1/b/{NAMESPACE}/");
+    wait_for_keys(scene, cluster, &prefix, SERVICE_COUNT)
+}
+
+/// Waits until a store has `count` keys with a prefix. Returns the store's revision.
+fn wait_for_keys(scene: &Scene, cluster: Backend, prefix: &str, count: usize) -> Result<u64> {
+    let request = format!("get --prefix --keys-only --limit 1 --write-out json {prefix}");
+
+    let what = format!("cluster {cluster} to have {count} keys with the prefix {prefix}");
+    Ok(try_wait_until(
+        &what,
+        2 * WAIT_TIMEOUT,
+        || -> Result<u64> {
+            let response: Value = serde_json::from_str(&etcdctl(scene, cluster, &request)?)?;
+            ensure!(response["count"] == count, "the response is {response}");
+
+            let revision = response["header"]["revision"].as_u64();
+            revision.context("the response has no revision")
+        },
+    )?)
+}
+
+/// Runs `etcdctl` as the administrator of a cluster's store, and returns its output.
+fn etcdctl(scene: &Scene, cluster: Backend, arguments: &str) -> Result<String> {
+    let cluster = scene.cluster(cluster);
+    let node = cluster.nodes().next().context("a cluster has no nodes")?;
+    let [node_ip, _] = node.addresses().context("a node has no addresses")?;
+    let data = cluster.data().display();
+
+    Ok(node.shell(&format!(
+        "cd '{data}/pki'
+         etcdctl --endpoints https://{node_ip}:2379 --cacert ca.crt --cert admin.crt --key admin.key {arguments}"
+    ))?)
+}
+
+/// Slows down what the store of cluster b sends to cluster a. The `htb` qdisc only directs those packets to the `tbf` qdisc,
+/// which enforces the bandwidth and keeps the queue short.
+fn limit_store_bandwidth(scene: &Scene) -> Result<()> {
+    let interface = interface_to_cluster_a(scene)?;
+
+    scene.lab.host(ROUTER)?.shell(&format!(
+        "tc qdisc add dev {interface} root handle 1: htb
+         tc class add dev {interface} parent 1: classid 1:1 htb rate 1mbit
+         tc qdisc add dev {interface} parent 1:1 tbf rate {STORE_BANDWIDTH} burst 4k latency 300ms
+         tc filter add dev {interface} parent 1: protocol ip u32 \
+            match ip src 172.30.2.0/24 match ip sport 2379 0xffff flowid 1:1"
+    ))?;
+    Ok(())
+}
+
+fn interface_to_cluster_a(scene: &Scene) -> Result<String> {
+    let [node_ip, _] = scene.client_node_ips()?;
+    let routes = scene.ip(ROUTER, &format!("-json route get {node_ip}"))?;
+    let routes: Value = serde_json::from_str(&routes)?;
+
+    let interface = routes[0]["dev"].as_str().map(str::to_owned);
+    interface.context("the router has no route to cluster a")
+}
