@@ -37,6 +37,7 @@ mod budget;
 pub(crate) mod cidr_identities;
 mod explanation;
 mod hosts;
+mod merger;
 mod name;
 mod named_ports;
 mod nearest_rule;
@@ -85,6 +86,7 @@ use authentication::Authentication;
 use budget::Budget;
 use cidr_identities::CidrIdentities;
 use explanation::ActivePolicies;
+use merger::{MergeCache, Merger};
 use named_ports::Receivers;
 pub(crate) use rule_sets::{RuleMaps, hash};
 use rule_sets::{RuleSet, RuleSets};
@@ -106,6 +108,8 @@ pub(crate) struct Policies {
     peer_problems: Vec<Problem>,
     /// Policies that cannot be read, and the pods that they may select.
     unreadable: BTreeMap<NamespacedName, Selector>,
+    /// The policies that have a rule with mTLS, so that a pass need not search all policies.
+    with_mtls: BTreeSet<NamespacedName>,
     /// The node selectors of all host policies, including the policies that cannot be decoded.
     of_nodes: BTreeMap<NamespacedName, Selector>,
     /// The policies that did not fit into a BPF map during the last [`Policies::rule_sets_of`],
@@ -114,6 +118,8 @@ pub(crate) struct Policies {
     /// A cache of policy rules whose selectors are resolved to the current identities, filled when
     /// a pod needs them.
     resolved: SectionCache,
+    /// A cache of the merged rule sets of each namespace.
+    merged: BTreeMap<String, MergeCache>,
     /// The IP families of local pods ([`PolicyContext::pod_families`]) for which the rules in
     /// `resolved` were computed.
     pod_families: IpFamilies,
@@ -372,6 +378,7 @@ impl Policies {
     ) -> Result<(), RecordError> {
         self.resolved.remove(&name);
         self.unreadable.remove(&name);
+        self.with_mtls.remove(&name);
         if self.by_address.remove(&name).is_some() {
             self.selectors_by_address = SelectorCache::default();
         }
@@ -384,9 +391,13 @@ impl Policies {
         self.note_host_policy(&name);
         applied?;
 
-        if let Some(policy) = self.records.get(&name)
-            && peer_addresses::are_needed(policy)
-        {
+        let Some(policy) = self.records.get(&name) else {
+            return Ok(());
+        };
+        if peer_addresses::rules(policy).any(|rule| rule.is_authenticated) {
+            self.with_mtls.insert(name.clone());
+        }
+        if peer_addresses::are_needed(policy) {
             self.by_address.insert(name, policy.clone());
         }
         Ok(())
@@ -586,12 +597,16 @@ impl Policies {
         let mut mergers = BTreeMap::<&str, Merger>::new();
         let mut results = Vec::new();
         for subject in subjects {
-            let merger = mergers
-                .entry(namespaces[subject])
-                .or_insert_with(|| Merger::new(limits));
+            let namespace = namespaces[subject];
+            let merger = mergers.entry(namespace).or_insert_with(|| {
+                Merger::new(limits, self.merged.remove(namespace).unwrap_or_default())
+            });
             results.push((subject, merger.merge(self.active.get(subject))));
         }
-        drop(mergers);
+        self.merged = mergers
+            .into_iter()
+            .map(|(namespace, merger)| (namespace.to_owned(), merger.into_cache()))
+            .collect();
 
         let mut merged = BTreeMap::new();
         for (subject, rules) in results {
@@ -613,7 +628,9 @@ impl Policies {
         let mtls_plan = self.authentication.plan(
             &merged,
             &namespaces_of(&self.subjects),
-            &self.records,
+            self.with_mtls
+                .iter()
+                .filter_map(|name| self.records.get(name)),
             context,
         );
 
@@ -623,6 +640,8 @@ impl Policies {
         for subject in self.without_room_of(&merged, RuleSet::len, unreserved_room) {
             merged.insert(subject.clone(), self.block(&subject, policy_map));
         }
+
+        self.merged.values_mut().for_each(MergeCache::evict_unused);
 
         // Equal rule sets share their map entries, even across namespaces.
         let used_sets: BTreeSet<&RuleSet> =
@@ -900,92 +919,5 @@ impl ResolvedPolicy {
             egress: Some(Arc::default()),
             ..Self::default()
         }
-    }
-}
-
-/// Merges the policies of one namespace's pods. Pods with the same rules in a direction share
-/// the resulting rule set.
-struct Merger {
-    /// The size of the policy map.
-    limit: usize,
-    cidr_budget: Budget,
-    /// The result for each list of rule sets, which are identified by their address in memory.
-    /// Policies share a rule set only if they also agree on allowing traffic by default.
-    results: BTreeMap<Vec<*const RuleSet>, Option<Arc<RuleSet>>>,
-}
-
-impl Merger {
-    fn new(limits: MapLimits) -> Self {
-        Self {
-            limit: limits.policy,
-            cidr_budget: Budget::new(limits),
-            results: BTreeMap::new(),
-        }
-    }
-
-    /// Merges the policies of a pod into one rule set per direction. A direction allows unmatched
-    /// traffic only if all policies for that direction do. If `policies` is `None`, because the
-    /// pod's labels are unknown, all traffic is denied.
-    ///
-    /// Returns `None` as soon as the rules exceed the policy map or the budget.
-    fn merge(&mut self, policies: Option<&ActivePolicies>) -> Option<ResolvedPolicy> {
-        let Some(policies) = policies else {
-            return Some(ResolvedPolicy::deny_all());
-        };
-
-        let mut merged = ResolvedPolicy {
-            ingress_default_allow: true,
-            egress_default_allow: true,
-            ..ResolvedPolicy::default()
-        };
-        let mut ingress = Vec::new();
-        let mut egress = Vec::new();
-        for (_, policy) in policies {
-            if let Some(rules) = policy.ingress.as_deref() {
-                ingress.push(rules);
-                merged.ingress_default_allow &= policy.ingress_default_allow;
-            }
-            if let Some(rules) = policy.egress.as_deref() {
-                egress.push(rules);
-                merged.egress_default_allow &= policy.egress_default_allow;
-            }
-        }
-
-        if !ingress.is_empty() {
-            merged.ingress = Some(self.merge_direction(&ingress, merged.ingress_default_allow)?);
-        }
-        if !egress.is_empty() {
-            merged.egress = Some(self.merge_direction(&egress, merged.egress_default_allow)?);
-        }
-        Some(merged)
-    }
-
-    fn merge_direction(
-        &mut self,
-        rule_sets: &[&RuleSet],
-        default_allow: bool,
-    ) -> Option<Arc<RuleSet>> {
-        // The result does not depend on the order of the rule sets, or on duplicates.
-        let distinct: BTreeMap<*const RuleSet, &RuleSet> = rule_sets
-            .iter()
-            .map(|&rules| (ptr::from_ref(rules), rules))
-            .collect();
-        let addresses = distinct.keys().copied().collect();
-        let result = self.results.entry(addresses).or_insert_with(|| {
-            let mut merged = RuleSet::default();
-            for rules in distinct.values() {
-                merged.extend(rules);
-                if merged.len() > self.limit {
-                    return None;
-                }
-            }
-
-            merged.number_cidrs(self.limit, &mut self.cidr_budget)?;
-            if default_allow {
-                merged.extend(&RuleSet::allowing_all());
-            }
-            Some(Arc::new(merged))
-        });
-        result.clone()
     }
 }

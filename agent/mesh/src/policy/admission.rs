@@ -5,6 +5,7 @@
 //! ingress or egress sections are built once. Pods with the same sections in a direction share a
 //! rule set, which is charged once.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
@@ -31,10 +32,19 @@ pub(super) type SectionCache =
 /// The results for a section that stay valid until its policy or its peers change.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CachedSection {
+    /// The cost of the ports and L7 rules of each rule, by the index of the rule.
+    port_costs: BTreeMap<usize, PortCost>,
     /// The number of entries for each egress rule with port names, by the index of the rule.
     receiver_entries: BTreeMap<usize, usize>,
     /// The resolved rules, or `None` if they do not fit into the policy map.
     rule_set: OnceLock<Option<Arc<RuleSet>>>,
+}
+
+/// The part of a rule's cost that does not depend on which peers the rule selects.
+#[derive(Clone, Copy, Debug)]
+struct PortCost {
+    per_peer: usize,
+    l7_rules: usize,
 }
 
 /// Everything that must be equal for two policies to share a section.
@@ -43,6 +53,8 @@ struct SectionKey<'a> {
     /// The namespace of the policy, or `None` for a cluster-wide policy.
     namespace: Option<String>,
     direction: Direction,
+    /// Most sections differ only in their rules, so these are compared before the remaining fields.
+    rules: &'a [PolicyRule],
     default_allow: bool,
     /// Whether the peers could not be resolved to addresses within the budget.
     is_unresolved: bool,
@@ -50,7 +62,6 @@ struct SectionKey<'a> {
     l7_record: Option<&'a NamespacedName>,
     /// The pod ports that ingress rules refer to by name.
     ports: BTreeSet<NamedPort>,
-    rules: &'a [PolicyRule],
 }
 
 /// The ingress rules or the egress rules of one or more policies.
@@ -108,8 +119,9 @@ struct BuiltRules {
 /// Counts the entries of one namespace's policies.
 struct Counter<'a> {
     budget: Budget,
-    /// The selectors that have been charged. Each selector needs only one scan of the identities.
-    scanned: BTreeSet<&'a Selector>,
+    /// The selectors that have been charged, each with its number of identities. A selector needs
+    /// only one scan of the identities.
+    scanned: BTreeMap<&'a Selector, usize>,
 }
 
 impl Policies {
@@ -289,6 +301,7 @@ impl<'a> Sections<'a> {
         ports: &BTreeSet<NamedPort>,
         is_unresolved: bool,
     ) -> Instance<'a> {
+        let namespace = budget::namespace_of(name);
         let mut add = |direction: Direction, rules: &'a [PolicyRule]| {
             let (default_allow, ports) = match direction {
                 Direction::Ingress => (policy.ingress_default_allow, ports.clone()),
@@ -296,13 +309,13 @@ impl<'a> Sections<'a> {
             };
             let has_l7_rules = rules.iter().any(|rule| rule.layer7.is_some());
             let key = SectionKey {
-                namespace: budget::namespace_of(name),
+                namespace: namespace.clone(),
                 direction,
+                rules,
                 default_allow,
                 is_unresolved,
                 l7_record: has_l7_rules.then_some(name),
                 ports,
-                rules,
             };
             self.index_of(name, key)
         };
@@ -360,12 +373,14 @@ impl<'a> Sections<'a> {
                 .entry(section.key.namespace.clone())
                 .or_insert_with_key(|namespace| Counter {
                     budget: Budget::for_policies_of(namespace.as_deref(), context.limits),
-                    scanned: BTreeSet::new(),
+                    scanned: BTreeMap::new(),
                 });
             section.cost = counter.section_cost(section, receivers, selectors, context);
         }
 
-        let scanned = counters.into_values().flat_map(|counter| counter.scanned);
+        let scanned = counters
+            .into_values()
+            .flat_map(|counter| counter.scanned.into_keys());
         selectors.retain(&scanned.collect());
     }
 
@@ -503,8 +518,14 @@ impl<'a> Counter<'a> {
             let listed_peers = rule.peers.as_ref().map_or(0, Vec::len);
             self.budget.spend(1 + listed_peers)?;
 
-            let keys = RuleKeys::new(section.record, rule, &section.key.ports);
-            cost = cost.saturating_add(self.rule_cost(rule, &keys, selectors, context)?);
+            let port_cost = *section.cached.port_costs.entry(index).or_insert_with(|| {
+                let keys = RuleKeys::new(section.record, rule, &section.key.ports);
+                PortCost {
+                    per_peer: keys.cost_per_peer(),
+                    l7_rules: keys.cost_of_l7_rules(),
+                }
+            });
+            cost = cost.saturating_add(self.rule_cost(rule, port_cost, selectors, context)?);
 
             if section.key.direction == Direction::Egress && !rule.port_names.is_empty() {
                 self.budget
@@ -527,12 +548,11 @@ impl<'a> Counter<'a> {
     fn rule_cost(
         &mut self,
         rule: &'a PolicyRule,
-        keys: &RuleKeys,
+        port_cost: PortCost,
         selectors: &mut SelectorCache,
         context: &PolicyContext<'_>,
     ) -> Option<usize> {
-        self.budget
-            .spend(keys.cost_per_peer() + keys.cost_of_l7_rules())?;
+        self.budget.spend(port_cost.per_peer + port_cost.l7_rules)?;
 
         let mut peers = rule.names.len();
         let mut cidrs = 0;
@@ -550,10 +570,10 @@ impl<'a> Counter<'a> {
             peers += 1;
         }
 
-        let fixed_cost = cidrs + rule.names.len() + keys.cost_of_l7_rules();
+        let fixed_cost = cidrs + rule.names.len() + port_cost.l7_rules;
         Some(
             peers
-                .saturating_mul(keys.cost_per_peer())
+                .saturating_mul(port_cost.per_peer)
                 .saturating_add(fixed_cost),
         )
     }
@@ -572,11 +592,15 @@ impl<'a> Counter<'a> {
             None => {}
         }
 
-        let identities = selectors.select(selector, context).len();
-        if self.scanned.insert(selector) {
-            self.budget.spend(SCAN_COST)?;
-            self.budget.spend_on_matches(identities)?;
-        }
+        let identities = match self.scanned.entry(selector) {
+            Entry::Occupied(entry) => *entry.get(),
+            Entry::Vacant(entry) => {
+                let identities = *entry.insert(selectors.count(selector, context));
+                self.budget.spend(SCAN_COST)?;
+                self.budget.spend_on_matches(identities)?;
+                identities
+            }
+        };
 
         // A deny rule also matches the unknown pods of each cluster that it may select.
         let denied_clusters = context

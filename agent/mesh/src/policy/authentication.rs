@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 use landbridge_bpf_maps::{PeerKind, PolicyKey};
 use landbridge_kvstore_schema::{
-    AuthenticationRule, AuthenticationRules, ClusterName, Labels, NamespacedName, NumericIdentity,
-    ObjectName, Policy, Selector, TrustBundle,
+    AuthenticationRule, AuthenticationRules, ClusterName, Labels, NumericIdentity, ObjectName,
+    Policy, Selector, TrustBundle,
 };
 
 use super::budget::{Budget, SCAN_COST};
@@ -139,11 +139,11 @@ impl Authentication {
 
     /// Determines which keys this node's pods need in order to use mTLS wherever the policy of the
     /// pod at the other end requires it.
-    pub(super) fn plan(
+    pub(super) fn plan<'a>(
         &mut self,
         merged: &BTreeMap<Subject, ResolvedPolicy>,
         namespaces: &BTreeMap<&Subject, &str>,
-        policies: &BTreeMap<NamespacedName, Policy>,
+        policies: impl Iterator<Item = &'a Policy>,
         context: &PolicyContext<'_>,
     ) -> MirrorPlan {
         let mut pods = BTreeMap::new();
@@ -187,14 +187,13 @@ impl Authentication {
     /// Finds the connections of the local `pods` for which the other pod's policy, in any cluster,
     /// requires mTLS. Returns the policy map keys that match these connections, by local identity.
     /// Records a problem if a rule is skipped because it needs too many keys.
-    fn mirrored_keys(
+    fn mirrored_keys<'a>(
         &mut self,
         pods: &BTreeMap<NumericIdentity, &Labels>,
-        policies: &BTreeMap<NamespacedName, Policy>,
+        policies: impl Iterator<Item = &'a Policy>,
         context: &PolicyContext<'_>,
     ) -> BTreeMap<NumericIdentity, MirroredKeys> {
         let local_rules: Vec<_> = policies
-            .values()
             .flat_map(|policy| policy.authentication_rules(&context.local.cluster))
             .collect();
         let remote_rules = self

@@ -28,6 +28,15 @@ impl SelectorCache {
         })
     }
 
+    /// Returns the number of identities that [`Self::select`] returns, without copying a selector
+    /// that is already cached.
+    pub(super) fn count(&mut self, selector: &Selector, context: &PolicyContext<'_>) -> usize {
+        match self.0.get(selector) {
+            Some(identities) => identities.len(),
+            None => self.select(selector, context).len(),
+        }
+    }
+
     /// Updates the labels of an identity; `None` means that the identity was deleted. Returns
     /// whether the matches of any selector changed.
     pub(super) fn update(&mut self, identity: NumericIdentity, labels: Option<&Labels>) -> bool {
@@ -45,6 +54,9 @@ impl SelectorCache {
 
     /// Removes the selectors that are not in `used` from the cache.
     pub(super) fn retain(&mut self, used: &BTreeSet<&Selector>) {
-        self.0.retain(|selector, _| used.contains(selector));
+        // Usually nothing has changed, and comparing in order is cheaper than searching.
+        if !self.0.keys().eq(used.iter().copied()) {
+            self.0.retain(|selector, _| used.contains(selector));
+        }
     }
 }
