@@ -53,12 +53,10 @@ pub(crate) struct Watch {
     connection: Arc<Connection>,
     prefix: String,
     range: KeyRange,
-    /// The first store revision whose changes have not been delivered when the watch opens.
-    from: i64,
     /// How long to wait for a watch message before requesting a progress notification.
     quiet_time: Duration,
     /// How long the watch may be idle before it requests a progress notification. A shorter delay
-    /// applies until the watch has delivered its first event.
+    /// applies until the watch has caught up.
     silence: Duration,
 }
 
@@ -101,7 +99,6 @@ impl Watch {
             connection,
             prefix: prefix.to_owned(),
             range: range.clone(),
-            from,
             quiet_time: FIRST_PROGRESS_REQUEST,
             silence,
         })
@@ -109,7 +106,7 @@ impl Watch {
 
     /// Waits for the next watch message and decodes it. Any error ends the watch.
     ///
-    /// Doubles `catch_up_timeout` if it expires, and resets it when the watch delivers an event.
+    /// Doubles `catch_up_timeout` if it expires, and resets it when the watch has caught up.
     ///
     /// # Errors
     /// [`ClientError`] if the stream breaks, stays silent for too long, or violates the etcd API.
@@ -133,9 +130,9 @@ impl Watch {
                 requests.note_skipped(&self.prefix, &skipped);
 
                 // A new watch requests progress notifications frequently, so that its consumer
-                // quickly learns that the watch works after a reconnect. Return to the normal
-                // interval once the consumer gets an event.
-                if self.produces_event(&input) {
+                // quickly learns that the watch has caught up after a reconnect. Return to the
+                // normal interval after the first notification.
+                if matches!(input, Input::Progress { .. }) {
                     self.quiet_time = self.silence;
                     *catch_up_timeout = CatchUpTimeout::default();
                 }
@@ -148,18 +145,6 @@ impl Watch {
                 requests.report(&self.connection, &error);
                 Err(error)
             }
-        }
-    }
-
-    /// Whether a watch message results in an event for the consumer. The confirmation that the
-    /// watch was created does not, and neither do changes that were already delivered.
-    fn produces_event(&self, input: &Input) -> bool {
-        match input {
-            Input::Watching(_) => false,
-            Input::Changes(_, changes) => {
-                changes.iter().any(|change| change.revision() >= self.from)
-            }
-            _ => true,
         }
     }
 
