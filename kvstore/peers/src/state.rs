@@ -42,7 +42,7 @@ pub enum Phase {
     /// It has not yet been verified that the remote store belongs to a cluster with the configured
     /// name and ID.
     Connecting { waiting_for: String },
-    /// The copy of the peer's records is not complete yet.
+    /// The copy of the peer's records is incomplete or outdated.
     Syncing { waiting_for: String },
     /// All of the peer cluster's records have been copied to the local cluster.
     Synced,

@@ -18,6 +18,7 @@
 //! - Only the apiserver that holds the publisher lock writes. The other apiservers also watch, so
 //!   that they are ready to take over.
 
+mod backlog;
 mod destination;
 mod records;
 
@@ -242,6 +243,7 @@ impl<D: Destination> PeerWatcher<D> {
     async fn copy_records(&self, config: &ClusterConfig) {
         let mut rules = self.rules.clone();
         let mut may_write = self.may_write.clone();
+        let mut probed_state = self.state.subscribe();
         let mut records = PeerRecords::new(
             rules.borrow_and_update().clone(),
             config.capabilities.endpoint_slices_export_mode,
@@ -263,7 +265,8 @@ impl<D: Destination> PeerWatcher<D> {
             tokio::select! {
                 event = feed.next() => {
                     let Some(event) = event else { return };
-                    if let Err(TooManyRecords { limit }) = records.apply_available(event, &mut feed) {
+                    let now = Instant::now().into_std();
+                    if let Err(TooManyRecords { limit }) = records.apply_available(event, &mut feed, now) {
                         // The peer has too many records. Free their memory now, because the next
                         // attempt to read them follows a long wait.
                         drop((records, feed));
@@ -274,6 +277,11 @@ impl<D: Destination> PeerWatcher<D> {
                     if phase != Phase::Synced {
                         self.set_phase(phase);
                     }
+                }
+                Ok(()) = probed_state.changed() => {
+                    let revision = probed_state.borrow().revision;
+                    records.backlog.note_probe(revision, Instant::now().into_std());
+                    continue;
                 }
                 changed = rules.changed() => {
                     if changed.is_err() { return }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -16,6 +17,7 @@ use landbridge_kvstore_schema::{
 use super::super::admission::AdmissionRules;
 use super::super::mirror::{Counts, Mirror};
 use super::super::state::Phase;
+use super::backlog::{Backlog, MAX_DELAY};
 
 /// A batch of writes to the local copy of a peer's records is flushed when it reaches this length.
 const MAX_BATCH_LEN: usize = 256;
@@ -32,6 +34,7 @@ pub(super) struct PeerRecords {
     relist: Option<Relist>,
     /// The error that interrupted the watch, or `None` while the watch is working.
     interruption: Option<String>,
+    pub(super) backlog: Backlog,
     pub(super) needs_full_sync: bool,
     /// Whether writes to the local copy of the peer's records may be attempted. It is `false` from
     /// a failed request until the next retry.
@@ -83,6 +86,7 @@ impl PeerRecords {
             list: ListState::Incomplete,
             relist: None,
             interruption: None,
+            backlog: Backlog::default(),
             needs_full_sync: true,
             can_write: true,
             reported_changes: 0,
@@ -164,12 +168,30 @@ impl PeerRecords {
         }
     }
 
+    fn measure_delay(&mut self, event: &FeedEvent, now: Instant) {
+        // A listing also delivers records that were written long ago.
+        if self.is_listing() {
+            return;
+        }
+
+        match event {
+            FeedEvent::Upsert(record) => self.backlog.note_change(record.mod_revision, now),
+            FeedEvent::Delete { revision, .. } => self.backlog.note_change(*revision, now),
+            FeedEvent::Progress { revision } => self.backlog.note_progress(*revision, now),
+            _ => {}
+        }
+    }
+
     /// Returns [`Phase::Synced`] if the records in memory are current, and otherwise what they are
     /// waiting for. A store may answer probes long before an interrupted watch recovers.
     pub(super) fn phase(&self) -> Phase {
         let waiting_for = match &self.interruption {
             Some(error) => format!("the changes of its records: {error}"),
             None if self.is_listing() => "the list of its records".to_owned(),
+            None if self.backlog.is_late() => format!(
+                "the changes of its records, which arrive more than {} s late; check the bandwidth between the clusters",
+                MAX_DELAY.as_secs()
+            ),
             None => return Phase::Synced,
         };
         Phase::Syncing { waiting_for }
@@ -218,12 +240,14 @@ impl PeerRecords {
         &mut self,
         first: FeedEvent,
         feed: &mut Feed,
+        now: Instant,
     ) -> Result<(), TooManyRecords> {
         let mut next = Some(first);
         while let Some(event) = next {
             if let FeedEvent::TooManyKeys { limit } = event {
                 return Err(TooManyRecords { limit });
             }
+            self.measure_delay(&event, now);
             self.apply(event);
 
             if self.pending.len() >= MAX_BATCH_LEN {
