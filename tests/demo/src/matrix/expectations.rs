@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::clients::Backend::{self, A, B, C};
 use super::clients::{Client, Frontend, Lifetime, Policy};
 use super::faults::Fault;
-use super::relist;
+use super::slow_store;
 
 /// From this time on, connection retries and health probes hide a fault.
 const RETRY_DEADLINE: Duration = Duration::from_secs(2);
@@ -92,7 +92,8 @@ pub(super) fn expectation(fault: Fault, client: Client, lifetime: Lifetime) -> E
         Lifetime::Pinned => of_pinned_connections(fault, client),
         // Open UDP sessions stay with a backend that new connections avoid.
         Lifetime::Pooled
-            if matches!(fault, Fault::Drain | Fault::LongRelist) && client.protocol.is_udp() =>
+            if matches!(fault, Fault::Drain | Fault::LongRelist | Fault::Backlog)
+                && client.protocol.is_udp() =>
         {
             Expectation::Unaffected
         }
@@ -201,7 +202,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             backend: B,
             reason: "That is the purpose of a drain.",
         },
-        Fault::LongRelist => Expectation::Avoids {
+        Fault::LongRelist | Fault::Backlog => Expectation::Avoids {
             backend: B,
             reason: "Clients prefer clusters whose records are current.",
         },
@@ -396,6 +397,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::RemovedAddresses
         | Fault::NewMacAddress
         | Fault::LongRelist
+        | Fault::Backlog
         | Fault::Drain
         | Fault::LabelChange
         | Fault::AgentUpgrade
@@ -464,7 +466,8 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
         }
         Fault::ExhaustedMemory => node_problem(&["namespace aaa", "memory quota"], &[]),
         Fault::ManyExports => node_problem(&["aaa/export-", "ServiceExports", "budget"], &[]),
-        Fault::LongRelist => node_problem(relist::STATUS_WORDS, &[]),
+        Fault::LongRelist => node_problem(slow_store::RELIST_WORDS, &[]),
+        Fault::Backlog => node_problem(slow_store::BACKLOG_WORDS, &[]),
         Fault::FifthUplink => node_problem(&["b1", "maximum number of uplinks"], &[]),
         Fault::UnnumberedInterface => node_problem(&["b1", "unnumbered", "has no address"], &[]),
         Fault::OversizedService => node_problem(&["aaa/huge", "backend addresses"], &[]),

@@ -14,7 +14,7 @@ use rustix::process::{Signal, kill_process};
 use super::clients::{Backend, Client};
 use super::manifests::{ADMIN_LABELS, CLIENT_LABELS};
 use super::scene::{AGENT, CLIENT_NODE, PROXY, ROUTER, Scene, Setup, WIREGUARD};
-use super::{filters, interfaces, machine, quota, relist, spillover, tenant};
+use super::{filters, interfaces, machine, quota, slow_store, spillover, tenant};
 use crate::bond::move_node_to_bond;
 use crate::fair_queues::check_fair_queue_repair;
 use crate::layer7::start_successor;
@@ -86,6 +86,8 @@ pub enum Fault {
     MaglevSpillover,
     /// Cluster a has lost the watch history of cluster b, and needs minutes to list its records again over a slow link
     LongRelist,
+    /// Another namespace in cluster b creates services faster than a slow link can carry them to cluster a
+    Backlog,
     /// While cluster a cannot read the store of cluster b, a pod of another namespace gets the address of b's backend. It receives no packet
     ReusedAddress,
     /// The same, but the node in cluster b also loses the files that say which addresses it has used
@@ -250,7 +252,8 @@ impl Fault {
                 scene.maglev_flows = spillover::start(scene)?;
                 Self::CutOffCluster.inject(scene)?;
             }
-            Self::LongRelist => relist::start(scene)?,
+            Self::LongRelist => slow_store::start_relist(scene)?,
+            Self::Backlog => slow_store::start_backlog(scene)?,
             Self::ReusedAddress | Self::ForgottenAddress => {
                 tenant::delete_backend_unnoticed(scene)?;
                 if self == Self::ForgottenAddress {
@@ -381,8 +384,12 @@ impl Fault {
                 spillover::check_flows(scene, &scene.maglev_flows)?;
                 return Ok(Aftermath::NeedsNewLab);
             }
+            Self::Backlog => {
+                slow_store::end_backlog(scene)?;
+                return Ok(Aftermath::NeedsNewLab);
+            }
             Self::LongRelist => {
-                relist::wait_until_finished(scene)?;
+                slow_store::wait_for_relist(scene)?;
                 return Ok(Aftermath::NeedsNewLab);
             }
             Self::BondUplink | Self::VlanUplink => {

@@ -1,4 +1,6 @@
-//! Cluster a has to list all records of cluster b again, over a slow link.
+//! Cluster a reads the store of cluster b over a slow link.
+
+use std::ops::Range;
 
 use anyhow::{Context as _, Result, ensure};
 use landbridge_lab::{WAIT_TIMEOUT, try_wait_until};
@@ -10,34 +12,43 @@ use super::tenant::{self, NAMESPACE};
 use super::{agreement, manifests};
 
 /// The words with which `status` reports the unfinished listing.
-pub(super) const STATUS_WORDS: &[&str] = &["cluster b is syncing", "the list of its records"];
+pub(super) const RELIST_WORDS: &[&str] = &["cluster b is syncing", "the list of its records"];
+/// The words with which `status` reports changes that arrive late.
+pub(super) const BACKLOG_WORDS: &[&str] = &["cluster b is syncing", "the changes of its records"];
+
+/// The key with which cluster a tells its agents that the records of cluster b are outdated.
+const STALE_PEER_KEY: &str = "landbridge/local/stale-peers/b";
 
 /// The bandwidth from the store of cluster b to cluster a. A page of the default size takes far longer than the request timeout.
 const STORE_BANDWIDTH: &str = "128kbit";
 /// With about 4 kB for each service, the listing takes three minutes. The fault cannot last longer than that.
 const SERVICE_COUNT: usize = 700;
+/// This many services take about 21 s. A watch gives up after 25 s. The delay has to exceed 10 s as measured from the next probe,
+/// which can itself wait for 6 s behind the burst.
+const BURST_SERVICES: usize = 68;
 const LABELS_PER_SERVICE: usize = 30;
 
 /// Makes cluster a lose its watch on the store of cluster b, and waits until it has begun to list the records again.
-pub(super) fn start(scene: &Scene) -> Result<()> {
+pub(super) fn start_relist(scene: &Scene) -> Result<()> {
     tenant::change_store_blackhole(scene, "add")?;
 
-    let services: Vec<_> = (0..SERVICE_COUNT).map(large_service).collect();
-    scene
-        .cluster(Backend::B)
-        .apply("large-services", &manifests::file(&services))?;
-    let revision = wait_for_services(scene, Backend::B, "state")?;
+    let revision = create_services(scene, 0..SERVICE_COUNT)?;
     etcdctl(scene, Backend::B, &format!("compact {revision}"))?;
-    wait_for_keys(scene, Backend::A, "landbridge/local/stale-peers/b", 1)?;
+    wait_until_stale(scene)?;
 
     limit_store_bandwidth(scene)?;
     tenant::change_store_blackhole(scene, "delete")?;
 
-    let what = "cluster a to list the records of cluster b";
+    wait_for_status(scene, RELIST_WORDS)
+}
+
+/// Waits until a line of `status` has all these words.
+fn wait_for_status(scene: &Scene, words: &[&str]) -> Result<()> {
+    let what = "status to report that cluster b is syncing";
     Ok(try_wait_until(what, WAIT_TIMEOUT, || -> Result<()> {
         let lines = agreement::status_lines(&scene.status()?);
         ensure!(
-            agreement::has_line_with(&lines, STATUS_WORDS),
+            agreement::has_line_with(&lines, words),
             "status says {lines:?}"
         );
         Ok(())
@@ -45,8 +56,49 @@ pub(super) fn start(scene: &Scene) -> Result<()> {
 }
 
 /// Checks that the listing delivers all services, although the link stays slow.
-pub(super) fn wait_until_finished(scene: &Scene) -> Result<()> {
-    wait_for_services(scene, Backend::A, "cache").map(drop)
+pub(super) fn wait_for_relist(scene: &Scene) -> Result<()> {
+    wait_for_services(scene, Backend::A, "cache", SERVICE_COUNT).map(drop)
+}
+
+/// Creates services in cluster b faster than the link can carry them, and waits until cluster a has noticed that it is behind.
+pub(super) fn start_backlog(scene: &Scene) -> Result<()> {
+    limit_store_bandwidth(scene)?;
+
+    // A first change restarts the watch's idle timer, so that the burst arrives before the watch times out.
+    create_services(scene, 0..1)?;
+    wait_for_services(scene, Backend::A, "cache", 1)?;
+    create_services(scene, 1..BURST_SERVICES)?;
+    wait_for_status(scene, &["cluster b is syncing", "s late"])?;
+
+    create_services(scene, BURST_SERVICES..SERVICE_COUNT)?;
+    wait_until_stale(scene)?;
+    wait_for_status(scene, BACKLOG_WORDS)
+}
+
+/// Lifts the bandwidth limit, and checks that cluster a catches up and no longer avoids cluster b.
+pub(super) fn end_backlog(scene: &Scene) -> Result<()> {
+    let interface = interface_to_cluster_a(scene)?;
+    let router = scene.lab.host(ROUTER)?;
+    router.shell(&format!("tc qdisc delete dev {interface} root"))?;
+
+    wait_for_services(scene, Backend::A, "cache", SERVICE_COUNT)?;
+    wait_for_keys(scene, Backend::A, STALE_PEER_KEY, 0).map(drop)
+}
+
+/// Waits until cluster a has told its agents to avoid cluster b.
+fn wait_until_stale(scene: &Scene) -> Result<()> {
+    wait_for_keys(scene, Backend::A, STALE_PEER_KEY, 1).map(drop)
+}
+
+/// Creates the next large services in cluster b. Returns the revision of its store once they are published.
+fn create_services(scene: &Scene, numbers: Range<usize>) -> Result<u64> {
+    let total_count = numbers.end;
+    let services: Vec<_> = numbers.map(large_service).collect();
+    scene
+        .cluster(Backend::B)
+        .apply(&format!("large-{total_count}"), &manifests::file(&services))?;
+
+    wait_for_services(scene, Backend::B, "state", total_count)
 }
 
 /// Returns a global service with many long labels, which are part of its record.
@@ -68,10 +120,10 @@ fn large_service(number: usize) -> Value {
     })
 }
 
-/// Waits until a store has all large services in its `state` or its `cache`. Returns the store's revision.
-fn wait_for_services(scene: &Scene, cluster: Backend, area: &str) -> Result<u64> {
+/// Waits until a store has `count` large services in its `state` or its `cache`. Returns the store's revision.
+fn wait_for_services(scene: &Scene, cluster: Backend, area: &str, count: usize) -> Result<u64> {
     let prefix = format!("cilium/{area}/services/v1/b/{NAMESPACE}/");
-    wait_for_keys(scene, cluster, &prefix, SERVICE_COUNT)
+    wait_for_keys(scene, cluster, &prefix, count)
 }
 
 /// Waits until a store has `count` keys with a prefix. Returns the store's revision.
@@ -84,7 +136,8 @@ fn wait_for_keys(scene: &Scene, cluster: Backend, prefix: &str, count: usize) ->
         2 * WAIT_TIMEOUT,
         || -> Result<u64> {
             let response: Value = serde_json::from_str(&etcdctl(scene, cluster, &request)?)?;
-            ensure!(response["count"] == count, "the response is {response}");
+            let found_count = response["count"].as_u64().unwrap_or_default();
+            ensure!(found_count == count as u64, "the response is {response}");
 
             let revision = response["header"]["revision"].as_u64();
             revision.context("the response has no revision")
