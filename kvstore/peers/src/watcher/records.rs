@@ -169,12 +169,11 @@ impl PeerRecords {
     }
 
     fn measure_delay(&mut self, event: &FeedEvent, now: Instant) {
-        // A listing also delivers records that were written long ago.
-        if self.is_listing() {
-            return;
-        }
-
         match event {
+            // A listing has the revision of its first page, so a long one is already outdated.
+            FeedEvent::Synced { revision } => self.backlog.note_progress(*revision, now),
+            // A listing also delivers records that were written long ago.
+            _ if self.is_listing() => {}
             FeedEvent::Upsert(record) => self.backlog.note_change(record.mod_revision, now),
             FeedEvent::Delete { revision, .. } => self.backlog.note_change(*revision, now),
             FeedEvent::Progress { revision } => self.backlog.note_progress(*revision, now),
@@ -326,6 +325,35 @@ mod tests {
 
             assert_eq!(records.phase() == Phase::Synced, is_current, "{step}");
             assert_eq!(records.revision, revision, "{step}");
+        }
+    }
+
+    #[test]
+    fn a_long_listing_is_not_current_until_the_watch_has_caught_up() {
+        // Each case has the revision that a probe sees when the listing of revision 3 begins, the
+        // duration of the listing, and whether the copy is current at its end.
+        let cases = [
+            (3, 2 * MAX_DELAY, true),
+            (9, MAX_DELAY / 2, true),
+            (9, 2 * MAX_DELAY, false),
+        ];
+
+        for (probed_revision, duration, is_current) in cases {
+            let mut records = PeerRecords::new(lyon(), EndpointSlicesExportMode::ServicesOnly);
+            let started = Instant::now();
+            records.backlog.note_probe(probed_revision, started);
+
+            let mut is_current_after = |event| {
+                records.measure_delay(&event, started + duration);
+                records.apply(event);
+                records.phase() == Phase::Synced
+            };
+            assert_eq!(
+                is_current_after(FeedEvent::Synced { revision: 3 }),
+                is_current,
+                "revision {probed_revision}, {duration:?}"
+            );
+            assert!(is_current_after(FeedEvent::Progress { revision: 9 }));
         }
     }
 
