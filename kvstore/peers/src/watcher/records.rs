@@ -185,10 +185,11 @@ impl PeerRecords {
     /// waiting for. A store may answer probes long before an interrupted watch recovers.
     pub(super) fn phase(&self) -> Phase {
         let waiting_for = match &self.interruption {
-            Some(error) => format!("the changes of its records: {error}"),
+            Some(error) => format!("updates to its records: {error}"),
             None if self.is_listing() => "the list of its records".to_owned(),
             None if self.backlog.is_late() => format!(
-                "the changes of its records, which arrive more than {} s late; check the bandwidth between the clusters",
+                "updates to its records, which are more than {} s late; check the bandwidth between the clusters, \
+                 and the load in this cluster",
                 MAX_DELAY.as_secs()
             ),
             None => return Phase::Synced,

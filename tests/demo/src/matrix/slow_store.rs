@@ -14,7 +14,7 @@ use super::{agreement, manifests};
 /// The words with which `status` reports the unfinished listing.
 pub(super) const RELIST_WORDS: &[&str] = &["cluster b is syncing", "the list of its records"];
 /// The words with which `status` reports changes that arrive late.
-pub(super) const BACKLOG_WORDS: &[&str] = &["cluster b is syncing", "the changes of its records"];
+pub(super) const BACKLOG_WORDS: &[&str] = &["cluster b is syncing", "updates to its records"];
 
 /// The key with which cluster a tells its agents that the records of cluster b are outdated.
 const STALE_PEER_KEY: &str = "landbridge/local/stale-peers/b";
