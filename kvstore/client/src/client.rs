@@ -529,11 +529,16 @@ impl KvClient {
     /// there are more than `max_keys` keys, or if their total length exceeds `max_keys` times 256
     /// bytes.
     ///
-    /// The watch requests a progress notification after being idle for `silence`. A longer
-    /// `silence` means fewer requests but slower detection of a stalled watch. It does not delay
+    /// The watch requests a progress notification after being idle for `progress_interval`. A
+    /// longer interval means fewer requests but slower detection of a stalled watch. It does not delay
     /// the detection of a broken connection.
-    pub fn feed_with_limit(&self, prefix: &str, max_keys: usize, silence: Duration) -> Feed {
-        feed::start(self.clone(), prefix, silence, max_keys)
+    pub fn feed_with_limit(
+        &self,
+        prefix: &str,
+        max_keys: usize,
+        progress_interval: Duration,
+    ) -> Feed {
+        feed::start(self.clone(), prefix, progress_interval, max_keys)
     }
 
     /// Lists and watches the keys with `prefix`, and sends

@@ -109,8 +109,13 @@ impl Feed {
 pub(crate) const SILENCE: Duration = Duration::from_secs(15);
 
 /// Spawns the task that lists and watches `prefix`. The task requests a progress notification after
-/// being idle for `silence`, and ends if the prefix has more than `max_keys` keys.
-pub(crate) fn start(client: KvClient, prefix: &str, silence: Duration, max_keys: usize) -> Feed {
+/// being idle for `progress_interval`, and ends if the prefix has more than `max_keys` keys.
+pub(crate) fn start(
+    client: KvClient,
+    prefix: &str,
+    progress_interval: Duration,
+    max_keys: usize,
+) -> Feed {
     let (sender, events) = mpsc::channel(QUEUE_LEN);
     let rng = client.requests().connections.fork_rng();
     let range = KeyRange::of_prefix(prefix);
@@ -118,7 +123,7 @@ pub(crate) fn start(client: KvClient, prefix: &str, silence: Duration, max_keys:
         client,
         prefix: prefix.to_owned(),
         range,
-        silence,
+        progress_interval,
         max_keys,
     };
     let task = source
@@ -135,8 +140,16 @@ struct Source {
     client: KvClient,
     prefix: String,
     range: KeyRange,
-    silence: Duration,
+    progress_interval: Duration,
     max_keys: usize,
+}
+
+/// What one read from the store passes on to the next.
+#[derive(Default)]
+struct ReadState {
+    watch: Option<Watch>,
+    page_limit: PageLimit,
+    catch_up_timeout: CatchUpTimeout,
 }
 
 impl Source {
@@ -147,19 +160,11 @@ impl Source {
     async fn run(self, events: mpsc::Sender<FeedEvent>, mut rng: Rng) {
         let prefix = &self.prefix;
         let mut state = FeedState::new(self.max_keys);
-        let mut watch = None;
-        let mut page_limit = PageLimit::default();
-        let mut catch_up_timeout = CatchUpTimeout::default();
+        let mut reads = ReadState::default();
         let mut queued_bytes = 0;
 
         loop {
-            let read = self.act(
-                state.step(),
-                &mut watch,
-                &mut page_limit,
-                &mut catch_up_timeout,
-            );
-            let input = match read.await {
+            let input = match self.read(state.step(), &mut reads).await {
                 Ok(input) => input,
                 Err(ClientError::RevisionGone { .. }) => Input::Compacted,
                 Err(error) => Input::Failed(error),
@@ -176,12 +181,12 @@ impl Source {
             }
 
             // Close the watch if it has ended, or if the state machine has gone back to listing.
-            let needs_relist = watch.is_some() && matches!(state.step(), Step::List(_));
+            let needs_relist = reads.watch.is_some() && matches!(state.step(), Step::List(_));
             if needs_relist {
                 info!(prefix, "watch history is lost, listing again");
             }
             if ends_watch || needs_relist {
-                watch = None;
+                reads.watch = None;
             }
 
             let step_failed = state.failures() > previous_failures;
@@ -193,20 +198,20 @@ impl Source {
 
     /// Performs one read from the store: the next page of the key listing, or the next watch
     /// message. Opens the watch if necessary.
-    async fn act(
-        &self,
-        step: Step,
-        watch: &mut Option<Watch>,
-        page_limit: &mut PageLimit,
-        catch_up_timeout: &mut CatchUpTimeout,
-    ) -> Result<Input, ClientError> {
+    async fn read(&self, step: Step, reads: &mut ReadState) -> Result<Input, ClientError> {
         let Self {
             client,
             prefix,
             range,
-            silence,
+            progress_interval,
             ..
         } = self;
+        let ReadState {
+            watch,
+            page_limit,
+            catch_up_timeout,
+        } = reads;
+
         let start_revision = match step {
             Step::List(position) => {
                 return Ok(Input::Page(
@@ -219,7 +224,14 @@ impl Source {
         let open_watch = match watch {
             Some(open_watch) => open_watch,
             None => watch.insert(
-                Watch::open(client.requests(), prefix, range, start_revision, *silence).await?,
+                Watch::open(
+                    client.requests(),
+                    prefix,
+                    range,
+                    start_revision,
+                    *progress_interval,
+                )
+                .await?,
             ),
         };
 

@@ -6,8 +6,9 @@ use landbridge_lab::{Host, WAIT_TIMEOUT, try_wait_until};
 /// The route from node a1 to the pods of node a2.
 const ROUTE: &str = "10.1.2.0/24";
 
-/// Deletes the qdiscs of the uplink and the WireGuard interface of node a1, and checks that the agent restores them with its next
-/// network repair instead of its periodic audit. A deleted route shows when a repair has run.
+/// Deletes the qdiscs of the uplink and the WireGuard interface of node a1, and checks that the
+/// agent restores them with its next network repair instead of its periodic audit. A deleted route
+/// shows when a repair has run.
 ///
 /// # Errors
 /// If an interface has no `fq` qdisc to begin with, or the repair does not restore it.

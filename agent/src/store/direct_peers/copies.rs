@@ -78,7 +78,7 @@ struct PeerCopy {
     /// The keys whose latest change came from the apiserver's cache, and has not been sent to the
     /// reconciler yet.
     held: BTreeSet<String>,
-    /// Which source is ahead, since the direct read began.
+    /// Tracks which source is ahead. Each complete list resets it.
     lead: Lead,
 }
 

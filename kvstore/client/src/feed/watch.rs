@@ -53,15 +53,16 @@ pub(crate) struct Watch {
     connection: Arc<Connection>,
     prefix: String,
     range: KeyRange,
-    /// How long to wait for a watch message before requesting a progress notification.
-    quiet_time: Duration,
+    /// Whether the watch has received a progress notification.
+    has_caught_up: bool,
     /// How long the watch may be idle before it requests a progress notification. A shorter delay
     /// applies until the watch has caught up.
-    silence: Duration,
+    progress_interval: Duration,
 }
 
 impl Watch {
-    /// Watches `prefix`, starting with revision `from`. Requests progress after `silence` without messages.
+    /// Watches `prefix`, starting with revision `from`. Requests a progress notification after being
+    /// idle for `progress_interval`.
     ///
     /// # Errors
     /// [`ClientError`] if there is no connection or no response within the request timeout.
@@ -70,7 +71,7 @@ impl Watch {
         prefix: &str,
         range: &KeyRange,
         from: i64,
-        silence: Duration,
+        progress_interval: Duration,
     ) -> Result<Self, ClientError> {
         // Start the watch one revision early, because revision `from` may not exist yet. Our store
         // and newer etcd versions ignore progress requests for a watch that starts at a future
@@ -99,8 +100,8 @@ impl Watch {
             connection,
             prefix: prefix.to_owned(),
             range: range.clone(),
-            quiet_time: FIRST_PROGRESS_REQUEST,
-            silence,
+            has_caught_up: false,
+            progress_interval,
         })
     }
 
@@ -133,7 +134,7 @@ impl Watch {
                 // quickly learns that the watch has caught up after a reconnect. Return to the
                 // normal interval after the first notification.
                 if matches!(input, Input::Progress { .. }) {
-                    self.quiet_time = self.silence;
+                    self.has_caught_up = true;
                     *catch_up_timeout = CatchUpTimeout::default();
                 }
                 Ok(input)
@@ -159,8 +160,10 @@ impl Watch {
         loop {
             let quiet_time = if first_progress_request.is_some() {
                 PROGRESS_REQUEST_INTERVAL
+            } else if self.has_caught_up {
+                self.progress_interval
             } else {
-                self.quiet_time
+                FIRST_PROGRESS_REQUEST
             };
             match timeout(quiet_time, self.responses.message()).await {
                 Ok(Ok(Some(response))) => return Ok(response),
