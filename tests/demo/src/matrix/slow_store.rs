@@ -23,9 +23,10 @@ const STALE_PEER_KEY: &str = "landbridge/local/stale-peers/b";
 const STORE_BANDWIDTH: &str = "128kbit";
 /// With about 4 kB for each service, the listing takes three minutes. The fault cannot last longer than that.
 const SERVICE_COUNT: usize = 700;
-/// This many services take about 21 s. A watch gives up after 25 s. The delay has to exceed 10 s as measured from the next probe,
-/// which can itself wait for 6 s behind the burst.
-const BURST_SERVICES: usize = 68;
+/// A batch of this many services takes about 3 s, so the watch keeps receiving messages and does not time out.
+const BATCH_SERVICES: usize = 10;
+/// The last of this many batches arrives more than 10 s late, even though a probe can itself wait for 6 s behind them.
+const BATCH_COUNT: usize = 12;
 const LABELS_PER_SERVICE: usize = 30;
 
 /// Makes cluster a lose its watch on the store of cluster b, and waits until it has begun to list the records again.
@@ -64,13 +65,15 @@ pub(super) fn wait_for_relist(scene: &Scene) -> Result<()> {
 pub(super) fn start_backlog(scene: &Scene) -> Result<()> {
     limit_store_bandwidth(scene)?;
 
-    // A first change restarts the watch's idle timer, so that the burst arrives before the watch times out.
-    create_services(scene, 0..1)?;
-    wait_for_services(scene, Backend::A, "cache", 1)?;
-    create_services(scene, 1..BURST_SERVICES)?;
+    // A delay shows only when a message arrives, so the services must not all travel in one message.
+    for batch in 0..BATCH_COUNT {
+        let first_number = batch * BATCH_SERVICES;
+        create_services(scene, first_number..first_number + BATCH_SERVICES)?;
+    }
     wait_for_status(scene, &["cluster b is syncing", "s late"])?;
 
-    create_services(scene, BURST_SERVICES..SERVICE_COUNT)?;
+    // The remaining services keep the link busy for minutes.
+    create_services(scene, BATCH_COUNT * BATCH_SERVICES..SERVICE_COUNT)?;
     wait_until_stale(scene)?;
     wait_for_status(scene, BACKLOG_WORDS)
 }
