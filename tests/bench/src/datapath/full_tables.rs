@@ -1,6 +1,8 @@
 //! The rate of new masqueraded connections, if closed ones fill the tables.
 
 use std::net::{SocketAddr, TcpStream};
+use std::ops::Range;
+use std::thread;
 
 use anyhow::{Context, Result, ensure};
 use landbridge_bpf_loader::maps::{Endpoint, PolicySet};
@@ -10,6 +12,10 @@ use super::load::{Mode, client};
 use super::node::{Network, Routing, load_datapath};
 use super::{Scale, median};
 use crate::report::{Goal, Row};
+
+const CLOSED_PORTS: Range<u16> = 10_000..40_000;
+const FILL_THREADS: usize = 4;
+const FILL_ATTEMPTS: usize = 2;
 
 /// A pod whose connections to `server` are masqueraded: the datapath does not know the other node.
 struct Contender {
@@ -39,13 +45,29 @@ impl Contender {
     }
 
     /// Calls ports that refuse, until the table of connections is 90 % full. That of masquerading is smaller.
+    ///
+    /// A closed connection expires after 10 s, and its slot is then reused first. So the calls come
+    /// from several threads, and the table is not read until they could have filled it.
     fn fill(&mut self) -> Result<()> {
         let size = MapSizes::default().connections as usize;
-        let (pod, server) = (self.network.lab.host("a1p1")?, self.server.ip());
-        for _ in 0..20 {
+        let pod = self.network.lab.host("a1p1")?;
+        let server = self.server.ip();
+        let call_closed_ports = || {
+            for port in CLOSED_PORTS.cycle().take(2 * size / FILL_THREADS) {
+                drop(TcpStream::connect((server, port)));
+            }
+        };
+
+        for _ in 0..FILL_ATTEMPTS {
+            // The threads inherit the pod's network namespace.
             pod.inside(|| {
-                (10_000..40_000).for_each(|port| drop(TcpStream::connect((server, port))));
+                thread::scope(|scope| {
+                    for _ in 0..FILL_THREADS {
+                        scope.spawn(call_closed_ports);
+                    }
+                });
             })?;
+
             if self.datapath.connections().entries()?.len() >= size / 10 * 9 {
                 ensure!(
                     !self.datapath.masquerade().entries()?.is_empty(),
@@ -54,7 +76,7 @@ impl Contender {
                 return Ok(());
             }
         }
-        anyhow::bail!("the table of connections does not fill")
+        anyhow::bail!("closed connections expire faster than this machine opens new ones")
     }
 
     fn rate(&self, scale: Scale) -> Result<f64> {
