@@ -188,6 +188,16 @@ impl TlsVersions {
         self.oldest == TlsVersion::V1_2
     }
 
+    /// Whether a handshake is possible if TLS 1.2 is limited to `cipher_suites`. An empty list
+    /// allows all suites, and the list never limits TLS 1.3.
+    pub fn can_use(self, cipher_suites: &[CipherSuite]) -> bool {
+        let lists_a_suite_of_1_2 = ALL_CIPHER_SUITES
+            .iter()
+            .any(|suite| suite.tls13().is_none() && cipher_suites.contains(&suite.suite()));
+
+        self.newest == TlsVersion::V1_3 || cipher_suites.is_empty() || lists_a_suite_of_1_2
+    }
+
     pub(crate) fn supported(self) -> Vec<&'static SupportedProtocolVersion> {
         let versions = [
             (TlsVersion::V1_3, &version::TLS13),

@@ -80,6 +80,10 @@ fn inconsistent_flags_are_refused() {
             "only TLS1.3 is enabled",
         ),
         (
+            "--cert-file a --key-file b --tls-max-version TLS1.2 --cipher-suites TLS_AES_128_GCM_SHA256",
+            "lists only suites of TLS 1.3",
+        ),
+        (
             "--initial-cluster-state existing",
             "needs --initial-cluster",
         ),

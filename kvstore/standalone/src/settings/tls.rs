@@ -262,6 +262,11 @@ fn server(
         "--cipher-suites cannot be configured when only TLS1.3 is enabled: leave it out"
     );
     let cipher_suites = parse_cipher_suites(suites).context("--cipher-suites")?;
+    ensure!(
+        versions.can_use(&cipher_suites),
+        "--cipher-suites lists only suites of TLS 1.3, but --tls-max-version is TLS1.2: \
+         add a suite of TLS 1.2, or allow TLS1.3"
+    );
 
     let CertificateFiles { certificate, key } = files;
     Ok(ServerTls {
