@@ -30,7 +30,8 @@ use tracing::warn;
 
 /// The maximum number of crash records to keep. Older records are deleted.
 const MAX_RECORDS: usize = 200;
-/// Maximum size of the marker file, which identifies the active process with only three numbers.
+/// Maximum size of the marker file. It only holds the PID namespace, the PID and the start time of
+/// the active process.
 const MAX_MARKER_BYTES: u64 = 128;
 
 /// The crash records of one program on a node.
@@ -118,7 +119,8 @@ impl CrashLog {
         }
     }
 
-    /// Kills the processes in the caller's PID namespace that still hang. An error is only logged.
+    /// Kills the instances of the program that the agent has recorded as unresponsive, if they are
+    /// still running in the caller's PID namespace. An error is only logged.
     pub fn kill_hanging_processes(&self) {
         let folder = self.folder.display();
         let pids = match self.hanging_processes() {

@@ -127,8 +127,8 @@ fn candidate_key() -> String {
         .to_string()
 }
 
-/// Creates or deletes the key that announces this replica as a candidate for the publisher lock. A
-/// key that another replica holds is left alone.
+/// Claims or releases the candidate key, with which a replica announces that it is ready to take the
+/// publisher lock. All replicas share this key, so it is left alone while another replica holds it.
 async fn update_candidate(
     client: &KvClient,
     holder: &str,

@@ -58,10 +58,10 @@ pub(crate) async fn place_replicas(
 
             if settings.etcd.is_some() {
                 // With an external etcd, the replicas store no data themselves.
-                *replicas = Box::pin(placement.prepare_without_data()).await;
+                *replicas = Box::pin(placement.prepare_with_external_etcd()).await;
                 tasks.spawn_cancellable(
                     "placement of the replicas",
-                    Box::pin(placement.follow_without_data(store_receiver, replicas_sender)),
+                    Box::pin(placement.follow_with_external_etcd(store_receiver, replicas_sender)),
                 );
             } else {
                 *replicas = Box::pin(placement.prepare()).await?;

@@ -38,8 +38,7 @@ pub struct BackendHealth {
 
 impl BackendHealth {
     /// Opens the backend health maps. This must run before [`DatapathMaps`](crate::DatapathMaps)
-    /// removes its maps from the loaded BPF object, because the connection table is needed here
-    /// too.
+    /// takes ownership of the connection table, because this function opens that table too.
     pub(crate) fn take(object: &mut Ebpf, sizes: &MapSizes) -> Result<Self, DatapathError> {
         Ok(Self {
             stats: HashMap::try_from(take(object, CONNECT_STATS)?)
@@ -103,7 +102,8 @@ impl BackendHealth {
     /// Replaces all allowances. An allowance is the number of new connections that a backend may
     /// receive, and expires after `lifetime`.
     ///
-    /// A UDP backend with an allowance of 0 also loses its existing flows.
+    /// A UDP backend with an allowance of 0 also loses its existing flows. Connections that were
+    /// opened since [`Self::begin_recount`] are subtracted, because the caller's count may lack them.
     ///
     /// # Errors
     /// [`MapError::Full`] if there are more than [`BACKEND_KEYS_LEN`] allowances, or

@@ -39,8 +39,8 @@ macro_rules! config {
 macro_rules! address {
     ($field:ident) => {{
         let config: *const NodeConfig = (&raw const CONFIG).cast();
-        // SAFETY: the pointer refers to the `CONFIG` static, and an address is aligned like its
-        // words.
+        // SAFETY: the pointer refers to the `CONFIG` static, and `Address` has the size and the
+        // alignment of `[u32; 4]`.
         Address::from_words(unsafe {
             (&raw const (*config).$field)
                 .cast::<[u32; 4]>()

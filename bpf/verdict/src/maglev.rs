@@ -58,8 +58,9 @@ pub struct Permutation {
     next: u32,
     step: u32,
     weight: u32,
-    /// The credit with which the backend pays for table slots. In each round of filling the table,
-    /// the backend earns its own weight, and a slot costs the largest weight of all backends.
+    /// An accumulator that gives the backend table slots in proportion to its weight. Each round of
+    /// filling the table adds the backend's weight, and taking a slot subtracts the largest weight
+    /// of all backends.
     credit: u32,
 }
 

@@ -1,4 +1,4 @@
-//! `clusterctl services`: lists and operates services that span clusters.
+//! `clusterctl services`: lists the services that span clusters, shares them, and sets their weights.
 
 mod at_risk;
 pub(crate) mod health;

@@ -24,8 +24,8 @@ use super::admission::underlay_addresses;
 /// How long a peer keeps an address after withdrawing it: long enough to install and reboot a node.
 const HOLD_TIME: Duration = Duration::from_mins(10);
 
-/// Maximum number of withdrawn addresses held per peer. The limit stops a peer from exhausting
-/// memory by changing its addresses all the time.
+/// Maximum number of withdrawn addresses that stay reserved for one peer during [`HOLD_TIME`]. The
+/// limit stops a peer from exhausting memory by changing its addresses all the time.
 const MAX_WITHDRAWN: usize = 10_000;
 
 /// Maps each node IP to the peer cluster that owns it.

@@ -26,8 +26,8 @@ const REVISION_MODE_INTERVAL: Duration = Duration::from_mins(5);
 /// How much history is kept; etcd's `--auto-compaction-mode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompactionMode {
-    /// Keeps the changes of this retention period. Between compactions, the history grows by up to
-    /// one more hour, or by one more period if that is shorter. [`Duration::MAX`] keeps everything.
+    /// Keeps at least this much history. Compaction runs once per retention period, but at least
+    /// once an hour. [`Duration::MAX`] keeps everything.
     Periodic(Duration),
     /// Keeps this many revisions before the current revision, plus the revisions of the last five
     /// minutes. A value of 0 or less keeps everything.

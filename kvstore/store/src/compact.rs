@@ -30,8 +30,8 @@ pub(crate) struct Sweep {
 }
 
 impl Sweep {
-    /// Creates the removal state for a store that is compacted to revision `compacted` and has no
-    /// compacted versions left in memory.
+    /// Creates a sweep that has no work to do, for a store that has already freed all versions that
+    /// the compaction to revision `compacted` made obsolete.
     pub(crate) fn new(compacted: i64) -> Self {
         Self {
             next_revision: compacted.max(FIRST_REVISION),

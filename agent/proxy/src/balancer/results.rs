@@ -10,8 +10,8 @@ use landbridge_proxy_contract::results::ResultCounts;
 
 /// The placeholder client IP that represents all external clients, like `BackendKey::OUTSIDE`.
 pub(super) const ALL_EXTERNAL_CLIENTS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
-/// The maximum number of client and backend pairs that have their own connection statistics until
-/// the agent next fetches them. Further clients are counted together.
+/// The maximum number of (client, backend) pairs with separate connection statistics. Beyond this
+/// limit, new clients share one entry per backend. The agent empties the table when it polls.
 const MAX_ENTRIES: usize = 4096;
 
 /// The connection results and server errors per client and backend that the agent has not fetched

@@ -180,7 +180,7 @@ impl Standing {
     }
 
     /// Whether the local pod of the connection was deleted, or replaced by a pod with the same IP.
-    /// Remembers the pod's interface index when it is first known.
+    /// A replacement has another interface index, so the first known index is kept for comparison.
     fn detect_pod_deletion(&mut self, rules: &Rules) -> bool {
         let Some(pods) = &rules.settings.pod_interfaces else {
             return false;

@@ -253,7 +253,11 @@ impl EndpointTable {
         epochs.max().unwrap_or_default()
     }
 
-    /// Fences a new endpoint if another CNI has given it an address that was used on another node.
+    /// Protects a new pod from traffic that is meant for the previous owner of its IP address.
+    ///
+    /// With CNI chaining, the address may have belonged to a pod on another node. The new pod is
+    /// then *fenced*: it exchanges no traffic with a node until that node has learned that the old
+    /// pod is gone.
     pub(super) fn fence_moved_addresses(&mut self, attachment: &Attachment, mesh: &Mesh) {
         let mut has_changed = self.note_other_owners(mesh);
 

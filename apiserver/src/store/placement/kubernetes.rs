@@ -241,7 +241,7 @@ impl Placement {
 
     /// Finds the other replicas at startup when the store is an external etcd. The members
     /// `ConfigMap` then only decides which replica may create the CA.
-    pub(crate) async fn prepare_without_data(&self) -> Replicas {
+    pub(crate) async fn prepare_with_external_etcd(&self) -> Replicas {
         loop {
             match self.read().await {
                 Ok((situation, version)) => {
@@ -266,10 +266,11 @@ impl Placement {
         }
     }
 
-    /// Keeps the members `ConfigMap` up to date when the store is an external etcd, where every
-    /// apiserver pod is a member. Sends the replicas that have a pod to `placed`. Runs until the
-    /// future is dropped.
-    pub(crate) async fn follow_without_data(
+    /// Keeps the members `ConfigMap` up to date when the store is an external etcd. Each apiserver
+    /// pod then runs a proxy to etcd, and `store` lists these proxies as its members.
+    ///
+    /// Sends the replicas that have a pod to `placed`. Runs until the future is dropped.
+    pub(crate) async fn follow_with_external_etcd(
         self,
         store: watch::Receiver<Option<StoreMembers>>,
         placed: watch::Sender<Vec<Replica>>,

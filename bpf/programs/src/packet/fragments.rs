@@ -6,9 +6,10 @@
 //!                  └─► copy, with a mark ─► hook ┈► held_fragment ┈► slow path
 //! ```
 //!
-//! A BPF program cannot create a packet. Instead, a copy of the first fragment is sent to the same
-//! hook and overwritten with a held fragment. Before that, the program makes another copy for the
-//! next held fragment. The slow path checks these packets like all others.
+//! A BPF program cannot create a packet, so it releases a held fragment by cloning the first
+//! fragment, marking the clone, and sending it to the same hook. There, `held_fragment` recognizes
+//! the mark, clones the packet again if more fragments are held, and overwrites the packet with a
+//! held fragment. The result passes the same checks as every other packet.
 
 use core::hint::black_box;
 
