@@ -418,6 +418,7 @@ fn layer4(flow: &Flow) -> Option<Layer4> {
             .and_then(|packet| packet.icmp_type)
             .unwrap_or_default()
             .into(),
+        // The datapath reports only the type of an ICMP message.
         code: 0,
     };
 
