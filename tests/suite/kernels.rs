@@ -164,7 +164,7 @@ mod full {
         }
         mkdir -p /etc/modprobe.d && echo 'install vxlan /bin/false' >/etc/modprobe.d/test.conf
         echo 0 >/proc/sys/net/core/bpf_jit_enable
-        expect 'install its module vxlan' env
+        expect 'install the module vxlan' env
         rm /etc/modprobe.d/test.conf
         expect 'sysctl net.core.bpf_jit_enable=1' env
         ! grep vxlan /run/log || exit 1
