@@ -133,7 +133,7 @@ pub(super) fn all_nodes_move(cluster: &Kubernetes) {
     assert!(
         clusterctl(cluster, "migrate finish")
             .unwrap_err()
-            .contains("is not moved, like 1 more")
+            .contains("and 1 more are not migrated yet")
     );
     migrate(cluster, "node a3");
     let addresses = |node| {

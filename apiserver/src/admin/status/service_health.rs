@@ -93,7 +93,8 @@ pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mu
             let protocol = if *is_udp { " (UDP)" } else { "" };
             let more = match sum.ejected.len() - 1 {
                 0 => String::new(),
-                more => format!(", like {more} more"),
+                1 => ", as is 1 other backend".to_owned(),
+                others => format!(", as are {others} other backends"),
             };
             let text = format!(
                 "service {name}: backend {address}{protocol} in cluster {cluster} {} and is ejected{more}",

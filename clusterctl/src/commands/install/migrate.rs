@@ -519,12 +519,11 @@ impl Cluster {
             .iter()
             .filter(|node| !self.is_done(node, &pods, Network::Landbridge));
         if let [first, others @ ..] = &pending_nodes.map(Node::name_any).collect::<Vec<_>>()[..] {
-            let more = if others.is_empty() {
-                String::new()
-            } else {
-                format!(", like {} more", others.len())
+            let subject = match others.len() {
+                0 => format!("node {first} is"),
+                count => format!("node {first} and {count} more are"),
             };
-            bail!("node {first} is not moved{more}: run clusterctl migrate node --all");
+            bail!("{subject} not migrated yet: run clusterctl migrate node --all");
         }
         print_line(format_args!(
             "{} all pods of all nodes use Landbridge",

@@ -193,7 +193,7 @@ pub(super) fn new_problems(facts: &Facts, values: &Values) -> Vec<String> {
         !values.migration.enabled && facts.installed_layer()["migration"]["enabled"] == true;
     if ends_migration && let Some(node) = facts.nodes.iter().find(|node| !is_moved(node)) {
         new_problems.push(format!(
-            "node {} is not moved, so its pods would have no policies: run clusterctl migrate",
+            "node {} is not migrated yet, so its pods would have no policies: run clusterctl migrate",
             node.name_any()
         ));
     }
@@ -541,7 +541,7 @@ mod tests {
         assert!(
             new_problems(&facts, &values)
                 .concat()
-                .contains("is not moved")
+                .contains("is not migrated yet")
         );
         for node in &mut facts.nodes {
             node.labels_mut()
