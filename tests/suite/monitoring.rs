@@ -201,11 +201,12 @@ impl Prometheus {
     fn expressions(&self) -> Vec<String> {
         let without_limit = |alert: Value| {
             let expression = alert["query"].as_str().unwrap();
-            let limit = [" == ", " > ", " < "]
+            let limit = [" == ", " != ", " > ", " >= ", " < ", " <= "]
                 .iter()
                 .filter_map(|sign| expression.rfind(sign))
-                .max();
-            expression[..limit.unwrap()].to_owned()
+                .max()
+                .unwrap_or_else(|| panic!("the alert `{expression}` has no comparison"));
+            expression[..limit].to_owned()
         };
         let mut expressions: Vec<String> = self.alerts().into_iter().map(without_limit).collect();
         for dashboard in ["mesh", "flows"] {
