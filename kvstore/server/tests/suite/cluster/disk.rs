@@ -16,13 +16,17 @@ use crate::cluster::harness::{Cluster, block_on, put, value};
 const SMALL_DISK: &str = "LANDBRIDGE_TEST_SMALL_DISK";
 
 /// Runs a test in a process of its own, which has a small disk at the path that `test` gets.
+///
+/// Once a test has freed the disk, the member must have room to catch up. The tests write about
+/// 4 MiB, all of which stays in the store's history, and a member can hold an old snapshot, a new
+/// snapshot and the log at the same time.
 fn with_small_disk<T: Future<Output = ()>>(name: &str, test: impl FnOnce(PathBuf) -> T) {
     if let Ok(dir) = env::var(SMALL_DISK) {
         block_on(test(dir.into()));
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let script = "mount -t tmpfs -o size=4m none \"$LANDBRIDGE_TEST_SMALL_DISK\" && exec \"$0\" --exact \"$1\" --nocapture";
+    let script = "mount -t tmpfs -o size=32m none \"$LANDBRIDGE_TEST_SMALL_DISK\" && exec \"$0\" --exact \"$1\" --nocapture";
     let mut command = process::Command::new("unshare");
     command.args(["--user", "--map-root-user", "--mount", "sh", "-c", script]);
     let command = command
