@@ -430,7 +430,7 @@ impl Policies {
         self.update_selected(&subjects);
         let unresolved = self.resolve_peer_addresses(context);
         self.refresh_caches(context);
-        let ranks = self.update_active(&unresolved, context);
+        let ranks = self.admit_policies(&unresolved, context);
 
         // Merge the policies of each group of pods, and assign IDs to the resulting rule sets and
         // their CIDRs. Merging has a budget too, so the cheapest groups go first.
@@ -444,7 +444,7 @@ impl Policies {
 
         let ids: BTreeMap<_, _> = used_sets
             .iter()
-            .map(|(address, rules)| (*address, self.rule_sets.get(rules)))
+            .map(|(pointer, rules)| (*pointer, self.rule_sets.get(rules)))
             .collect();
         let rules_by_subject = merged
             .iter()

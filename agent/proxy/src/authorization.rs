@@ -83,7 +83,7 @@ pub(crate) fn authorize<'a>(
 ) -> Decision<'a> {
     // Deny plaintext if mTLS is required. Policy audit mode needs no exception here, because the
     // rule lookup has already waived mTLS for the peers that audit mode exempts.
-    if access.is_authenticated && security == Security::Plain {
+    if access.requires_mtls && security == Security::Plain {
         return Decision::Deny(Denial::MtlsRequired);
     }
 

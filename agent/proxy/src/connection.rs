@@ -150,7 +150,7 @@ impl Context {
     /// client's node then retries with another backend, which is no longer possible once the
     /// connection is open.
     pub(crate) async fn ready_to_accept(&self, ends: &Intercepted) -> io::Result<()> {
-        if !ends.is_ingress || !self.rules().for_new(ends, &[]).is_authenticated {
+        if !ends.is_ingress || !self.rules().for_new(ends, &[]).requires_mtls {
             return Ok(());
         }
 
@@ -279,7 +279,7 @@ impl Connection {
         if !self.ends().is_ingress {
             return Ok(client);
         }
-        if !self.access().is_authenticated {
+        if !self.access().requires_mtls {
             self.set_link(Link::Plain)?;
             return Ok(client);
         }
@@ -302,7 +302,7 @@ impl Connection {
     /// Returns how to connect to the server that the client has called.
     pub(crate) fn server_hop(&self) -> Hop {
         let ends = self.ends();
-        let method = if !ends.is_ingress && self.access().is_authenticated {
+        let method = if !ends.is_ingress && self.access().requires_mtls {
             DialMethod::WithMtls
         } else {
             DialMethod::AsClient

@@ -106,7 +106,7 @@ impl Authenticator {
 
     /// Whether the policies require mTLS towards a backend that the proxy has selected.
     pub(crate) fn is_required(&self, ends: &Intercepted) -> bool {
-        self.rules.borrow().for_backend(ends).is_authenticated
+        self.rules.borrow().for_backend(ends).requires_mtls
     }
 
     /// Waits briefly if a connection to this backend needs a certificate that the agent has not delivered yet.

@@ -43,7 +43,7 @@ pub(crate) struct Access {
     pub(crate) allows_all: bool,
     pub(crate) is_audited: bool,
     /// Whether the connection between the client's proxy and the server's proxy must use mTLS.
-    pub(crate) is_authenticated: bool,
+    pub(crate) requires_mtls: bool,
     pub(crate) lists: Vec<Arc<List>>,
 }
 
@@ -209,11 +209,11 @@ impl Rules {
         // In audit mode, mTLS is not required of a peer that cannot use it, such as a non-pod peer.
         let is_exempt_from_mtls =
             pod.is_audited && is_plain(direction, packet.peer, packet.client.port());
-        let is_authenticated = allowed.is_authenticated && !is_exempt_from_mtls;
+        let requires_mtls = allowed.requires_mtls && !is_exempt_from_mtls;
         Some(Access {
             allows_all: allowed.everything,
             is_audited: pod.is_audited,
-            is_authenticated,
+            requires_mtls,
             lists,
         })
     }

@@ -70,7 +70,7 @@ enum Step {
     ReportLoss,
     /// The replica creates a new store from the backup, because the listed members are gone. The
     /// set is empty for a new cluster.
-    Found(BTreeSet<String>),
+    CreateStore(BTreeSet<String>),
     Wait,
 }
 
@@ -116,7 +116,7 @@ impl Situation {
             return match (data_generation, has_leader) {
                 (Some(_), _) => Step::Run,
                 (None, true) => Step::Join,
-                (None, false) => Step::Found(BTreeSet::new()),
+                (None, false) => Step::CreateStore(BTreeSet::new()),
             };
         };
 
@@ -125,7 +125,7 @@ impl Situation {
         match self.lost_quorum(own_node) {
             // The store has lost its quorum, so rebuild it from the backup. A replica whose node
             // was deleted must not do this, because it is about to be stopped.
-            Some(gone) if self.nodes.contains_key(own_node) => Step::Found(gone),
+            Some(gone) if self.nodes.contains_key(own_node) => Step::CreateStore(gone),
             None if has_data && (member.is_some() || !has_leader) => Step::Run,
             None if has_leader => Step::Join,
             None if member.is_some_and(|member| !member.has_lost_data) => Step::ReportLoss,
@@ -169,8 +169,8 @@ mod tests {
         }
     }
 
-    fn found(gone: &str) -> Step {
-        Step::Found(gone.chars().map(String::from).collect())
+    fn create_store(gone: &str) -> Step {
+        Step::CreateStore(gone.chars().map(String::from).collect())
     }
 
     #[test]
@@ -180,10 +180,10 @@ mod tests {
             ("aBCd", "AbcD", Step::Wait),
             ("ABCd", "D", Step::Wait),
             ("aBd", "ABD", Step::Wait),
-            ("ad", "AbcD", found("bc")),
-            ("d", "D", found("abc")),
+            ("ad", "AbcD", create_store("bc")),
+            ("d", "D", create_store("abc")),
             // Their pods were evicted.
-            ("abcd", "AD", found("bc")),
+            ("abcd", "AD", create_store("bc")),
             // The leader has replaced them, and not written that yet.
             ("ade", "aDe", Step::Join),
             ("a", "AD", Step::Wait),
@@ -195,7 +195,7 @@ mod tests {
             );
         }
         assert_eq!(situation("aBC", "ABC").step("a", Some("1")), Step::Run);
-        assert_eq!(situation("a", "a").step("a", Some("1")), found("bc"));
+        assert_eq!(situation("a", "a").step("a", Some("1")), create_store("bc"));
     }
 
     #[test]
@@ -224,7 +224,7 @@ mod tests {
                 .has_lost_data = true;
             all_new.step(node, None)
         };
-        assert_eq!([report("a"), report("b")], [Step::Wait, found("ab")]);
+        assert_eq!([report("a"), report("b")], [Step::Wait, create_store("ab")]);
     }
 
     #[test]
@@ -238,7 +238,7 @@ mod tests {
         };
         assert_eq!(
             [step("D", Some("")), step("abD", None), step("AD", None)],
-            [Step::Run, Step::Join, found("")]
+            [Step::Run, Step::Join, create_store("")]
         );
     }
 }

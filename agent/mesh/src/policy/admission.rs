@@ -130,7 +130,7 @@ impl Policies {
     ///
     /// A policy that cannot be decoded, exceeds the budget or does not fit into the policy map
     /// blocks all traffic of its pods, so their other policies do not matter.
-    pub(super) fn update_active(
+    pub(super) fn admit_policies(
         &mut self,
         unresolved: &BTreeSet<NamespacedName>,
         context: &PolicyContext<'_>,

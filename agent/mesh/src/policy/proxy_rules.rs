@@ -120,7 +120,7 @@ pub struct Allowed {
     /// The indexes into [`ProxyRuleSet::lists`] of the L7 rule lists that apply to the connection.
     pub lists: BTreeSet<usize>,
     /// Whether the connection must use mTLS.
-    pub is_authenticated: bool,
+    pub requires_mtls: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -197,18 +197,18 @@ impl ProxyRuleSet {
             });
         }
 
-        let is_authenticated = verdicts & PolicyEntry::AUTHENTICATION != 0;
+        let requires_mtls = verdicts & PolicyEntry::AUTHENTICATION != 0;
         if Decision::of(verdicts) != Decision::Allow {
             // The connection is denied, so no request is allowed.
             return Some(Allowed {
-                is_authenticated,
+                requires_mtls,
                 ..Allowed::default()
             });
         }
         Some(Allowed {
             everything: verdicts & PolicyVerdict::Allow as u8 != 0,
             lists: finder.lists.into_inner(),
-            is_authenticated,
+            requires_mtls,
         })
     }
 

@@ -105,7 +105,7 @@ fn verdict(
         .rule_sets
         .get(&set.0)?
         .find(&lookup, &[], 16)?;
-    Some((allowed.everything, allowed.is_authenticated))
+    Some((allowed.everything, allowed.requires_mtls))
 }
 
 #[test]

@@ -136,7 +136,7 @@ fn every_kind_of_traffic_has_a_decision_in_every_mode() {
         assert_eq!(denial(&open_port, Security::Plain), None, "{case}");
 
         let with_mtls = Access {
-            is_authenticated: true,
+            requires_mtls: true,
             ..access(rules)
         };
         assert_eq!(

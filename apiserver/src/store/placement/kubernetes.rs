@@ -145,14 +145,14 @@ impl Placement {
                 }
                 // Create a new store: immediately if no members were lost, and otherwise only
                 // once the lost members have had time to return.
-                Step::Found(lost_members)
+                Step::CreateStore(lost_members)
                     if lost_members.is_empty() || decided_at.elapsed() >= CONFIRMATION_TIME =>
                 {
                     if self.create_store(&lost_members, version).await? {
                         return Ok(Replicas::after_others(self.own.clone(), Vec::new()));
                     }
                 }
-                Step::Join | Step::Found(_) | Step::Wait => {}
+                Step::Join | Step::CreateStore(_) | Step::Wait => {}
             }
             sleep(START_INTERVAL).await;
         }

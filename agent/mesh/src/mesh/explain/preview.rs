@@ -131,7 +131,7 @@ impl Evaluation<'_> {
             .proxied
             .get(&self.set)
             .and_then(|proxied| proxied.find(&self.lookup, &[], self.identity_bits))
-            .is_some_and(|allowed| allowed.is_authenticated)
+            .is_some_and(|allowed| allowed.requires_mtls)
     }
 
     /// Returns the L7 policies that apply to the observed request if none of them allows it.

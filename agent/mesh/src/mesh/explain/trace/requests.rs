@@ -26,7 +26,7 @@ impl Mesh {
         };
 
         let mut steps = Vec::new();
-        if allowed.is_authenticated && is_allocated(peer) {
+        if allowed.requires_mtls && is_allocated(peer) {
             steps.push(self.mtls_step(endpoint.identity, peer));
         }
         steps.extend(self.request_step(endpoint, set, &allowed, request));
