@@ -433,7 +433,7 @@ impl Policies {
         let ranks = self.admit_policies(&unresolved, context);
 
         // Merge the policies of each group of pods, and assign IDs to the resulting rule sets and
-        // their CIDRs. Merging has a budget too, so the cheapest groups go first.
+        // their CIDRs. The work spent on merging is limited, so the cheapest groups go first.
         let mut cheapest_first: Vec<&Subject> = subjects.keys().collect();
         cheapest_first.sort_by_cached_key(|&subject| ranks.get(subject).copied());
         let merged = self.merge_within_limits(cheapest_first.into_iter(), context);

@@ -190,24 +190,24 @@ impl KeyForms {
         }
     }
 
-    /// Returns the flag for policy rules that match a single port. `kind` says how the rules select
-    /// their peers, as a [`PeerKind`].
+    /// Returns the bit that makes the datapath look up policy rules for a single port. `kind` says
+    /// how the rules select their peers, as a [`PeerKind`].
     #[inline]
     #[must_use]
     pub const fn of_port(kind: u8) -> Self {
         Self(1 << (kind * Self::PER_PEER))
     }
 
-    /// Returns the flag for policy rules that match all ports of a protocol. `kind` says how the
-    /// rules select their peers, as a [`PeerKind`].
+    /// Returns the bit that makes the datapath look up policy rules for all ports of a protocol.
+    /// `kind` says how the rules select their peers, as a [`PeerKind`].
     #[inline]
     #[must_use]
     pub const fn of_protocol(kind: u8) -> Self {
         Self(Self::of_port(kind).0 << 1)
     }
 
-    /// Returns the flag for policy rules that match all protocols. `kind` says how the rules select
-    /// their peers, as a [`PeerKind`].
+    /// Returns the bit that makes the datapath look up policy rules for all protocols. `kind` says
+    /// how the rules select their peers, as a [`PeerKind`].
     #[inline]
     #[must_use]
     pub const fn of_all(kind: u8) -> Self {

@@ -354,8 +354,11 @@ impl<'a> KeyClaims<'a> {
             .filter(|other| *other != name)
     }
 
-    /// Returns the key that the WireGuard device still has for a node whose store record lacks
-    /// keys. Returns `None` if another node has published that key.
+    /// Looks up a node's public key in the local WireGuard device. This is needed after a store
+    /// rebuild, until the node has published its key again.
+    ///
+    /// Returns `None` if another node has published the same key, because WireGuard identifies each
+    /// peer by its key.
     fn unpublished_key(&self, name: &NodeRef, node: &EncryptedNode) -> Option<PublicKey> {
         let key = *self.device_keys.get(&node.underlay)?;
         (self.holds(name, key) && !self.claimants.contains_key(&key)).then_some(key)

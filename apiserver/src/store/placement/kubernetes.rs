@@ -118,8 +118,9 @@ impl Placement {
             }
 
             match step {
-                // Include the other members even when starting from local data. A replica that never
-                // finished joining would create a new Raft cluster if it were alone in the list.
+                // Include the other members even when starting from local data. That data may still
+                // turn out to be outdated and be set aside, and a replica without data creates a new
+                // Raft cluster if it is alone in the list.
                 Step::Run => {
                     return Ok(Replicas::after_others(
                         self.own.clone(),

@@ -157,8 +157,8 @@ impl NodeKeys {
 #[serde(rename_all = "camelCase", default)]
 pub struct RetiredKeys {
     pub keys: BTreeSet<PublicKey>,
-    /// The WireGuard keys that their nodes must replace at once, without waiting for other nodes to
-    /// learn the replacement key.
+    /// The revoked WireGuard keys. A node that has such a key must replace it at once, without
+    /// waiting for other nodes to learn the replacement key.
     pub forced: BTreeSet<PublicKey>,
 }
 

@@ -88,8 +88,10 @@ pub(super) async fn add_itself(
     }
 }
 
-/// Asks the leader for a membership change. If a removal is refused, the affected member is assumed
-/// to be running and is added to `running_members`.
+/// Asks the leader for a membership change.
+///
+/// The leader does not let a joining member remove a member that is still running. So if a removal
+/// fails, the member is added to `running_members`, which the next attempt leaves in the cluster.
 async fn try_change(
     options: &EngineOptions,
     platform: &Platform,

@@ -40,7 +40,7 @@ impl KeySet {
 
     /// Whether the set contains all keys of a lease.
     ///
-    /// The cost is one lookup per interval that has keys of the lease, regardless of the key count.
+    /// The cost is one lookup per key range that has keys of the lease, regardless of the key count.
     pub fn contains_lease(&self, store: &Store, lease: LeaseId) -> bool {
         let mut from: &[u8] = &[];
         while let Some(key) = store.lease_key_from(lease, from) {

@@ -233,7 +233,7 @@ fn cost_of(route: &schema::Route) -> Cost {
 
                 // If the route attaches to a Service in another namespace, each port counts towards
                 // the limits of the route's namespace, because it takes a BPF map entry for every
-                // pod there.
+                // pod in the route's namespace.
                 let is_consumer_route = clients.is_some();
                 if is_consumer_route {
                     for port in ports {
