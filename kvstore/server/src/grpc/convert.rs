@@ -210,21 +210,20 @@ fn key_values(kvs: &[KeyValue]) -> Vec<mvccpb::KeyValue> {
     kvs.iter().cloned().map(Into::into).collect()
 }
 
+/// Converts a range response. It is passed by value, because cloning and dropping its keys would
+/// take two atomic operations per key.
 pub(super) fn range_response(
     header: pb::ResponseHeader,
-    response: &RangeResponse,
+    response: RangeResponse,
     keys_only: bool,
 ) -> pb::RangeResponse {
+    let records = response.kvs.into_iter();
     let kvs = if keys_only {
-        response
-            .kvs
-            .iter()
-            .cloned()
-            .map(mvccpb::KeyValue::keys_only)
-            .collect()
+        records.map(mvccpb::KeyValue::keys_only).collect()
     } else {
-        key_values(&response.kvs)
+        records.map(mvccpb::KeyValue::from).collect()
     };
+
     pb::RangeResponse {
         header: Some(header),
         kvs,
@@ -319,10 +318,10 @@ fn op_response(response: &OpResponse, shape: &OpShape) -> pb::ResponseOp {
 
     let response = match (&response.result, shape) {
         (OpResult::Range(range), OpShape::Range { keys_only }) => {
-            Response::ResponseRange(range_response(header, range, *keys_only))
+            Response::ResponseRange(range_response(header, range.clone(), *keys_only))
         }
         (OpResult::Range(range), _) => {
-            Response::ResponseRange(range_response(header, range, false))
+            Response::ResponseRange(range_response(header, range.clone(), false))
         }
         (OpResult::Put(put), _) => Response::ResponsePut(put_response(header, put)),
         (OpResult::Delete(delete), _) => {

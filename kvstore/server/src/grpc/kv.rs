@@ -200,7 +200,7 @@ impl pb::kv_server::Kv for Service {
         self.counters().operations.ranges.add(1);
         Ok(Response::new(convert::range_response(
             self.header(revision),
-            &response,
+            response,
             request.keys_only,
         )))
     }

@@ -163,9 +163,8 @@ impl PartialRange {
 
         let last_key = page.kvs.last().map(|kv| Bytes::copy_from_slice(kv.key()));
         self.remaining_keys -= i64::try_from(page.kvs.len()).unwrap_or(i64::MAX);
-        let response =
-            convert::range_response(pb::ResponseHeader::default(), &page, self.keys_only);
-        let is_last = !page.more || self.remaining_keys == 0;
+        let response = convert::range_response(pb::ResponseHeader::default(), page, self.keys_only);
+        let is_last = !response.more || self.remaining_keys == 0;
 
         // Only the last response carries the header, the total key count and the `more` flag.
         let response = if is_last {
