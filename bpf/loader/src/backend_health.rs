@@ -103,7 +103,8 @@ impl BackendHealth {
     /// receive, and expires after `lifetime`.
     ///
     /// A UDP backend with an allowance of 0 also loses its existing flows. Connections that were
-    /// opened since [`Self::begin_recount`] are subtracted, because the caller's count may lack them.
+    /// opened since [`Self::begin_recount`] are subtracted from the connection limits, because the
+    /// caller's count may lack them.
     ///
     /// # Errors
     /// [`MapError::Full`] if there are more than [`BACKEND_KEYS_LEN`] allowances, or

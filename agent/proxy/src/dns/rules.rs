@@ -32,9 +32,9 @@ impl RuleSet {
         self.selectors.matching(name).map(|(_, selector)| selector)
     }
 
-    /// Returns a hash that is equal for all `toFQDNs` selectors that allow the same traffic, so that
-    /// the caller can skip redundant selectors. Returns `None` if the pod's policies do not contain
-    /// the selector.
+    /// Returns a hash that is equal for all `toFQDNs` selectors that allow the same ports and
+    /// requests, so that the caller can skip redundant selectors. Returns `None` if the pod's
+    /// policies do not contain the selector.
     pub(super) fn ports_of(&self, number: u32) -> Option<u32> {
         self.ports.get(&number).copied()
     }

@@ -7,9 +7,9 @@
 //! ```
 //!
 //! A BPF program cannot create a packet, so it releases a held fragment by cloning the first
-//! fragment, marking the clone, and sending it to the same hook. There, `held_fragment` recognizes
-//! the mark, clones the packet again if more fragments are held, and overwrites the packet with a
-//! held fragment. The result passes the same checks as every other packet.
+//! fragment, marking the clone, and sending it to the same hook. The hook recognizes the mark and
+//! calls `held_fragment`, which sends another clone for the next fragment, if any, and overwrites the
+//! packet with a held fragment. The result passes the same checks as every other packet.
 
 use core::hint::black_box;
 

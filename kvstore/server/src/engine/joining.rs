@@ -91,7 +91,8 @@ pub(super) async fn add_itself(
 /// Asks the leader for a membership change.
 ///
 /// The leader does not let a joining member remove a member that is still running. So if a removal
-/// fails, the member is added to `running_members`, which the next attempt leaves in the cluster.
+/// fails, the member is added to `running_members`. The next attempt leaves it in the cluster,
+/// unless it has the joining member's name or URLs.
 async fn try_change(
     options: &EngineOptions,
     platform: &Platform,
