@@ -394,7 +394,7 @@ impl Policies {
         let Some(policy) = self.records.get(&name) else {
             return Ok(());
         };
-        if peer_addresses::rules(policy).any(|rule| rule.is_authenticated) {
+        if peer_addresses::rules(policy).any(|rule| rule.requires_mtls) {
             self.with_mtls.insert(name.clone());
         }
         if peer_addresses::are_needed(policy) {

@@ -150,7 +150,7 @@ pub fn remove_unauthenticable(
     let mut first_label = None;
     for rules in policy.ingress.iter_mut().chain(&mut policy.egress) {
         rules.retain(|rule| {
-            if !rule.is_authenticated {
+            if !rule.requires_mtls {
                 return true;
             }
 

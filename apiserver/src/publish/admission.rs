@@ -159,7 +159,7 @@ fn restrictive_replacement(policy: &NamedPolicy) -> NamedPolicy {
     // Deny and mTLS rules restrict what other policies allow. Dropping them would permit more
     // traffic, so they are replaced with a rule that denies everything.
     let restrict = |rules: &Vec<PolicyRule>| {
-        let overrides_other_policies = rules.iter().any(|rule| rule.deny || rule.is_authenticated);
+        let overrides_other_policies = rules.iter().any(|rule| rule.deny || rule.requires_mtls);
         if overrides_other_policies {
             vec![PolicyRule {
                 deny: true,

@@ -114,7 +114,7 @@ fn the_clients_of_a_rule_with_mtls_follow_it_and_get_no_other_access() {
     let rule = PolicyRule {
         peers,
         ports: Some(vec![tcp(80)]),
-        is_authenticated: true,
+        requires_mtls: true,
         ..PolicyRule::default()
     };
     let mut subject = app("web");

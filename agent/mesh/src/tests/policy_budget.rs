@@ -172,7 +172,7 @@ fn cases() -> Vec<Case> {
         .map(|index| allow_cidr(&format!("192.0.2.{index}/32"), index..index + 1))
         .chain([allow_cidr("192.0.2.0/24", 100..160)]);
     let mtls_rule = PolicyRule {
-        is_authenticated: true,
+        requires_mtls: true,
         ..allow(PolicyPeer::Pods(selector("team", "shop")), 1..4)
     };
     let mtls_on_other_nodes = Policy {
@@ -314,7 +314,7 @@ fn a_tenant_leaves_room_for_the_mtls_entries_of_other_namespaces() {
         ])]
     };
     let mtls_from = |team: &str| PolicyRule {
-        is_authenticated: true,
+        requires_mtls: true,
         ..allow(PolicyPeer::Pods(selector("team", team)), 80..81)
     };
     let server = Policy {

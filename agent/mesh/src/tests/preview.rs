@@ -125,7 +125,7 @@ fn a_rule_with_mtls_drops_the_connections_with_peers_that_are_no_pods() {
     }]);
     let rule = PolicyRule {
         ports,
-        is_authenticated: true,
+        requires_mtls: true,
         ..PolicyRule::default()
     };
     let required = Policy {

@@ -257,8 +257,7 @@ impl Candidate {
     fn covers(&self, part: &PolicyRule, other: &Self) -> bool {
         // A rule that requires mTLS can only be made redundant by a deny rule, or by another rule
         // that requires mTLS.
-        let keeps_mtls =
-            |rule: &PolicyRule| rule.deny || rule.is_authenticated || !part.is_authenticated;
+        let keeps_mtls = |rule: &PolicyRule| rule.deny || rule.requires_mtls || !part.requires_mtls;
         let has_part = |rule: &PolicyRule| {
             ports_cover(rule, part) && peers_cover(rule, part) && keeps_mtls(rule)
         };
@@ -270,7 +269,7 @@ impl Candidate {
             let mut parts = self.rule.rules.iter().flat_map(single_peers);
             implies(&self.subject, &other.subject)
                 && self.rule.denies() == other.rule.denies()
-                && self.rule.rules.iter().any(|rule| rule.is_authenticated) == part.is_authenticated
+                && self.rule.rules.iter().any(|rule| rule.requires_mtls) == part.requires_mtls
                 && parts.all(|part| {
                     other
                         .rule

@@ -192,7 +192,7 @@ impl PolicyRule {
     /// A rule with a named port requires mTLS on all ports. Otherwise, a client that has not yet
     /// learned the port's number on a new pod would disagree with that pod about using mTLS.
     pub fn authenticated_ports(&self) -> Vec<PolicyPort> {
-        if !self.is_authenticated {
+        if !self.requires_mtls {
             return Vec::new();
         }
 
@@ -235,7 +235,7 @@ impl Policy {
         });
 
         rules
-            .filter(|(_, rule)| rule.is_authenticated)
+            .filter(|(_, rule)| rule.requires_mtls)
             .map(|(is_ingress, rule)| AuthenticationRule {
                 subject: self.subject.clone(),
                 is_ingress,
@@ -323,7 +323,7 @@ mod tests {
     #[test]
     fn earlier_agents_see_a_rule_that_allows_nothing() {
         let rule = PolicyRule {
-            is_authenticated: true,
+            requires_mtls: true,
             ..PolicyRule::default()
         };
         let policy = Policy {
@@ -332,6 +332,11 @@ mod tests {
         };
         let mut record: serde_json::Value = serde_json::from_slice(&policy.encode()).unwrap();
         assert_eq!(Policy::decode("", &policy.encode()).unwrap(), policy);
+        assert_eq!(
+            record["ingress"][0]["authenticated"]["isAuthenticated"], true,
+            "agents of other versions read the requirement under this name"
+        );
+
         record["ingress"][0]
             .as_object_mut()
             .unwrap()

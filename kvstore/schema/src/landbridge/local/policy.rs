@@ -106,8 +106,12 @@ pub struct PolicyRule {
     /// Whether matching connections require mTLS, regardless of what other rules allow. Such a rule
     /// has only TCP ports, and only pods or entities as peers. It is stored so that agents without
     /// mTLS support see a rule that allows nothing.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub is_authenticated: bool,
+    #[serde(
+        rename = "isAuthenticated",
+        default,
+        skip_serializing_if = "is_default"
+    )]
+    pub requires_mtls: bool,
     /// Additional peers that are selected through other objects, such as services or CIDR groups.
     /// The apiserver resolves these references before it publishes the policy rule.
     #[serde(skip)]
@@ -142,7 +146,7 @@ mod stored {
                 proxied: None,
                 authenticated: None,
             };
-            if rule.is_authenticated {
+            if rule.requires_mtls {
                 stored_rule.authenticated = Some(Cow::Borrowed(rule));
             } else if rule.layer7.is_some() {
                 stored_rule.proxied = Some(Cow::Borrowed(rule));

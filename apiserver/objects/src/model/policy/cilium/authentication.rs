@@ -45,7 +45,7 @@ impl Authentication {
         let mut has_non_tcp_ports = false;
         for rule in &mut rules {
             has_non_tcp_ports |= restrict_to_tcp(rule);
-            rule.is_authenticated = true;
+            rule.requires_mtls = true;
         }
 
         if has_non_tcp_ports {
@@ -167,7 +167,7 @@ mod tests {
             let found = policy.rules[0].egress.iter().flatten().map(|rule| {
                 format!(
                     "{} {:?}",
-                    rule.is_authenticated,
+                    rule.requires_mtls,
                     rule.ports
                         .iter()
                         .flatten()

@@ -46,7 +46,7 @@ pub(super) fn read_rule(
         rule.dns = None;
     }
     for rules in policy.ingress.iter_mut().chain(&mut policy.egress) {
-        rules.retain(|rule| rule.layer7.is_none() && !rule.is_authenticated);
+        rules.retain(|rule| rule.layer7.is_none() && !rule.requires_mtls);
     }
 
     warn_about_dns_rules(path, rule, warnings);
