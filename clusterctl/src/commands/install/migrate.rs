@@ -241,10 +241,10 @@ impl Cluster {
         let pending_node = nodes
             .iter()
             .find(|node| !self.is_done(node, &pods, Network::Landbridge));
-        let half_moved_node = nodes
+        let partly_migrated_node = nodes
             .iter()
             .find(|node| node.annotations().contains_key(CORDONED));
-        let next_command = match (half_moved_node, pending_node) {
+        let next_command = match (partly_migrated_node, pending_node) {
             (Some(node), _) => format!("node {0}, or clusterctl migrate back {0}", node.name_any()),
             (None, Some(node)) => format!("node {}", node.name_any()),
             (None, None) => "finish".to_owned(),
@@ -268,13 +268,13 @@ impl Cluster {
 
         let pods = self.pods(None).await?;
         let is_selected = |node: &Node| options.all || options.nodes.contains(&node.name_any());
-        let is_half_moved = |node: &Node| node.annotations().contains_key(CORDONED);
+        let is_partly_migrated = |node: &Node| node.annotations().contains_key(CORDONED);
         let stuck_node = nodes
             .iter()
-            .find(|node| is_half_moved(node) && !is_selected(node))
+            .find(|node| is_partly_migrated(node) && !is_selected(node))
             .map(Node::name_any);
 
-        nodes.sort_by_key(|node| !is_half_moved(node));
+        nodes.sort_by_key(|node| !is_partly_migrated(node));
         nodes.retain(|node| is_selected(node) && !self.is_done(node, &pods, destination));
 
         // Do not move more nodes to Landbridge while another node's migration is unfinished. Moving
@@ -322,7 +322,7 @@ impl Cluster {
         ensure!(
             destination == Network::Former
                 || status.number_ready == status.desired_number_scheduled,
-            "only {} of {} agents are ready, and pods on the other nodes would not reach moved ones: see clusterctl status",
+            "only {} of {} agents are ready, and pods on the other nodes would not reach migrated pods: see clusterctl status",
             status.number_ready,
             status.desired_number_scheduled
         );

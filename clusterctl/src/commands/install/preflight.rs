@@ -191,7 +191,7 @@ pub(super) fn new_problems(facts: &Facts, values: &Values) -> Vec<String> {
 
     let ends_migration =
         !values.migration.enabled && facts.installed_layer()["migration"]["enabled"] == true;
-    if ends_migration && let Some(node) = facts.nodes.iter().find(|node| !is_moved(node)) {
+    if ends_migration && let Some(node) = facts.nodes.iter().find(|node| !is_migrated(node)) {
         new_problems.push(format!(
             "node {} is not migrated yet, so its pods would have no policies: run clusterctl migrate",
             node.name_any()
@@ -200,7 +200,7 @@ pub(super) fn new_problems(facts: &Facts, values: &Values) -> Vec<String> {
     new_problems
 }
 
-pub(super) fn is_moved(node: &Node) -> bool {
+pub(super) fn is_migrated(node: &Node) -> bool {
     node.labels()
         .get(MIGRATED_LABEL)
         .is_some_and(|value| value == "true")
@@ -396,7 +396,7 @@ fn migration_cidr_problems(
     };
     if let Some(cidr) = former_cidrs.clone().find(is_family_missing) {
         problems.push(format!(
-            "pods have addresses in {cidr}, and moved ones would get none of this IP family: \
+            "pods have addresses in {cidr}, and migrated pods would get no address of this IP family: \
              add a range to ipam.operator"
         ));
     }
@@ -535,7 +535,7 @@ mod tests {
         assert!(
             problems(&facts, &values)
                 .concat()
-                .contains("would get none of this IP family")
+                .contains("would get no address of this IP family")
         );
         values.migration.enabled = false;
         assert!(

@@ -20,7 +20,7 @@ use serde_json::json;
 
 use super::facts::{Installation, POD_CIDRS_ANNOTATION, helm_release, installation, old_pods};
 use super::objects::{apply, delete, describe, exists, is_kind};
-use super::preflight::is_moved;
+use super::preflight::is_migrated;
 use super::rollout::{Goal, linux_nodes, wait_for};
 use super::values::{self, Values};
 use super::{
@@ -138,11 +138,11 @@ impl Uninstall {
         let nodes = linux_nodes(client).await?;
         if values.migration.enabled
             && !self.skip_nodes
-            && let Some(moved_node) = nodes.iter().find(|node| is_moved(node))
+            && let Some(migrated_node) = nodes.iter().find(|node| is_migrated(node))
         {
             bail!(
                 "the pods of node {} would lose their network: run clusterctl migrate back --all first",
-                moved_node.name_any()
+                migrated_node.name_any()
             );
         }
         Ok(())

@@ -142,7 +142,7 @@ const SETTINGS: [SettingRule; 29] = [
         key: "bpf-lb-mode",
         values: &["dsr", "hybrid"],
         outcome: Differs,
-        text: "direct server return works, but not with Cilium's nodes. Set loadBalancer.mode when all nodes have moved",
+        text: "direct server return works, but not with Cilium's nodes. Set loadBalancer.mode after all nodes have been migrated",
     },
     SettingRule {
         key: "bpf-lb-acceleration",

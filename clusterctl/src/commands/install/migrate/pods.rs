@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::ResourceExt as _;
 use landbridge_kvstore_schema::IpPrefix;
 
-use super::super::preflight::is_moved;
+use super::super::preflight::is_migrated;
 use crate::client::kubernetes::is_pod_ready;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ impl Network {
     /// Returns the network, Landbridge or the former CNI, from which new pods on a node get their
     /// IPs.
     pub(super) fn of_node(node: &Node) -> Self {
-        if is_moved(node) {
+        if is_migrated(node) {
             Self::Landbridge
         } else {
             Self::Former
