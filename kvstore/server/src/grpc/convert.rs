@@ -253,7 +253,7 @@ pub(super) fn delete_response(
 /// Converts a transaction response. `shape` must describe the request that produced the response.
 pub(super) fn txn_response(
     header: pb::ResponseHeader,
-    response: &TxnResponse,
+    response: TxnResponse,
     shape: &TxnShape,
 ) -> pb::TxnResponse {
     let ops = if response.succeeded {
@@ -263,7 +263,7 @@ pub(super) fn txn_response(
     };
     let responses = response
         .responses
-        .iter()
+        .into_iter()
         .zip(ops)
         .map(|(response, op)| op_response(response, op));
     pb::TxnResponse {
@@ -307,7 +307,7 @@ impl TxnShape {
     }
 }
 
-fn op_response(response: &OpResponse, shape: &OpShape) -> pb::ResponseOp {
+fn op_response(response: OpResponse, shape: &OpShape) -> pb::ResponseOp {
     use pb::response_op::Response;
 
     // Headers inside a transaction contain only the revision.
@@ -316,16 +316,16 @@ fn op_response(response: &OpResponse, shape: &OpShape) -> pb::ResponseOp {
         ..pb::ResponseHeader::default()
     };
 
-    let response = match (&response.result, shape) {
+    let response = match (response.result, shape) {
         (OpResult::Range(range), OpShape::Range { keys_only }) => {
-            Response::ResponseRange(range_response(header, range.clone(), *keys_only))
+            Response::ResponseRange(range_response(header, range, *keys_only))
         }
         (OpResult::Range(range), _) => {
-            Response::ResponseRange(range_response(header, range.clone(), false))
+            Response::ResponseRange(range_response(header, range, false))
         }
-        (OpResult::Put(put), _) => Response::ResponsePut(put_response(header, put)),
+        (OpResult::Put(put), _) => Response::ResponsePut(put_response(header, &put)),
         (OpResult::Delete(delete), _) => {
-            Response::ResponseDeleteRange(delete_response(header, delete))
+            Response::ResponseDeleteRange(delete_response(header, &delete))
         }
         // As in etcd, the response to a nested transaction has an empty header without a revision.
         (OpResult::Txn(txn), OpShape::Txn(shape)) => {

@@ -316,7 +316,7 @@ impl pb::kv_server::Kv for Service {
         };
 
         Ok(Response::new(convert::txn_response(
-            header, &response, &shape,
+            header, response, &shape,
         )))
     }
 
