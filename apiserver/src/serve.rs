@@ -70,6 +70,7 @@ impl Apiserver {
         .await?;
         let settings = &config.cluster;
         backup::obtain_ca(settings, &backup_copies).await?;
+        placement.check_members_are_known(&settings.store)?;
         let data_dir = DataDir::open(&settings.store.data_dir, &settings.origin)?;
         let pki = certificates::open_pki(settings.cluster(), &config.issuer, &data_dir)?;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use landbridge_daemon::{Tasks, chain};
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{ClusterName, Origin};
@@ -24,13 +24,35 @@ use super::{
 /// How often the cluster's certificates are checked for renewal.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
-/// The channels that connect the store to the replica placement task, which tracks the nodes on
-/// which Kubernetes runs the replicas. The task starts before the store does.
-pub(crate) struct PlacementChannels {
+/// Connects the store to the replica placement task, which tracks the nodes on which Kubernetes
+/// runs the replicas. The task starts before the store does.
+pub(crate) struct ReplicaPlacement {
     /// Once the store is running, passes its Raft members to the task that tracks where the
     /// apiserver replicas run.
     pub(crate) running_store: watch::Sender<Option<StoreMembers>>,
     pub(crate) current_replicas: watch::Receiver<Vec<Replica>>,
+    /// Whether Kubernetes could not be read, so that only the member list in the local store data
+    /// says which other replicas exist.
+    relies_on_local_data: bool,
+}
+
+impl ReplicaPlacement {
+    /// Checks that the replica still knows its Raft cluster after the backup was consulted, which
+    /// sets outdated store data aside.
+    ///
+    /// # Errors
+    /// If the replica relied on that data. It would otherwise consider itself alone, and create a
+    /// second Raft cluster beside the running one.
+    pub(crate) fn check_members_are_known(&self, settings: &StoreSettings) -> anyhow::Result<()> {
+        let has_store_data = settings.data_dir.join("store").exists();
+        ensure!(
+            has_store_data || !self.relies_on_local_data,
+            "the store data in {} was outdated, and the other replicas could not be read from the \
+             Kubernetes API; this replica joins them at its next start",
+            settings.data_dir.display()
+        );
+        Ok(())
+    }
 }
 
 /// Determines which apiserver replicas exist, and returns a channel with the current list.
@@ -42,9 +64,10 @@ pub(crate) async fn place_replicas(
     kubernetes: Option<&kube::Client>,
     namespace: Option<&str>,
     tasks: &mut Tasks,
-) -> anyhow::Result<PlacementChannels> {
+) -> anyhow::Result<ReplicaPlacement> {
     let (running_store, store_receiver) = watch::channel(None);
     let (replicas_sender, current_replicas) = watch::channel(Vec::new());
+    let mut relies_on_local_data = false;
 
     match (&mut settings.replicas, namespace, kubernetes) {
         (Some(replicas), Some(namespace), Some(client)) if settings.is_placed => {
@@ -64,7 +87,10 @@ pub(crate) async fn place_replicas(
                     Box::pin(placement.follow_with_external_etcd(store_receiver, replicas_sender)),
                 );
             } else {
-                *replicas = Box::pin(placement.prepare()).await?;
+                match Box::pin(placement.prepare()).await? {
+                    Some(discovered_replicas) => *replicas = discovered_replicas,
+                    None => relies_on_local_data = true,
+                }
                 tasks.spawn_cancellable(
                     "placement of the replicas",
                     Box::pin(placement.follow(store_receiver, replicas_sender)),
@@ -78,9 +104,10 @@ pub(crate) async fn place_replicas(
         _ => {}
     }
 
-    Ok(PlacementChannels {
+    Ok(ReplicaPlacement {
         running_store,
         current_replicas,
+        relies_on_local_data,
     })
 }
 

@@ -4,10 +4,13 @@ use std::fs;
 use std::path::Path;
 use std::time::SystemTime;
 
+use clap::Parser;
 use kube::CustomResourceExt;
 use landbridge_apiserver::backup::{
     Backup, BackupState, Copies, KubernetesObjects, MeshPeer, StoreFacts, Writers,
 };
+use landbridge_apiserver::config::{Config, ServeArgs};
+use landbridge_apiserver::serve;
 use landbridge_apiserver::store::data_dir::DataDir;
 use landbridge_apiserver::store::{LocalRecords, LocalStore, StoreOptions};
 use landbridge_daemon::Tasks;
@@ -15,7 +18,7 @@ use landbridge_kvstore_schema::{
     ClusterId, ClusterName, EncryptionMode, Grantee, Keyspace, LandbridgeRecord, MaxClusters,
     Origin, Peer,
 };
-use landbridge_lab::{SimulatedKubernetesApi, wait_until_async};
+use landbridge_lab::{ApiFault, SimulatedKubernetesApi, unused_port, wait_until_async};
 use landbridge_pki::Pki;
 use serde_json::json;
 use tokio::sync::watch;
@@ -343,4 +346,47 @@ async fn a_replica_with_old_data_gets_those_of_the_cluster() {
     fs::create_dir(old.path().join("store")).unwrap();
     restored().await;
     assert!(old.path().join("store").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_with_old_data_and_no_member_list_creates_no_second_store() {
+    let api = SimulatedKubernetesApi::start().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let paris = Apiserver::start(&api, &dir.path().join("current")).await;
+    let secret = || api.object("secrets", &format!("{NAMESPACE}/landbridge-ca"));
+    wait_until_async("the CA is copied", async || secret().is_some()).await;
+    paris.stop().await;
+
+    // This node has store data with another ID than the one in the Secret.
+    let data_dir = dir.path().join("old");
+    fs::create_dir_all(data_dir.join("store")).unwrap();
+    let kubeconfig = dir.path().join("kubeconfig");
+    api.write_kubeconfig(&kubeconfig).unwrap();
+
+    let flags = format!(
+        "serve --cluster paris --cluster-id 7 --pod-cidr 10.7.0.0/16 --service-cidr 10.96.0.0/16 \
+         --name paris2 --node-address 127.0.0.1 --listen 127.0.0.1:{} \
+         --join-listen 127.0.0.1:{} --status-address 127.0.0.1:0",
+        unused_port(),
+        unused_port(),
+    );
+    let mut args = ServeArgs::try_parse_from(flags.split(' ')).unwrap();
+    args.cluster.kubeconfig = Some(kubeconfig);
+    args.store.data_dir = data_dir.clone();
+    args.admin.admin_socket = dir.path().join("admin.sock");
+    args.admin.reader_socket = Some(dir.path().join("reader.sock"));
+
+    // The member list cannot be read, but the Secret that reveals the outdated data can.
+    api.fail_next("configmaps", ApiFault::InternalError);
+    let start = serve::Apiserver::start(Config::try_from(args).unwrap());
+    let Err(error) = Box::pin(start).await else {
+        panic!("the replica has started a store of its own");
+    };
+
+    assert!(
+        error.to_string().contains("joins them at its next start"),
+        "{error:#}"
+    );
+    assert!(data_dir.join("store.outdated").exists());
+    assert!(!data_dir.join("store").exists());
 }

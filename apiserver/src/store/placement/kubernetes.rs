@@ -81,9 +81,12 @@ impl Placement {
     /// other replicas or creates a new store. Prepares the data directory accordingly, and returns
     /// the replica list to start the store with.
     ///
+    /// Returns `None` if Kubernetes cannot be read but this node has store data. The replica can
+    /// then start from that data, which includes the member list.
+    ///
     /// # Errors
     /// If the directory is not writable.
-    pub(crate) async fn prepare(&self) -> anyhow::Result<Replicas> {
+    pub(crate) async fn prepare(&self) -> anyhow::Result<Option<Replicas>> {
         let mut last_decision = None;
         let mut decided_at = Instant::now();
         loop {
@@ -96,9 +99,7 @@ impl Placement {
                         "cannot find the other replicas"
                     );
                     if data_generation.is_some() {
-                        // Start without the Kubernetes API, because the store data on this node
-                        // includes the member list.
-                        return Ok(Replicas::after_others(self.own.clone(), Vec::new()));
+                        return Ok(None);
                     }
                     last_decision = None;
                     sleep(CHECK_INTERVAL).await;
@@ -122,17 +123,13 @@ impl Placement {
                 // turn out to be outdated and be set aside, and a replica without data creates a new
                 // Raft cluster if it is alone in the list.
                 Step::Run => {
-                    return Ok(Replicas::after_others(
-                        self.own.clone(),
-                        self.other_members(&situation),
-                    ));
+                    let others = self.other_members(&situation);
+                    return Ok(Some(Replicas::after_others(self.own.clone(), others)));
                 }
                 Step::Join if !self.others(&situation).is_empty() => {
                     self.start_without_data(&record.generation)?;
-                    return Ok(Replicas::after_others(
-                        self.own.clone(),
-                        self.others(&situation),
-                    ));
+                    let others = self.others(&situation);
+                    return Ok(Some(Replicas::after_others(self.own.clone(), others)));
                 }
                 // This replica is listed as a Raft member, but its store data is gone. Tell the
                 // other replicas through the members `ConfigMap`.
@@ -150,7 +147,7 @@ impl Placement {
                     if lost_members.is_empty() || decided_at.elapsed() >= CONFIRMATION_TIME =>
                 {
                     if self.create_store(&lost_members, version).await? {
-                        return Ok(Replicas::after_others(self.own.clone(), Vec::new()));
+                        return Ok(Some(Replicas::after_others(self.own.clone(), Vec::new())));
                     }
                 }
                 Step::Join | Step::CreateStore(_) | Step::Wait => {}
