@@ -29,6 +29,8 @@ mod packet;
 
 mod state;
 
+mod atomic;
+
 mod config;
 #[cfg(feature = "trial")]
 mod trial;

@@ -11,9 +11,9 @@ use aya_ebpf::{
 use landbridge_bpf_maps::{Address, Direction, PACING_LEN, Pacing, Reason, identity};
 use landbridge_bpf_verdict::pacing::schedule;
 
+use crate::atomic::compare_exchange;
 use crate::hooks::encryption::{DESTINATION, address_global};
 use crate::packet::frame::{OrDrop, PASS, finish, interface};
-use crate::state::connections::compare_exchange;
 use crate::state::tables::{endpoint, ipcache_entry};
 
 /// Marks a packet timestamp as a departure time on the monotonic clock (`BPF_SKB_CLOCK_MONOTONIC`).

@@ -29,10 +29,10 @@ use landbridge_bpf_verdict::{
     fragment::{held_state, is_held_for, is_recent, must_wait},
 };
 
+use crate::atomic::compare_exchange;
 use crate::packet::frame::{DROP, OrDrop, Outcome, finish, interface, mark, read_packet};
 use crate::packet::tail_calls::tail_call;
 use crate::packet::tunnel::{TunnelKey, read_tunnel_key};
-use crate::state::connections::compare_exchange;
 use crate::state::tables::Maps;
 
 #[btf_map]

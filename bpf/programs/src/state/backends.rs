@@ -2,8 +2,6 @@
 //! connections that each backend may still get (its allowance), and the backends whose traffic is
 //! sampled.
 
-use core::arch::asm;
-
 use aya_ebpf::{
     bindings::{BPF_F_NO_PREALLOC, BPF_NOEXIST},
     btf_maps::{HashMap, LruHashMap},
@@ -14,6 +12,8 @@ use landbridge_bpf_maps::{
     Allowance, BACKEND_KEYS_LEN, BackendKey, ConnectResult, ConnectStats, EXTERNAL_STATS_LEN,
     OBSERVED_LEN, ObservedBackend,
 };
+
+use crate::atomic::add;
 
 type ByBackend<V, const LEN: usize> = HashMap<BackendKey, V, LEN, { BPF_F_NO_PREALLOC as usize }>;
 
@@ -36,19 +36,6 @@ pub const TAKE_ONE: i64 = -1;
 
 /// The initial value of a statistics entry. It is a static because the stack has no room for it.
 static NO_STATS: ConnectStats = ConnectStats([0; 7]);
-
-/// Atomically adds `amount` to the 64-bit integer that `word` points to.
-///
-/// # Safety
-/// `word` has to be valid and aligned.
-#[inline(always)]
-unsafe fn add(word: *mut i64, amount: i64) {
-    // SAFETY: the caller guarantees that `word` is valid and aligned. Assembly is needed because
-    // the compiler has no atomic operations for this target.
-    unsafe {
-        asm!("lock *(u64 *)({word} + 0) += {amount}", word = in(reg) word, amount = in(reg) amount, options(nostack));
-    }
-}
 
 /// Counts one client's connection attempts to one backend by their result, for outlier detection.
 #[derive(Clone, Copy)]

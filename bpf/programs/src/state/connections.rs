@@ -21,6 +21,7 @@ use landbridge_bpf_verdict::{
     fragment, service_nat,
 };
 
+use crate::atomic::compare_exchange;
 use crate::state::metrics::{count_no_room, is_written};
 use crate::state::tables::{Maps, to_result};
 
@@ -371,27 +372,6 @@ impl Connections for Maps {
             status => Some(ConntrackStatus(status as u8)),
         }
     }
-}
-
-/// Atomically replaces a word with `new` if it equals `old`. Returns whether it was replaced.
-///
-/// # Safety
-/// `word` points into the value of a map.
-#[inline(always)]
-pub unsafe fn compare_exchange(word: *mut u64, old: u64, new: u64) -> bool {
-    let previous_value: u64;
-    // SAFETY: the caller guarantees that `word` points into a map value. Assembly is needed because
-    // the compiler has no atomic operations for this target.
-    unsafe {
-        asm!(
-            "r0 = cmpxchg_64({word} + 0, r0, {new})",
-            word = in(reg) word,
-            new = in(reg) new,
-            inout("r0") old => previous_value,
-            options(nostack),
-        );
-    }
-    previous_value == old
 }
 
 impl Fragments for Maps {

@@ -12,8 +12,8 @@ use landbridge_bpf_maps::{
 };
 use landbridge_bpf_verdict::handshake::{Event, State, millis};
 
+use crate::atomic::compare_exchange;
 use crate::state::backends::Counts;
-use crate::state::connections::compare_exchange;
 
 #[btf_map]
 static HANDSHAKES: LruHashMap<HandshakeKey, Handshake, { HANDSHAKES_LEN as usize }> =

@@ -1,11 +1,10 @@
 //! The arrays that record which connection owns each NAT translation. See [`owners`].
 
-use core::arch::asm;
-
 use aya_ebpf::{Global, btf_maps::Array, helpers::bpf_get_prandom_u32, macros::btf_map};
 use landbridge_bpf_maps::{ConnectionKey, LruMap, Owner};
 use landbridge_bpf_verdict::{conntrack::to_nanoseconds, owners};
 
+use crate::atomic::fetch_add;
 use crate::state::connections::remaining_lifetime;
 use crate::state::metrics::count_no_room;
 
@@ -103,18 +102,8 @@ pub extern "C" fn next_turn_global(map: u32, slots: u32) -> u64 {
         return 0;
     };
 
-    let mut turn: u64 = 1;
-    // SAFETY: the array element begins with an aligned 64-bit word. Assembly is needed because the
-    // compiler has no atomic operations for this target.
-    unsafe {
-        asm!(
-            "{turn} = atomic_fetch_add((u64 *)({counter} + 0), {turn})",
-            counter = in(reg) counter,
-            turn = inout(reg) turn,
-            options(nostack),
-        );
-    }
-    turn
+    // SAFETY: the array element begins with an aligned 64-bit word.
+    unsafe { fetch_add(counter.cast(), 1) }
 }
 
 /// Returns how long the NAT translation at array index `slot` stays reserved if its connection has
