@@ -103,13 +103,16 @@ impl Kernel {
         is_older_than_tested(&self.release)
     }
 
-    /// Returns the [`NodeConfig::flags`] that make the BPF programs work around missing features.
+    /// Returns the [`NodeConfig::flags`] that adapt the BPF programs to this kernel and processor.
     pub(crate) fn node_flags(&self) -> u32 {
-        if self.has(Feature::SocketErrors) {
-            0
-        } else {
-            NodeConfig::EPERM_ONLY
+        let mut flags = 0;
+        if !self.has(Feature::SocketErrors) {
+            flags |= NodeConfig::EPERM_ONLY;
         }
+        if !cfg!(target_arch = "x86_64") {
+            flags |= NodeConfig::WEAK_MEMORY_ORDER;
+        }
+        flags
     }
 }
 

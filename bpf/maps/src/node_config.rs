@@ -115,6 +115,9 @@ impl NodeConfig {
     pub const XDP: u32 = 64;
     /// The tunnel interface uses Geneve instead of VXLAN. Only the XDP program needs this flag.
     pub const GENEVE: u32 = 128;
+    /// The processor reorders loads and stores, as arm64 does, so the programs execute their memory
+    /// barriers. The loader sets this flag on every architecture except x86-64.
+    pub const WEAK_MEMORY_ORDER: u32 = 1 << 30;
     /// The kernel is older than Linux 5.18, so a socket program can only fail a system call with
     /// `EPERM` and cannot choose the error code.
     pub const EPERM_ONLY: u32 = 1 << 31;

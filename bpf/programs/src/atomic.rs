@@ -1,7 +1,35 @@
-//! Atomic operations on map values. They use assembly, because the compiler has no atomic
-//! operations for the BPF target.
+//! Atomic operations on map values, and the memory barrier. They use assembly, because the compiler
+//! has no atomic operations for the BPF target.
 
-use core::arch::asm;
+use core::{arch::asm, mem::MaybeUninit};
+
+use crate::config::has_weak_memory_order;
+
+/// Implements [`Barrier::barrier`](landbridge_bpf_verdict::memory_order::Barrier::barrier).
+///
+/// BPF has no barrier instruction, and acquire and release instructions only since Linux 6.15. An
+/// atomic operation that returns a value is fully ordered, though ("Ordering" in the kernel's
+/// `Documentation/atomic_t.txt`). Its operand is on the stack, so that CPUs do not contend for it.
+///
+/// On x86-64, the verifier removes the operation, and only the compiler is restricted.
+#[inline(always)]
+pub fn memory_barrier() {
+    let mut word = MaybeUninit::<u64>::uninit();
+
+    // The condition is part of the assembly, because a branch that the compiler can see makes it
+    // keep more values on the stack.
+    // SAFETY: the assembly writes only to a local variable.
+    unsafe {
+        asm!(
+            "if {is_needed} == 0 goto +2",
+            "*(u64 *)({word} + 0) = {is_needed}",
+            "{is_needed} = atomic_fetch_add((u64 *)({word} + 0), {is_needed})",
+            word = in(reg) word.as_mut_ptr(),
+            is_needed = inout(reg) u64::from(has_weak_memory_order()) => _,
+            options(nostack),
+        );
+    }
+}
 
 /// Atomically replaces a word with `new` if it equals `old`. Returns whether it was replaced.
 ///

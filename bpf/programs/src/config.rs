@@ -124,6 +124,12 @@ pub fn has_socket_errors() -> bool {
     config!(flags) & NodeConfig::EPERM_ONLY == 0
 }
 
+/// Whether the processor reorders loads and stores. See [`NodeConfig::WEAK_MEMORY_ORDER`].
+#[inline(always)]
+pub fn has_weak_memory_order() -> bool {
+    config!(flags) & NodeConfig::WEAK_MEMORY_ORDER != 0
+}
+
 /// Whether socket-level load balancing applies only to the node's own sockets, and not to pods.
 #[inline(always)]
 pub fn is_for_host_sockets_only() -> bool {

@@ -8,21 +8,21 @@
 //!
 //! A *line* is a hash bucket with the size of a CPU cache line. Each of its slots holds one address.
 //!
-//! One process writes while programs read, without locks. Both access words of 8 bytes, in program order. A
-//! lookup reads several words, and anything may be written between two of them.
+//! One process writes while programs read, without locks. Both access words of 8 bytes. A lookup reads
+//! several words, and anything may be written between two of them, so each slot is protected by a
+//! sequence counter. See [`memory_order`](crate::memory_order) for the barriers.
 //!
 //! Invariants:
 //! - A lookup returns what was true at some moment between its start and its end. That includes "not found".
 //! - An address stays in its slot until it is removed.
 //! - A process that dies in the middle of a change leaves no half-written entry that a lookup would accept.
-//!
-//! Processors that reorder reads (ARM) keep the first invariant only approximately.
 
 use core::hint::black_box;
 
 use landbridge_bpf_maps::{Address, IpcacheEntry, IpcacheLine, NodeNumber};
 
 use crate::hash::MULTIPLIERS;
+use crate::memory_order::Barrier;
 
 /// The number of 8-byte words in an ipcache bucket, which is one CPU cache line.
 const LINE: usize = 8;
@@ -67,64 +67,88 @@ pub fn index_of(address: &Address, len: u32) -> u32 {
     (((hash * half) >> 32) + (half & if_ipv6(address))) as u32
 }
 
-/// Looks up an address in its ipcache bucket, while user space may be writing the bucket. `read`
-/// returns one of the bucket's eight words.
-///
-/// Each slot of the bucket starts with a state word, which holds the last four bytes of an address
-/// and a sequence counter that is odd while the slot is occupied.
-///
-/// All slots are compared without a branch, because the branch would be unpredictable, and a
-/// misprediction costs more than the comparison.
+/// Gives a lookup access to one ipcache bucket.
+pub trait Line: Barrier {
+    /// Reads one of the bucket's eight words.
+    fn word(&self, index: usize) -> u64;
+}
+
+/// Looks up an address in its ipcache bucket, while user space may be writing the bucket.
 #[inline(always)]
-pub fn find(address: &Address, read: impl Fn(usize) -> u64) -> Lookup {
-    const MISMATCH: u64 = 1;
-
-    let expected_state = taken_by(address);
-    let [prefix_start, prefix_end] = first_bytes(address);
-    let ipv6_mask = if_ipv6(address);
-
-    let mut entry = 0;
-    let mut found_mask = 0;
-    let mut slot = 0;
-    while slot < LINE {
-        let state = read(slot);
-        let slot_entry = read(slot + ENTRY);
-
-        // Collect all differences between this slot of the bucket and the requested address. The
-        // result stays 0 only if the slot is occupied and holds that address.
-        let mut differing_bits = (state ^ expected_state) & (ADDRESS_SUFFIX | OCCUPIED);
-        // An IPv6 entry spans two IPv4-sized slots, and keeps its first 12 address bytes in the
-        // second slot. An IPv6 lookup must compare these bytes too, and must never treat such a
-        // second slot as an entry of its own.
-        differing_bits |= ipv6_mask
-            & if slot.is_multiple_of(IPV6_SLOT) {
-                folded(
-                    (read(slot + FIRST_BYTES) ^ prefix_start)
-                        | (read(slot + FIRST_BYTES + 1) ^ prefix_end),
-                )
-            } else {
-                MISMATCH
-            };
-        // Read the sequence counter again, and reject the entry if a writer has changed it meanwhile.
-        differing_bits |= (read(slot) ^ state) & SEQUENCE;
-
-        // Select the entry of the first slot that holds the address, without a branch. `match_mask`
-        // has all bits set for that slot, and is 0 for all other slots.
-        let match_mask = all_if_zero(differing_bits) & !found_mask;
-        entry |= slot_entry & match_mask;
-        found_mask |= match_mask;
-        slot += IPV4_SLOT;
-    }
+pub fn find(address: &Address, line: &impl Line) -> Lookup {
+    let entry = if address.is_ipv4() {
+        read_slot(line, ipv4_candidate(line, address), address, false)
+    } else {
+        // The state word has only the end of an IPv6 address, so it cannot select one of the slots.
+        read_slot(line, 0, address, true).or_else(|| read_slot(line, IPV6_SLOT, address, true))
+    };
 
     // If the address is not in this bucket, the count in the bucket's first word tells whether the
     // overflow map has to be searched too.
-    if found_mask != 0 {
-        Lookup::Found(entry_of(entry))
-    } else if read(0) & OVERFLOW == 0 {
-        Lookup::NotFound
-    } else {
-        Lookup::Overflow
+    match entry {
+        Some(entry) => Lookup::Found(entry),
+        None if line.word(0) & OVERFLOW == 0 => Lookup::NotFound,
+        None => Lookup::Overflow,
     }
+}
+
+/// Returns the word offset of the slot that holds an IPv4 address. If the address is not in the
+/// bucket, or is being moved within it, the result is the offset of an arbitrary slot.
+///
+/// The slots are compared without a branch, because the branch would be unpredictable, and a
+/// misprediction costs more than the comparison.
+#[inline(always)]
+#[expect(clippy::cast_possible_truncation, reason = "it is a mask")]
+fn ipv4_candidate(line: &impl Line, address: &Address) -> usize {
+    // The first slot needs no comparison, because its offset is 0.
+    let mut candidate = 0;
+    let mut slot = IPV4_SLOT;
+    while slot < LINE {
+        let differing_bits = state_difference(line.word(slot), address);
+        candidate |= slot & all_if_zero(differing_bits) as usize;
+        slot += IPV4_SLOT;
+    }
+
+    // The verifier of Linux 6.1 needs the mask, which the compiler would move or remove.
+    black_box(candidate) & (LINE - IPV4_SLOT)
+}
+
+/// Returns the entry in the slot at the word offset `slot`, if the slot holds `address` during the
+/// whole read.
+///
+/// Each slot starts with a state word, which holds the last four bytes of an address and a sequence
+/// counter that is odd while the slot is occupied.
+#[inline(always)]
+fn read_slot(
+    line: &impl Line,
+    slot: usize,
+    address: &Address,
+    is_ipv6: bool,
+) -> Option<IpcacheEntry> {
+    let state = line.word(slot);
+    let mut differing_bits = state_difference(state, address);
+
+    // Without this barrier, the other words could still be those of the slot's previous address.
+    line.barrier();
+    let entry = line.word(slot + ENTRY);
+    if is_ipv6 {
+        let [prefix_start, prefix_end] = first_bytes(address);
+        differing_bits |= line.word(slot + FIRST_BYTES) ^ prefix_start;
+        differing_bits |= line.word(slot + FIRST_BYTES + 1) ^ prefix_end;
+    }
+
+    // Read the sequence counter again, and reject the entry if a writer has changed it meanwhile.
+    line.barrier();
+    differing_bits |= (line.word(slot) ^ state) & SEQUENCE;
+
+    (differing_bits == 0).then(|| entry_of(entry))
+}
+
+/// Returns 0 if a state word belongs to an occupied slot whose address ends like `address`, and a
+/// number below 2^33 otherwise.
+#[inline(always)]
+const fn state_difference(state: u64, address: &Address) -> u64 {
+    (state ^ taken_by(address)) & (ADDRESS_SUFFIX | OCCUPIED)
 }
 
 /// Returns a mask with all bits set for an IPv6 address, and 0 for an IPv4 address.
@@ -288,7 +312,7 @@ fn slots(address: &Address) -> impl Iterator<Item = usize> {
 }
 
 fn is_at(words: &[u64; LINE], slot: usize, address: &Address) -> bool {
-    (words[slot] ^ taken_by(address)) & (ADDRESS_SUFFIX | OCCUPIED) == 0
+    state_difference(words[slot], address) == 0
         && (address.is_ipv4() || words[slot + FIRST_BYTES..][..2] == first_bytes(address))
 }
 
@@ -337,5 +361,7 @@ const fn halves(word: u64) -> [u32; 2] {
     [word as u32, (word >> 32) as u32]
 }
 
+#[cfg(test)]
+mod model_tests;
 #[cfg(test)]
 mod tests;

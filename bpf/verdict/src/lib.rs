@@ -47,6 +47,7 @@ pub mod identity;
 pub mod ipcache;
 pub mod maglev;
 pub mod masquerade;
+pub mod memory_order;
 pub mod ndp;
 pub mod owners;
 pub mod pacing;

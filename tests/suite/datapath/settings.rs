@@ -15,6 +15,8 @@ const DIRECT: u32 = NodeConfig::DIRECT;
 const MASQUERADE: u32 = NodeConfig::MASQUERADE;
 const XDP: u32 = NodeConfig::XDP;
 const HOST_SOCKETS_ONLY: u32 = NodeConfig::HOST_SOCKETS_ONLY;
+/// Enables the memory barriers of arm64, so that the verifier checks them on any machine.
+const BARRIERS: u32 = NodeConfig::WEAK_MEMORY_ORDER;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Families {
@@ -76,7 +78,7 @@ impl Settings {
 
 /// Each routing, with and without masquerading, for each IP family. The other settings take turns.
 const ALL: [Settings; 14] = [
-    Settings::new(MASQUERADE | XDP, Families::Both, 2, false),
+    Settings::new(MASQUERADE | XDP | BARRIERS, Families::Both, 2, false),
     Settings::new(
         DIRECT | MASQUERADE | HOST_SOCKETS_ONLY | XDP,
         Families::Both,
@@ -84,20 +86,25 @@ const ALL: [Settings; 14] = [
         true,
     ),
     Settings::new(MASQUERADE, Families::Both, 1, true),
-    Settings::new(DIRECT | MASQUERADE, Families::Both, 1, false),
-    Settings::new(0, Families::Both, 1, false),
+    Settings::new(DIRECT | MASQUERADE | BARRIERS, Families::Both, 1, false),
+    Settings::new(BARRIERS, Families::Both, 1, false),
     Settings::new(DIRECT, Families::Both, 1, false),
-    Settings::new(MASQUERADE | HOST_SOCKETS_ONLY, Families::Ipv4, 1, false),
+    Settings::new(
+        MASQUERADE | HOST_SOCKETS_ONLY | BARRIERS,
+        Families::Ipv4,
+        1,
+        false,
+    ),
     Settings::new(DIRECT | MASQUERADE, Families::Ipv4, 1, false),
     Settings::new(0, Families::Ipv4, 0, true),
-    Settings::new(DIRECT | XDP, Families::Ipv4, 2, false),
+    Settings::new(DIRECT | XDP | BARRIERS, Families::Ipv4, 2, false),
     Settings::new(
         MASQUERADE | XDP | NodeConfig::GENEVE,
         Families::Ipv6,
         1,
         false,
     ),
-    Settings::new(DIRECT | MASQUERADE, Families::Ipv6, 2, false),
+    Settings::new(DIRECT | MASQUERADE | BARRIERS, Families::Ipv6, 2, false),
     Settings::new(HOST_SOCKETS_ONLY, Families::Ipv6, 0, false),
     Settings::new(DIRECT, Families::Ipv6, 1, true),
 ];

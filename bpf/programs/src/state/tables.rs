@@ -16,10 +16,12 @@ use landbridge_bpf_maps::{
 use landbridge_bpf_verdict::{
     Flow, Ipcache, PolicyQuery, Rules, identity as addresses,
     ipcache::{self, Lookup},
+    memory_order::Barrier,
     policy::matching,
     range_verdict, range_verdicts, sender, verdicts,
 };
 
+use crate::atomic::memory_barrier;
 use crate::config::{cluster_shift, is_direct};
 
 /// The lookup key for a policy CIDR: a [`BlockKey`] without its prefix length.
@@ -64,17 +66,32 @@ static POLICY: HashMap<PolicyKey, PolicyEntry, { 1 << 18 }, { BPF_F_NO_PREALLOC 
 #[unsafe(no_mangle)]
 static IPCACHE_LEN: Global<u32> = Global::new(1 << 19);
 
+/// A pointer to the words of one bucket of the `IPCACHE` map.
+struct SharedLine(*const u64);
+
+impl Barrier for SharedLine {
+    #[inline(always)]
+    fn barrier(&self) {
+        memory_barrier();
+    }
+}
+
+impl ipcache::Line for SharedLine {
+    #[inline(always)]
+    fn word(&self, index: usize) -> u64 {
+        // SAFETY: an ipcache bucket has eight 64-bit words, and user space writes one word at a time.
+        unsafe { self.0.add(index).read_volatile() }
+    }
+}
+
 /// Implements the traits of `landbridge-bpf-verdict` with the kernel's maps.
 pub struct Maps;
 
 impl Ipcache for Maps {
     #[inline(always)]
     fn exact_entry(&self, address: &Address) -> Option<IpcacheEntry> {
-        let line: *const u64 = IPCACHE
-            .get_ptr(ipcache::index_of(address, IPCACHE_LEN.load()))?
-            .cast();
-        // SAFETY: an ipcache bucket has eight 64-bit words, and user space writes one word at a time.
-        match ipcache::find(address, |word| unsafe { line.add(word).read_volatile() }) {
+        let line = IPCACHE.get_ptr(ipcache::index_of(address, IPCACHE_LEN.load()))?;
+        match ipcache::find(address, &SharedLine(line.cast())) {
             Lookup::Found(entry) => Some(entry),
             Lookup::NotFound => None,
             // SAFETY: map entries are only replaced as a whole, and the value is copied immediately.

@@ -8,6 +8,33 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// A line on a processor that does not reorder reads. The function returns the word at an index.
+struct InOrder<F>(F);
+
+impl<F> Barrier for InOrder<F> {
+    fn barrier(&self) {}
+}
+
+impl<F: Fn(usize) -> u64> Line for InOrder<F> {
+    fn word(&self, index: usize) -> u64 {
+        self.0(index)
+    }
+}
+
+/// Converts the words of a line to the value of the map.
+pub(super) fn line_of(words: &[u64; LINE]) -> IpcacheLine {
+    let slots = words.chunks(2).map(|words| {
+        let [address_suffix @ .., a, b, c, d] = words[0].to_ne_bytes();
+        IpcacheSlot {
+            sequence: u16::from_ne_bytes([a, b]),
+            overflow: u16::from_ne_bytes([c, d]),
+            address_suffix,
+            entry: entry_of(words[1]),
+        }
+    });
+    IpcacheLine(slots.collect::<Vec<_>>().try_into().unwrap())
+}
+
 /// The contents of a line and of the hash map behind it at one moment.
 #[derive(Clone, Debug, Default)]
 struct Moment {
@@ -17,7 +44,7 @@ struct Moment {
 
 impl Moment {
     fn entry(&self, address: &Address) -> Option<IpcacheEntry> {
-        match find(address, |word| self.words[word]) {
+        match find(address, &InOrder(|word| self.words[word])) {
             Lookup::Found(entry) => Some(entry),
             Lookup::NotFound => None,
             Lookup::Overflow => self.rest.get(address).copied(),
@@ -44,16 +71,7 @@ impl Storage for History {
     type Error = Infallible;
 
     fn line(&self) -> IpcacheLine {
-        let slots = self.now().words.chunks(2).map(|words| {
-            let ([last @ .., a, b, c, d], entry) = (words[0].to_ne_bytes(), entry_of(words[1]));
-            IpcacheSlot {
-                sequence: u16::from_ne_bytes([a, b]),
-                overflow: u16::from_ne_bytes([c, d]),
-                address_suffix: last,
-                entry,
-            }
-        });
-        IpcacheLine(slots.collect::<Vec<_>>().try_into().unwrap())
+        line_of(&self.now().words)
     }
 
     fn write(&mut self, word: usize, value: u64) {
@@ -151,10 +169,11 @@ proptest! {
         let now = Cell::new(begin);
         let pauses = RefCell::new(pauses.into_iter());
         let pass = || now.set((now.get() + pauses.borrow_mut().next().unwrap_or_default()).min(history.0.len() - 1));
-        let answer = find(&wanted, |word| {
+        let line = InOrder(|word| {
             pass();
             history.0[now.get()].words[word]
         });
+        let answer = find(&wanted, &line);
         let found = match answer {
             Lookup::Found(entry) => Some(entry),
             Lookup::NotFound => None,
