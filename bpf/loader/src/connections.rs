@@ -3,15 +3,17 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
+use std::sync::atomic::{Ordering, fence};
 
 use aya::Ebpf;
 use landbridge_bpf_maps::{
     CONNECTIONS_PER_GROUP, Connection, ConnectionEntry, ConnectionGroup, ConnectionKey, Progress,
 };
 use landbridge_bpf_verdict::connection_table::{
-    Group, Location, SECRET_WORDS, find, find_fingerprint, insert, is_occupied, locate, side_hash,
-    unpack_state,
+    Group, Location, SECRET_WORDS, find, find_fingerprint, fingerprint_of, insert, is_occupied,
+    locate, read_fields, side_hash, unpack_state,
 };
+use landbridge_bpf_verdict::memory_order::Barrier;
 
 use crate::error::{DatapathError, MapError};
 use crate::map_sizes::{MapSizes, SLOTS_PER_CONNECTION_GROUP};
@@ -118,6 +120,7 @@ impl Entries<ConnectionKey, ConnectionEntry> for Connections {
         let (group, fingerprint) = self.place(key);
         Ok(find(&group, key, fingerprint)
             .and_then(|slot| group.entry(slot))
+            .filter(|(stored_key, _)| stored_key == key)
             .map(|(_, entry)| entry))
     }
 
@@ -153,11 +156,17 @@ impl Slots<'_> {
             return None;
         }
 
-        let connection = self.connection(slot)?;
+        let connection = read_fields(self, slot, fingerprint_of(state), || self.connection(slot))??;
         let mut entry = unpack_state(state);
         entry.peer = connection.peer;
         entry.flags |= connection.flags & ConnectionEntry::PROXIED;
         Some((connection.key, entry))
+    }
+}
+
+impl Barrier for Slots<'_> {
+    fn barrier(&self) {
+        fence(Ordering::AcqRel);
     }
 }
 

@@ -21,13 +21,17 @@
 //!   later evicts the earlier.
 //! - If two CPUs create the same connection at once, it may take two slots. Lookups find the first; the other
 //!   expires.
+//! - A lookup never returns the peer or the flags of another connection that had or gets the same slot. See
+//!   [`memory_order`](crate::memory_order) for the barriers that ensure this.
 //!
-//! On processors that reorder reads (ARM), a lookup may miss a connection that was created an instant before.
+//! One race remains on all processors: the programs write a connection's proxy flags without locking its slot.
+//! If another CPU evicts the connection between the lookup and that write, the next connection gets the flags.
 
 use landbridge_bpf_maps::{Address, CONNECTIONS_PER_GROUP, ConnectionEntry, ConnectionKey};
 
 use crate::conntrack::{Lifetimes, UpdatedEntry, coarse_time, is_established, update_entry};
 use crate::hash::MULTIPLIERS;
+use crate::memory_order::Barrier;
 
 /// The length, in 64-bit words, of the secret key for the connection table's hash function.
 pub const SECRET_WORDS: usize = 3;
@@ -140,11 +144,11 @@ const LOCKED: u64 = (i32::MAX as u64) << 32;
 
 /// One hash bucket of the connection table. It has [`CONNECTIONS_PER_GROUP`] slots, numbered from
 /// 0, each of which holds one connection.
-pub trait Group {
+pub trait Group: Barrier {
     fn state(&self, slot: usize) -> u64;
     fn set_state(&self, slot: usize, state: u64);
     /// Atomically replaces a connection's packed state if it still equals `old`. Returns whether the
-    /// state was replaced.
+    /// state was replaced. A successful exchange is also a barrier.
     fn compare_exchange(&self, slot: usize, old: u64, new: u64) -> bool;
     fn has_key(&self, slot: usize, key: &ConnectionKey) -> bool;
     fn write_key(&self, slot: usize, key: &ConnectionKey, peer: u32);
@@ -213,16 +217,47 @@ pub fn find_fingerprint<G: Group>(group: &G, fingerprint: u32) -> Option<usize> 
 /// Returns the index of a connection within its hash bucket, even if the connection has expired.
 #[inline(always)]
 pub fn find<G: Group>(group: &G, key: &ConnectionKey, fingerprint: u32) -> Option<usize> {
-    find_fingerprint(group, fingerprint).filter(|slot| group.has_key(*slot, key))
+    find_fingerprint(group, fingerprint).filter(|slot| holds_key(group, *slot, key))
 }
 
+/// Whether the bucket entry that [`find_fingerprint`] has returned has the full connection key.
 #[inline(always)]
+pub fn holds_key<G: Group>(group: &G, slot: usize, key: &ConnectionKey) -> bool {
+    // Without this barrier, the key and the peer could still be those of the previous connection.
+    group.barrier();
+    group.has_key(slot, key)
+}
+
+/// Calls `read` to read fields of the connection at the bucket index that a lookup returned, such
+/// as its peer. Returns `None` if another connection has replaced it since the lookup.
+#[inline(always)]
+pub fn read_fields<G: Group, T>(
+    group: &G,
+    slot: usize,
+    fingerprint: u32,
+    read: impl FnOnce() -> T,
+) -> Option<T> {
+    let fields = read();
+
+    // A writer changes the fingerprint before it writes any field.
+    group.barrier();
+    has_fingerprint(group.state(slot), fingerprint).then_some(fields)
+}
+
+/// Returns the fingerprint (short key hash) in a packed connection state.
+#[inline(always)]
+#[must_use]
 #[expect(
     clippy::cast_possible_truncation,
     reason = "the fingerprint is in the lower half"
 )]
+pub const fn fingerprint_of(state: u64) -> u32 {
+    state as u32 & FINGERPRINT
+}
+
+#[inline(always)]
 const fn has_fingerprint(state: u64, fingerprint: u32) -> bool {
-    (state as u32 ^ fingerprint) & FINGERPRINT == 0
+    fingerprint_of(state) == fingerprint & FINGERPRINT
 }
 
 /// Reads a connection from the bucket index that a lookup returned. Returns `None` if another
@@ -291,6 +326,9 @@ pub fn insert<G: Group>(
     }
 
     group.write_key(slot, key, entry.peer);
+
+    // The new state publishes the entry, so other CPUs must see the key and the peer first.
+    group.barrier();
     group.set_state(slot, pack_state(fingerprint, entry));
     Some(state)
 }
@@ -327,5 +365,7 @@ pub fn slot_to_reuse<G: Group + ?Sized>(group: &G, now: u64) -> usize {
 
 const SLOT_MASK: u64 = CONNECTIONS_PER_GROUP as u64 - 1;
 
+#[cfg(test)]
+mod model_tests;
 #[cfg(test)]
 mod tests;

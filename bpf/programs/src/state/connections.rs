@@ -18,10 +18,12 @@ use landbridge_bpf_verdict::{
     conntrack::{
         Lifetimes, coarse_time, is_alive, new_entry, reply_flags, to_nanoseconds, visible_flags,
     },
-    fragment, service_nat,
+    fragment,
+    memory_order::Barrier,
+    service_nat,
 };
 
-use crate::atomic::compare_exchange;
+use crate::atomic::{compare_exchange, memory_barrier};
 use crate::state::metrics::{count_no_room, is_written};
 use crate::state::tables::{Maps, to_result};
 
@@ -63,13 +65,24 @@ impl Slots {
         unsafe { self.states.add(slot) }
     }
 
-    /// Returns the `PROXIED` bit of [`Connection::flags`], which is set if the connection in `slot`
-    /// goes through the proxy.
+    /// Returns [`Connection::flags`] of the connection that a lookup has found in `slot`, or `None`
+    /// if another connection has replaced it since.
     #[inline(always)]
-    fn flags(&self, slot: usize) -> u32 {
-        CONNECTIONS
-            .get((self.first + slot as u64) as u32)
-            .map_or(0, |connection| connection.flags & ConnectionEntry::PROXIED)
+    fn flags(&self, slot: usize, fingerprint: u32) -> Option<u32> {
+        let connection = CONNECTIONS.get_ptr((self.first + slot as u64) as u32)?;
+        // SAFETY: the kernel keeps the entry while the program runs.
+        let read = || unsafe { (&raw const (*connection).flags).read_volatile() };
+        connection_table::read_fields(self, slot, fingerprint, read)
+    }
+
+    /// Returns [`Connection::peer`] of the connection that a lookup has found in `slot`, or `None`
+    /// if another connection has replaced it since.
+    #[inline(always)]
+    fn peer(&self, slot: usize, fingerprint: u32) -> Option<u32> {
+        let connection = CONNECTIONS.get_ptr((self.first + slot as u64) as u32)?;
+        // SAFETY: the kernel keeps the entry while the program runs.
+        let read = || unsafe { (&raw const (*connection).peer).read_volatile() };
+        connection_table::read_fields(self, slot, fingerprint, read)
     }
 }
 
@@ -191,7 +204,7 @@ pub extern "C" fn locate_connection(key: *const ConnectionKey) -> u64 {
     };
 
     let slot = connection_table::find_fingerprint(&slots, fingerprint);
-    let is_it = slot.is_some_and(|slot| slots.has_key(slot, key));
+    let is_it = slot.is_some_and(|slot| connection_table::holds_key(&slots, slot, key));
     Found {
         group,
         fingerprint,
@@ -212,6 +225,13 @@ fn words_of(key: &ConnectionKey) -> *const u64 {
     // SAFETY: the assembly only assigns a register to itself.
     unsafe { asm!("{words} = {words}", words = inout(reg) words, options(pure, nomem, nostack)) };
     words
+}
+
+impl Barrier for Slots {
+    #[inline(always)]
+    fn barrier(&self) {
+        memory_barrier();
+    }
 }
 
 impl Group for Slots {
@@ -444,9 +464,13 @@ pub extern "C" fn connection_flags_global(location: u64, now: u64) -> u64 {
         return UNKNOWN;
     };
 
+    let Some(connection_flags) = slots.flags(slot, location.fingerprint) else {
+        return UNKNOWN;
+    };
+
     match connection_table::read_slot(&slots, slot, location.fingerprint) {
         Some(entry) if is_alive(&entry, now) => {
-            u64::from(visible_flags(&entry, now) | slots.flags(slot))
+            u64::from(visible_flags(&entry, now) | connection_flags & ConnectionEntry::PROXIED)
         }
         _ => UNKNOWN,
     }
@@ -535,10 +559,15 @@ pub extern "C" fn update_connection_global(
         return UNKNOWN;
     };
 
-    match connection_table::update(&slots, slot, location.fingerprint, lifetimes, flags, now) {
-        Some(updated) => u64::from(u32::from(updated.status().0) | slots.flags(slot)),
-        None => UNKNOWN,
-    }
+    let Some(updated) =
+        connection_table::update(&slots, slot, location.fingerprint, lifetimes, flags, now)
+    else {
+        return UNKNOWN;
+    };
+    let Some(connection_flags) = slots.flags(slot, location.fingerprint) else {
+        return UNKNOWN;
+    };
+    u64::from(u32::from(updated.status().0) | connection_flags & ConnectionEntry::PROXIED)
 }
 
 /// Updates connection tracking for an external client's packet to a backend with the security
@@ -597,12 +626,11 @@ pub extern "C" fn peer_of_connection(flow: *const Flow, tag: u32) -> u64 {
         return 0;
     }
 
-    let Some((slots, slot)) = Found::of(located).and_then(|location| location.slot()) else {
-        return 0;
-    };
-    CONNECTIONS
-        .get((slots.first + slot as u64) as u32)
-        .map_or(0, |connection| connection.peer.into())
+    let peer = Found::of(located).and_then(|location| {
+        let (slots, slot) = location.slot()?;
+        slots.peer(slot, location.fingerprint)
+    });
+    peer.map_or(0, u64::from)
 }
 
 /// Returns the index in `CONNECTIONS` of the connection that an external client's packet belongs
@@ -665,35 +693,38 @@ pub extern "C" fn set_confirmed_peer(
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn confirmed_peer(flow: *const Flow, tag: u32, direction: u32) -> u64 {
-    let Some(connection) = connection_at_pod(flow, tag, direction) else {
-        return 0;
-    };
-    // SAFETY: the kernel keeps the entry while the program runs.
-    let flags = unsafe { (&raw const (*connection).flags).read_volatile() };
-    u64::from(flags >> Connection::CONFIRMED_PEER_SHIFT)
+    let flags = locate_at_pod(flow, tag, direction).and_then(|location| {
+        let (slots, slot) = location.slot()?;
+        slots.flags(slot, location.fingerprint)
+    });
+    flags.map_or(0, |flags| {
+        (flags >> Connection::CONFIRMED_PEER_SHIFT).into()
+    })
 }
 
 #[inline(always)]
 fn set_flags(flow: *const Flow, tag: u32, direction: u32, flags: u32) -> u64 {
-    if let Some(connection) = connection_at_pod(flow, tag, direction) {
+    let connection = locate_at_pod(flow, tag, direction).and_then(|location| {
+        let (slots, slot) = location.slot()?;
+        CONNECTIONS.get_ptr_mut((slots.first + slot as u64) as u32)
+    });
+    if let Some(connection) = connection {
         // SAFETY: the kernel keeps the entry while the program runs.
         unsafe { (&raw mut (*connection).flags).write_volatile(flags) };
     }
     0
 }
 
-/// Returns the connection table entry for a client-to-server packet, as tracked at the pod
-/// identified by `tag`.
+/// Looks up the connection of a client-to-server packet, as tracked at the pod identified by `tag`.
 #[inline(always)]
-fn connection_at_pod(flow: *const Flow, tag: u32, direction: u32) -> Option<*mut Connection> {
+fn locate_at_pod(flow: *const Flow, tag: u32, direction: u32) -> Option<Found> {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let flow = unsafe { flow.as_ref() }?;
     let key = ConnectionKey {
         direction: direction as u8,
         ..flow.connection(Direction::Egress, tag as u16)
     };
-    let (slots, slot) = Found::of(locate_connection(&key))?.slot()?;
-    CONNECTIONS.get_ptr_mut((slots.first + slot as u64) as u32)
+    Found::of(locate_connection(&key))
 }
 
 /// The value that connection lookups return if the connection does not exist. It is too large to be

@@ -1,7 +1,7 @@
 //! Compares the table with an ordinary map, and runs it under several threads.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::thread;
 use std::vec::Vec;
 
@@ -84,6 +84,12 @@ impl Table {
         let (group, fingerprint) = self.of(key);
         read_slot(&group, find(&group, key, fingerprint)?, fingerprint)
             .filter(|entry| is_alive(entry, now))
+    }
+}
+
+impl Barrier for Slots<'_> {
+    fn barrier(&self) {
+        fence(Ordering::AcqRel);
     }
 }
 
