@@ -153,7 +153,9 @@ impl ConnectedSockets {
         batch::read(
             self.connected.map().fd().as_fd(),
             |_: u32, socket: ConnectedSocket| {
-                if socket.socket_cookie != 0 {
+                if ![ConnectedSocket::FREE, ConnectedSocket::WRITING]
+                    .contains(&socket.socket_cookie)
+                {
                     translations.insert(socket.translation);
                 }
             },

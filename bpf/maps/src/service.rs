@@ -451,15 +451,20 @@ pub const CONNECTED_LEN: u32 = 1 << 16;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectedSocket {
-    /// The socket cookie, or 0 if this map entry is free.
+    /// The socket cookie, [`ConnectedSocket::FREE`] or [`ConnectedSocket::WRITING`].
     pub socket_cookie: u64,
     pub translation: SocketTranslation,
-    /// The number of sockets that found this array entry occupied, and are stored in the
-    /// `SOCKET_SERVICE` hash map instead. While it is 0, lookups can skip that map.
+    /// An upper bound for the number of sockets that found this array entry occupied, and are stored in
+    /// the `SOCKET_SERVICE` hash map instead. While it is 0, lookups can skip that map.
     pub overflow: u32,
 }
 
 impl ConnectedSocket {
+    /// The cookie of an unused entry. The kernel numbers sockets from 1.
+    pub const FREE: u64 = 0;
+    /// The cookie of an entry that a CPU is writing.
+    pub const WRITING: u64 = u64::MAX;
+
     /// Returns the index in the `CONNECTED` array for a socket cookie.
     #[inline]
     #[must_use]

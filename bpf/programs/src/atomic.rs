@@ -90,3 +90,20 @@ pub unsafe fn add(counter: *mut i64, amount: i64) {
         );
     }
 }
+
+/// Atomically adds `amount` to a 32-bit counter. The addition is not a memory barrier.
+///
+/// # Safety
+/// `counter` must be valid and aligned.
+#[inline(always)]
+pub unsafe fn add_u32(counter: *mut u32, amount: i64) {
+    // SAFETY: the caller guarantees that `counter` is valid and aligned.
+    unsafe {
+        asm!(
+            "lock *(u32 *)({counter} + 0) += {amount}",
+            counter = in(reg) counter,
+            amount = in(reg) amount,
+            options(nostack),
+        );
+    }
+}

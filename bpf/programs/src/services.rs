@@ -14,7 +14,7 @@ use aya_ebpf::{
 use landbridge_bpf_maps::{
     Address, AffinityEntry, AffinityKey, Algorithm, BACKENDS_LEN, Backend, LruMap, MAGLEV_LEN,
     POD_NAMESPACES_LEN, ROUTE_CONSUMERS_LEN, RouteConsumer, ServiceEntry, ServiceFlow,
-    ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, Source, identity,
+    ServiceFlowKey, ServiceKey, SlotGroup, Source, identity,
 };
 use landbridge_bpf_verdict::{
     rendezvous::{Query, rank_block, rank_one, rank_row},
@@ -222,21 +222,22 @@ pub extern "C" fn is_in_row_global(
     u64::from(is_in_row(&Maps, service, target_backend, first))
 }
 
-/// Whether the backend that a socket uses still belongs to the service.
+/// Whether the backend that a socket uses still belongs to the service. `port` holds the two bytes
+/// of the backend port in memory order.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn has_backend_of(
     service: *const ServiceEntry,
-    socket: *const SocketTranslation,
+    address: *const Address,
+    port: u32,
 ) -> u64 {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
-    let (Some(service), Some(socket)) = (unsafe { service.as_ref() }, unsafe { socket.as_ref() })
-    else {
+    let (Some(service), Some(address)) = (unsafe { (service.as_ref(), address.as_ref()) }) else {
         return 0;
     };
     let target_backend = ServiceFlow {
-        address: socket.backend,
-        port: socket.backend_port,
+        address: *address,
+        port: (port as u16).to_ne_bytes(),
         ..ServiceFlow::default()
     };
     u64::from(has_backend_anywhere(&Maps, service, &target_backend))

@@ -58,6 +58,7 @@ pub mod rendezvous;
 pub mod selection;
 pub mod sender;
 pub mod service_nat;
+pub mod socket_slot;
 pub mod stack;
 #[cfg(any(test, feature = "tables"))]
 pub mod tables;

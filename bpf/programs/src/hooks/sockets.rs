@@ -193,7 +193,11 @@ fn translate(ctx: &SockAddrContext, family: Family, connects: bool) -> i32 {
         && unsafe { (*service).affinity_seconds } == 0
         && !translation.backend.is_none();
     let keeps_backend = may_keep_backend
-        && has_backend_of(service, &translation) != 0
+        && has_backend_of(
+            service,
+            &translation.backend,
+            u16::from_ne_bytes(translation.backend_port).into(),
+        ) != 0
         && (is_pod_socket() || is_ejected_for_node(service, &translation) == 0);
     if !keeps_backend {
         // Step 3: select a backend. `sendmsg` hashes the socket cookie, so that a socket's messages

@@ -445,24 +445,37 @@ pub extern "C" fn has_lost_backend_global(skb: *mut __sk_buff, flow: *mut Flow, 
         return 0;
     }
 
-    let Some(socket) = translation_of_datagram(skb, flow) else {
+    let mut key = ServiceKey::default();
+    if key_of_socket_global(skb, flow, &mut key) == 0 {
         return 0;
-    };
-    let Some(service) = find_service(&mut called_service(socket, protocol::UDP)) else {
+    }
+    let Some(service) = find_service(&mut key) else {
         // The service that led to this backend has been deleted. Refuse the datagram only if its
         // socket was connected to the service address. Any other socket has addressed the backend
         // directly, and may continue.
-        return translation_of_sender(skb, reloaded(flow)).is_some().into();
+        return is_sender_connected_global(skb, flow);
     };
 
     let has_moved = || {
         Maps.service_flow(&request_key(reloaded(flow), tag as u16))
             .is_some()
     };
-    if has_backend_of(service, socket) == 0 || has_moved() {
+    let backend_port = u16::from_ne_bytes(flow.destination_port);
+    if has_backend_of(service, &flow.destination, backend_port.into()) == 0 || has_moved() {
         return 1;
     }
     must_leave_backend(service, flow, tag)
+}
+
+/// Returns 1 if a packet goes to the backend that was selected when its socket connected to a
+/// service.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_sender_connected_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
+    let flow = unsafe { flow.as_ref() };
+    flow.is_some_and(|flow| translation_of_sender(skb, flow).is_some())
+        .into()
 }
 
 /// Looks up the service for `key`. If there is no such service, falls back to the service that the
@@ -507,7 +520,7 @@ pub extern "C" fn key_of_socket_global(
     let Some(socket) = translation_of_datagram(skb, flow) else {
         return 0;
     };
-    *key = called_service(socket, protocol::UDP);
+    *key = called_service(&socket, protocol::UDP);
     1
 }
 

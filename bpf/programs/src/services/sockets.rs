@@ -19,8 +19,9 @@ use aya_ebpf::{
 use landbridge_bpf_maps::{
     CONNECTED_LEN, ConnectedSocket, LruMap, ServiceKey, SocketTranslation, UdpPeerKey,
 };
-use landbridge_bpf_verdict::{Flow, stack::reloaded};
+use landbridge_bpf_verdict::{Flow, memory_order::Barrier, socket_slot, stack::reloaded};
 
+use crate::atomic::{add_u32, compare_exchange, memory_barrier};
 use crate::state::metrics::is_written;
 use crate::state::tables::endpoint;
 
@@ -33,97 +34,135 @@ static SOCKET_SERVICE: LruHashMap<u64, SocketTranslation, { 1 << 17 }> = LruHash
 #[btf_map]
 static UDP_PEERS: LruHashMap<UdpPeerKey, SocketTranslation, { 1 << 16 }> = LruHashMap::new();
 
+/// An entry of the `CONNECTED` array. The kernel keeps the entry while the program runs.
+struct Slot(*mut ConnectedSocket);
+
+impl Slot {
+    /// Returns the entry that a socket cookie maps to. It may belong to another socket.
+    #[inline(always)]
+    fn of(socket: u64) -> Option<Self> {
+        CONNECTED
+            .get_ptr_mut(ConnectedSocket::index(socket))
+            .map(Self)
+    }
+
+    /// Whether a socket that maps to this entry may be stored in `SOCKET_SERVICE`.
+    #[inline(always)]
+    fn has_overflowed(&self) -> bool {
+        // SAFETY: the pointer refers to a map value.
+        unsafe { (&raw const (*self.0).overflow).read_volatile() > 0 }
+    }
+
+    #[inline(always)]
+    fn count_overflow(&self, change: i64) {
+        // SAFETY: the pointer refers to a map value, whose fields are aligned.
+        unsafe { add_u32(&raw mut (*self.0).overflow, change) }
+    }
+}
+
+impl Barrier for Slot {
+    #[inline(always)]
+    fn barrier(&self) {
+        memory_barrier();
+    }
+}
+
+impl socket_slot::Slot for Slot {
+    #[inline(always)]
+    fn owner(&self) -> u64 {
+        // SAFETY: the pointer refers to a map value, and all CPUs write the cookie as a whole word.
+        unsafe { (&raw const (*self.0).socket_cookie).read_volatile() }
+    }
+
+    #[inline(always)]
+    fn set_owner(&self, owner: u64) {
+        // SAFETY: the pointer refers to a map value, and all CPUs write the cookie as a whole word.
+        unsafe { (&raw mut (*self.0).socket_cookie).write_volatile(owner) }
+    }
+
+    #[inline(always)]
+    fn compare_exchange(&self, old: u64, new: u64) -> bool {
+        // SAFETY: the pointer refers to a map value, whose fields are aligned.
+        unsafe { compare_exchange(&raw mut (*self.0).socket_cookie, old, new) }
+    }
+
+    #[inline(always)]
+    fn translation(&self) -> SocketTranslation {
+        // SAFETY: the pointer refers to a map value, and any bytes are a valid translation. The
+        // caller discards the copy if another CPU has written it meanwhile.
+        unsafe { (*self.0).translation }
+    }
+
+    #[inline(always)]
+    fn set_translation(&self, translation: &SocketTranslation) {
+        // SAFETY: the pointer refers to a map value, which this CPU has marked as being written.
+        unsafe { (*self.0).translation = *translation }
+    }
+}
+
 /// Stores the service and backend of a `connect` call. If the maps are full, `getpeername` returns
 /// the backend address instead of the service address.
 #[inline(always)]
 pub fn store_connect(socket: u64, translation: &SocketTranslation) {
-    if !store_in_slot(socket, translation) {
-        is_written(
-            LruMap::Sockets,
-            SOCKET_SERVICE.insert(socket, translation, 0),
-        );
-    }
-}
-
-/// Stores the service and backend of a connected socket in the `CONNECTED` array. Returns false if
-/// another socket occupies the array entry for this socket's cookie.
-///
-/// If two sockets claim an entry at once, one of them loses its translation, and `getpeername` then
-/// returns the backend address.
-#[inline(always)]
-fn store_in_slot(socket: u64, service: &SocketTranslation) -> bool {
-    let Some(slot) = CONNECTED.get_ptr_mut(ConnectedSocket::index(socket)) else {
-        return false;
+    let Some(slot) = Slot::of(socket) else {
+        return;
     };
-
-    // SAFETY: the kernel keeps the array entry while the program runs. Readers check the socket
-    // cookie, which is written last.
-    unsafe {
-        let cookie_ptr = &raw mut (*slot).socket_cookie;
-        let previous_cookie = cookie_ptr.read_volatile();
-        if previous_cookie != 0 && previous_cookie != socket {
-            (*slot).overflow += 1;
-            return false;
-        }
-
-        cookie_ptr.write_volatile(0);
-        (&raw mut (*slot).translation).write_volatile(*service);
-        cookie_ptr.write_volatile(socket);
+    if socket_slot::store(&slot, socket, translation) {
+        return;
     }
-    true
+
+    slot.count_overflow(1);
+    is_written(
+        LruMap::Sockets,
+        SOCKET_SERVICE.insert(socket, translation, 0),
+    );
 }
 
 /// Deletes the service and backend recorded for a connected socket. Most sockets have no such
 /// record, and cost only one array lookup.
 #[inline(always)]
 pub fn forget_connect(socket: u64) {
-    let Some(slot) = CONNECTED.get_ptr_mut(ConnectedSocket::index(socket)) else {
+    let Some(slot) = Slot::of(socket) else {
         return;
     };
-    // SAFETY: `slot` points to a map value, which the kernel keeps while the program runs. If two
-    // CPUs race on the `overflow` count, a socket's entry may stay in `SOCKET_SERVICE` until it is
-    // evicted. That is harmless, because socket cookies are never reused.
-    unsafe {
-        let cookie_ptr = &raw mut (*slot).socket_cookie;
-        if cookie_ptr.read_volatile() == socket {
-            cookie_ptr.write_volatile(0);
-        }
-        if (*slot).overflow > 0 && SOCKET_SERVICE.remove(socket).is_ok() {
-            (*slot).overflow -= 1;
-        }
+
+    socket_slot::release(&slot, socket);
+    if slot.has_overflowed() && SOCKET_SERVICE.remove(socket).is_ok() {
+        slot.count_overflow(-1);
     }
 }
 
 /// Returns the service that a connected socket has called, and the backend selected for it.
 #[inline(always)]
 pub fn connect_translation(socket: u64) -> Option<SocketTranslation> {
-    match CONNECTED.get(ConnectedSocket::index(socket)) {
-        Some(slot) if slot.socket_cookie == socket => Some(slot.translation),
-        // SAFETY: hash map values are only replaced as a whole, and this value is copied
-        // immediately after the lookup.
-        _ => unsafe { SOCKET_SERVICE.get(socket) }.copied(),
-    }
+    socket_slot::read(&Slot::of(socket)?, socket).or_else(|| overflowed_translation(socket))
+}
+
+/// Returns the translation of a socket that has found its entry of `CONNECTED` occupied.
+#[inline(always)]
+fn overflowed_translation(socket: u64) -> Option<SocketTranslation> {
+    // SAFETY: hash map values are only replaced as a whole, and this value is copied immediately
+    // after the lookup.
+    unsafe { SOCKET_SERVICE.get(socket) }.copied()
 }
 
 /// Returns the service and backend recorded for the connected socket that sent a packet, if the
 /// packet is addressed to that backend.
 #[inline(always)]
-pub fn translation_of_sender(
-    skb: *mut __sk_buff,
-    flow: &Flow,
-) -> Option<&'static SocketTranslation> {
+pub fn translation_of_sender(skb: *mut __sk_buff, flow: &Flow) -> Option<SocketTranslation> {
     // SAFETY: the kernel passes a valid context, which is the helper's only argument. A packet
     // keeps its socket on the way through a veth pair.
     let socket = unsafe { bpf_get_socket_cookie(skb.cast()) };
-    let slot = CONNECTED
-        .get(ConnectedSocket::index(socket))
-        .filter(|_| socket != 0)?;
+    if socket == 0 {
+        return None;
+    }
 
-    let translation = match slot.socket_cookie == socket {
-        true => &slot.translation,
-        // SAFETY: the kernel keeps the entry while the program runs.
-        false if slot.overflow > 0 => unsafe { &*SOCKET_SERVICE.get_ptr(socket)? },
-        false => return None,
+    // Most packets have no translation, so avoid the hash map unless it may have one.
+    let slot = Slot::of(socket)?;
+    let translation = match socket_slot::read(&slot, socket) {
+        Some(translation) => translation,
+        None if slot.has_overflowed() => overflowed_translation(socket)?,
+        None => return None,
     };
     (translation.backend == flow.destination && translation.backend_port == flow.destination_port)
         .then_some(translation)
@@ -132,18 +171,12 @@ pub fn translation_of_sender(
 /// Returns the service and backend recorded for the UDP socket, connected or not, that sent a
 /// datagram to a backend.
 #[inline(always)]
-pub fn translation_of_datagram(
-    skb: *mut __sk_buff,
-    flow: &Flow,
-) -> Option<&'static SocketTranslation> {
+pub fn translation_of_datagram(skb: *mut __sk_buff, flow: &Flow) -> Option<SocketTranslation> {
     translation_of_sender(skb, flow).or_else(|| {
         // SAFETY: the kernel passes a valid context, which is the helper's only argument.
         let socket = unsafe { bpf_get_socket_cookie(skb.cast()) };
-        udp_peer(&UdpPeerKey::backend(
-            socket,
-            flow.destination,
-            flow.destination_port,
-        ))
+        let key = UdpPeerKey::backend(socket, flow.destination, flow.destination_port);
+        udp_peer(&key).copied()
     })
 }
 

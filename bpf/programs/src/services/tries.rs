@@ -208,7 +208,7 @@ pub extern "C" fn prepare_for_socket_global(skb: *mut __sk_buff, flow: *const Fl
     let Some(handshake) = new_handshake() else {
         return 0;
     };
-    handshake.frontend = called_service(socket, protocol::TCP);
+    handshake.frontend = called_service(&socket, protocol::TCP);
     handshake.client = flow.source;
     handshake.tried[0].address = flow.destination;
     handshake.tried[0].port = flow.destination_port;
