@@ -1,6 +1,7 @@
 //! The `GENERATION` counter, which invalidates the flow cache whenever maps change.
 
 use std::fmt;
+use std::sync::atomic::{Ordering, fence};
 
 use aya::maps::{Array, MapData};
 
@@ -66,6 +67,9 @@ impl Generation {
     }
 
     fn set(&mut self, number: u64) -> Result<(), MapError> {
+        // The kernel writes an array entry with plain stores, and a system call is no barrier. On
+        // arm64, a program could otherwise see the new counter before the earlier map changes.
+        fence(Ordering::Release);
         self.map
             .set(0, number, 0)
             .map_err(MapError::reading(GENERATION))?;

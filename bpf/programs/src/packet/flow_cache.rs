@@ -26,6 +26,7 @@ use landbridge_bpf_verdict::{
     packet::{ETHERNET_LEN, protocol},
 };
 
+use crate::atomic::memory_barrier;
 use crate::config::{is_direct, overlay_interface, overlay_port, to_underlay};
 use crate::packet::frame::{
     Linear, OrDrop, Outcome, PASS, arrival_interface, belongs_to_vlan, finish, interface,
@@ -50,10 +51,20 @@ fn cache_slot(key: &FlowKey) -> Option<*mut CachedFlow> {
     KNOWN_FLOWS.get_ptr_mut(cpu * KNOWN_FLOWS_LEN + slot_index(key))
 }
 
-/// Returns the generation, a counter that the agent increments when it changes the maps. Read it
-/// before any other map, so that a concurrent change is noticed.
+/// Returns the generation, a counter that the agent increments when it changes the maps. The slow
+/// path calls this before it reads any other map, so that a concurrent change is noticed.
 #[inline(always)]
 pub fn generation() -> u32 {
+    let generation = unordered_generation();
+
+    // Without this barrier, a verdict from the old maps could be cached for the new generation.
+    memory_barrier();
+    generation
+}
+
+/// Returns the generation for the fast path, which reads no other shared map.
+#[inline(always)]
+fn unordered_generation() -> u32 {
     // If the map change counter cannot be read, return an odd value, which disables the flow cache.
     GENERATION.get(0).map_or(1, |generation| *generation as u32)
 }
@@ -100,7 +111,7 @@ fn forward_cached(ctx: &TcContext, hook: Hook) -> Option<Outcome> {
     let cached = unsafe { &*cache_slot(&key)? };
 
     // A cache entry is valid only until it expires or the agent changes the maps.
-    let generation = generation();
+    let generation = unordered_generation();
     #[cfg(feature = "trial")]
     let generation = if crate::trial::has_fault(InjectedFault::StaleFlowCache) {
         cached.generation

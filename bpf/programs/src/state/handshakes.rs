@@ -12,7 +12,7 @@ use landbridge_bpf_maps::{
 };
 use landbridge_bpf_verdict::handshake::{Event, State, millis};
 
-use crate::atomic::compare_exchange;
+use crate::atomic::{compare_exchange, memory_barrier};
 use crate::state::backends::Counts;
 
 #[btf_map]
@@ -91,6 +91,10 @@ pub fn state_of(handshake: &Handshake) -> State {
 /// Returns the backend of a handshake's attempt with this zero-based number.
 #[inline(always)]
 pub fn tried(handshake: &mut Handshake, number: u32) -> Option<&mut TriedBackend> {
+    // The caller has learned from the state that the attempt exists. Without this barrier, it could
+    // still see the backend as it was before another CPU started the attempt.
+    memory_barrier();
+
     // `black_box` keeps the bounds check, which the compiler would remove but the verifier needs.
     handshake
         .tried
