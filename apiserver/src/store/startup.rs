@@ -37,8 +37,8 @@ pub(crate) struct ReplicaPlacement {
 }
 
 impl ReplicaPlacement {
-    /// Checks that the replica still knows its Raft cluster after the backup was consulted, which
-    /// sets outdated store data aside.
+    /// Checks that the replica still knows its Raft cluster after `backup::obtain_ca`, which
+    /// may have set outdated store data aside.
     ///
     /// # Errors
     /// If the replica relied on that data. It would otherwise consider itself alone, and create a

@@ -306,14 +306,19 @@ async fn a_cluster_that_lost_its_volume_is_restored_from_kubernetes() {
     assert_eq!(api.invalid_requests(), [""; 0]);
 }
 
+/// Runs an apiserver with the given data directory until it has copied its CA to a Secret.
+async fn create_ca_secret(api: &SimulatedKubernetesApi, data_dir: &Path) {
+    let paris = Apiserver::start(api, data_dir).await;
+    let secret = || api.object("secrets", &format!("{NAMESPACE}/landbridge-ca"));
+    wait_until_async("the CA is copied", async || secret().is_some()).await;
+    paris.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_with_old_data_gets_those_of_the_cluster() {
     let api = SimulatedKubernetesApi::start().unwrap();
     let first = tempfile::tempdir().unwrap();
-    let paris = Apiserver::start(&api, &first.path().join("data")).await;
-    let secret = || api.object("secrets", &format!("{NAMESPACE}/landbridge-ca"));
-    wait_until_async("the CA is copied", async || secret().is_some()).await;
-    paris.stop().await;
+    create_ca_secret(&api, &first.path().join("data")).await;
 
     // From an earlier installation, with another CA.
     let old = tempfile::tempdir().unwrap();
@@ -352,10 +357,7 @@ async fn a_replica_with_old_data_gets_those_of_the_cluster() {
 async fn a_replica_with_old_data_and_no_member_list_creates_no_second_store() {
     let api = SimulatedKubernetesApi::start().unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let paris = Apiserver::start(&api, &dir.path().join("current")).await;
-    let secret = || api.object("secrets", &format!("{NAMESPACE}/landbridge-ca"));
-    wait_until_async("the CA is copied", async || secret().is_some()).await;
-    paris.stop().await;
+    create_ca_secret(&api, &dir.path().join("current")).await;
 
     // This node has store data with another ID than the one in the Secret.
     let data_dir = dir.path().join("old");

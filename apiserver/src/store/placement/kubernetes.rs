@@ -118,6 +118,7 @@ impl Placement {
                 decided_at = Instant::now();
             }
 
+            let other_replicas = self.others(&situation);
             match step {
                 // Include the other members even when starting from local data. That data may still
                 // turn out to be outdated and be set aside, and a replica without data creates a new
@@ -126,10 +127,12 @@ impl Placement {
                     let others = self.other_members(&situation);
                     return Ok(Some(Replicas::after_others(self.own.clone(), others)));
                 }
-                Step::Join if !self.others(&situation).is_empty() => {
+                Step::Join if !other_replicas.is_empty() => {
                     self.start_without_data(&record.generation)?;
-                    let others = self.others(&situation);
-                    return Ok(Some(Replicas::after_others(self.own.clone(), others)));
+                    return Ok(Some(Replicas::after_others(
+                        self.own.clone(),
+                        other_replicas,
+                    )));
                 }
                 // This replica is listed as a Raft member, but its store data is gone. Tell the
                 // other replicas through the members `ConfigMap`.
