@@ -73,7 +73,8 @@ pub struct MapSizes {
     /// to. A backend needs two entries of about 120 bytes each. A full map evicts the least
     /// recently used entry.
     pub udp_peers: u32,
-    /// Size of the event ring buffer in bytes: a power of two, at least one page. An event has 72 bytes.
+    /// Size of the event ring buffer in bytes: a power of two, at least 4096. A node with larger
+    /// pages uses at least one page. An event has 72 bytes.
     pub events: u32,
 }
 
@@ -105,8 +106,9 @@ impl Default for MapSizes {
 const MAX_SIZE: u32 = 1 << 27;
 #[expect(clippy::cast_possible_truncation, reason = "a group has 16 slots")]
 pub(crate) const SLOTS_PER_CONNECTION_GROUP: u32 = CONNECTIONS_PER_GROUP as u32;
-/// The kernel requires the size of a ring buffer to be a multiple of the page size.
-const PAGE_SIZE: u32 = 4096;
+/// The smallest size of the event ring buffer, which is the smallest page size of any supported
+/// kernel.
+const MIN_RING_BYTES: u32 = 4096;
 
 /// Why the size of a map is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -116,7 +118,7 @@ pub enum InvalidSize {
     #[error("map {name} can have 1 to {MAX_SIZE} entries, not {size}")]
     Range { name: &'static str, size: u32 },
     #[error(
-        "size of events must be a power of two from {PAGE_SIZE} to {MAX_SIZE} bytes, not {size}"
+        "size of events must be a power of two from {MIN_RING_BYTES} to {MAX_SIZE} bytes, not {size}"
     )]
     RingBuffer { size: u32 },
 }
@@ -177,7 +179,9 @@ impl MapSizes {
             name: name.to_owned(),
         })?;
 
-        if name == "events" && !(size.is_power_of_two() && (PAGE_SIZE..=MAX_SIZE).contains(&size)) {
+        if name == "events"
+            && !(size.is_power_of_two() && (MIN_RING_BYTES..=MAX_SIZE).contains(&size))
+        {
             return Err(InvalidSize::RingBuffer { size });
         }
         if !(1..=MAX_SIZE).contains(&size) {
@@ -192,6 +196,13 @@ impl MapSizes {
     /// each use half of the buckets.
     pub(crate) const fn ipcache_lines(&self) -> u32 {
         self.ipcache.next_multiple_of(2)
+    }
+
+    /// Returns the size of the event ring buffer in bytes. The kernel requires whole pages, and an
+    /// arm64 kernel may have pages of 16 or 64 KiB.
+    pub(crate) fn ring_buffer_bytes(&self) -> u32 {
+        let page_bytes = u32::try_from(rustix::param::page_size()).unwrap_or(MIN_RING_BYTES);
+        self.events.max(page_bytes)
     }
 
     /// Returns the number of hash buckets (groups) in the connection table.

@@ -376,7 +376,10 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 60] {
             UNWRITTEN,
             MapSpec::new::<u32, u64>(PerCpuArray, UNWRITTEN_LEN),
         ),
-        (EVENTS, MapSpec::new::<(), ()>(RingBuf, sizes.events)),
+        (
+            EVENTS,
+            MapSpec::new::<(), ()>(RingBuf, sizes.ring_buffer_bytes()),
+        ),
         (EVENT_CONTROL, MapSpec::new::<u32, EventControl>(Array, 1)),
         (FAULTS, MapSpec::new::<u32, Fault>(Hash, FAULTS_LEN)),
         (

@@ -439,6 +439,22 @@ fn a_pinned_map_of_another_shape_is_refused() {
     drop(open(&options).unwrap());
 }
 
+/// This is most useful with pages of 16 KiB: `cargo xtask test --kernel 6.12 --arch arm64`.
+#[test]
+fn the_smallest_event_ring_is_reused_with_any_page_size() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let (_lab, node) = one_node("pages");
+    let mut options = options(&node, 1);
+    options.sizes.events = 4096;
+
+    let open = || node.inside(|| Datapath::open(&options)).unwrap().unwrap();
+    println!("pages have {} bytes", rustix::param::page_size());
+    drop(open());
+    assert!(!open().is_preparing(), "the second start replaces the maps");
+}
+
 #[test]
 fn resized_maps_replace_the_old_ones_after_they_are_filled() {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
