@@ -18,7 +18,7 @@ use crate::relay::engine::RelayPlace;
 use crate::signal::{self, Remove};
 use crate::topology::{HostPlan, Place, Topology};
 use crate::{
-    ClusterSpec, Host, LabName, LabSpec, Lifetime, Link, capability, cgroup, removal, wiring,
+    ClusterSpec, Host, LabName, LabSpec, Lifetime, Link, cgroup, preflight, removal, wiring,
 };
 
 /// A running lab. If it is owned, dropping this removes it. If it is kept, it stays.
@@ -74,7 +74,7 @@ pub enum LabState {
 /// # Errors
 /// [`LabError::Missing`] if the caller is not root, [`LabError::BadRecord`].
 pub fn list() -> Result<Vec<LabSummary>, LabError> {
-    capability::require_root()?;
+    preflight::require_root()?;
     let registry = Registry::lock()?;
     let mut labs = Vec::new();
     for name in record::names()? {
@@ -126,7 +126,7 @@ impl Lab {
     /// Any [`LabError`]. A failed start leaves nothing behind.
     pub fn start(spec: LabSpec) -> Result<Self, LabError> {
         spec.validate()?;
-        capability::preflight()?;
+        preflight::require_all()?;
         let cgroup = cgroup::lab_folder(&spec.name).ok_or(crate::MissingCapability::CgroupV2)?;
         let signals_wait = signal::begin()
             .context(|| "watch for signals".to_owned())?
@@ -231,7 +231,7 @@ impl Lab {
     /// # Errors
     /// [`LabError::NoSuchLab`], also for a lab that is owned by a process.
     pub fn open(name: &LabName, relay_command: Vec<OsString>) -> Result<Self, LabError> {
-        capability::require_root()?;
+        preflight::require_root()?;
         let folder = LabFolder::of(name);
         let no_such_lab = || LabError::NoSuchLab(name.clone());
         let record = folder

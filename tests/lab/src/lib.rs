@@ -56,6 +56,7 @@ mod netlink;
 mod packet_socket;
 mod ping;
 mod port;
+mod preflight;
 mod process;
 mod record;
 mod relay;

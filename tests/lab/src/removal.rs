@@ -11,7 +11,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use crate::error::{IoContext, LabError};
 use crate::mounts;
 use crate::record::{self, LabFolder, Registry};
-use crate::{LabName, capability, cgroup, kubernetes, namespace};
+use crate::{LabName, cgroup, kubernetes, namespace, preflight};
 
 /// Removes a lab by name, also a kept one.
 ///
@@ -19,7 +19,7 @@ use crate::{LabName, capability, cgroup, kubernetes, namespace};
 /// [`LabError::NoSuchLab`], [`LabError::InUse`] if a running process owns it, [`LabError::Inside`] if the
 /// caller runs in it, or the first thing that could not be removed.
 pub fn remove(name: &LabName) -> Result<(), LabError> {
-    capability::require_root()?;
+    preflight::require_root()?;
     refuse_from_inside(name)?;
     let ownership = {
         let registry = Registry::lock()?;
@@ -45,7 +45,7 @@ pub fn remove(name: &LabName) -> Result<(), LabError> {
 /// # Errors
 /// The first thing that could not be removed. The rest is still removed.
 pub fn remove_stale() -> Result<Vec<LabName>, LabError> {
-    capability::require_root()?;
+    preflight::require_root()?;
     let mut removed = Vec::new();
     let mut first_error = None;
     for name in record::names()? {

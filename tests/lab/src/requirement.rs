@@ -23,8 +23,9 @@ use std::{env, fs, thread};
 use rustix::net::{AddressFamily, SocketType, ipproto, socket};
 use serde::Serialize;
 
-use crate::capability::{self, MissingCapability};
+use crate::capability::MissingCapability;
 use crate::kubernetes::{BUSYBOX, KubernetesPrograms};
+use crate::preflight;
 use crate::virtual_machine::{GuestKernel, MODPROBE, QEMU};
 
 /// A requirement of a test.
@@ -118,7 +119,7 @@ impl Requirement {
     /// Returns what is missing on this machine and how to get it, or `None` if nothing is missing.
     pub fn missing(self) -> Option<String> {
         match self {
-            Self::Namespaces => capability::preflight()
+            Self::Namespaces => preflight::require_all()
                 .err()
                 .map(|missing| missing.to_string()),
             Self::Ebpf => missing_for_ebpf(),
