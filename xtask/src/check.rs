@@ -30,6 +30,9 @@ pub(crate) fn run(_: &Args) -> ExitCode {
         stream(cargo::cargo().args(["fmt", "--all", "--check"]))
     });
     report.record("format, bpf/programs", check_bpf_format);
+    report.record("format, xtask/launcher", || {
+        check_launcher(&["fmt", "--check"])
+    });
     report.record("layers", || check_sources(layers::violations));
     report.record("bindings", || check_sources(bindings::violations));
 
@@ -44,6 +47,11 @@ pub(crate) fn run(_: &Args) -> ExitCode {
             "warnings",
         ];
         stream(cargo::cargo().args(arguments))
+    });
+
+    // Clippy also reports standard library functions that the launcher's old Rust version lacks.
+    report.record("lints, xtask/launcher", || {
+        check_launcher(&["clippy", "--locked", "--", "--deny", "warnings"])
     });
 
     // Also compile the BPF loader on its own, as releases do. In a workspace build, the tests
@@ -83,6 +91,12 @@ fn check_bpf_format() -> Outcome {
             .args(["fmt", "--check", "--manifest-path"])
             .arg(manifest),
     )
+}
+
+/// Runs cargo on the launcher, which is not part of the workspace.
+fn check_launcher(arguments: &[&str]) -> Outcome {
+    let launcher = workspace::root().join("xtask/launcher");
+    stream(cargo::cargo().current_dir(launcher).args(arguments))
 }
 
 /// Runs a check that reads the source files of the workspace and returns a message for each violation.
