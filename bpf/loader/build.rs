@@ -206,11 +206,14 @@ fn on_path(program: &str) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Finds a Rust compiler that has the standard library sources. Searches `PATH`, `/usr/bin` and the
-/// rustup toolchains.
+/// Finds a Rust compiler that can build the BPF programs. Searches `PATH`, `/usr/bin` and the rustup
+/// toolchains, in the same order as `cargo xtask setup`, which builds bpf-linker for the LLVM of
+/// that compiler.
 fn rustc_with_sources() -> Option<PathBuf> {
     let mut candidates = on_path("rustc");
+    candidates.retain(|rustc| !rustc.with_file_name("rustup").exists());
     candidates.push("/usr/bin/rustc".into());
+
     let rustup = path_from("RUSTUP_HOME")
         .or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".rustup")));
     if let Some(toolchains) = rustup.and_then(|home| fs::read_dir(home.join("toolchains")).ok()) {
@@ -220,22 +223,34 @@ fn rustc_with_sources() -> Option<PathBuf> {
                 .map(|toolchain| toolchain.path().join("bin/rustc")),
         );
     }
-    candidates.iter().find_map(|rustc| real_compiler(rustc))
+    candidates.iter().find_map(|rustc| suitable_compiler(rustc))
 }
 
-/// Resolves `rustc`, which may be a rustup proxy, to the actual compiler. Returns `None` if that
-/// compiler lacks the standard library sources.
-fn real_compiler(rustc: &Path) -> Option<PathBuf> {
-    let output = with_clean_environment(rustc)
-        .args(["--print", "sysroot"])
-        .output()
-        .ok()?;
-    let sysroot = PathBuf::from(String::from_utf8_lossy(&output.stdout).trim());
+/// Resolves `rustc`, which may be a wrapper, to the actual compiler. Returns `None` if that compiler
+/// lacks the standard library sources, or is older than the workspace requires.
+fn suitable_compiler(rustc: &Path) -> Option<PathBuf> {
+    let ask = |arguments: &[&str]| {
+        let output = with_clean_environment(rustc)
+            .args(arguments)
+            .output()
+            .ok()?;
+        let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+        output.status.success().then_some(text)
+    };
+
+    let sysroot = PathBuf::from(ask(&["--print", "sysroot"])?);
     let compiler = sysroot.join("bin/rustc");
     let has_sources = sysroot
         .join("lib/rustlib/src/rust/library/core/Cargo.toml")
         .is_file();
-    (output.status.success() && has_sources && compiler.is_file()).then_some(compiler)
+    let is_recent =
+        minor_version(&ask(&["--version"])?) >= minor_version(env!("CARGO_PKG_RUST_VERSION"));
+    (has_sources && is_recent && compiler.is_file()).then_some(compiler)
+}
+
+/// Returns the 95 in a text such as `rustc 1.95.0` or `1.95`.
+fn minor_version(text: &str) -> Option<u32> {
+    text.split('.').nth(1)?.parse().ok()
 }
 
 /// Finds bpf-linker where `cargo xtask setup` installs it, else on the PATH.

@@ -175,25 +175,34 @@ fn etcds(cache: &Cache, program: &str) -> BTreeSet<EtcdVersion> {
         .collect()
 }
 
-/// Finds a rustc with the sources of the standard library.
+/// Finds a rustc that has the sources of the standard library, and is as new as the workspace
+/// requires. `bpf/loader/build.rs` searches in the same order.
 fn kernel_rustc() -> Option<KernelRustc> {
-    let rustc = on_path("rustc")
+    let system_sysroots = on_path("rustc")
         .chain([PathBuf::from("/usr/bin/rustc")])
         .filter(|rustc| !is_rustup_proxy(rustc))
-        .find(|rustc| sysroot_of(rustc).is_some_and(|sysroot| has_library_sources(&sysroot)));
-    let rustc = rustc.or_else(|| {
-        let toolchains = fs::read_dir(rustup_home()?.join("toolchains")).ok()?;
-        let sysroot = toolchains
-            .flatten()
-            .map(|entry| entry.path())
-            .find(|sysroot| has_library_sources(sysroot))?;
-        Some(sysroot.join("bin/rustc"))
-    })?;
+        .filter_map(|rustc| sysroot_of(&rustc));
+    let toolchains = rustup_home().and_then(|home| fs::read_dir(home.join("toolchains")).ok());
+    let rustup_sysroots = toolchains
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
 
-    let version = process::query(Command::new(rustc).arg("-vV")).unwrap_or_default();
+    let version = system_sysroots
+        .chain(rustup_sysroots)
+        .filter(|sysroot| has_library_sources(sysroot))
+        .filter_map(|sysroot| process::query(Command::new(sysroot.join("bin/rustc")).arg("-vV")))
+        .find(|version| is_recent(version))?;
     Some(KernelRustc {
         llvm_major: parse_llvm_major(&version),
     })
+}
+
+/// Whether the output of `rustc -vV` shows at least the Rust version that the workspace requires.
+fn is_recent(version: &str) -> bool {
+    let minor_version = |text: &str| text.split('.').nth(1)?.parse::<u32>().ok();
+    minor_version(version) >= minor_version(env!("CARGO_PKG_RUST_VERSION"))
 }
 
 /// Whether `rustc` is rustup's proxy binary. The proxy starts slowly, so setup inspects rustup's
@@ -297,6 +306,17 @@ mod tests {
             \x20    4:12.2.0-3 500\n\
             rustc-web:\n  Installed: (none)\n  Candidate: (none)\n  Version table:\n";
         assert_eq!(parse_policy(output), BTreeSet::from(["gcc".to_owned()]));
+    }
+
+    #[test]
+    fn an_old_compiler_is_not_used_for_the_bpf_programs() {
+        assert!(!is_recent("rustc 1.63.0\nbinary: rustc\n"));
+        assert!(is_recent("rustc 1.200.0-nightly (0 2040-01-01)\n"));
+        assert!(is_recent(concat!(
+            "rustc ",
+            env!("CARGO_PKG_RUST_VERSION"),
+            ".0"
+        )));
     }
 
     #[test]
