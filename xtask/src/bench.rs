@@ -10,10 +10,8 @@ use std::{
 use anyhow::{Context, ensure};
 
 use crate::{
-    cache::Cache,
-    cargo, images, process,
-    programs::{Architecture, Build},
-    setup, workspace,
+    architecture::Architecture, cache::Cache, cargo, images, process, programs::Build, setup,
+    workspace,
 };
 
 /// The baseline for benchmarks of incremental updates: the last commit in which the apiserver and

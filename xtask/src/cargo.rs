@@ -5,8 +5,6 @@
 
 use std::{env, path::Path, process::Command};
 
-use anyhow::{Context, ensure};
-
 use crate::{process, workspace};
 
 /// Returns cargo for this workspace, with the toolchain and settings of the user.
@@ -45,9 +43,7 @@ pub(crate) fn build_programs(programs: &[&str]) -> anyhow::Result<()> {
     // features of dev-dependencies.
     build.args(["build", "--workspace", "--examples"]);
     build.args(programs.iter().flat_map(|program| ["--bin", program]));
-    let status = build.status().context("cannot run cargo")?;
-    ensure!(status.success(), "`{}` failed", process::describe(&build));
-    Ok(())
+    process::run(&mut build)
 }
 
 /// Returns a `cargo` command for installing tools. Build settings in the environment are removed,

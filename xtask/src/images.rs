@@ -18,8 +18,9 @@ use std::{
 use anyhow::Context;
 
 use crate::{
+    architecture::Architecture,
     process,
-    programs::{self, Architecture, Build},
+    programs::{self, Build},
     workspace,
 };
 
@@ -30,8 +31,6 @@ use crate::{
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// Target architectures, separated by commas [default: the host architecture]
-    ///
-    /// To cross-compile, install the compiler named in the error message.
     #[arg(long, value_name = "ARCH", value_delimiter = ',')]
     arch: Vec<Architecture>,
     /// Push the image to this registry, with skopeo and its credentials

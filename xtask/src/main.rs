@@ -3,6 +3,7 @@
 //! The logic lives in pure, unit-tested functions, and only thin wrappers start processes.
 //! This is the first crate that new contributors compile, so it has few dependencies.
 
+mod architecture;
 mod bench;
 mod cache;
 mod cargo;

@@ -17,8 +17,9 @@ use std::{
 use anyhow::{Context, ensure};
 
 use crate::{
+    architecture::Architecture,
     cargo, process,
-    programs::{self, Architecture, Build},
+    programs::{self, Build},
     workspace,
 };
 

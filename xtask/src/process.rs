@@ -8,7 +8,7 @@ use std::{
     process::{Command, ExitCode, Stdio},
 };
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 
 /// The number of trailing output lines that the error for a failed program includes.
 const TAIL_LINES: usize = 15;
@@ -71,6 +71,15 @@ pub(crate) fn run_quietly(command: &mut Command) -> Result<String, CommandError>
             output,
         })
     }
+}
+
+/// Runs a command whose output the user should see, such as a build.
+pub(crate) fn run(command: &mut Command) -> anyhow::Result<()> {
+    let status = command
+        .status()
+        .with_context(|| format!("cannot start `{}`", describe(command)))?;
+    ensure!(status.success(), "`{}` failed", describe(command));
+    Ok(())
 }
 
 /// Runs a command and returns its standard output, or `None` if it failed.

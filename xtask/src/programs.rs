@@ -1,15 +1,14 @@
 //! Builds and copies the binaries that go into container images and Debian packages.
 
 use std::{
-    env::consts::ARCH,
     fs,
     path::{Path, PathBuf},
     process::Command,
 };
 
-use anyhow::{Context, bail, ensure};
+use anyhow::Context;
 
-use crate::{cargo, process, workspace};
+use crate::{architecture::Architecture, process, setup, workspace};
 
 /// The programs that run on nodes and in the control plane, as pairs of crate and binary.
 pub(crate) const OF_CLUSTERS: [(&str, &str); 5] = [
@@ -25,13 +24,6 @@ pub(crate) const TOOLS: [(&str, &str); 2] = [
     ("landbridge-kvstore", "landbridge-kvstore"),
 ];
 
-/// A processor architecture, with its name in images and packages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Architecture {
-    Amd64,
-    Arm64,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Build {
     /// Reuses the debug binaries that were built for tests or the demo. They need this machine's
@@ -41,40 +33,6 @@ pub(crate) enum Build {
     Optimized,
     /// Freshly built static binaries, which run on any Linux system of their architecture.
     Release,
-}
-
-impl Architecture {
-    /// Returns the architecture of this machine.
-    pub(crate) fn host() -> anyhow::Result<Self> {
-        match ARCH {
-            "x86_64" => Ok(Self::Amd64),
-            "aarch64" => Ok(Self::Arm64),
-            other => bail!("there are no images for {other}: use --arch"),
-        }
-    }
-
-    pub(crate) const fn name(self) -> &'static str {
-        match self {
-            Self::Amd64 => "amd64",
-            Self::Arm64 => "arm64",
-        }
-    }
-
-    const fn rust(self) -> &'static str {
-        match self {
-            Self::Amd64 => "x86_64",
-            Self::Arm64 => "aarch64",
-        }
-    }
-
-    /// Returns a program of the GNU toolchain for this architecture, with the name that Debian gives it.
-    fn tool(self, name: &str) -> String {
-        if self.rust() == ARCH {
-            name.to_owned()
-        } else {
-            format!("{}-linux-gnu-{name}", self.rust())
-        }
-    }
 }
 
 /// Copies stripped binaries of `programs` to `folder`. Release binaries are built first.
@@ -105,44 +63,19 @@ pub(crate) fn install(
 
 /// Builds statically linked programs, and returns the directory that contains them.
 fn build_release(architecture: Architecture, programs: &[(&str, &str)]) -> anyhow::Result<PathBuf> {
-    let target = format!("{}-unknown-linux-gnu", architecture.rust());
-    let env_prefix = format!("CARGO_TARGET_{}", target.to_uppercase().replace('-', "_"));
+    let compiler = setup::install_compiler(architecture)?;
+    let mut cargo = compiler.cargo_build(&["-Ctarget-feature=+crt-static".to_owned()]);
+    cargo.args(["--release", "--bins"]);
+    for (package, _) in programs {
+        cargo.args(["--package", package]);
+    }
 
-    let mut cargo = cargo::cargo();
-    // An explicit `--target` keeps the static linking flags away from build scripts and procedural
-    // macros, which cannot be linked statically.
-    cargo.args(["build", "--release", "--bins", "--target", &target]);
     // Fail the build if the web page for `clusterctl ui` cannot be built. Development builds just
     // leave the page out.
     cargo.env("LANDBRIDGE_REQUIRE_MAP", "1");
-    cargo.args(
-        programs
-            .iter()
-            .flat_map(|(package, _)| ["--package", package]),
-    );
-    cargo.env(
-        format!("{env_prefix}_RUSTFLAGS"),
-        "-Ctarget-feature=+crt-static",
-    );
 
-    let is_host = architecture.rust() == ARCH;
-    if !is_host {
-        cargo.env(format!("{env_prefix}_LINKER"), architecture.tool("gcc"));
-    }
-
-    let status = cargo.status().context("cannot run cargo")?;
-    let hint = if is_host {
-        String::new()
-    } else {
-        let compiler = format!("gcc-{}-linux-gnu", architecture.rust().replace('_', "-"));
-        format!("; it needs `rustup target add {target}` and `apt-get install {compiler}`")
-    };
-    ensure!(
-        status.success(),
-        "`{}` failed{hint}",
-        process::describe(&cargo)
-    );
-    Ok(workspace::target_dir().join(target).join("release"))
+    process::run(&mut cargo)?;
+    Ok(architecture.build_dir("release"))
 }
 
 /// Copies the shared libraries that the binaries in `programs` need to the same paths below `root`.

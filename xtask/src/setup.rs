@@ -23,6 +23,7 @@ mod layer7;
 mod linux;
 mod packages;
 mod plan;
+mod standard_library;
 mod tools;
 
 use std::{path::PathBuf, process::Command, time::Instant};
@@ -30,6 +31,7 @@ use std::{path::PathBuf, process::Command, time::Instant};
 use anyhow::{Context, bail};
 
 use crate::{
+    architecture::{Architecture, Compiler},
     cache::{Cache, LockedCache},
     process, test,
 };
@@ -124,6 +126,19 @@ pub(crate) fn install(extras: &[Extra]) -> anyhow::Result<()> {
     finish(&planned)?;
     println!("setup: done ({:.0?})", start.elapsed());
     Ok(())
+}
+
+/// Installs the build tools for an architecture, and returns its compiler.
+pub(crate) fn install_compiler(architecture: Architecture) -> anyhow::Result<Compiler> {
+    let cross_compiler = (!architecture.is_host()).then_some(Extra::CrossCompiler(architecture));
+    install(cross_compiler.as_slice())?;
+
+    Compiler::find(architecture, &Cache::open()?).with_context(|| {
+        format!(
+            "rustc has no standard library for {0}: run `rustup target add {0}`",
+            architecture.rust_target()
+        )
+    })
 }
 
 /// Describes the software that `cargo xtask setup` cannot install on this machine.
@@ -243,6 +258,15 @@ fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
             tools::bpf_linker(*llvm_major).install(locked)?;
         }
         Step::InstallNextest => tools::install_nextest(locked)?,
+        Step::InstallStandardLibrary(architecture) => {
+            let name = architecture.name();
+            standard_library::install(*architecture, locked)
+                .with_context(|| format!("cannot install the Rust standard library for {name}"))?;
+            println!(
+                "setup: installed the Rust standard library for {name} ({:.0?})",
+                start.elapsed()
+            );
+        }
         Step::UnpackLinux(linux, mirror) => {
             let release = linux
                 .unpack(mirror, locked)

@@ -197,9 +197,7 @@ fn build() -> anyhow::Result<()> {
     // are made from them. Without `--bins`, only crates with integration tests get their binaries.
     let mut build = cargo::cargo();
     build.args(["build", "--workspace", "--bins", "--tests"]);
-    let status = build.status().context("cannot run cargo")?;
-    anyhow::ensure!(status.success(), "`{}` failed", process::describe(&build));
-    Ok(())
+    process::run(&mut build)
 }
 
 /// Returns a nextest command that covers all tests of the workspace.

@@ -11,7 +11,7 @@ use anyhow::Context;
 use serde_json::{Value, json};
 
 use super::{NAME, VERSION};
-use crate::{process, programs::Architecture};
+use crate::{architecture::Architecture, process};
 
 /// Writes an OCI archive with one image per architecture. `images` holds the root filesystem of
 /// each image, and `staging` is a folder for temporary files.

@@ -10,7 +10,10 @@ use std::{
 use anyhow::{Context, bail, ensure};
 
 use super::{apt_sources::Mirror, facts::Offered};
-use crate::process::{self, CommandError};
+use crate::{
+    architecture::Architecture,
+    process::{self, CommandError},
+};
 
 /// How many seconds apt-get waits for another package manager to release the dpkg lock.
 const DPKG_LOCK_TIMEOUT: &str = "DPkg::Lock::Timeout=120";
@@ -80,26 +83,59 @@ pub(crate) fn download(name: &str, folder: &Path) -> anyhow::Result<Vec<PathBuf>
 /// lists do not change. Signatures are checked as usual.
 pub(crate) struct Release {
     folder: PathBuf,
+    /// The apt options that select the package sources and the architecture.
+    source_options: Vec<String>,
 }
 
 impl Release {
     /// Downloads the package lists of `suite` into `folder`.
-    pub(crate) fn open(mirror: &Mirror, suite: &str, folder: &Path) -> anyhow::Result<Self> {
-        let context = || format!("cannot prepare {}", folder.display());
-        for subfolder in ["lists/partial", "archives/partial", "package"] {
-            fs::create_dir_all(folder.join(subfolder)).with_context(context)?;
-        }
-
+    pub(crate) fn open(
+        mirror: &Mirror,
+        suite: &str,
+        architecture: Architecture,
+        folder: &Path,
+    ) -> anyhow::Result<Self> {
         let options = mirror
             .signed_by
             .as_ref()
             .map(|keyring| format!("[signed-by={keyring}] "))
             .unwrap_or_default();
         let source = format!("deb {options}{} {suite} main\n", mirror.uri);
-        fs::write(folder.join("sources.list"), source).with_context(context)?;
 
+        let list = folder.join("sources.list");
+        fs::write(&list, source).with_context(|| format!("cannot write {}", list.display()))?;
+
+        let source_options = vec![
+            format!("Dir::Etc::sourcelist={}", list.display()),
+            "Dir::Etc::sourceparts=/dev/null".to_owned(),
+            // Make `apt-get update` fail if the Debian mirror is unreachable, instead of keeping
+            // outdated package lists.
+            "APT::Update::Error-Mode=any".to_owned(),
+        ];
+        Self::download_lists(source_options, architecture, folder)
+    }
+
+    /// Downloads the package lists of this system's own sources into `folder`, for another
+    /// architecture. They include security updates, as the installed packages do.
+    pub(crate) fn of_system(architecture: Architecture, folder: &Path) -> anyhow::Result<Self> {
+        Self::download_lists(Vec::new(), architecture, folder)
+    }
+
+    fn download_lists(
+        mut source_options: Vec<String>,
+        architecture: Architecture,
+        folder: &Path,
+    ) -> anyhow::Result<Self> {
+        for subfolder in ["lists/partial", "archives/partial", "package"] {
+            fs::create_dir_all(folder.join(subfolder))
+                .with_context(|| format!("cannot prepare {}", folder.display()))?;
+        }
+
+        source_options.push(format!("APT::Architecture={}", architecture.name()));
+        source_options.push(format!("APT::Architectures={}", architecture.name()));
         let release = Self {
             folder: folder.to_owned(),
+            source_options,
         };
         process::run_quietly(apt_get().args(release.options()).arg("update"))?;
         Ok(release)
@@ -133,10 +169,8 @@ impl Release {
         let in_folder =
             |option: &str, file: &str| format!("{option}={}", self.folder.join(file).display());
         let options = [
-            in_folder("Dir::Etc::sourcelist", "sources.list"),
             in_folder("Dir::State::lists", "lists"),
             in_folder("Dir::Cache", ""),
-            "Dir::Etc::sourceparts=/dev/null".to_owned(),
             // Hide the installed packages from apt, because they belong to another Debian release.
             "Dir::State::status=/dev/null".to_owned(),
             // Ignore the system's apt pinning, which could hide packages from other releases.
@@ -146,13 +180,11 @@ impl Release {
             "Acquire::Languages=none".to_owned(),
             "Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false".to_owned(),
             "Acquire::IndexTargets::deb::Contents-deb::DefaultEnabled=false".to_owned(),
-            // Make `apt-get update` fail if the Debian mirror is unreachable, instead of keeping
-            // outdated package lists.
-            "APT::Update::Error-Mode=any".to_owned(),
             "APT::Sandbox::User=root".to_owned(),
         ];
         options
             .into_iter()
+            .chain(self.source_options.clone())
             .flat_map(|option| ["-o".to_owned(), option])
     }
 }

@@ -15,6 +15,7 @@ use super::{
     packages,
 };
 use crate::{
+    architecture::Architecture,
     cache::{LockedCache, PEERS},
     process::{self, CommandError},
 };
@@ -39,7 +40,7 @@ pub(crate) fn unpack_newer(mirror: &Mirror, locked: &LockedCache<'_>) -> anyhow:
     for suite in NEWER_SUITES {
         let staging = locked.staging(&format!("etcd-{suite}"))?;
         let names = [packages::ETCD_SERVER, packages::ETCD_CLIENT];
-        let packages = apt::Release::open(mirror, suite, staging.path())
+        let packages = apt::Release::open(mirror, suite, Architecture::host()?, staging.path())
             .and_then(|release| release.download(&names));
         let unpacked = packages.and_then(|packages| {
             let version = upstream_version(&packages)?;

@@ -1,7 +1,10 @@
 //! Optional software ("extras") that some commands need in addition to the build tools.
 
 use super::{go_module::GoModule, kubernetes, kubernetes_tests, layer7, linux::Linux, tools};
-use crate::cache::Cache;
+use crate::{
+    architecture::{Architecture, Compiler},
+    cache::Cache,
+};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Extra {
@@ -9,6 +12,8 @@ pub(crate) enum Extra {
     Tests,
     /// QEMU and the given Linux kernel, for tests in a virtual machine.
     Guest(Linux),
+    /// The C compiler and the Rust standard library for an architecture other than this machine's.
+    CrossCompiler(Architecture),
     Browser,
     /// The software for L7 tests: Kafka, its clients, gRPC and Envoy.
     Layer7,
@@ -36,6 +41,14 @@ impl Extra {
                 ("kmod", "kmod"),
                 ("wireguard-tools", "wg"),
             ],
+            Self::CrossCompiler(Architecture::Amd64) => &[
+                ("gcc-x86-64-linux-gnu", "x86_64-linux-gnu-gcc"),
+                ("libc6-dev-amd64-cross", "x86_64-linux-gnu-gcc"),
+            ],
+            Self::CrossCompiler(Architecture::Arm64) => &[
+                ("gcc-aarch64-linux-gnu", "aarch64-linux-gnu-gcc"),
+                ("libc6-dev-arm64-cross", "aarch64-linux-gnu-gcc"),
+            ],
             Self::Browser => &[("chromium", "chromium")],
             Self::Layer7 => &[
                 ("curl", "curl"),
@@ -59,6 +72,7 @@ impl Extra {
         match self {
             Self::Tests => tools::nextest(cache).is_some(),
             Self::Guest(linux) => linux.is_unpacked(cache),
+            Self::CrossCompiler(architecture) => Compiler::find(architecture, cache).is_some(),
             Self::Browser => true,
             Self::Layer7 => layer7::is_installed(cache),
             Self::Kubernetes => kubernetes::is_built(cache),

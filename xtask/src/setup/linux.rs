@@ -15,6 +15,7 @@ use anyhow::Context;
 
 use super::{apt, apt_sources::Mirror};
 use crate::{
+    architecture::Architecture,
     cache::{Cache, LockedCache, PEERS},
     process,
 };
@@ -74,7 +75,7 @@ impl Linux {
         locked: &LockedCache<'_>,
     ) -> anyhow::Result<String> {
         let staging = locked.staging(&self.folder())?;
-        let debian = apt::Release::open(mirror, self.suite, staging.path())?;
+        let debian = apt::Release::open(mirror, self.suite, Architecture::Amd64, staging.path())?;
         let (release, packages) = newest(&debian.package_names("linux-")?, self.series)
             .with_context(|| {
                 format!(

@@ -15,6 +15,7 @@ use super::{
     packages,
     tools::{BPF_LINKER_VERSION, NEXTEST_VERSION},
 };
+use crate::architecture::Architecture;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
@@ -42,6 +43,8 @@ pub(crate) enum Step {
         llvm_major: u32,
     },
     InstallNextest,
+    /// Installs Rust's standard library for another architecture.
+    InstallStandardLibrary(Architecture),
     UnpackLinux(Linux, Mirror),
     /// Builds Kubernetes, containerd and CoreDNS from source.
     BuildKubernetes {
@@ -97,6 +100,7 @@ impl Step {
             Self::InstallRustNightly => (Place::Rustup, 1000),
             Self::InstallBpfLinker { .. } => (Place::Cache, 500),
             Self::InstallNextest => (Place::Cache, 1500),
+            Self::InstallStandardLibrary(_) => (Place::Cache, 400),
             Self::UnpackLinux(..) => (Place::Cache, 700),
             // The disk space estimate for building Kubernetes from source includes the Go build
             // cache.
@@ -130,6 +134,13 @@ impl fmt::Display for Step {
                 write!(
                     f,
                     "install cargo-nextest {NEXTEST_VERSION} (conda-forge, or cargo install)"
+                )
+            }
+            Self::InstallStandardLibrary(architecture) => {
+                write!(
+                    f,
+                    "install the Rust standard library for {}",
+                    architecture.name()
                 )
             }
             Self::UnpackLinux(linux, _) => {
@@ -184,6 +195,7 @@ fn step_for(extra: Extra, facts: &Facts) -> Result<Option<Step>, &'static str> {
         Extra::Browser => return Ok(None),
         Extra::Tests => Step::InstallNextest,
         Extra::Layer7 => Step::InstallLayer7,
+        Extra::CrossCompiler(architecture) => Step::InstallStandardLibrary(architecture),
         Extra::Guest(linux) => {
             let mirror = facts.mirror.clone().ok_or(
                 "the package sources have no Debian mirror to get other kernels from: tests in virtual machines will be skipped",

@@ -87,6 +87,9 @@ fn after(mut facts: Facts, plan: &Plan) -> Facts {
             Step::InstallBpfLinker { .. } => facts.has_bpf_linker = true,
             Step::InstallLayer7 => facts.present.push(Extra::Layer7),
             Step::InstallNextest => facts.present.push(Extra::Tests),
+            Step::InstallStandardLibrary(architecture) => {
+                facts.present.push(Extra::CrossCompiler(*architecture))
+            }
             Step::UnpackLinux(linux, _) => facts.present.push(Extra::Guest(*linux)),
             Step::BuildKubernetes { .. } => facts.present.push(Extra::Kubernetes),
             Step::BuildKubernetesTests { .. } => facts.present.push(Extra::KubernetesTests),

@@ -1,0 +1,151 @@
+//! The processor architectures of releases, and how to compile for each of them.
+
+use std::{
+    env::consts::ARCH,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use anyhow::bail;
+
+use crate::{cache::Cache, cargo, process, workspace};
+
+/// Debian's current Rust compiler, from the package `rustc-web`.
+const DEBIAN_RUSTC: &str = "/usr/bin/rustc";
+
+/// A processor architecture, with its name in images and packages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Architecture {
+    Amd64,
+    Arm64,
+}
+
+impl Architecture {
+    /// Returns the architecture of this machine.
+    pub(crate) fn host() -> anyhow::Result<Self> {
+        match ARCH {
+            "x86_64" => Ok(Self::Amd64),
+            "aarch64" => Ok(Self::Arm64),
+            other => bail!("there are no images for {other}: use --arch"),
+        }
+    }
+
+    pub(crate) fn is_host(self) -> bool {
+        self.processor() == ARCH
+    }
+
+    /// Returns the name that Debian and container images use.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Amd64 => "amd64",
+            Self::Arm64 => "arm64",
+        }
+    }
+
+    /// Returns the name that compilers use.
+    const fn processor(self) -> &'static str {
+        match self {
+            Self::Amd64 => "x86_64",
+            Self::Arm64 => "aarch64",
+        }
+    }
+
+    pub(crate) fn rust_target(self) -> String {
+        format!("{}-unknown-linux-gnu", self.processor())
+    }
+
+    /// Returns a program of the GNU toolchain for this architecture, with the name that Debian gives it.
+    pub(crate) fn tool(self, name: &str) -> String {
+        if self.is_host() {
+            name.to_owned()
+        } else {
+            format!("{}-linux-gnu-{name}", self.processor())
+        }
+    }
+
+    /// Returns the folder in which [`Compiler::cargo_build`] puts the programs of a cargo profile.
+    pub(crate) fn build_dir(self, profile: &str) -> PathBuf {
+        workspace::target_dir()
+            .join(self.rust_target())
+            .join(profile)
+    }
+
+    /// Returns the name of the cache folder with Debian's standard library for this architecture.
+    /// The library fits only one build of the compiler, so the name includes the package version.
+    pub(crate) fn library_folder(self, debian_version: &str) -> String {
+        format!("rust-{debian_version}-{}", self.name())
+    }
+}
+
+/// A Rust compiler that has the standard library for an architecture.
+pub(crate) struct Compiler {
+    architecture: Architecture,
+    /// The folder with Debian's standard library, or `None` if the default compiler has its own.
+    debian_sysroot: Option<PathBuf>,
+}
+
+impl Compiler {
+    /// Finds a compiler for `architecture`. Returns `None` until setup has installed the standard
+    /// library.
+    pub(crate) fn find(architecture: Architecture, cache: &Cache) -> Option<Self> {
+        let library_dir = process::query(Command::new("rustc").args([
+            "--print",
+            "target-libdir",
+            "--target",
+            &architecture.rust_target(),
+        ]));
+        if library_dir.is_some_and(|folder| Path::new(folder.trim()).is_dir()) {
+            return Some(Self {
+                architecture,
+                debian_sysroot: None,
+            });
+        }
+
+        let folder = architecture.library_folder(&debian_rust_version()?);
+        let sysroot = cache.peers().join(folder).join("usr");
+        sysroot.is_dir().then_some(Self {
+            architecture,
+            debian_sysroot: Some(sysroot),
+        })
+    }
+
+    /// Returns a `cargo build` for the architecture, with additional flags for the compiler.
+    ///
+    /// The explicit `--target` keeps these flags away from build scripts and procedural macros,
+    /// which run on this machine and cannot be linked statically.
+    pub(crate) fn cargo_build(&self, rustc_flags: &[String]) -> Command {
+        let mut cargo = cargo::cargo();
+        cargo.args([
+            "build",
+            "--locked",
+            "--target",
+            &self.architecture.rust_target(),
+        ]);
+
+        let mut flags = rustc_flags.to_vec();
+        if !self.architecture.is_host() {
+            flags.push(format!("-Clinker={}", self.architecture.tool("gcc")));
+        }
+        if let Some(sysroot) = &self.debian_sysroot {
+            cargo.env("RUSTC", DEBIAN_RUSTC);
+            flags.push(format!("--sysroot={}", sysroot.display()));
+        }
+
+        // This variable allows spaces in paths, and overrides the flags in the user's configuration.
+        cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
+        cargo
+    }
+}
+
+/// Returns the version of the installed package `rustc-web`.
+pub(crate) fn debian_rust_version() -> Option<String> {
+    let mut query = Command::new("dpkg-query");
+    query.args([
+        "--show",
+        "--showformat",
+        "${db:Status-Status} ${Version}",
+        "rustc-web",
+    ]);
+    let status = process::query(&mut query)?;
+    status.strip_prefix("installed ").map(str::to_owned)
+}
