@@ -270,7 +270,7 @@ fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
         Step::UnpackLinux(linux, mirror) => {
             let release = linux
                 .unpack(mirror, locked)
-                .with_context(|| format!("cannot get Linux {}", linux.series))?;
+                .with_context(|| format!("cannot get Linux {}", linux.name()))?;
             println!("setup: unpacked Linux {release} ({:.0?})", start.elapsed());
         }
         Step::BuildKubernetes { go } => {

@@ -9,6 +9,7 @@
 //! A test that cannot run on this machine writes a line to the skip log and returns. Rust's test harness counts
 //! it as passed, so the result is corrected with the skip log. Timeouts and groups are in `.config/nextest.toml`.
 
+mod arm64;
 mod counts;
 mod parts;
 mod selection;
@@ -24,6 +25,7 @@ use std::{
 use anyhow::Context;
 
 use crate::{
+    architecture::Architecture,
     cache::Cache,
     cargo, images, lab, package, process,
     setup::{self, Extra, Linux},
@@ -65,7 +67,10 @@ Examples:
   cargo xtask test --full hubble kernels
 
   # The tests of masquerading on Linux 6.1, with their output
-  cargo xtask test --kernel 6.1 --show-output datapath::masquerade")]
+  cargo xtask test --kernel 6.1 --show-output datapath::masquerade
+
+  # Two connected clusters on arm64, with pages of 4 KiB and of 16 KiB
+  cargo xtask test --kernel 6.12 --arch arm64")]
 pub(crate) struct Args {
     /// Run only tests whose names contain one of these words, or these parts of --full
     #[arg(value_name = "FILTER")]
@@ -81,6 +86,12 @@ pub(crate) struct Args {
     /// Without a filter, runs the tests in modules named `guest`. Needs neither root nor KVM.
     #[arg(long, value_name = "SERIES", value_parser = Linux::parse)]
     kernel: Option<Linux>,
+    /// Architecture of the virtual machine
+    ///
+    /// For arm64, the programs are cross-compiled, and the tests of `tests/suite` run once for each
+    /// page size. Without a filter, they connect two clusters.
+    #[arg(long, value_name = "ARCH", requires = "kernel")]
+    arch: Option<Architecture>,
     /// Also show the output of tests that pass
     #[arg(long)]
     show_output: bool,
@@ -96,6 +107,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let mut run = Run::default();
     if limits.lacks_build_tools {
         test_pure_crates(args, &mut run)?;
+    } else if let Some(kernels) = args.arm64_kernels()? {
+        arm64::run_tests(args, &kernels, &mut run)?;
     } else {
         test_workspace(args, &limits.advice, &mut run)?;
     }
@@ -278,7 +291,7 @@ fn nextest_run_command(
         // Have nextest start each test through a runner that boots a VM with the chosen kernel.
         let runner = serde_json::json!([
             workspace::target_dir().join("debug").join(lab::GUEST),
-            linux.series
+            linux.name()
         ]);
         nextest
             .arg("--config")
@@ -351,6 +364,33 @@ fn run_libtest(mut cargo: Command, run: &mut Run) -> anyhow::Result<()> {
 }
 
 impl Args {
+    /// Returns the arm64 kernels to test on, or `None` if the tests run on this machine's architecture.
+    fn arm64_kernels(&self) -> anyhow::Result<Option<Vec<Linux>>> {
+        let Some(linux) = self.kernel else {
+            return Ok(None);
+        };
+
+        match (linux.architecture(), self.arch) {
+            (Architecture::Amd64, None | Some(Architecture::Amd64)) => Ok(None),
+            (Architecture::Amd64, Some(Architecture::Arm64)) => {
+                let kernels = linux.for_architecture(Architecture::Arm64);
+                anyhow::ensure!(
+                    !kernels.is_empty(),
+                    "there is no Linux {} for arm64: use --kernel 6.1 or --kernel 6.12",
+                    linux.name()
+                );
+                Ok(Some(kernels))
+            }
+            (Architecture::Arm64, None | Some(Architecture::Arm64)) => Ok(Some(vec![linux])),
+            (Architecture::Arm64, Some(Architecture::Amd64)) => {
+                anyhow::bail!(
+                    "Linux {} does not run on amd64: remove --arch",
+                    linux.name()
+                )
+            }
+        }
+    }
+
     fn cargo_test<'a>(&self, targets: impl IntoIterator<Item = &'a str>) -> Command {
         let mut command = cargo::cargo();
         command

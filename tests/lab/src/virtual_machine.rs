@@ -5,6 +5,9 @@
 //!                                      ─► runs job/command as root ─► writes job/status ─► powers off
 //! ```
 //!
+//! An arm64 guest cannot run this machine's programs. Its own shell and tools are in a further layer on top of
+//! this machine's files.
+//!
 //! The guest has no network, only two cards with a cable between them, after `modprobe virtio_net`. What it writes is lost. Its
 //! clock counts instructions, so timeouts in the guest do not depend on the load of this machine, and its speed means nothing.
 
@@ -25,7 +28,7 @@ const INIT: &str = include_str!("virtual_machine/init.sh");
 /// The modules that `init.sh` needs to mount the root. The guest loads all others on demand.
 const BOOT_MODULES: [&str; 4] = ["virtio_pci", "9pnet_virtio", "9p", "overlay"];
 /// Errors of the kernel appear in the output, and a panic ends the machine. The rest shortens the boot.
-const KERNEL_OPTIONS: &str = "console=ttyS0 loglevel=3 panic=-1 mitigations=off cryptomgr.notests no_timer_check nowatchdog tsc=reliable";
+const KERNEL_OPTIONS: &str = "loglevel=3 panic=-1 mitigations=off cryptomgr.notests nowatchdog";
 /// Prefixes of the environment variables that the guest inherits.
 const INHERITED: [&str; 8] = [
     "PATH",
@@ -38,6 +41,41 @@ const INHERITED: [&str; 8] = [
     "PROPTEST_",
 ];
 
+/// The hardware that QEMU emulates for a kernel.
+struct Machine {
+    qemu: &'static str,
+    board: &'static str,
+    processor: &'static str,
+    kernel_options: &'static str,
+}
+
+impl Machine {
+    /// Selects the hardware by the end of a kernel release, such as `6.12.57+deb13-arm64`.
+    fn for_release(release: &str) -> Self {
+        let arm64 = |processor| Self {
+            qemu: "qemu-system-aarch64",
+            board: "virt",
+            processor,
+            kernel_options: "console=ttyAMA0",
+        };
+
+        // The kernel compiles the atomic operations of BPF differently for the two ARM processors,
+        // because only the Neoverse N1 has the instructions of ARMv8.1.
+        if release.ends_with("-arm64-16k") {
+            arm64("neoverse-n1")
+        } else if release.ends_with("-arm64") {
+            arm64("cortex-a72")
+        } else {
+            Self {
+                qemu: QEMU,
+                board: "pc",
+                processor: "Nehalem",
+                kernel_options: "console=ttyS0 no_timer_check tsc=reliable",
+            }
+        }
+    }
+}
+
 /// A kernel that `cargo xtask setup` has unpacked.
 #[derive(Clone, Debug)]
 pub struct GuestKernel {
@@ -46,7 +84,7 @@ pub struct GuestKernel {
 }
 
 impl GuestKernel {
-    /// Finds the kernel of a series, such as `6.1`.
+    /// Finds the kernel of a series, such as `6.1`, `6.12-arm64` or `6.12-arm64-16k`.
     ///
     /// # Errors
     /// [`LabError::NoKernel`] if the cache does not have it.
@@ -98,17 +136,15 @@ impl GuestKernel {
         self.write_initramfs(&work.path().join("root"), &initramfs)?;
 
         // It ends with this process, also after a signal.
+        let machine = Machine::for_release(&self.release);
         let mut qemu = Command::new("setpriv");
+        qemu.args(["--pdeathsig", "KILL", machine.qemu]);
+        qemu.args(["-accel", "tcg", "-icount", "shift=0"]);
         qemu.args([
-            "--pdeathsig",
-            "KILL",
-            QEMU,
-            "-accel",
-            "tcg",
-            "-icount",
-            "shift=0",
+            "-machine",
+            machine.board,
             "-cpu",
-            "Nehalem",
+            machine.processor,
             "-m",
             "3G",
         ]);
@@ -127,11 +163,16 @@ impl GuestKernel {
             qemu.args(["-device", &format!("virtio-net-pci,netdev={name},romfile=")]);
         }
         let modules = self.folder.join("lib/modules");
-        for (tag, path, access) in [
+        let userland = self.userland();
+        let mut shares = vec![
             ("host", Path::new("/"), ",readonly=on"),
             ("modules", &modules, ",readonly=on"),
             ("job", &job, ""),
-        ] {
+        ];
+        if let Some(userland) = &userland {
+            shares.push(("userland", userland, ",readonly=on"));
+        }
+        for (tag, path, access) in shares {
             let path = path.to_string_lossy().replace(',', ",,");
             qemu.arg("-virtfs").arg(format!(
                 "local,mount_tag={tag},path={path},security_model=none,multidevs=remap{access}"
@@ -141,11 +182,14 @@ impl GuestKernel {
             .arg(self.folder.join("vmlinuz"))
             .arg("-initrd")
             .arg(initramfs)
-            .args(["-append", KERNEL_OPTIONS]);
+            .args([
+                "-append",
+                &format!("{} {KERNEL_OPTIONS}", machine.kernel_options),
+            ]);
         let ended = qemu
             .stdin(Stdio::null())
             .status()
-            .context(|| format!("start {QEMU}"))?;
+            .context(|| format!("start {}", machine.qemu))?;
         let code = fs::read_to_string(job.join("status"))
             .ok()
             .and_then(|code| code.trim().parse().ok());
@@ -153,6 +197,12 @@ impl GuestKernel {
             release: self.release.clone(),
             qemu: ended.to_string(),
         })
+    }
+
+    /// Returns the folder with the guest's own programs, or `None` if the guest runs the programs of
+    /// this machine.
+    fn userland(&self) -> Option<PathBuf> {
+        Some(self.folder.join("userland")).filter(|folder| folder.is_dir())
     }
 
     fn write_initramfs(&self, root: &Path, archive: &Path) -> Result<(), LabError> {
@@ -164,9 +214,13 @@ impl GuestKernel {
             "--all",
         ]);
         let needed = output_of(modprobe.args(BOOT_MODULES))?;
+        let guest_busybox = self.userland().map_or_else(
+            || BUSYBOX.into(),
+            |userland| userland.join("usr/bin/busybox"),
+        );
         let write = || {
             fs::create_dir_all(root.join("modules"))?;
-            fs::copy(BUSYBOX, root.join("busybox"))?;
+            fs::copy(&guest_busybox, root.join("busybox"))?;
             fs::write(root.join("init"), INIT)?;
             fs::set_permissions(root.join("init"), fs::Permissions::from_mode(0o755))?;
             // The names keep the order.

@@ -165,6 +165,27 @@ impl Release {
         downloaded(&package)
     }
 
+    /// Downloads packages and everything that they depend on, and returns their files.
+    pub(crate) fn download_with_dependencies(
+        &self,
+        names: &[&str],
+    ) -> anyhow::Result<Vec<PathBuf>> {
+        process::run_quietly(
+            apt_get()
+                .args(self.options())
+                // Nothing is installed, so the lock of dpkg, which needs root, is not required.
+                .args(["-o", "Debug::NoLocking=true"])
+                .args([
+                    "install",
+                    "--yes",
+                    "--download-only",
+                    "--no-install-recommends",
+                ])
+                .args(names),
+        )?;
+        downloaded(&self.folder.join("archives"))
+    }
+
     fn options(&self) -> impl Iterator<Item = String> {
         let in_folder =
             |option: &str, file: &str| format!("{option}={}", self.folder.join(file).display());

@@ -35,6 +35,11 @@ impl Extra {
                 ("nftables", "nft"),
                 ("systemd", "systemd-analyze"),
             ],
+            Self::Guest(linux) if matches!(linux.architecture(), Architecture::Arm64) => &[
+                ("qemu-system-arm", "qemu-system-aarch64"),
+                BUSYBOX,
+                ("kmod", "kmod"),
+            ],
             Self::Guest(_) => &[
                 ("qemu-system-x86", "qemu-system-x86_64"),
                 BUSYBOX,

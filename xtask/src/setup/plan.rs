@@ -144,7 +144,7 @@ impl fmt::Display for Step {
                 )
             }
             Self::UnpackLinux(linux, _) => {
-                write!(f, "unpack Debian's Linux {} into the cache", linux.series)
+                write!(f, "unpack Debian's Linux {} into the cache", linux.name())
             }
             Self::BuildKubernetes { .. } => {
                 f.write_str("build Kubernetes, containerd and CoreDNS (go build)")

@@ -1,7 +1,7 @@
 #!/busybox sh
 # The first process of a guest. If a step fails, the kernel panics, which ends the machine.
 set -e
-/busybox mkdir /bin /host /layer /guest
+/busybox mkdir /bin /host /userland /layer /guest
 /busybox --install -s /bin
 export PATH=/bin
 stty -onlcr
@@ -9,9 +9,11 @@ stty -onlcr
 for module in /modules/*; do insmod "$module"; done
 share() { mount -t 9p -o "trans=virtio,version=9p2000.L,msize=512000$3" "$1" "$2"; }
 share host /host ,ro,cache=loose
+# Only a guest of another architecture has its own programs. Otherwise, the folder stays empty.
+if [ "$(uname -m)" != x86_64 ]; then share userland /userland ,ro,cache=loose; fi
 mount -t tmpfs layer /layer
 mkdir /layer/upper /layer/work
-mount -t overlay -o lowerdir=/host,upperdir=/layer/upper,workdir=/layer/work root /guest
+mount -t overlay -o lowerdir=/userland:/host,upperdir=/layer/upper,workdir=/layer/work root /guest
 
 cd /guest
 mount -t proc proc proc
