@@ -4,7 +4,11 @@
 //! A component that finds something wrong reports a [`Problem`] with the code of the failed check.
 //! `clusterctl explain CODE` prints the explanation of that check.
 
+mod version;
+
 use std::fmt;
+
+pub use version::Version;
 
 /// The part of a cluster that a diagnostic check covers. Reports list the parts in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -273,6 +277,12 @@ node's health check port closed. Connections through the failed node end.
 
 Start the agent of the node. The address then returns to it."
 
+    AGENT_VERSIONS "M0319" Nodes "agents have a supported version"
+    "An agent and the apiserver of its cluster may differ by at most one minor version. With a
+larger difference, the agent may misread or ignore records, including policies.
+
+Finish the upgrade of the cluster. On a host, install the package of the apiserver's version."
+
     PEER_SYNC "M0401" Peers "connected clusters are synced"
     "Updates from the remote cluster are not arriving. Traffic to it continues as long as its nodes
 respond.
@@ -313,6 +323,13 @@ Clients in that cluster keep sending traffic to terminated pods.
 
 Run `clusterctl connect` again. For a stable address, set
 clustermesh.apiserver.service.type=LoadBalancer or clustermesh.apiserver.publicURLs."
+
+    PEER_VERSION "M0407" Peers "connected clusters have a supported version"
+    "Connected clusters may differ by at most one minor version. They stay connected if the
+difference is larger, but that combination is not tested, and one of them may refuse or ignore
+records of the other.
+
+Upgrade the older cluster, one minor version at a time."
 
     RESPONSE "M0501" Mesh "all clusters respond"
     "`clusterctl` cannot reach the cluster's admin API. Traffic is not necessarily affected.

@@ -38,7 +38,7 @@ use super::status::collect::reports;
 use super::store_endpoints::{service_urls, url_of};
 use crate::cluster::ObjectSource;
 use crate::peers::compatibility::{
-    ClusterDescription, Conflict, LocalCluster, conflicts, network_conflict,
+    ClusterDescription, Conflict, LocalCluster, conflicts, network_conflict, version_conflict,
 };
 use crate::peers::{copied_nodes, mirrored_clusters};
 use crate::store::revocation;
@@ -252,7 +252,13 @@ impl AdminContext {
             peer_conflicts.retain(|conflict| !conflict.is_other_cluster());
         }
 
-        peer_conflicts.extend(network_conflict([&self.describe(now).await?, description]));
+        let both_clusters = [&self.describe(now).await?, description];
+        peer_conflicts.extend(network_conflict(both_clusters));
+
+        // Connecting again renews certificates and addresses, which has to work with any version.
+        if !known_peers.contains_key(&peer.name) {
+            peer_conflicts.extend(version_conflict(both_clusters));
+        }
         if !peer_conflicts.is_empty() {
             return Err(AdminError::Conflicts(peer_conflicts));
         }

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use landbridge_api::admin::DescribeClusterResponse;
+use landbridge_checks::Version;
 use landbridge_kvstore_schema::{ClusterId, ClusterName, Family, IpPrefix, Peer};
 
 pub use self::description::{ClusterDescription, InvalidDescription};
@@ -127,6 +128,15 @@ pub enum Conflict {
         "cluster {chained} runs behind another CNI and has no tunnels, but {other} uses them; set routingMode=native there"
     )]
     Chained { chained: String, other: String },
+    #[error(
+        "cluster {older} has version {older_version}, and cluster {newer} has {newer_version}; connected clusters may differ by one minor version, so upgrade {older} first"
+    )]
+    VersionSkew {
+        older: String,
+        older_version: Version,
+        newer: String,
+        newer_version: Version,
+    },
     #[error("pod CIDRs {cidrs} of cluster {peer} overlap each other or its node addresses")]
     SelfOverlap { peer: ClusterName, cidrs: String },
 }
@@ -222,6 +232,22 @@ fn check_self_overlap(peer: &ClusterDescription, reasons: &mut Vec<Conflict>) {
             cidrs: comma_separated(pod_cidrs),
         });
     }
+}
+
+/// Returns a conflict if the Landbridge versions of two clusters are too far apart. A cluster that
+/// runs Cilium has no such version.
+pub fn version_conflict(mut clusters: [&DescribeClusterResponse; 2]) -> Option<Conflict> {
+    clusters.sort_by_key(|cluster| Version::parse(&cluster.version));
+    let [older, newer] = clusters;
+
+    let older_version = Version::parse(&older.version)?;
+    let newer_version = older_version.find_skew(&newer.version)?;
+    Some(Conflict::VersionSkew {
+        older: older.name.clone(),
+        older_version,
+        newer: newer.name.clone(),
+        newer_version,
+    })
 }
 
 /// Returns a conflict if two clusters have incompatible tunnel settings. A tunnel port of 0 means

@@ -8,6 +8,7 @@
 //!               …/shared/authentication-rules ────► admission ──► landbridge/local/peer-authentication-rules/<peer>
 //!               …/shared/confirmations/<this> ────► admission ──► landbridge/local/confirmations/<peer>
 //!               landbridge/shared/clients/<this> ─► admission ──► PeerState
+//!               landbridge/shared/facts ──────────► admission ──► PeerState
 //! ```
 //!
 //! While the peer's store does not respond, the copy stays as it is.
@@ -25,9 +26,9 @@ use tracing::warn;
 
 use landbridge_kvstore_peers::admission::{
     admit_authentication_rules, admit_client_view, admit_confirmations, admit_drains,
-    admit_trust_bundle, admit_wanted_labels,
+    admit_trust_bundle, admit_version, admit_wanted_labels,
 };
-use landbridge_kvstore_peers::shared_view::{SharedValue, SharedView};
+use landbridge_kvstore_peers::shared_view::{SharedRecords, SharedValue, SharedView};
 use landbridge_kvstore_peers::state::PeerState;
 
 #[derive(Clone, Copy, Debug)]
@@ -59,26 +60,36 @@ impl RecordCopier {
             self.follow(Record::TrustBundle),
             self.follow(Record::AuthenticationRules),
             self.follow(Record::Confirmations),
-            self.follow_clients()
+            // The peer confirms in this report that it has applied this cluster's drains. An invalid
+            // report is treated as missing, so it confirms no drain.
+            self.follow_in_memory(
+                |shared| &shared.clients,
+                |state, value| state.clients = value.and_then(admit_client_view).map(Arc::new),
+            ),
+            self.follow_in_memory(
+                |shared| &shared.facts,
+                |state, value| state.version = value.and_then(admit_version).unwrap_or_default(),
+            ),
         );
     }
 
-    /// Keeps an in-memory copy of the report in which the peer confirms that it has applied this
-    /// cluster's traffic drains. An invalid report is treated as missing, so it confirms no drain.
-    async fn follow_clients(&self) {
+    /// Calls `update` whenever the peer's record that `select` returns has changed. Such a record
+    /// is needed only for the status, so each replica keeps it in the [`PeerState`].
+    async fn follow_in_memory(
+        &self,
+        select: fn(&SharedRecords) -> &SharedValue,
+        update: fn(&mut PeerState, Option<&[u8]>),
+    ) {
         let mut shared = self.shared.clone();
         let mut last_published = None;
         loop {
             let published = shared
                 .borrow_and_update()
                 .as_ref()
-                .and_then(|shared| shared.clients.clone());
+                .and_then(|shared| select(shared).clone());
             if !is_same(last_published.as_ref(), published.as_ref()) {
-                let admitted = published
-                    .as_deref()
-                    .and_then(admit_client_view)
-                    .map(Arc::new);
-                self.state.send_modify(|state| state.clients = admitted);
+                self.state
+                    .send_modify(|state| update(state, published.as_deref()));
                 last_published = published;
             }
             if shared.changed().await.is_err() {

@@ -15,3 +15,4 @@ mod renewal;
 mod replicas;
 mod revocation;
 mod takeover;
+mod versions;

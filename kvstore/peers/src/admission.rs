@@ -24,7 +24,8 @@ use landbridge_kvstore_schema::{
     AddressType, AuthenticationRules, ClientView, ClusterId, ClusterName, ClusterService,
     Confirmations, Drains, EncryptionMode, ExportedService, Identity, InvalidClusterId,
     IpIdentityPair, IpPrefix, Keyspace, Kind, LandbridgeRecord, MaxClusters, Node, NodeAddress,
-    Origin, Peer, Protocol, RecordError, RecordName, Rejection, TrustBundle, WantedLabels,
+    Origin, Peer, Protocol, RecordError, RecordName, Rejection, SharedFacts, TrustBundle,
+    WantedLabels,
 };
 
 use super::node_cidrs::{allows, needed_addresses};
@@ -126,6 +127,15 @@ pub fn admit_drains(value: &[u8]) -> Result<Vec<u8>, RecordError> {
 pub fn admit_client_view(value: &[u8]) -> Option<ClientView> {
     let view = ClientView::decode("", value.get(..MAX_DRAINS_BYTES).unwrap_or(value)).ok()?;
     (view.behind.len() <= ClientView::MAX_NODES).then_some(view)
+}
+
+/// Returns the Landbridge version in a peer cluster's facts, or `None` if the record is malformed or
+/// the version is too long.
+pub fn admit_version(value: &[u8]) -> Option<String> {
+    const MAX_VERSION_BYTES: usize = 64;
+
+    let facts = SharedFacts::decode("facts", value).ok()?;
+    (facts.version.len() <= MAX_VERSION_BYTES).then_some(facts.version)
 }
 
 /// Validates the record in which a peer cluster reports how far its nodes have applied this

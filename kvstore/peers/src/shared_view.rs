@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use landbridge_kvstore_client::{FeedEvent, KvClient};
 use landbridge_kvstore_schema::{
-    Area, AuthenticationRules, ClientView, ClusterName, Confirmations, Drains, StoreEndpoints,
-    TrustBundle, WantedLabels, certificate_request_key, signed_certificate_key,
+    Area, AuthenticationRules, ClientView, ClusterName, Confirmations, Drains, SharedFacts,
+    StoreEndpoints, TrustBundle, WantedLabels, certificate_request_key, signed_certificate_key,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -42,6 +42,7 @@ pub struct SharedRecords {
     /// Whether this view of the peer cluster's shared records is up to date. It is `false` from a
     /// watch failure until the records have been listed again.
     pub is_current: bool,
+    pub facts: SharedValue,
     pub drains: SharedValue,
     pub wanted_labels: SharedValue,
     pub trust_bundle: SharedValue,
@@ -142,7 +143,7 @@ struct WatchedKey {
 
 /// Applies the events of one list-and-watch session to the view of a peer's shared records.
 struct Reader<'a> {
-    keys: [WatchedKey; 9],
+    keys: [WatchedKey; 10],
     /// The peer's shared records that the initial listing has returned so far, or `None` once the
     /// listing is complete and published.
     listed: Option<SharedRecords>,
@@ -153,6 +154,10 @@ impl<'a> Reader<'a> {
     /// Creates a reader for the keys that a peer shares with the local cluster, named `cluster`.
     fn new(cluster: &ClusterName, view: &'a watch::Sender<Option<SharedRecords>>) -> Self {
         let keys = [
+            WatchedKey {
+                key: SharedFacts::key().to_string(),
+                field: |records| &mut records.facts,
+            },
             WatchedKey {
                 key: Drains::key().to_string(),
                 field: |records| &mut records.drains,

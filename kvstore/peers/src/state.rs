@@ -26,6 +26,9 @@ pub struct PeerState {
     /// The round-trip time of the last request to the peer cluster's store.
     pub round_trip: Option<Duration>,
     pub counts: Counts,
+    /// The Landbridge version that the peer last published. It is empty until that is known, and for
+    /// a cluster that runs Cilium.
+    pub version: String,
     /// Why this cluster rejected the record in which the peer lists what it is draining, or `None`
     /// if the record was not rejected.
     pub refused_drains: Option<String>,
@@ -72,6 +75,7 @@ impl PeerState {
             last_response: None,
             round_trip: None,
             counts: Counts::default(),
+            version: String::new(),
             refused_drains: None,
             clients: None,
             shares_too_much: false,

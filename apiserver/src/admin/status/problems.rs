@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_api::admin::DrainStatus;
-use landbridge_checks::{self as checks, Problem};
+use landbridge_checks::{self as checks, Problem, Version};
 use landbridge_kvstore_schema::{ClusterName, MapUsage, NodeReport, ObjectName, Validity};
 
 use super::snapshot::{PeerSnapshot, StatusSnapshot};
@@ -29,6 +29,7 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Vec
     drill_problems(snapshot, &mut problems);
     node_problems(snapshot, &mut problems);
     agent_report_problems(snapshot, &mut problems);
+    version_problems(snapshot, &mut problems);
     crashes::problems(snapshot, &mut problems);
     gateways::problems(snapshot, &mut problems);
     encryption::problems(snapshot, &mut problems);
@@ -228,13 +229,9 @@ fn agent_report_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>)
     }
 
     for (Problem { code, text }, nodes) in nodes_by_problem {
-        let text = match &nodes[..] {
-            [node] => format!("node {node}: {text}"),
-            nodes => format!("{} nodes, such as {}: {text}", nodes.len(), nodes[0]),
-        };
         problems.push(Problem {
             code: code.clone(),
-            text,
+            text: format!("{}: {text}", describe_nodes(&nodes)),
         });
     }
 
@@ -247,6 +244,49 @@ fn agent_report_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>)
             &checks::UNKNOWN_NODE,
             format!("an agent reports for node {node}, which the cluster does not have"),
         ));
+    }
+}
+
+/// Reports the agents and the peers whose version is too far from that of this apiserver.
+fn version_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
+    let own_version = Version::current();
+
+    let mut nodes_by_version: BTreeMap<Version, Vec<&ObjectName>> = BTreeMap::new();
+    for (node, report) in &snapshot.reports {
+        if let Some(version) = own_version.find_skew(&report.version) {
+            nodes_by_version.entry(version).or_default().push(node);
+        }
+    }
+    for (version, nodes) in nodes_by_version {
+        let text = format!(
+            "{}: the agent has version {version}, which is more than one minor version from the \
+             apiserver's {own_version}; upgrade the older of the two",
+            describe_nodes(&nodes)
+        );
+        problems.push(Problem::new(&checks::AGENT_VERSIONS, text));
+    }
+
+    for (name, peer) in &snapshot.peers {
+        if let Some(version) = own_version.find_skew(&peer.state.version) {
+            let older_cluster = if version < own_version {
+                name
+            } else {
+                &snapshot.cluster
+            };
+            let text = format!(
+                "cluster {name} has version {version}, which is more than one minor version from \
+                 this cluster's {own_version}; upgrade cluster {older_cluster}"
+            );
+            problems.push(Problem::new(&checks::PEER_VERSION, text));
+        }
+    }
+}
+
+/// Names the nodes that have the same problem, of which there is at least one.
+fn describe_nodes(nodes: &[&ObjectName]) -> String {
+    match nodes {
+        [node] => format!("node {node}"),
+        nodes => format!("{} nodes, such as {}", nodes.len(), nodes[0]),
     }
 }
 

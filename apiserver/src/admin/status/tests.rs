@@ -141,6 +141,27 @@ fn a_healthy_mesh_has_no_problems() {
 }
 
 #[test]
+fn agents_with_an_unsupported_version_are_reported_together() {
+    let problems = |version: &str| {
+        let mut snapshot = snapshot();
+        let mut report = snapshot.reports[&name("n1")].clone();
+        version.clone_into(&mut report.version);
+        snapshot
+            .nodes
+            .insert(name("n2"), node("n2", "172.30.1.2", "10.1.2.0/24"));
+        snapshot.reports = [(name("n1"), report.clone()), (name("n2"), report)].into();
+        response(&snapshot, FULL).problems
+    };
+
+    assert_eq!(problems(env!("CARGO_PKG_VERSION")), [""; 0]);
+    let too_new = problems("0.900.1");
+    assert!(
+        matches!(&too_new[..], [only] if only.starts_with("2 nodes, such as n1: the agent has version 0.900.1,")),
+        "{too_new:?}"
+    );
+}
+
+#[test]
 fn a_crash_is_a_warning_and_a_crash_loop_is_a_problem() {
     let status = |count, age_seconds: i64| {
         let mut snapshot = snapshot();
