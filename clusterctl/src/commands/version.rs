@@ -3,7 +3,8 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use landbridge_output::{escaped, print_line};
+use landbridge_checks as checks;
+use landbridge_output::{Mark, eprintln, escaped, print_line};
 
 use crate::terminal::reading::{Asking, SUMMARY};
 use crate::{PARTIAL, runtime};
@@ -31,6 +32,17 @@ impl Version {
                 "cluster {}: {}",
                 cluster.cluster, cluster.version
             )))?;
+
+            if checks::Version::current()
+                .find_skew(&cluster.version)
+                .is_some()
+            {
+                eprintln!(
+                    "{} cluster {} differs from this clusterctl by more than one minor version; use the clusterctl of its release",
+                    Mark::Warning,
+                    escaped(&cluster.cluster)
+                );
+            }
         }
         answers.report_unreachable();
         Ok(if answers.unreachable.is_empty() {

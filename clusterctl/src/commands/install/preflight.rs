@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use anyhow::{bail, ensure};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt;
+use landbridge_checks::Version;
 use landbridge_kvstore_schema::{IpPrefix, MIGRATED_LABEL};
 
 use super::facts::{AGENTS, Facts, address};
@@ -145,11 +146,12 @@ pub(super) fn removable(facts: &Facts) -> Vec<RemovableDaemonSet> {
 /// Checks that this `clusterctl` may modify the existing Landbridge installation, if any.
 ///
 /// # Errors
-/// If the installation is managed by Helm, is in another namespace, or is newer than this program.
+/// If the installation is managed by Helm, is in another namespace, or has a version from which
+/// this program cannot upgrade.
 pub(super) fn check_installed(
     facts: &Facts,
     namespace: &str,
-    allows_downgrade: bool,
+    ignores_versions: bool,
 ) -> anyhow::Result<()> {
     if let Some(release) = &facts.helm_release {
         bail!("Helm has installed Landbridge as release {release}: use helm upgrade");
@@ -166,11 +168,26 @@ pub(super) fn check_installed(
         );
     }
 
-    let own_version = env!("CARGO_PKG_VERSION");
-    let installed_version = facts.installed_version.as_deref().unwrap_or_default();
+    let installed_version = facts.installed_version.as_deref().and_then(Version::parse);
+    match installed_version {
+        Some(installed_version) if !ignores_versions => {
+            check_version_step(installed_version, Version::current())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks that a cluster may go directly from the `installed` version to the `new` version.
+fn check_version_step(installed: Version, new: Version) -> anyhow::Result<()> {
+    // Old and new programs run together during the rollout, so the rule for version skew applies.
     ensure!(
-        allows_downgrade || version_numbers(installed_version) <= version_numbers(own_version),
-        "the cluster has Landbridge {installed_version}, and this clusterctl would downgrade it to {own_version}: use a newer clusterctl, \
+        installed.is_compatible_with(new),
+        "the cluster has Landbridge {installed}, and this clusterctl has {new}: change the version by one minor \
+         version at a time, each with the clusterctl of that release, or add --ignore-problems"
+    );
+    ensure!(
+        installed <= new,
+        "the cluster has Landbridge {installed}, and this clusterctl would downgrade it to {new}: use a newer clusterctl, \
          or add --ignore-problems"
     );
     Ok(())
@@ -430,15 +447,6 @@ fn is_outside(cidr: &str, ranges: &[IpPrefix]) -> bool {
         .is_ok_and(|cidr| !ranges.iter().any(|range| range.contains(cidr.network())))
 }
 
-/// Returns the numbers of a version such as `1.2.3-rc.1`, without its suffix.
-fn version_numbers(version: &str) -> Vec<u32> {
-    version
-        .split(['.', '-', '+'])
-        .take(3)
-        .filter_map(|number| number.parse().ok())
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::apps::v1::DaemonSet;
@@ -481,11 +489,7 @@ mod tests {
             .unwrap_err()
             .to_string();
         assert!(error.contains("add --namespace kube-system"), "{error}");
-        for (version, is_accepted) in [
-            ("0.0.12", true),
-            (env!("CARGO_PKG_VERSION"), true),
-            ("100.0.0-rc.1", false),
-        ] {
+        for (version, is_accepted) in [(env!("CARGO_PKG_VERSION"), true), ("100.0.0-rc.1", false)] {
             facts.installed_version = Some(version.to_owned());
             assert_eq!(
                 check_installed(&facts, "kube-system", false).is_ok(),
@@ -493,6 +497,25 @@ mod tests {
                 "{version}"
             );
             check_installed(&facts, "kube-system", true).unwrap();
+        }
+    }
+
+    #[test]
+    fn an_upgrade_skips_no_minor_version() {
+        for (installed, new, expected_error) in [
+            ("0.1.0", "0.1.3", None),
+            ("0.1.3", "0.2.0", None),
+            ("0.1.3", "0.3.0", Some("one minor version at a time")),
+            ("0.2.0", "0.1.3", Some("would downgrade it to 0.1.3")),
+            ("0.3.0", "0.1.3", Some("one minor version at a time")),
+        ] {
+            let version = |text| Version::parse(text).unwrap();
+            let result = check_version_step(version(installed), version(new));
+            match (result, expected_error) {
+                (Ok(()), None) => {}
+                (Err(error), Some(expected)) if error.to_string().contains(expected) => {}
+                (result, _) => panic!("{installed} to {new}: {result:?}"),
+            }
         }
     }
 
