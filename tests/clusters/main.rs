@@ -74,19 +74,17 @@ fn the_manifests_of_the_guides_are_valid(cluster: &Kubernetes) {
     cluster
         .apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}")
         .unwrap();
-    for (guide, manifest) in guides::manifests().unwrap() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, &manifest).unwrap();
+    for file in guides::manifest_files().unwrap() {
         let apply = [
             "apply",
             "--dry-run=server",
             "--validate=strict",
             "--filename",
-            file.path().to_str().unwrap(),
+            file.to_str().unwrap(),
         ];
         cluster
             .kubectl(&apply)
-            .unwrap_or_else(|error| panic!("docs/{guide}: {error}\n{manifest}"));
+            .unwrap_or_else(|error| panic!("{}: {error}", file.display()));
     }
 }
 

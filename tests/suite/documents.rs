@@ -1,12 +1,13 @@
 //! The documents agree with the programs.
 
 mod chart;
+mod examples;
 mod reference;
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use landbridge_demo::guides::{manifests, repository};
+use landbridge_demo::guides::repository;
 use landbridge_lab::Programs;
 use regex::Regex;
 
@@ -68,20 +69,6 @@ fn generated_documents_are_current() {
             fs::read_to_string(path).is_ok_and(|found| found == text),
             "docs/{name} is out of date: run `cargo xtask docs`"
         );
-    }
-}
-
-#[test]
-fn the_apiserver_accepts_each_manifest_of_the_guides() {
-    let programs = Programs::beside_this().unwrap();
-    let manifests = manifests().unwrap();
-    assert!(manifests.len() > 5, "{manifests:?}");
-    for (guide, manifest) in manifests {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join("example.yaml"), &manifest).unwrap();
-        programs
-            .check_manifests(folder.path())
-            .unwrap_or_else(|error| panic!("docs/{guide}: {error}\n{manifest}"));
     }
 }
 

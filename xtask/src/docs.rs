@@ -1,4 +1,4 @@
-//! `cargo xtask docs`: updates the generated parts of `docs/` by running the tests that produce
+//! `cargo xtask docs`: updates the generated parts of `docs/`, and `examples/`, by running the tests that produce
 //! them. In a normal test run, these tests only check that the files are up to date.
 
 use std::{env, fs, process::Command};
@@ -13,8 +13,8 @@ const PICTURES: [(&str, &str); 2] = [
     ("drill-light.png", "drill.png"),
 ];
 
-/// Generate the command, chart value and annotation references, the guarantees page and the
-/// benchmark chart
+/// Generate the command, chart value and annotation references, the guarantees page, the
+/// benchmark chart and the examples
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Also take screenshots of the map and of a drill report. Requires root
@@ -31,7 +31,11 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
 
     let mut tests = Command::new(env::current_exe()?);
     tests
-        .args(["test", "generated_documents_are_current"])
+        .args([
+            "test",
+            "documents::generated_",
+            "documents::examples::generated_",
+        ])
         .env("LANDBRIDGE_WRITE_DOCS", "1");
     if args.pictures {
         tests

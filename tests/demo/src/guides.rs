@@ -10,6 +10,8 @@ use anyhow::Context as _;
 pub struct Example {
     /// Such as `yaml` or `console`.
     pub language: String,
+    /// The heading of the section that has the block, including its `#` signs.
+    pub heading: String,
     pub text: String,
 }
 
@@ -36,32 +38,42 @@ pub fn repository() -> PathBuf {
 pub fn examples(name: &str) -> anyhow::Result<Vec<Example>> {
     let text = fs::read_to_string(repository().join("docs").join(name))
         .with_context(|| format!("cannot read docs/{name}"))?;
-    let blocks = text
-        .split("\n```")
-        .skip(1)
-        .step_by(2)
-        .filter_map(|block| block.split_once('\n'));
-    Ok(blocks
-        .map(|(language, text)| Example {
-            language: language.to_owned(),
-            text: format!("{text}\n"),
-        })
-        .collect())
-}
 
-/// Returns the manifests of all documents in `docs/`, each with the name of its document.
-///
-/// # Errors
-/// If one cannot be read.
-pub fn manifests() -> anyhow::Result<Vec<(String, String)>> {
-    let mut manifests = Vec::new();
-    for entry in fs::read_dir(repository().join("docs"))? {
-        let entry = entry?;
-        if entry.file_type()?.is_file() {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            let found = examples(&name)?.into_iter().filter(Example::is_manifest);
-            manifests.extend(found.map(|example| (name.clone(), example.text)));
+    // Prose and blocks of code alternate.
+    let parts: Vec<&str> = text.split("\n```").collect();
+    let mut examples = Vec::new();
+    let mut heading = "";
+    for [prose, block] in parts.as_chunks().0 {
+        heading = prose
+            .lines()
+            .rfind(|line| line.starts_with('#'))
+            .unwrap_or(heading);
+        if let Some((language, text)) = block.split_once('\n') {
+            examples.push(Example {
+                language: language.to_owned(),
+                heading: heading.to_owned(),
+                text: format!("{text}\n"),
+            });
         }
     }
-    Ok(manifests)
+    Ok(examples)
+}
+
+/// Returns the paths of the manifests in `examples/`, which `cargo xtask docs` copies from the guides.
+///
+/// # Errors
+/// If a folder cannot be read.
+pub fn manifest_files() -> anyhow::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for guide in fs::read_dir(repository().join("examples"))? {
+        let guide = guide?;
+        if guide.file_type()?.is_dir() {
+            for file in fs::read_dir(guide.path())? {
+                files.push(file?.path());
+            }
+        }
+    }
+
+    files.sort();
+    Ok(files)
 }
