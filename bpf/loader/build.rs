@@ -15,10 +15,11 @@ use std::process::{Command, ExitCode};
 
 const OBJECT: &str = "landbridge-bpf-programs";
 const TARGET: &str = "bpfel-unknown-none";
-const SOURCES: [&str; 7] = [
+const SOURCES: [&str; 8] = [
+    "../Cargo.toml",
+    "../Cargo.lock",
     "../programs/src",
     "../programs/Cargo.toml",
-    "../programs/Cargo.lock",
     "../maps/src",
     "../maps/Cargo.toml",
     "../verdict/src",
@@ -134,12 +135,14 @@ impl Toolchain {
             // Enable unstable features, so that a stable compiler can build `core`.
             .env("RUSTC_BOOTSTRAP", "1")
             .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"))
+            // Keep the paths of this machine out of the object, so that releases are reproducible.
+            .env("CARGO_PROFILE_RELEASE_TRIM_PATHS", "all")
             .args([
                 "rustc",
                 "--release",
                 "--locked",
-                "-Z",
-                "build-std=core",
+                "-Ztrim-paths",
+                "-Zbuild-std=core",
                 "--target",
                 TARGET,
                 "--target-dir",
