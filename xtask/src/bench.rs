@@ -9,10 +9,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 
-use crate::{
-    architecture::Architecture, cache::Cache, cargo, images, process, programs::Build, setup,
-    workspace,
-};
+use crate::{cache::Cache, cargo, images, process, programs::Binaries, setup, workspace};
 
 /// The baseline for benchmarks of incremental updates: the last commit in which the apiserver and
 /// the agents recompute all state after each change.
@@ -65,7 +62,7 @@ pub(crate) fn run(mut args: Args) -> anyhow::Result<ExitCode> {
     ensure!(build.status()?.success(), "cannot build the programs");
 
     if args.name == "cilium" && needs_baseline {
-        images::write(&[Architecture::host()?], Build::Optimized)?;
+        images::write_for_lab(Binaries::optimized()?)?;
     }
 
     let mut command = Command::new(workspace::target_dir().join("release").join(BENCH_PROGRAM));

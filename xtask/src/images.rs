@@ -6,22 +6,24 @@
 //!
 //! The image contains the Landbridge programs and nothing else, not even a shell or a library.
 
-mod archive;
-
 use std::{
     fs,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
-    process::{Command, ExitCode},
+    process::ExitCode,
 };
 
 use anyhow::Context;
+use serde_json::{Value, json};
 
 use crate::{
     architecture::Architecture,
-    process,
-    programs::{self, Build},
-    workspace,
+    archive,
+    oci::Layout,
+    programs::{self, Binaries, Build},
+    registry::Registry,
+    setup::{self, Extra},
+    workspace::{self, VERSION},
 };
 
 /// Build the container image as an OCI archive for `ctr`, `kind` or `skopeo`
@@ -34,15 +36,15 @@ pub(crate) struct Args {
     #[arg(long, value_name = "ARCH", value_delimiter = ',')]
     arch: Vec<Architecture>,
     /// Push the image to this registry, with skopeo and its credentials
-    #[arg(long, value_name = "REGISTRY")]
-    push: Option<String>,
+    #[arg(long, value_name = "REGISTRY", value_parser = Registry::parse)]
+    push: Option<Registry>,
     /// Write the image's root filesystem to this directory instead of an archive, for use in a
     /// Dockerfile
     #[arg(long, value_name = "FOLDER", conflicts_with_all = ["arch", "push"])]
     root: Option<PathBuf>,
     /// Use the binaries in target/debug and this machine's libraries, for nodes that run on this
     /// machine
-    #[arg(long)]
+    #[arg(long, conflicts_with = "arch")]
     debug: bool,
 }
 
@@ -56,69 +58,86 @@ Examples:
   cargo xtask images --arch amd64,arm64 --push registry.example/team
   clusterctl install --set image.repository=registry.example/team/landbridge";
 
-/// The name of the image, as in the Helm chart.
-const NAME: &str = "landbridge";
-const VERSION: &str = env!("CARGO_PKG_VERSION");
-
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let build = if args.debug {
-        Build::Debug
-    } else {
-        Build::Release
-    };
-    if let Some(root) = &args.root {
-        return install(Architecture::host()?, build, root).map(|()| ExitCode::SUCCESS);
+    if args.push.is_some() {
+        setup::install(&[Extra::Skopeo])?;
     }
 
-    let architectures = if args.arch.is_empty() {
-        vec![Architecture::host()?]
+    let registry = args.push.clone().unwrap_or_default();
+    let platforms = if args.debug {
+        vec![Binaries::debug()?]
+    } else if args.arch.is_empty() {
+        vec![Binaries::build_release(Architecture::host()?, &registry)?]
     } else {
-        args.arch.clone()
+        let build = |architecture: &Architecture| Binaries::build_release(*architecture, &registry);
+        args.arch.iter().map(build).collect::<anyhow::Result<_>>()?
     };
-    let archive = write(&architectures, build)?;
-    let size = fs::metadata(&archive)?.len() / 1_000_000;
-    println!(
-        "localhost/{NAME}:{VERSION} is in {} ({size} MB)",
-        archive.display()
-    );
 
-    if let Some(registry) = &args.push {
-        push(&archive, registry)?;
+    if let Some(root) = &args.root {
+        install(&platforms[0], root)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    let archive = default_archive();
+    write(&platforms, &registry, &archive)?;
+    println!("{} is in {}", registry.image(), archive.display());
+
+    if args.push.is_some() {
+        registry.push(&archive, &registry.image())?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Builds a container image from the debug binaries, for tests and the demo.
 pub(crate) fn write_debug() -> anyhow::Result<()> {
-    write(&[Architecture::host()?], Build::Debug).map(drop)
+    write_for_lab(Binaries::debug()?)
 }
 
-pub(crate) fn write(architectures: &[Architecture], build: Build) -> anyhow::Result<PathBuf> {
-    let folder = workspace::target_dir().join("images");
-    let staging = folder.join("staging");
-    workspace::remove(&staging)?;
+/// Builds the container image that the Kubernetes lab loads on its nodes.
+pub(crate) fn write_for_lab(binaries: Binaries) -> anyhow::Result<()> {
+    write(&[binaries], &Registry::default(), &default_archive())
+}
 
-    let mut images = Vec::new();
-    for architecture in architectures {
-        let root = staging.join(architecture.name());
-        install(*architecture, build, &root)?;
-        images.push((*architecture, root));
+fn default_archive() -> PathBuf {
+    workspace::target_dir().join("images/landbridge.tar")
+}
+
+/// Writes an OCI archive with one image for each of `platforms`, and prints their sizes.
+pub(crate) fn write(
+    platforms: &[Binaries],
+    registry: &Registry,
+    destination: &Path,
+) -> anyhow::Result<()> {
+    let staging = destination.with_extension("staging");
+    workspace::remove(&staging)?;
+    let layout = Layout::create(staging.join("layout"))?;
+
+    let mut manifests = Vec::new();
+    for binaries in platforms {
+        let root = staging.join(binaries.architecture.name());
+        install(binaries, &root)?;
+        manifests.push(add_image(&layout, binaries, &root)?);
     }
 
-    let archive = folder.join("landbridge.tar");
-    archive::write(&images, &staging, &archive)?;
-    workspace::remove(&staging)?;
-    Ok(archive)
+    // The archive has a single tagged entry, so wrap multiple architectures in an image index.
+    let mut entry = match &manifests[..] {
+        [manifest] => manifest.clone(),
+        manifests => layout.add_index(manifests)?,
+    };
+    entry["annotations"] = json!({
+        "io.containerd.image.name": registry.image(),
+        "org.opencontainers.image.ref.name": VERSION,
+    });
+
+    layout.finish(&entry, destination)?;
+    workspace::remove(&staging)
 }
 
 /// Writes the container image's root filesystem to `root`.
-fn install(architecture: Architecture, build: Build, root: &Path) -> anyhow::Result<()> {
+fn install(binaries: &Binaries, root: &Path) -> anyhow::Result<()> {
     let programs = root.join("usr/bin");
-    programs::install(architecture, build, &programs::OF_CLUSTERS, &programs)?;
-    // The image includes the CLI, because `clusterctl drill schedule` and
-    // `clusterctl connectivity test` run it in pods.
-    programs::install(architecture, build, &programs::TOOLS[..1], &programs)?;
-    if build != Build::Release {
+    binaries.install(&programs::IN_IMAGE, &programs)?;
+    if binaries.build != Build::Release {
         programs::install_libraries(&programs, root)?;
     }
 
@@ -129,15 +148,31 @@ fn install(architecture: Architecture, build: Build, root: &Path) -> anyhow::Res
     symlink("/run", root.join("var/run")).context("the folder of the image is not empty")
 }
 
-fn push(archive: &Path, registry: &str) -> anyhow::Result<()> {
-    let target = format!("{}/{NAME}:{VERSION}", registry.trim_end_matches('/'));
-    let mut skopeo = Command::new("skopeo");
-    skopeo
-        .args(["copy", "--all"])
-        .arg(format!("oci-archive:{}", archive.display()));
-    skopeo.arg(format!("docker://{target}"));
-    process::run_quietly(&mut skopeo)
-        .context("cannot push the image; `skopeo login` stores credentials")?;
-    println!("pushed {target}");
-    Ok(())
+/// Adds the layer, config and manifest of a single-layer image with the root filesystem `root`.
+/// Returns the OCI descriptor of the manifest.
+fn add_image(layout: &Layout, binaries: &Binaries, root: &Path) -> anyhow::Result<Value> {
+    let architecture = binaries.architecture.name();
+
+    // The image config identifies a layer by its uncompressed digest, so hash before gzip runs.
+    let layer = root.with_extension("tar");
+    archive::pack(root, &["."], &layer)?;
+    let diff_id = archive::sha256(&layer)?;
+
+    let layer = archive::gzip(&layer, binaries.build.compression())?;
+    let megabytes = fs::metadata(&layer)?.len().div_ceil(1_000_000);
+    println!("the image for {architecture} has {megabytes} MB, compressed");
+    let layer = layout.add_file(&layer, "application/vnd.oci.image.layer.v1.tar+gzip")?;
+
+    let platform = json!({"architecture": architecture, "os": "linux"});
+    let mut config = platform.clone();
+    config["rootfs"] = json!({"type": "layers", "diff_ids": [format!("sha256:{diff_id}")]});
+    config["config"] = json!({
+        "Env": ["PATH=/usr/bin"],
+        "Labels": {"org.opencontainers.image.version": VERSION},
+    });
+    let config = layout.add_json(&config, "application/vnd.oci.image.config.v1+json")?;
+
+    let mut descriptor = layout.add_manifest(&config, &layer)?;
+    descriptor["platform"] = platform;
+    Ok(descriptor)
 }

@@ -4,6 +4,7 @@
 //! This is the first crate that new contributors compile, so it has few dependencies.
 
 mod architecture;
+mod archive;
 mod bench;
 mod cache;
 mod cargo;
@@ -13,9 +14,11 @@ mod demo;
 mod docs;
 mod images;
 mod lab;
+mod oci;
 mod package;
 mod process;
 mod programs;
+mod registry;
 mod setup;
 mod soak;
 mod test;

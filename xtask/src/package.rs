@@ -19,8 +19,9 @@ use anyhow::{Context, ensure};
 use crate::{
     architecture::Architecture,
     cargo, process,
-    programs::{self, Build},
-    workspace,
+    programs::{self, Binaries, Build},
+    registry::Registry,
+    workspace::{self, VERSION},
 };
 
 /// Build the Debian package for hosts without Kubernetes
@@ -35,7 +36,6 @@ pub(crate) struct Args {
     arch: Option<Architecture>,
 }
 
-const VERSION: &str = env!("CARGO_PKG_VERSION");
 const UNITS: &str = "usr/lib/systemd/system";
 const SETTINGS: &str = "etc/landbridge";
 
@@ -52,10 +52,18 @@ fi
 ";
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let package = write(
-        args.arch.map_or_else(Architecture::host, Ok)?,
-        Build::Release,
-    )?;
+    let architecture = args.arch.map_or_else(Architecture::host, Ok)?;
+    let binaries = Binaries::build_release(architecture, &Registry::default())?;
+
+    // A cross-compiled `clusterctl` cannot write its man pages on this machine.
+    let local_clusterctl = if architecture.is_host() {
+        binaries.path("clusterctl")
+    } else {
+        cargo::build_programs(&["clusterctl"])?;
+        Binaries::debug()?.path("clusterctl")
+    };
+
+    let package = write(&binaries, &local_clusterctl, &default_folder())?;
     println!(
         "{} ({} MB)",
         package.display(),
@@ -66,30 +74,50 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
 /// Builds a Debian package from the debug binaries, for tests.
 pub(crate) fn write_debug() -> anyhow::Result<()> {
-    write(Architecture::host()?, Build::Debug).map(drop)
+    let binaries = Binaries::debug()?;
+    write(&binaries, &binaries.path("clusterctl"), &default_folder()).map(drop)
 }
 
-/// Assembles the package's files in a temporary folder, and builds the Debian package from them.
-/// Returns the path of the `.deb` file.
-fn write(architecture: Architecture, build: Build) -> anyhow::Result<PathBuf> {
-    let folder = workspace::target_dir().join("packages");
+fn default_folder() -> PathBuf {
+    workspace::target_dir().join("packages")
+}
+
+/// Builds the Debian package in `folder`, and returns its path. `local_clusterctl` must run on this
+/// machine.
+pub(crate) fn write(
+    binaries: &Binaries,
+    local_clusterctl: &Path,
+    folder: &Path,
+) -> anyhow::Result<PathBuf> {
+    let architecture = binaries.architecture;
     let root = folder.join("staging");
     workspace::remove(&root)?;
 
-    let programs = [&programs::OF_CLUSTERS[..], &programs::TOOLS].concat();
-    programs::install(architecture, build, &programs, &root.join("usr/bin"))?;
+    binaries.install(&programs::IN_IMAGE, &root.join("usr/bin"))?;
+    binaries.install(&[programs::STANDALONE_STORE], &root.join("usr/bin"))?;
     let settings = install_files(&root)?;
-    install_help(architecture, &root)?;
+    install_help(local_clusterctl, &root)?;
     install_control_files(architecture, &settings, &root)?;
+
+    // The permissions must not depend on the user's umask.
+    process::run_quietly(
+        Command::new("chmod")
+            .args(["--recursive", "u+rw,go=rX,a-s"])
+            .arg(&root),
+    )?;
 
     let package = folder.join(format!("landbridge_{VERSION}_{}.deb", architecture.name()));
     // Do not compress a debug package, because tests unpack it right away.
-    let compression = if build == Build::Debug {
+    let compression = if binaries.build == Build::Debug {
         "-Znone"
     } else {
         "-Zgzip"
     };
     let mut dpkg = Command::new("dpkg-deb");
+    if let Some(commit_time) = workspace::git(&["log", "-1", "--format=%ct"]) {
+        // dpkg-deb uses this time for all files, which makes the package reproducible.
+        dpkg.env("SOURCE_DATE_EPOCH", commit_time);
+    }
     dpkg.args(["--root-owner-group", compression, "--build"])
         .arg(&root)
         .arg(&package);
@@ -106,8 +134,10 @@ fn install_control_files(
     settings: &[String],
     root: &Path,
 ) -> anyhow::Result<()> {
+    // For dpkg, only a tilde makes a pre-release such as 0.2.0-rc.1 older than 0.2.0.
+    let version = VERSION.replace('-', "~");
     let control = format!(
-        "Package: landbridge\nVersion: {VERSION}\nArchitecture: {}\nMaintainer: Landbridge\nSection: net\nPriority: optional\n\
+        "Package: landbridge\nVersion: {version}\nArchitecture: {}\nMaintainer: Landbridge\nSection: net\nPriority: optional\n\
          Description: connects Kubernetes clusters and Linux hosts into one network\n \
          The apiserver runs the store of a cluster, and the agent the network of a host.\n",
         architecture.name()
@@ -161,7 +191,7 @@ fn install_files(root: &Path) -> anyhow::Result<Vec<String>> {
 }
 
 /// Installs the kubectl plugin links, the shell completions and the man pages for `clusterctl`.
-fn install_help(architecture: Architecture, root: &Path) -> anyhow::Result<()> {
+fn install_help(local_clusterctl: &Path, root: &Path) -> anyhow::Result<()> {
     for plugin in ["kubectl-landbridge", "kubectl_complete-landbridge"] {
         symlink("clusterctl", root.join("usr/bin").join(plugin))
             .context("cannot link clusterctl")?;
@@ -184,16 +214,8 @@ fn install_help(architecture: Architecture, root: &Path) -> anyhow::Result<()> {
         install(&root.join("usr/share").join(path), script, 0o644)?;
     }
 
-    // `clusterctl` generates its own man pages. A cross-compiled binary cannot run on this machine,
-    // so build a native binary in that case.
-    let program = if architecture == Architecture::host()? {
-        root.join("usr/bin/clusterctl")
-    } else {
-        cargo::build_programs(&["clusterctl"])?;
-        workspace::target_dir().join("debug/clusterctl")
-    };
     let manual = root.join("usr/share/man/man1");
-    process::run_quietly(Command::new(program).arg("man-pages").arg(&manual))?;
+    process::run_quietly(Command::new(local_clusterctl).arg("man-pages").arg(&manual))?;
     process::run_quietly(
         Command::new("gzip")
             .args(["--recursive", "--best", "--no-name"])

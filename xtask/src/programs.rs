@@ -1,28 +1,38 @@
 //! Builds and copies the binaries that go into container images and Debian packages.
 
 use std::{
-    fs,
+    env, fs,
     path::{Path, PathBuf},
     process::Command,
 };
 
 use anyhow::Context;
 
-use crate::{architecture::Architecture, process, setup, workspace};
+use crate::{
+    architecture::Architecture, archive::Compression, process, registry::Registry, setup, workspace,
+};
 
-/// The programs that run on nodes and in the control plane, as pairs of crate and binary.
-pub(crate) const OF_CLUSTERS: [(&str, &str); 5] = [
-    ("landbridge-agent", "landbridge-agent"),
-    ("landbridge-agent", "landbridge-cni"),
-    ("landbridge-apiserver", "landbridge-apiserver"),
-    ("landbridge-proxy", "landbridge-proxy"),
-    ("landbridge-wireguard", "landbridge-wireguard"),
+/// The packages whose binaries are released.
+pub(crate) const PACKAGES: [&str; 6] = [
+    "clusterctl",
+    "landbridge-agent",
+    "landbridge-apiserver",
+    "landbridge-kvstore",
+    "landbridge-proxy",
+    "landbridge-wireguard",
 ];
-/// The CLI and the standalone store, as pairs of crate and binary.
-pub(crate) const TOOLS: [(&str, &str); 2] = [
-    ("clusterctl", "clusterctl"),
-    ("landbridge-kvstore", "landbridge-kvstore"),
+/// The programs in the container image. It includes the CLI, because `clusterctl drill schedule` and
+/// `clusterctl connectivity test` run it in pods.
+pub(crate) const IN_IMAGE: [&str; 6] = [
+    "clusterctl",
+    "landbridge-agent",
+    "landbridge-apiserver",
+    "landbridge-cni",
+    "landbridge-proxy",
+    "landbridge-wireguard",
 ];
+/// The program that the Debian package has in addition to those of the image.
+pub(crate) const STANDALONE_STORE: &str = "landbridge-kvstore";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Build {
@@ -35,47 +45,115 @@ pub(crate) enum Build {
     Release,
 }
 
-/// Copies stripped binaries of `programs` to `folder`. Release binaries are built first.
-pub(crate) fn install(
-    architecture: Architecture,
-    build: Build,
-    programs: &[(&str, &str)],
-    folder: &Path,
-) -> anyhow::Result<()> {
-    fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
-    let build_dir = match build {
-        Build::Debug => workspace::target_dir().join("debug"),
-        Build::Optimized => workspace::target_dir().join("release"),
-        Build::Release => build_release(architecture, programs)?,
-    };
+impl Build {
+    pub(crate) const fn compression(self) -> Compression {
+        match self {
+            Self::Debug | Self::Optimized => Compression::Fast,
+            Self::Release => Compression::Best,
+        }
+    }
+}
 
-    for (_, program) in programs {
-        let mut strip = Command::new(architecture.tool("strip"));
-        process::run_quietly(
+/// The built programs for one architecture.
+pub(crate) struct Binaries {
+    pub(crate) architecture: Architecture,
+    pub(crate) build: Build,
+    folder: PathBuf,
+}
+
+impl Binaries {
+    /// Returns the binaries that tests and the demo have built for this machine.
+    pub(crate) fn debug() -> anyhow::Result<Self> {
+        Self::of_host(Build::Debug, "debug")
+    }
+
+    /// Returns the binaries that a benchmark has built for this machine.
+    pub(crate) fn optimized() -> anyhow::Result<Self> {
+        Self::of_host(Build::Optimized, "release")
+    }
+
+    fn of_host(build: Build, profile: &str) -> anyhow::Result<Self> {
+        Ok(Self {
+            architecture: Architecture::host()?,
+            build,
+            folder: workspace::target_dir().join(profile),
+        })
+    }
+
+    /// Builds statically linked programs. Their `clusterctl` installs the image from `registry`.
+    ///
+    /// All programs are built together, so that the image and the packages share one build.
+    pub(crate) fn build_release(
+        architecture: Architecture,
+        registry: &Registry,
+    ) -> anyhow::Result<Self> {
+        let mut flags = vec!["-Ctarget-feature=+crt-static".to_owned()];
+        flags.extend(path_remappings());
+
+        let mut cargo = setup::install_compiler(architecture)?.cargo_build(&flags);
+        cargo.args(["--release", "--bins"]);
+        for package in PACKAGES {
+            cargo.args(["--package", package]);
+        }
+
+        cargo.env("LANDBRIDGE_IMAGE_REPOSITORY", registry.image_repository());
+        // Fail the build if the web page for `clusterctl ui` cannot be built. Development builds just
+        // leave the page out.
+        cargo.env("LANDBRIDGE_REQUIRE_MAP", "1");
+        // The C compiler would otherwise embed the time of the build in mimalloc.
+        cargo.env("SOURCE_DATE_EPOCH", "0");
+        // An incremental build depends on the builds before it.
+        cargo.env("CARGO_INCREMENTAL", "0");
+
+        process::run(&mut cargo)?;
+        Ok(Self {
+            architecture,
+            build: Build::Release,
+            folder: architecture.build_dir("release"),
+        })
+    }
+
+    pub(crate) fn path(&self, program: &str) -> PathBuf {
+        self.folder.join(program)
+    }
+
+    /// Copies `programs` to `folder`, without their symbols.
+    pub(crate) fn install(&self, programs: &[&str], folder: &Path) -> anyhow::Result<()> {
+        fs::create_dir_all(folder)
+            .with_context(|| format!("cannot create {}", folder.display()))?;
+        for program in programs {
+            let mut strip = Command::new(self.architecture.tool("strip"));
             strip
                 .arg("-o")
                 .arg(folder.join(program))
-                .arg(build_dir.join(program)),
-        )?;
+                .arg(self.path(program));
+            process::run_quietly(&mut strip)?;
+        }
+        Ok(())
     }
-    Ok(())
 }
 
-/// Builds statically linked programs, and returns the directory that contains them.
-fn build_release(architecture: Architecture, programs: &[(&str, &str)]) -> anyhow::Result<PathBuf> {
-    let compiler = setup::install_compiler(architecture)?;
-    let mut cargo = compiler.cargo_build(&["-Ctarget-feature=+crt-static".to_owned()]);
-    cargo.args(["--release", "--bins"]);
-    for (package, _) in programs {
-        cargo.args(["--package", package]);
+/// Returns the compiler flags that replace this machine's paths in panic messages and logs, so that
+/// the binaries do not depend on where they were built.
+fn path_remappings() -> Vec<String> {
+    let remap =
+        |folder: &Path, name: &str| format!("--remap-path-prefix={}={name}", folder.display());
+
+    // The last matching flag applies, and the target folder is usually inside the repository.
+    let mut flags = vec![
+        remap(&workspace::root(), "/landbridge"),
+        remap(&workspace::target_dir(), "/target"),
+    ];
+
+    // The folder of a registry's sources is named after the registry, which may be a mirror.
+    let cargo_home = env::var_os("CARGO_HOME")
+        .map(PathBuf::from)
+        .or_else(|| Some(env::home_dir()?.join(".cargo")));
+    let registries = cargo_home.and_then(|home| fs::read_dir(home.join("registry/src")).ok());
+    for registry in registries.into_iter().flatten().flatten() {
+        flags.push(remap(&registry.path(), "/crates"));
     }
-
-    // Fail the build if the web page for `clusterctl ui` cannot be built. Development builds just
-    // leave the page out.
-    cargo.env("LANDBRIDGE_REQUIRE_MAP", "1");
-
-    process::run(&mut cargo)?;
-    Ok(architecture.build_dir("release"))
+    flags
 }
 
 /// Copies the shared libraries that the binaries in `programs` need to the same paths below `root`.

@@ -3,9 +3,15 @@
 use std::{
     env, fs,
     path::{Path, PathBuf},
+    process::Command,
 };
 
 use anyhow::Context;
+
+use crate::process;
+
+/// The version of Landbridge.
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The folder of the root `Cargo.toml`.
 pub(crate) fn root() -> PathBuf {
@@ -36,4 +42,10 @@ pub(crate) fn remove(folder: &Path) -> anyhow::Result<()> {
 /// The manifest of the BPF programs, which are not part of the workspace.
 pub(crate) fn bpf_programs_manifest() -> PathBuf {
     root().join("bpf/programs/Cargo.toml")
+}
+
+/// Runs git in the repository, and returns its output. Returns `None` if the sources are not a clone.
+pub(crate) fn git(arguments: &[&str]) -> Option<String> {
+    let output = process::query(Command::new("git").current_dir(root()).args(arguments))?;
+    Some(output.trim_end().to_owned())
 }

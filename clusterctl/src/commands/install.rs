@@ -42,6 +42,7 @@ use self::objects::{Change, apply, check_kinds, delete, describe, is_kind};
 use self::preflight::RemovableDaemonSet;
 use self::rollout::{Goal, SkippedNodes, delete_lost_apiservers, is_stuck, wait_for};
 pub(crate) use self::uninstall::Uninstall;
+pub(super) use self::values::IMAGE_REPOSITORY;
 use self::values::{Normalized, Values};
 use crate::client::kubernetes::{Connection, api_error, connect};
 use crate::runtime;
@@ -192,7 +193,7 @@ pub(crate) struct Upgrade {
 impl Install {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         if self.show_values {
-            return print_line(values::DEFAULTS.trim_end());
+            return print_line(values::defaults().trim_end());
         }
         if self.print {
             let user_values = self.settings.user_values()?;

@@ -14,6 +14,8 @@ pub(crate) enum Extra {
     Guest(Linux),
     /// The C compiler and the Rust standard library for an architecture other than this machine's.
     CrossCompiler(Architecture),
+    /// The program that pushes images and charts to a registry.
+    Skopeo,
     Browser,
     /// The software for L7 tests: Kafka, its clients, gRPC and Envoy.
     Layer7,
@@ -54,6 +56,7 @@ impl Extra {
                 ("gcc-aarch64-linux-gnu", "aarch64-linux-gnu-gcc"),
                 ("libc6-dev-arm64-cross", "aarch64-linux-gnu-gcc"),
             ],
+            Self::Skopeo => &[("skopeo", "skopeo")],
             Self::Browser => &[("chromium", "chromium")],
             Self::Layer7 => &[
                 ("curl", "curl"),
@@ -78,7 +81,7 @@ impl Extra {
             Self::Tests => tools::nextest(cache).is_some(),
             Self::Guest(linux) => linux.is_unpacked(cache),
             Self::CrossCompiler(architecture) => Compiler::find(architecture, cache).is_some(),
-            Self::Browser => true,
+            Self::Skopeo | Self::Browser => true,
             Self::Layer7 => layer7::is_installed(cache),
             Self::Kubernetes => kubernetes::is_built(cache),
             Self::KubernetesTests => kubernetes_tests::is_built(cache),

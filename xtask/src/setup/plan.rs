@@ -192,7 +192,7 @@ fn step_for(extra: Extra, facts: &Facts) -> Result<Option<Step>, &'static str> {
          install Go (https://go.dev/dl), then run the command again",
     );
     Ok(Some(match extra {
-        Extra::Browser => return Ok(None),
+        Extra::Skopeo | Extra::Browser => return Ok(None),
         Extra::Tests => Step::InstallNextest,
         Extra::Layer7 => Step::InstallLayer7,
         Extra::CrossCompiler(architecture) => Step::InstallStandardLibrary(architecture),

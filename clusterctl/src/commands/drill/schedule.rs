@@ -16,6 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use landbridge_output::{Mark, print_line};
 
 use super::run::Run;
+use crate::commands::install::IMAGE_REPOSITORY;
 
 /// Longest name of a CronJob (Kubernetes, "CronJob").
 const MAX_NAME_LEN: usize = 52;
@@ -55,7 +56,7 @@ pub(super) struct Schedule {
     #[arg(long, value_name = "NAME", conflicts_with = "calendar")]
     volume_claim: Option<String>,
     /// Container image for the CronJob. Must contain clusterctl
-    #[arg(long, default_value = concat!("localhost/landbridge:", env!("CARGO_PKG_VERSION")), value_name = "IMAGE")]
+    #[arg(long, default_value_t = default_image(), value_name = "IMAGE")]
     image: String,
     /// Write the files to this directory
     #[arg(long, value_name = "FOLDER")]
@@ -80,6 +81,10 @@ Examples:
 struct NamedFile {
     name: String,
     text: String,
+}
+
+fn default_image() -> String {
+    format!("{IMAGE_REPOSITORY}:{}", env!("CARGO_PKG_VERSION"))
 }
 
 impl Schedule {

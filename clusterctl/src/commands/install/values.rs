@@ -11,8 +11,19 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-/// The Helm chart's `values.yaml`, which contains the default of every value.
-pub(super) const DEFAULTS: &str = include_str!("../../../../deploy/chart/values.yaml");
+/// The image repository in the sources of the chart, for an image that is loaded on each node.
+const LOCAL_IMAGE_REPOSITORY: &str = "localhost/landbridge";
+/// The default image repository. A release sets the variable to the registry that has its image.
+pub(crate) const IMAGE_REPOSITORY: &str = match option_env!("LANDBRIDGE_IMAGE_REPOSITORY") {
+    Some(repository) => repository,
+    None => LOCAL_IMAGE_REPOSITORY,
+};
+
+/// Returns the chart's `values.yaml`, which has the default values and their descriptions.
+pub(super) fn defaults() -> String {
+    include_str!("../../../../deploy/chart/values.yaml")
+        .replace(LOCAL_IMAGE_REPOSITORY, IMAGE_REPOSITORY)
+}
 /// Values from Cilium's chart and from earlier versions that are accepted but ignored, one per
 /// line.
 const WITHOUT_EFFECT: &str = include_str!("../../../../deploy/chart/without-effect.txt");
@@ -453,7 +464,7 @@ impl Values {
     /// If a value is unknown to the chart or has the wrong type.
     pub(super) fn new(layers: &[Value]) -> anyhow::Result<Self> {
         let mut values: Value =
-            serde_saphyr::from_str(DEFAULTS).context("the chart's values.yaml is invalid")?;
+            serde_saphyr::from_str(&defaults()).context("the chart's values.yaml is invalid")?;
         for layer in layers {
             merge(&mut values, &normalized(layer.clone()).values);
         }
