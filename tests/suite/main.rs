@@ -28,6 +28,7 @@ mod layer7;
 mod monitoring;
 mod outages;
 mod proxies;
+mod release;
 mod scene;
 mod tailscale;
 mod traffic;

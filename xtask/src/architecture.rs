@@ -6,7 +6,7 @@ use std::{
     process::Command,
 };
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 
 use crate::{cache::Cache, cargo, process, workspace};
 
@@ -26,7 +26,7 @@ impl Architecture {
         match ARCH {
             "x86_64" => Ok(Self::Amd64),
             "aarch64" => Ok(Self::Arm64),
-            other => bail!("there are no images for {other}: use --arch"),
+            other => bail!("Landbridge supports amd64 and arm64, but this machine is {other}"),
         }
     }
 
@@ -107,6 +107,36 @@ impl Compiler {
             architecture,
             debian_sysroot: Some(sysroot),
         })
+    }
+
+    /// Returns the Rust version, such as `1.95.0`.
+    pub(crate) fn version(&self) -> anyhow::Result<String> {
+        let rustc = if self.debian_sysroot.is_some() {
+            DEBIAN_RUSTC
+        } else {
+            "rustc"
+        };
+        let output = process::run_quietly(Command::new(rustc).arg("--version"))?;
+        let version = output.split_whitespace().nth(1);
+        Ok(version.context("rustc prints its version")?.to_owned())
+    }
+
+    /// Returns the flag that hides where the sources of the standard library are. If they are
+    /// installed, rustup's compiler uses their path in panic messages instead of `/rustc/<commit>`.
+    pub(crate) fn library_source_remapping(&self) -> Option<String> {
+        if self.debian_sysroot.is_some() {
+            return None;
+        }
+
+        let sysroot = process::query(Command::new("rustc").args(["--print", "sysroot"]))?;
+        let version = process::query(Command::new("rustc").arg("-vV"))?;
+        let commit = version
+            .lines()
+            .find_map(|line| line.strip_prefix("commit-hash: "))?;
+        Some(format!(
+            "--remap-path-prefix={}/lib/rustlib/src/rust=/rustc/{commit}",
+            sysroot.trim()
+        ))
     }
 
     /// Returns a `cargo build` for the architecture, with additional flags for the compiler.

@@ -4,7 +4,7 @@
 //! programs ─► root filesystem of each architecture ─► layers ─► OCI archive
 //! ```
 //!
-//! The image contains the Landbridge programs and nothing else, not even a shell or a library.
+//! The image contains the Landbridge programs and their licences, and nothing else, not even a shell or a library.
 
 use std::{
     fs,
@@ -137,6 +137,7 @@ pub(crate) fn write(
 fn install(binaries: &Binaries, root: &Path) -> anyhow::Result<()> {
     let programs = root.join("usr/bin");
     binaries.install(&programs::IN_IMAGE, &programs)?;
+    binaries.install_licenses(&root.join(programs::LICENSES_FOLDER))?;
     if binaries.build != Build::Release {
         programs::install_libraries(&programs, root)?;
     }

@@ -19,6 +19,7 @@ mod package;
 mod process;
 mod programs;
 mod registry;
+mod release;
 mod setup;
 mod soak;
 mod test;
@@ -60,6 +61,7 @@ enum Command {
     Lab(lab::Args),
     Images(images::Args),
     Package(package::Args),
+    Release(release::Args),
 }
 
 fn main() -> ExitCode {
@@ -74,6 +76,7 @@ fn main() -> ExitCode {
         Command::Lab(args) => lab::run(args),
         Command::Images(args) => images::run(&args),
         Command::Package(args) => package::run(&args),
+        Command::Release(args) => release::run(&args).map(|()| ExitCode::SUCCESS),
     };
     outcome.unwrap_or_else(|error| {
         eprintln!("error: {error:#}");

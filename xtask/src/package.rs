@@ -95,6 +95,7 @@ pub(crate) fn write(
 
     binaries.install(&programs::IN_IMAGE, &root.join("usr/bin"))?;
     binaries.install(&[programs::STANDALONE_STORE], &root.join("usr/bin"))?;
+    binaries.install_licenses(&root.join(programs::LICENSES_FOLDER))?;
     let settings = install_files(&root)?;
     install_help(local_clusterctl, &root)?;
     install_control_files(architecture, &settings, &root)?;

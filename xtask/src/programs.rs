@@ -34,6 +34,9 @@ pub(crate) const IN_IMAGE: [&str; 6] = [
 /// The program that the Debian package has in addition to those of the image.
 pub(crate) const STANDALONE_STORE: &str = "landbridge-kvstore";
 
+/// The folder of the licence files, in the image and in the Debian package.
+pub(crate) const LICENSES_FOLDER: &str = "usr/share/doc/landbridge";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Build {
     /// Reuses the debug binaries that were built for tests or the demo. They need this machine's
@@ -59,6 +62,8 @@ pub(crate) struct Binaries {
     pub(crate) architecture: Architecture,
     pub(crate) build: Build,
     folder: PathBuf,
+    /// The licence files that have to accompany the programs.
+    pub(crate) license_files: Vec<PathBuf>,
 }
 
 impl Binaries {
@@ -77,6 +82,7 @@ impl Binaries {
             architecture: Architecture::host()?,
             build,
             folder: workspace::target_dir().join(profile),
+            license_files: vec![workspace::root().join("LICENSE")],
         })
     }
 
@@ -87,10 +93,12 @@ impl Binaries {
         architecture: Architecture,
         registry: &Registry,
     ) -> anyhow::Result<Self> {
+        let compiler = setup::install_compiler(architecture)?;
         let mut flags = vec!["-Ctarget-feature=+crt-static".to_owned()];
         flags.extend(path_remappings());
+        flags.extend(compiler.library_source_remapping());
 
-        let mut cargo = setup::install_compiler(architecture)?.cargo_build(&flags);
+        let mut cargo = compiler.cargo_build(&flags);
         cargo.args(["--release", "--bins"]);
         for package in PACKAGES {
             cargo.args(["--package", package]);
@@ -110,11 +118,29 @@ impl Binaries {
             architecture,
             build: Build::Release,
             folder: architecture.build_dir("release"),
+            license_files: vec![workspace::root().join("LICENSE")],
         })
     }
 
     pub(crate) fn path(&self, program: &str) -> PathBuf {
         self.folder.join(program)
+    }
+
+    /// Returns the folder with the output of the build scripts.
+    pub(crate) fn build_scripts_dir(&self) -> PathBuf {
+        self.folder.join("build")
+    }
+
+    /// Copies the licence files to `folder`.
+    pub(crate) fn install_licenses(&self, folder: &Path) -> anyhow::Result<()> {
+        fs::create_dir_all(folder)
+            .with_context(|| format!("cannot create {}", folder.display()))?;
+        for file in &self.license_files {
+            let name = file.file_name().context("a licence file has a name")?;
+            fs::copy(file, folder.join(name))
+                .with_context(|| format!("cannot copy {}", file.display()))?;
+        }
+        Ok(())
     }
 
     /// Copies `programs` to `folder`, without their symbols.

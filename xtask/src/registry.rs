@@ -2,7 +2,7 @@
 
 use std::{path::Path, process::Command};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 
 use crate::{process, workspace::VERSION};
 
@@ -72,7 +72,30 @@ impl Registry {
         Ok(())
     }
 
-    fn is_on_loopback(&self) -> bool {
+    /// Checks that pushing an OCI archive under `name` would not replace different content. Pushing
+    /// the same content again is allowed, so that an interrupted push can be repeated.
+    pub(crate) fn check_is_not_replaced(&self, archive: &Path, name: &str) -> anyhow::Result<()> {
+        let manifest_of = |source: String| {
+            let mut skopeo = Command::new("skopeo");
+            skopeo.args(["inspect", "--raw"]);
+            if self.is_on_loopback() {
+                skopeo.arg("--tls-verify=false");
+            }
+            process::query(skopeo.arg(source))
+        };
+
+        // Registries report a missing repository in many ways. The push reports all other errors.
+        let Some(published) = manifest_of(format!("docker://{name}")) else {
+            return Ok(());
+        };
+        ensure!(
+            Some(published) == manifest_of(format!("oci-archive:{}", archive.display())),
+            "{name} is already published with different content: release a new version"
+        );
+        Ok(())
+    }
+
+    pub(crate) fn is_on_loopback(&self) -> bool {
         let host = self.0.split([':', '/']).next();
         matches!(host, Some("localhost" | "127.0.0.1"))
     }

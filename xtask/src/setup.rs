@@ -24,6 +24,7 @@ mod linux;
 mod packages;
 mod plan;
 mod standard_library;
+mod test_registry;
 mod tools;
 
 use std::{path::PathBuf, process::Command, time::Instant};
@@ -312,6 +313,10 @@ fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
                 folder.display(),
                 start.elapsed()
             );
+        }
+        Step::UnpackTestRegistry => {
+            let folder = test_registry::unpack(locked).context("cannot unpack docker-registry")?;
+            println!("setup: unpacked docker-registry to {}", folder.display());
         }
         Step::UnpackEtcd => unpack_distribution_etcd(locked)?,
         Step::UnpackNewerEtcd(mirror) => match etcd::unpack_newer(mirror, locked) {

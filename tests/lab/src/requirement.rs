@@ -59,6 +59,8 @@ pub enum Requirement {
     Dpkg,
     /// Helm 4, which renders the chart in `deploy/chart`.
     Helm,
+    /// An OCI registry, and skopeo. `cargo xtask setup --full` installs them.
+    Registry,
     /// Chromium, and Node.js with npm to control it.
     Browser,
     /// systemd-analyze, which checks units.
@@ -106,6 +108,7 @@ impl Requirement {
             Self::Tailscale => "tailscale",
             Self::Dpkg => "dpkg",
             Self::Helm => "helm",
+            Self::Registry => "registry",
             Self::Browser => "browser",
             Self::Systemd => "systemd",
             Self::Guest(_) => "virtual machine",
@@ -153,6 +156,10 @@ impl Requirement {
                 "there is no dpkg: packages are built and tested on Debian and Ubuntu".to_owned()
             }),
             Self::Helm => helm().is_none().then(|| not_built("Helm")),
+            Self::Registry => (programs_of("docker-registry").is_none() || !is_installed("skopeo"))
+                .then(|| {
+                    "there is no registry or no skopeo: run `cargo xtask setup --full`".to_owned()
+                }),
             Self::Browser => ["node", "npm", "chromium"]
                 .into_iter()
                 .find(|program| !is_installed(program))
@@ -235,7 +242,8 @@ pub fn prometheus() -> Option<PathBuf> {
         .filter(|path| path.is_file())
 }
 
-/// Returns the folder with the programs that are built from the Go module in `tests/<module>`.
+/// Returns the folder with the programs of third-party software in the cache, such as those that are
+/// built from the Go module in `tests/<module>`.
 pub fn programs_of(module: &str) -> Option<PathBuf> {
     cache()
         .map(|cache| cache.join("peers").join(module).join("bin"))

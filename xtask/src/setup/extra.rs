@@ -1,6 +1,8 @@
 //! Optional software ("extras") that some commands need in addition to the build tools.
 
-use super::{go_module::GoModule, kubernetes, kubernetes_tests, layer7, linux::Linux, tools};
+use super::{
+    go_module::GoModule, kubernetes, kubernetes_tests, layer7, linux::Linux, test_registry, tools,
+};
 use crate::{
     architecture::{Architecture, Compiler},
     cache::Cache,
@@ -16,6 +18,8 @@ pub(crate) enum Extra {
     CrossCompiler(Architecture),
     /// The program that pushes images and charts to a registry.
     Skopeo,
+    /// An OCI registry that tests run on loopback, and the tools with which they use a release.
+    TestRegistry,
     Browser,
     /// The software for L7 tests: Kafka, its clients, gRPC and Envoy.
     Layer7,
@@ -57,6 +61,7 @@ impl Extra {
                 ("libc6-dev-arm64-cross", "aarch64-linux-gnu-gcc"),
             ],
             Self::Skopeo => &[("skopeo", "skopeo")],
+            Self::TestRegistry => &[("gettext-base", "envsubst"), ("skopeo", "skopeo")],
             Self::Browser => &[("chromium", "chromium")],
             Self::Layer7 => &[
                 ("curl", "curl"),
@@ -82,6 +87,7 @@ impl Extra {
             Self::Guest(linux) => linux.is_unpacked(cache),
             Self::CrossCompiler(architecture) => Compiler::find(architecture, cache).is_some(),
             Self::Skopeo | Self::Browser => true,
+            Self::TestRegistry => test_registry::is_unpacked(cache),
             Self::Layer7 => layer7::is_installed(cache),
             Self::Kubernetes => kubernetes::is_built(cache),
             Self::KubernetesTests => kubernetes_tests::is_built(cache),

@@ -61,6 +61,7 @@ pub(crate) enum Step {
     },
     /// Installs the software for L7 tests: Kafka, its clients, gRPC and Envoy.
     InstallLayer7,
+    UnpackTestRegistry,
     /// Unpacks the distribution's etcd package into the cache.
     UnpackEtcd,
     /// Unpacks etcd and etcdctl from a newer Debian release into the cache. Falls back to the
@@ -100,15 +101,14 @@ impl Step {
             Self::InstallRustNightly => (Place::Rustup, 1000),
             Self::InstallBpfLinker { .. } => (Place::Cache, 500),
             Self::InstallNextest => (Place::Cache, 1500),
-            Self::InstallStandardLibrary(_) => (Place::Cache, 400),
             Self::UnpackLinux(..) => (Place::Cache, 700),
             // The disk space estimate for building Kubernetes from source includes the Go build
             // cache.
             Self::BuildKubernetes { .. } => (Place::Cache, 6000),
             Self::BuildKubernetesTests { .. } => (Place::Cache, 1000),
             Self::BuildPrograms { .. } => (Place::Cache, 3000),
-            Self::InstallLayer7 => (Place::Cache, 400),
-            Self::UnpackEtcd => (Place::Cache, 100),
+            Self::InstallStandardLibrary(_) | Self::InstallLayer7 => (Place::Cache, 400),
+            Self::UnpackTestRegistry | Self::UnpackEtcd => (Place::Cache, 100),
             Self::UnpackNewerEtcd(_) => (Place::Cache, 200),
         };
         Need { place, megabytes }
@@ -156,6 +156,7 @@ impl fmt::Display for Step {
             Self::InstallLayer7 => {
                 f.write_str("install Kafka, its clients, gRPC and Envoy into the cache (mvn, pip)")
             }
+            Self::UnpackTestRegistry => f.write_str("unpack docker-registry into the cache"),
             Self::UnpackEtcd => f.write_str("unpack the etcd of the distribution into the cache"),
             Self::UnpackNewerEtcd(_) => {
                 write!(
@@ -195,6 +196,7 @@ fn step_for(extra: Extra, facts: &Facts) -> Result<Option<Step>, &'static str> {
         Extra::Skopeo | Extra::Browser => return Ok(None),
         Extra::Tests => Step::InstallNextest,
         Extra::Layer7 => Step::InstallLayer7,
+        Extra::TestRegistry => Step::UnpackTestRegistry,
         Extra::CrossCompiler(architecture) => Step::InstallStandardLibrary(architecture),
         Extra::Guest(linux) => {
             let mirror = facts.mirror.clone().ok_or(

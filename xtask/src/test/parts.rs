@@ -90,6 +90,11 @@ pub(super) const PARTS: &[Part] = &[
         &[Need::Setup(Extra::Programs(&TAILSCALE))],
     )
     .with_root(),
+    part(
+        "release",
+        "*::release::full::*",
+        &[Need::Setup(Extra::TestRegistry), HELM_CLI],
+    ),
     part("helm", "*::full::helm_*", &[HELM_CLI]),
     part("browser", "*::ui::full::*", &[Need::Setup(Extra::Browser)]),
     part("dns", "*::dns_policies::full::*", &[]),

@@ -88,12 +88,13 @@ fn after(mut facts: Facts, plan: &Plan) -> Facts {
             Step::InstallLayer7 => facts.present.push(Extra::Layer7),
             Step::InstallNextest => facts.present.push(Extra::Tests),
             Step::InstallStandardLibrary(architecture) => {
-                facts.present.push(Extra::CrossCompiler(*architecture))
+                facts.present.push(Extra::CrossCompiler(*architecture));
             }
             Step::UnpackLinux(linux, _) => facts.present.push(Extra::Guest(*linux)),
             Step::BuildKubernetes { .. } => facts.present.push(Extra::Kubernetes),
             Step::BuildKubernetesTests { .. } => facts.present.push(Extra::KubernetesTests),
             Step::BuildPrograms { of, .. } => facts.present.push(Extra::Programs(of)),
+            Step::UnpackTestRegistry => facts.present.push(Extra::TestRegistry),
             Step::UnpackEtcd => drop(facts.etcds.insert(EtcdVersion(3, 4, 23))),
             Step::UnpackNewerEtcd(_) => {
                 facts.etcds.insert(EtcdVersion(3, 5, 16));
