@@ -157,7 +157,7 @@ pub extern "C" fn is_held_global(
         }
 
         if bpf_skb_load_bytes(skb.cast(), 0, (&raw mut (*held).frame).cast(), len) != 0 {
-            state.write_volatile(FREE);
+            compare_exchange(state, BUSY, FREE);
             return 0;
         }
         (*held).len = len;

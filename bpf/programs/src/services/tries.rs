@@ -18,6 +18,7 @@ use landbridge_bpf_verdict::{
     stack::reloaded,
 };
 
+use crate::atomic::memory_barrier;
 use crate::config::cluster_shift;
 use crate::packet::answers::{ReadSyn, Syn};
 use crate::services::sockets::{called_service, translation_of_sender};
@@ -626,8 +627,11 @@ pub extern "C" fn after_tries_global(
     };
     locate(&mut candidate);
 
-    let rank = Rank(rank).after(&handshake.tried[0], reloaded(&candidate));
+    // The state publishes the second attempt, so it has to be read before that attempt's backend.
     let has_second_attempt = state_of(handshake).present() > 0;
+    memory_barrier();
+
+    let rank = Rank(rank).after(&handshake.tried[0], reloaded(&candidate));
     (if has_second_attempt {
         rank.after(&handshake.tried[1], reloaded(&candidate))
     } else {
