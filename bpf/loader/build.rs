@@ -7,6 +7,7 @@
 //! - `LANDBRIDGE_BPF_OBJECT`: a precompiled object file to use instead, including for tests.
 //! - `LANDBRIDGE_BPF_RUSTC`, `LANDBRIDGE_BPF_CARGO`, `LANDBRIDGE_BPF_LINKER`: the tool paths.
 
+use std::collections::BTreeSet;
 use std::env;
 use std::ffi::OsString;
 use std::fs;
@@ -214,17 +215,15 @@ fn on_path(program: &str) -> Vec<PathBuf> {
 /// that compiler.
 fn rustc_with_sources() -> Option<PathBuf> {
     let mut candidates = on_path("rustc");
-    candidates.retain(|rustc| !rustc.with_file_name("rustup").exists());
     candidates.push("/usr/bin/rustc".into());
+    // A compiler beside rustup is only its proxy.
+    candidates.retain(|rustc| !rustc.with_file_name("rustup").exists());
 
     let rustup = path_from("RUSTUP_HOME")
         .or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".rustup")));
     if let Some(toolchains) = rustup.and_then(|home| fs::read_dir(home.join("toolchains")).ok()) {
-        candidates.extend(
-            toolchains
-                .flatten()
-                .map(|toolchain| toolchain.path().join("bin/rustc")),
-        );
+        let sorted: BTreeSet<PathBuf> = toolchains.flatten().map(|entry| entry.path()).collect();
+        candidates.extend(sorted.iter().map(|toolchain| toolchain.join("bin/rustc")));
     }
     candidates.iter().find_map(|rustc| suitable_compiler(rustc))
 }

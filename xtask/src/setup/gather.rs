@@ -183,11 +183,12 @@ fn kernel_rustc() -> Option<KernelRustc> {
         .filter(|rustc| !is_rustup_proxy(rustc))
         .filter_map(|rustc| sysroot_of(&rustc));
     let toolchains = rustup_home().and_then(|home| fs::read_dir(home.join("toolchains")).ok());
-    let rustup_sysroots = toolchains
+    let rustup_sysroots: BTreeSet<PathBuf> = toolchains
         .into_iter()
         .flatten()
         .flatten()
-        .map(|entry| entry.path());
+        .map(|entry| entry.path())
+        .collect();
 
     let version = system_sysroots
         .chain(rustup_sysroots)
