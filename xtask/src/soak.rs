@@ -57,6 +57,9 @@ Examples:
 /// Runs the test suite that the first argument names, after installing the software that the suite
 /// needs. If no suite is named, runs the random scenarios in a release build.
 pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
+    // Every suite builds Landbridge.
+    setup::install(&[])?;
+
     if args.rest.first().is_some_and(|first| first == "etcd") {
         return etcd::run(&etcd::Args::parse_from(args.rest));
     }
