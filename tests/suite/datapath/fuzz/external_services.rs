@@ -316,8 +316,10 @@ impl Model {
         {
             return Err((Reason::SERVICE_FLOW_EXPIRED, OUT));
         }
+        // `flow` still has the backend as its source.
+        let called = read_again(out).source;
         deliver(&Endpoint::default(), &mut out.frame, &flow);
-        self.send_towards(out, self.node_for_reply(&flow.destination, &flow.source))?;
+        self.send_towards(out, self.node_for_reply(&flow.destination, &called))?;
         self.count(out, Reason::FORWARDED, OUT);
         Ok(())
     }
