@@ -23,6 +23,7 @@ mod authority;
 mod certificate;
 pub mod checksum;
 mod foreign_ca;
+pub mod invite;
 mod issue;
 mod manual;
 pub mod private_files;

@@ -18,11 +18,10 @@ use landbridge_api::invites::{
     CreateRequest, CreateResponse, Invite as InviteStatus, ListRequest, ListResponse,
     RevokeRequest, RevokeResponse, invites_server::Invites,
 };
-use landbridge_kvstore_schema::{ClusterName, Invite, LandbridgeRecord, ObjectName};
+use landbridge_kvstore_schema::{Invite, LandbridgeRecord, ObjectName};
 use landbridge_objects::addresses::url_host;
-use landbridge_pki::checksum::sha256;
+use landbridge_pki::invite::Token;
 use ring::rand::{SecureRandom as _, SystemRandom};
-use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
@@ -35,49 +34,12 @@ use super::{AdminContext, node_cidrs};
 use crate::store::has_record;
 use landbridge_kvstore_peers::node_cidrs::merged;
 
-/// The prefix of every invite token, which makes the token recognizable to someone who finds it.
-const TOKEN_PREFIX: &str = "landbridge-invite-";
-/// The size limit of an invite token, which contains a CA certificate and a few URLs.
-const MAX_TOKEN_BYTES: usize = 16 << 10;
 const SECRET_BYTES: usize = 32;
 const DEFAULT_VALID_SECONDS: u32 = 15 * 60;
 const MAX_VALID_SECONDS: u32 = 7 * 24 * 3600;
 
 const PORT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const PORT_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The decoded content of an invite token.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Token {
-    /// The name of the cluster that issued the invite.
-    pub(super) cluster: ClusterName,
-    /// Candidate URLs of the inviting cluster's `Join` service.
-    pub(super) urls: Vec<String>,
-    /// The CA certificate of the inviting cluster, in PEM format.
-    pub(super) ca: String,
-    pub(super) id: ObjectName,
-    pub(super) secret: String,
-}
-
-impl Token {
-    fn encode(&self) -> String {
-        let content = serde_json::to_vec(self).expect("a token has only text");
-        format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(content))
-    }
-
-    /// Parses an untrusted token. Returns `None` if it is malformed or too large.
-    pub(super) fn parse(text: &str) -> Option<Self> {
-        let text = text
-            .trim()
-            .strip_prefix(TOKEN_PREFIX)
-            .filter(|text| text.len() <= MAX_TOKEN_BYTES)?;
-        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text).ok()?).ok()
-    }
-
-    pub(super) fn secret_hash(&self) -> String {
-        sha256(&self.secret)
-    }
-}
 
 fn random<const N: usize>() -> Result<[u8; N], AdminError> {
     let mut bytes = [0; N];
@@ -246,36 +208,5 @@ impl Invites for InviteService {
             .await
             .map_err(AdminError::from)?;
         Ok(Response::new(RevokeResponse { revoked: deleted }))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_token_is_one_word_and_keeps_its_content() {
-        let token = Token {
-            cluster: ClusterName::new("b").unwrap(),
-            urls: vec!["https://192.0.2.1:2391".to_owned()],
-            ca: "-----BEGIN CERTIFICATE-----".to_owned(),
-            id: ObjectName::new("07ab").unwrap(),
-            secret: "s3cret".to_owned(),
-        };
-        let text = token.encode();
-        assert!(
-            text.starts_with(TOKEN_PREFIX) && !text.contains(char::is_whitespace),
-            "{text}"
-        );
-        assert_eq!(Token::parse(&format!("{text}\n")), Some(token));
-        for other in [
-            "",
-            "landbridge-invite-",
-            "landbridge-invite-e30",
-            &text[..40],
-            &text[5..],
-        ] {
-            assert_eq!(Token::parse(other), None, "{other:?}");
-        }
     }
 }

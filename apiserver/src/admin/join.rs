@@ -24,6 +24,7 @@ use landbridge_api::invites::join_server::Join;
 use landbridge_kvstore_schema::{
     ClusterName, Grantee, Invite, IpPrefix, LandbridgeRecord, ObjectName, Peer,
 };
+use landbridge_pki::invite::Token;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
@@ -34,7 +35,6 @@ pub(crate) use self::port::serve_invited;
 use super::AdminContext;
 use super::connect::deadline;
 use super::error::AdminError;
-use super::invites::Token;
 use super::node_cidrs::Trust;
 
 /// The gRPC metadata keys of a `Join` call, as documented in `invites.proto`.

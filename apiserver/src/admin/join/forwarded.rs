@@ -12,13 +12,13 @@ use landbridge_api::admin::{
 use landbridge_api::invites::join_client::JoinClient;
 use landbridge_api::invites::join_server::Join;
 use landbridge_objects::addresses::{url_host, url_port};
+use landbridge_pki::invite::Token;
 use landbridge_pki::store_name;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::{TOKEN, header};
-use crate::admin::invites::Token;
 use crate::mutual_tls;
 
 /// Forwards `Join` calls to the inviting cluster. Caches the most recent connection, so that the
