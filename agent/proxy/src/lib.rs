@@ -19,6 +19,9 @@
 
 // Layers, from the top. A module uses only lower layers, and `cargo xtask check` enforces that.
 
+#[cfg(test)]
+mod fixture;
+
 mod process;
 
 mod workers;

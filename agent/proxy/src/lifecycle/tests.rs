@@ -2,7 +2,6 @@
 
 mod balancing;
 mod direct;
-mod fixture;
 mod gateway;
 mod memory;
 mod mtls;

@@ -12,7 +12,7 @@ use landbridge_bpf_maps::ConnectResult;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 
-use super::fixture::{
+use crate::fixture::{
     ADMIN, CLIENT, Client, LONG_TIME, Listener, Node, Rule, SERVER_IDENTITY, SERVICE, USER, Web,
     backend, echo, frontend,
 };

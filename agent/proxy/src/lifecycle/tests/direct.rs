@@ -9,7 +9,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 
-use super::fixture::{
+use crate::fixture::{
     ADMIN, CLIENT, Listener, Node, Rule, SERVER_IDENTITY, USER, Web, backend, echo, frontend,
 };
 
@@ -264,7 +264,7 @@ async fn a_rule_without_conditions_passes_other_upgrades() {
     assert_eq!(node.connect_ingress(ADMIN).status(request).await, 200);
 
     let any_request = Rule {
-        http: Some(json!([{}])),
+        layer7: Some(json!({"http": [{}]})),
         ..Rule::open(ADMIN)
     };
     allow(&node, &[any_request]);

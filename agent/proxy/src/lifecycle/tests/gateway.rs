@@ -1,128 +1,25 @@
 //! Gateways: their many clients, and what they forward unchanged.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use landbridge_agent_mesh::{BalancedServices, GatewayEndpoint, RouteTarget};
+use landbridge_agent_mesh::BalancedServices;
 use landbridge_bpf_maps::{BackendKey, ConnectResult};
-use landbridge_proxy_contract::Intercepted;
 use landbridge_proxy_contract::events::Details;
 use landbridge_proxy_contract::results::Allowance;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
 use rustls::server::{WantsServerCert, WebPkiClientVerifier};
 use rustls::{ConfigBuilder, RootCertStore, ServerConfig};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::fixture::{Client, Listener, Node, Web, backend, echo, frontend, ingress};
-use crate::lifecycle::Mode;
+use crate::fixture::gateway::{GATEWAY, GatewaySetup, MAX_REQUESTS, connect, prefix};
+use crate::fixture::{Listener, Node, Web, backend, echo};
 use crate::transport::{Transport, encrypted};
-
-const GATEWAY: &str = "10.1.0.9:80";
-const MAX_REQUESTS: u32 = 8;
-
-/// A Gateway with one listener, whose rules all lead to one service with these backends.
-struct GatewaySetup<'a> {
-    protocol: &'a str,
-    /// Each rule gets the backend.
-    rules: Value,
-    backends: &'a [Listener],
-    /// The PEM of a certificate that the backend's TLS policy trusts.
-    trusted: Option<String>,
-    has_http2_backend: bool,
-}
-
-fn prefix(path: &str) -> Value {
-    json!({"matches": [{"path": {"type": "PathPrefix", "value": path}}]})
-}
-
-impl<'a> GatewaySetup<'a> {
-    fn http(backends: &'a [Listener]) -> Self {
-        Self {
-            protocol: "http",
-            rules: json!([prefix("/")]),
-            backends,
-            trusted: None,
-            has_http2_backend: false,
-        }
-    }
-
-    fn start(mut self) -> Node {
-        let node = Node::new();
-        let port = json!({"service": "shop/web", "port": 80, "isUdp": false});
-        let tls = self
-            .trusted
-            .as_ref()
-            .map(|_| json!({"hostname": "web.example", "cas": ["ca"]}));
-        for rule in self.rules.as_array_mut().unwrap() {
-            rule["backends"] =
-                json!([{"weight": 1, "port": port, "tls": tls, "isHttp2": self.has_http2_backend}]);
-        }
-
-        let listener =
-            json!({"name": "door", "port": 80, "protocol": self.protocol, "hostname": ""});
-        let parent =
-            json!({"listener": {"gateway": "shop/door", "listener": "door", "hostnames": [""]}});
-        let routing = json!({
-            "certificates": {"ca": {"chain": self.trusted.unwrap_or_default()}},
-            "gateways": {"shop/door": {"service": "door", "listeners": [listener]}},
-            "routes": {"HTTPRoute/shop/web": {"created": "", "parents": [parent], "rules": self.rules}},
-        });
-
-        let mut numbers = Vec::new();
-        for (number, listener) in (1..).zip(self.backends) {
-            node.listen(backend(number), listener.clone());
-            numbers.push(number);
-        }
-        let mut service = frontend(&numbers);
-        service.settings.max_requests = MAX_REQUESTS;
-
-        let target = RouteTarget {
-            port: serde_json::from_value(port).unwrap(),
-            is_ipv4: true,
-        };
-        let endpoint = GatewayEndpoint {
-            id: 1,
-            addresses: vec![gateway_address().ip()],
-        };
-        let services = BalancedServices {
-            backends: vec![(target, service)],
-            gateways: [("shop/door".parse().unwrap(), endpoint)].into(),
-            ..BalancedServices::default()
-        };
-
-        let routing = serde_json::from_value(routing).unwrap();
-        node.context.directory.update(Some(routing), Some(services));
-        node
-    }
-}
-
-/// Returns a node with a Gateway whose only listener has this protocol.
-pub(super) fn node_with_listener(protocol: &str, backends: &[Listener]) -> Node {
-    let setup = GatewaySetup {
-        protocol,
-        ..GatewaySetup::http(backends)
-    };
-    setup.start()
-}
-
-pub(super) fn gateway_address() -> SocketAddr {
-    GATEWAY.parse().unwrap()
-}
-
-pub(super) fn connect(node: &Node, client: &str) -> Client {
-    let ends = Intercepted {
-        client: SocketAddr::new(client.parse().unwrap(), 40_000),
-        server: gateway_address(),
-        ..ingress(landbridge_bpf_maps::identity::WORLD)
-    };
-    let gateway = node.context.directory.routes().gateway_at(ends.server.ip());
-    node.connect(ends, Mode::Gateway(gateway.unwrap()))
-}
 
 #[tokio::test(start_paused = true)]
 async fn a_client_at_its_request_limit_locks_out_only_itself() {

@@ -16,12 +16,12 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use super::fixture::{
+use crate::connection::Connection;
+use crate::fixture::gateway;
+use crate::fixture::{
     LONG_TIME, Listener, Node, Rule, SERVER_IDENTITY, SERVICE, USER, Web, backend, frontend,
     ingress,
 };
-use super::gateway;
-use crate::connection::Connection;
 use crate::lifecycle::{Mode, serve};
 use crate::quota::{ClientKind, Quotas, Reservation, Share, charged_to};
 use crate::transport::memory::pipe;

@@ -12,12 +12,12 @@ use landbridge_proxy_contract::Intercepted;
 use landbridge_proxy_contract::control::{Svid, Svids};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType, date_time_ymd};
 
-use super::fixture::{
+use crate::connection::Connection;
+use crate::fixture::gateway::{self, gateway_address};
+use crate::fixture::{
     ADMIN, CLIENT, Client, Listener, Node, Rule, SERVER_IDENTITY, USER, Web, backend, echo,
     frontend, ingress, used_memory,
 };
-use super::gateway::{self, gateway_address};
-use crate::connection::Connection;
 use crate::lifecycle::Mode;
 use crate::sockets::is_refusal;
 use crate::sync::lock;

@@ -1,4 +1,6 @@
-//! A proxy whose network is a table of servers in memory.
+//! A proxy whose network is a table of servers in memory, for tests and fuzz targets.
+
+pub(crate) mod gateway;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -35,20 +37,20 @@ use crate::sync::lock;
 use crate::transport::Transport;
 use crate::transport::memory::pipe;
 
-pub(super) const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 0, 1));
-pub(super) const SERVICE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1)), 80);
+pub(crate) const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 0, 1));
+pub(crate) const SERVICE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1)), 80);
 /// Identities of the client, in cluster 1, and of all servers, in cluster 2.
-pub(super) const ADMIN: u32 = 0x1_0100;
-pub(super) const USER: u32 = 0x1_0101;
-pub(super) const SERVER_IDENTITY: u32 = 0x2_0100;
+pub(crate) const ADMIN: u32 = 0x1_0100;
+pub(crate) const USER: u32 = 0x1_0101;
+pub(crate) const SERVER_IDENTITY: u32 = 0x2_0100;
 /// With a paused clock, this passes as soon as every task waits.
-pub(super) const LONG_TIME: Duration = Duration::from_hours(24);
+pub(crate) const LONG_TIME: Duration = Duration::from_hours(24);
 
-pub(super) type Server = Arc<dyn Fn(Transport) + Send + Sync>;
+pub(crate) type Server = Arc<dyn Fn(Transport) + Send + Sync>;
 
 /// What happens to a connection to an address.
 #[derive(Clone)]
-pub(super) enum Listener {
+pub(crate) enum Listener {
     Refuses,
     Silent,
     /// It accepts the connection, and never reads from it.
@@ -56,8 +58,8 @@ pub(super) enum Listener {
     Accepts(Server),
 }
 
-pub(super) struct Node {
-    pub(super) context: Arc<Context>,
+pub(crate) struct Node {
+    pub(crate) context: Arc<Context>,
     listeners: Listeners,
     quotas: Mutex<Quotas>,
 }
@@ -66,35 +68,35 @@ pub(super) struct Node {
 struct Listeners(Arc<Mutex<HashMap<SocketAddr, Listener>>>);
 
 /// The client's end of a connection through the proxy.
-pub(super) struct Client {
-    pub(super) transport: Transport,
-    connection: Arc<Connection>,
+pub(crate) struct Client {
+    pub(crate) transport: Transport,
+    pub(crate) connection: Arc<Connection>,
 }
 
 /// What a pod's policy allows one peer on port 80.
-pub(super) struct Rule {
-    pub(super) peer: u32,
-    /// Entries of `rules.http`. Without them, the port is open.
-    pub(super) http: Option<Value>,
-    pub(super) needs_mtls: bool,
+pub(crate) struct Rule {
+    pub(crate) peer: u32,
+    /// The L7 rules, such as `{"http": [{"path": "/"}]}`. Without them, the port is open.
+    pub(crate) layer7: Option<Value>,
+    pub(crate) needs_mtls: bool,
 }
 
 /// A server for both HTTP versions. Its paths are listed in [`Web::respond`].
 #[derive(Clone, Default)]
-pub(super) struct Web {
-    pub(super) open_requests: Arc<AtomicUsize>,
+pub(crate) struct Web {
+    pub(crate) open_requests: Arc<AtomicUsize>,
     /// With a limit, it speaks HTTP/2.
-    pub(super) http2_max_streams: Option<u32>,
+    pub(crate) http2_max_streams: Option<u32>,
 }
 
 struct OpenRequest(Arc<AtomicUsize>);
 
-pub(super) const fn backend(number: u8) -> SocketAddr {
+pub(crate) const fn backend(number: u8) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 2, 0, number)), 80)
 }
 
 /// Returns a frontend with backends that each have a node of the same number.
-pub(super) fn frontend(numbers: &[u8]) -> BalancedFrontend {
+pub(crate) fn frontend(numbers: &[u8]) -> BalancedFrontend {
     let backends = numbers.iter().map(|number| BalancedBackend {
         cluster: 2,
         address: backend(*number),
@@ -112,7 +114,7 @@ pub(super) fn frontend(numbers: &[u8]) -> BalancedFrontend {
 }
 
 /// Returns a server that sends back what it receives.
-pub(super) fn echo() -> Listener {
+pub(crate) fn echo() -> Listener {
     Listener::Accepts(Arc::new(|transport| {
         tokio::spawn(async {
             let (mut reader, mut writer) = tokio::io::split(transport);
@@ -123,22 +125,26 @@ pub(super) fn echo() -> Listener {
 }
 
 impl Rule {
-    pub(super) fn paths(peer: u32, pattern: &str) -> Self {
+    pub(crate) fn paths(peer: u32, pattern: &str) -> Self {
+        Self::layer7(peer, json!({"http": [{"path": pattern}]}))
+    }
+
+    pub(crate) fn layer7(peer: u32, rules: Value) -> Self {
         Self {
-            http: Some(json!([{"path": pattern}])),
+            layer7: Some(rules),
             ..Self::open(peer)
         }
     }
 
-    pub(super) const fn open(peer: u32) -> Self {
+    pub(crate) const fn open(peer: u32) -> Self {
         Self {
             peer,
-            http: None,
+            layer7: None,
             needs_mtls: false,
         }
     }
 
-    pub(super) fn with_mtls(self) -> Self {
+    pub(crate) fn with_mtls(self) -> Self {
         Self {
             needs_mtls: true,
             ..self
@@ -167,7 +173,7 @@ impl Network for Listeners {
 }
 
 impl Node {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let listeners = Listeners::default();
         let node = Self {
             context: Arc::new(Context::new(Box::new(listeners.clone()))),
@@ -179,12 +185,12 @@ impl Node {
         node
     }
 
-    pub(super) fn listen(&self, address: SocketAddr, listener: Listener) {
+    pub(crate) fn listen(&self, address: SocketAddr, listener: Listener) {
         lock(&self.listeners.0).insert(address, listener);
     }
 
     /// Gives one pod these rules, for both directions.
-    pub(super) fn set_rules(
+    pub(crate) fn set_rules(
         &self,
         pod: IpAddr,
         identity: u32,
@@ -196,10 +202,10 @@ impl Node {
         for rule in rules {
             let mut verdict = u8::from(rule.needs_mtls) * PolicyEntry::AUTHENTICATION;
             let mut positions = Vec::new();
-            if let Some(http) = &rule.http {
+            if let Some(layer7) = &rule.layer7 {
                 verdict |= PolicyEntry::PROXY;
                 positions.push(lists.len());
-                lists.push(json!({"record": "shop/web", "rules": {"http": http}}));
+                lists.push(json!({"record": "shop/web", "rules": layer7}));
             } else {
                 verdict |= PolicyVerdict::Allow as u8;
             }
@@ -224,7 +230,7 @@ impl Node {
         });
     }
 
-    pub(super) fn set_settings(&self, settings: Settings) {
+    pub(crate) fn set_settings(&self, settings: Settings) {
         let settings = Settings {
             are_in_maps: true,
             ..settings
@@ -234,7 +240,7 @@ impl Node {
     }
 
     /// Balances [`SERVICE`] over a frontend's backends. `lost_nodes` have stopped answering probes.
-    pub(super) fn set_service(&self, frontend: BalancedFrontend, lost_nodes: &[u32]) {
+    pub(crate) fn set_service(&self, frontend: BalancedFrontend, lost_nodes: &[u32]) {
         let services = BalancedServices {
             frontends: [(SERVICE, frontend)].into(),
             unreachable: lost_nodes.iter().copied().collect(),
@@ -245,7 +251,7 @@ impl Node {
     }
 
     /// Serves a connection as a worker does.
-    pub(super) fn accept(
+    pub(crate) fn accept(
         &self,
         ends: Intercepted,
         mode: Mode,
@@ -265,7 +271,7 @@ impl Node {
         connection
     }
 
-    pub(super) fn connect(&self, ends: Intercepted, mode: Mode) -> Client {
+    pub(crate) fn connect(&self, ends: Intercepted, mode: Mode) -> Client {
         let (transport, proxy_end) = pipe();
         Client {
             transport,
@@ -274,11 +280,11 @@ impl Node {
     }
 
     /// Connects a client with this identity to the first backend, which is on this node.
-    pub(super) fn connect_ingress(&self, identity: u32) -> Client {
+    pub(crate) fn connect_ingress(&self, identity: u32) -> Client {
         self.connect(ingress(identity), Mode::Direct { server: None })
     }
 
-    pub(super) fn connect_balanced(&self) -> Client {
+    pub(crate) fn connect_balanced(&self) -> Client {
         let ends = Intercepted {
             server: SERVICE,
             is_ingress: false,
@@ -288,7 +294,7 @@ impl Node {
     }
 
     /// Returns each client and backend that has had this result since the last call.
-    pub(super) fn take_results(&self, result: ConnectResult) -> Vec<(IpAddr, IpAddr)> {
+    pub(crate) fn take_results(&self, result: ConnectResult) -> Vec<(IpAddr, IpAddr)> {
         let mut found = Vec::new();
         for counts in self.context.directory.take_results() {
             let (key, results) = counts.parts();
@@ -302,7 +308,7 @@ impl Node {
 }
 
 /// Returns the ends of a connection from [`CLIENT`] at the first backend's node.
-pub(super) fn ingress(identity: u32) -> Intercepted {
+pub(crate) fn ingress(identity: u32) -> Intercepted {
     Intercepted {
         client: SocketAddr::new(CLIENT, 40_000),
         server: backend(1),
@@ -313,7 +319,7 @@ pub(super) fn ingress(identity: u32) -> Intercepted {
 }
 
 /// Returns how many bytes the client of a connection uses, besides the 32 KiB of one connection.
-pub(super) fn used_memory(connection: &Connection) -> usize {
+pub(crate) fn used_memory(connection: &Connection) -> usize {
     let unused_share = Quotas::default()
         .share(&ingress(USER), ClientKind::Single, None, usize::MAX)
         .unwrap();
@@ -333,12 +339,12 @@ fn free_memory(share: &Share) -> usize {
 
 impl Client {
     /// Does what the gate does for a packet with a new identity.
-    pub(super) fn relabel_peer(&self, identity: u32) {
+    pub(crate) fn relabel_peer(&self, identity: u32) {
         self.connection.set_peer(identity);
     }
 
     /// Uses up the memory quota of this client, and returns the reservations.
-    pub(super) fn exhaust_memory(&self) -> Vec<Reservation> {
+    pub(crate) fn exhaust_memory(&self) -> Vec<Reservation> {
         (0..31)
             .rev()
             .filter_map(|bit| self.connection.share.reserve(1 << bit).ok())
@@ -346,56 +352,56 @@ impl Client {
     }
 
     /// Uses up the memory quota of this client, except for `free_bytes`.
-    pub(super) fn leave_memory(&self, free_bytes: usize) -> Reservation {
+    pub(crate) fn leave_memory(&self, free_bytes: usize) -> Reservation {
         let share = &self.connection.share;
         share.reserve(free_memory(share) - free_bytes).unwrap()
     }
 
-    pub(super) fn used_memory(&self) -> usize {
+    pub(crate) fn used_memory(&self) -> usize {
         used_memory(&self.connection)
     }
 
-    pub(super) async fn send(&mut self, bytes: &str) {
+    pub(crate) async fn send(&mut self, bytes: &str) {
         self.transport.write_all(bytes.as_bytes()).await.unwrap();
     }
 
     /// Sends `METHOD TARGET`, with a header after each `|`.
-    pub(super) async fn send_request(&mut self, request: &str) {
+    pub(crate) async fn send_request(&mut self, request: &str) {
         let (line, headers) = request.split_at(request.find('|').unwrap_or(request.len()));
         self.send(&format!("{line} HTTP/1.1|Host: web{headers}||").replace('|', "\r\n"))
             .await;
     }
 
     /// Returns what arrives next.
-    pub(super) async fn receive(&mut self) -> io::Result<String> {
+    pub(crate) async fn receive(&mut self) -> io::Result<String> {
         let mut buffer = vec![0; 64 << 10];
         let len = timeout(LONG_TIME, self.transport.read(&mut buffer)).await??;
         Ok(String::from_utf8_lossy(&buffer[..len]).into_owned())
     }
 
-    pub(super) async fn ask(&mut self, request: &str) -> String {
+    pub(crate) async fn ask(&mut self, request: &str) -> String {
         self.send_request(request).await;
         self.receive().await.unwrap()
     }
 
-    pub(super) async fn status(&mut self, request: &str) -> u16 {
+    pub(crate) async fn status(&mut self, request: &str) -> u16 {
         self.ask(request).await[9..12].parse().unwrap()
     }
 
-    pub(super) async fn echoes(&mut self) -> bool {
+    pub(crate) async fn echoes(&mut self) -> bool {
         let is_sent = self.transport.write_all(b"\x01ping").await.is_ok();
         is_sent && self.receive().await.is_ok_and(|reply| reply == "\x01ping")
     }
 
     /// Reads to the end of the connection, and returns whether that is a reset.
-    pub(super) async fn is_reset(&mut self) -> bool {
+    pub(crate) async fn is_reset(&mut self) -> bool {
         let mut rest = Vec::new();
         let read = timeout(LONG_TIME, self.transport.read_to_end(&mut rest)).await;
         matches!(read, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionReset)
     }
 
     /// Starts HTTP/2. With `keep_alive`, the client pings as gRPC can.
-    pub(super) async fn http2(&mut self, keep_alive: Option<Duration>) -> Http2Client {
+    pub(crate) async fn http2(&mut self, keep_alive: Option<Duration>) -> Http2Client {
         let transport = std::mem::replace(&mut self.transport, pipe().0);
         let (sender, connection) = hyper::client::conn::http2::Builder::new(TokioExecutor::new())
             .timer(hyper_util::rt::TokioTimer::new())
@@ -412,18 +418,18 @@ impl Client {
 }
 
 #[derive(Clone)]
-pub(super) struct Http2Client(SendRequest<Full<Bytes>>);
+pub(crate) struct Http2Client(SendRequest<Full<Bytes>>);
 
 impl Http2Client {
-    pub(super) async fn get(&self, path: &str) -> Response<Incoming> {
+    pub(crate) async fn get(&self, path: &str) -> Response<Incoming> {
         self.post(path, Bytes::new()).await
     }
 
-    pub(super) async fn post(&self, path: &str, body: Bytes) -> Response<Incoming> {
+    pub(crate) async fn post(&self, path: &str, body: Bytes) -> Response<Incoming> {
         self.try_post(path, body).await.unwrap()
     }
 
-    pub(super) async fn try_post(
+    pub(crate) async fn try_post(
         &self,
         path: &str,
         body: Bytes,
@@ -437,23 +443,23 @@ impl Http2Client {
 }
 
 impl Web {
-    pub(super) fn http2(max_streams: u32) -> Self {
+    pub(crate) fn http2(max_streams: u32) -> Self {
         Self {
             http2_max_streams: Some(max_streams),
             ..Self::default()
         }
     }
 
-    pub(super) fn open_requests(&self) -> usize {
+    pub(crate) fn open_requests(&self) -> usize {
         self.open_requests.load(Relaxed)
     }
 
-    pub(super) fn listener(&self) -> Listener {
+    pub(crate) fn listener(&self) -> Listener {
         let web = self.clone();
         Listener::Accepts(Arc::new(move |transport| web.serve(transport)))
     }
 
-    pub(super) fn serve(&self, transport: Transport) {
+    pub(crate) fn serve(&self, transport: Transport) {
         let web = self.clone();
         let service = service_fn(move |request| web.clone().respond(request));
         let transport = TokioIo::new(transport);
