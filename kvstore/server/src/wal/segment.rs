@@ -186,11 +186,13 @@ impl Segment {
             .ok_or_else(|| damaged(HEADER_LEN as u64))?
             .to_vec();
 
+        // A segment has its full length before it is used, so no crash leaves a file that ends within
+        // the padding of the prologue.
         let frames_start = HEADER_LEN as u64 + frame::encoded_len(prologue.len());
         let frame_bytes = usize::try_from(frames_start)
             .ok()
             .and_then(|frames_start| bytes.get(frames_start..))
-            .unwrap_or_default();
+            .ok_or_else(|| damaged(bytes.len() as u64))?;
         let scan = frame::scan(
             salt,
             first_number,
