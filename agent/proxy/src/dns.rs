@@ -10,6 +10,8 @@
 //! - Records are neither cached nor modified. A query goes to the server that the pod chose, over
 //!   the transport that the pod chose.
 
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod message;
 mod names;
 mod rules;

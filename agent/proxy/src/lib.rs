@@ -19,7 +19,11 @@
 
 // Layers, from the top. A module uses only lower layers, and `cargo xtask check` enforces that.
 
-#[cfg(test)]
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
+
+#[cfg(any(test, fuzzing))]
+#[cfg_attr(fuzzing, expect(dead_code, reason = "most of it serves only tests"))]
 mod fixture;
 
 mod process;

@@ -4,7 +4,7 @@
 //! looks like a clean end of file, whether a task is dropped, a deadline passes or the process is
 //! killed.
 
-#[cfg(test)]
+#[cfg(any(test, fuzzing))]
 pub(crate) mod memory;
 mod probe;
 mod shared;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::checksum::sha256;
 
 /// The prefix of every invite token, which makes the token recognizable to someone who finds it.
-const TOKEN_PREFIX: &str = "landbridge-invite-";
+pub(crate) const TOKEN_PREFIX: &str = "landbridge-invite-";
 /// The size limit of an invite token, which contains a CA certificate and a few URLs.
 const MAX_TOKEN_BYTES: usize = 16 << 10;
 

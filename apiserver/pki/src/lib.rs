@@ -23,6 +23,8 @@ mod authority;
 mod certificate;
 pub mod checksum;
 mod foreign_ca;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 pub mod invite;
 mod issue;
 mod manual;

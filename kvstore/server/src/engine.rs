@@ -44,6 +44,8 @@ mod error;
 mod force_new_cluster;
 mod forward;
 mod full_disk;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 #[cfg(test)]
 mod garbage;
 mod identity;

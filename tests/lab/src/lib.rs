@@ -24,6 +24,7 @@
 //! | [`unused_port`] | start a program that needs a port |
 //! | [`wait_until`], [`requirement::met`] | wait for a condition; skip a test |
 //! | [`by_size`] | make a test small in the gate, and large in `--full` |
+//! | [`replay_corpus`] | run a fuzz harness with the inputs in the repository |
 //!
 //! This crate uses no other crate of the project. It starts programs by their path.
 //!
@@ -39,6 +40,7 @@ mod address;
 mod capability;
 mod capture;
 mod cgroup;
+mod corpus;
 mod deployment;
 mod error;
 mod etcd;
@@ -75,6 +77,7 @@ mod wiring;
 pub use address::{ClusterAddresses, NodeAddresses, Prefix};
 pub use capability::MissingCapability;
 pub use capture::{Capture, CaptureSummary};
+pub use corpus::replay_corpus;
 pub use deployment::{Deployment, DeploymentError, Flags, Programs, RunningPod};
 pub use error::LabError;
 pub use etcd::{Etcd, EtcdMember};

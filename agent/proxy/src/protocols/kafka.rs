@@ -357,6 +357,14 @@ fn record_request(
     reported.collect()
 }
 
+/// Returns the names of the topics in a request, or `None` if the request is malformed.
+#[cfg(any(test, fuzzing))]
+pub(crate) fn requested_topics(message: &Bytes) -> Option<Vec<Bytes>> {
+    let no_rules = Access::default();
+    let verdicts = request::check(&no_rules, message)?.verdicts;
+    Some(verdicts.into_iter().filter_map(|(name, _)| name).collect())
+}
+
 async fn write_frame(writer: &mut (impl AsyncWrite + Unpin), pieces: &[Bytes]) -> io::Result<()> {
     let len = u32::try_from(pieces.iter().map(Bytes::len).sum::<usize>())
         .map_err(io::Error::other)?

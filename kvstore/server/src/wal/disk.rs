@@ -9,7 +9,8 @@
 //! - Data is durable once its file is synced. A file name is durable once its directory is synced.
 //! - All files are readable by their owner only.
 
-#[cfg(test)]
+#[cfg(any(test, fuzzing))]
+#[cfg_attr(fuzzing, expect(dead_code, reason = "only tests simulate crashes"))]
 pub(crate) mod memory;
 
 use std::fmt::Debug;
