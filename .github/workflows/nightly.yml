@@ -18,6 +18,7 @@ jobs:
         command:
           - test --full
           - test --kernel 6.12 --arch arm64
+          - fuzz
           - soak --minutes 60
           - soak matrix
           - soak kubernetes

@@ -12,6 +12,7 @@ mod cargo_tool;
 mod check;
 mod demo;
 mod docs;
+mod fuzz;
 mod images;
 mod lab;
 mod oci;
@@ -58,6 +59,7 @@ enum Command {
     Docs(docs::Args),
     Bench(bench::Args),
     Soak(soak::Args),
+    Fuzz(fuzz::Args),
     Lab(lab::Args),
     Images(images::Args),
     Package(package::Args),
@@ -73,6 +75,7 @@ fn main() -> ExitCode {
         Command::Docs(args) => docs::run(&args).map(|()| ExitCode::SUCCESS),
         Command::Bench(args) => bench::run(args),
         Command::Soak(args) => soak::run(args),
+        Command::Fuzz(args) => fuzz::run(&args),
         Command::Lab(args) => lab::run(args),
         Command::Images(args) => images::run(&args),
         Command::Package(args) => package::run(&args),

@@ -44,7 +44,7 @@ pub(crate) use go_module::{
 };
 pub(crate) use linux::{LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18, LINUX_7_3, Linux};
 use plan::{Plan, Step, plan};
-pub(crate) use tools::nextest;
+pub(crate) use tools::{cargo_fuzz, nextest};
 
 /// Install the tools for builds, the demo and `cargo xtask test`
 ///
@@ -258,6 +258,7 @@ fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
         Step::InstallBpfLinker { llvm_major } => {
             tools::bpf_linker(*llvm_major).install(locked)?;
         }
+        Step::InstallCargoFuzz => tools::install_cargo_fuzz(locked)?,
         Step::InstallNextest => tools::install_nextest(locked)?,
         Step::InstallStandardLibrary(architecture) => {
             let name = architecture.name();

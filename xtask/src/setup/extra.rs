@@ -12,6 +12,8 @@ use crate::{
 pub(crate) enum Extra {
     /// cargo-nextest, and the programs that the default test suite runs.
     Tests,
+    /// cargo-fuzz, and the C++ compiler that builds libFuzzer.
+    Fuzzer,
     /// QEMU and the given Linux kernel, for tests in a virtual machine.
     Guest(Linux),
     /// The C compiler and the Rust standard library for an architecture other than this machine's.
@@ -60,6 +62,7 @@ impl Extra {
                 ("gcc-aarch64-linux-gnu", "aarch64-linux-gnu-gcc"),
                 ("libc6-dev-arm64-cross", "aarch64-linux-gnu-gcc"),
             ],
+            Self::Fuzzer => &[("g++", "c++")],
             Self::Skopeo => &[("skopeo", "skopeo")],
             Self::TestRegistry => &[("gettext-base", "envsubst"), ("skopeo", "skopeo")],
             Self::Browser => &[("chromium", "chromium")],
@@ -84,6 +87,7 @@ impl Extra {
     pub(super) fn is_present(self, cache: &Cache) -> bool {
         match self {
             Self::Tests => tools::nextest(cache).is_some(),
+            Self::Fuzzer => tools::cargo_fuzz(cache).is_some(),
             Self::Guest(linux) => linux.is_unpacked(cache),
             Self::CrossCompiler(architecture) => Compiler::find(architecture, cache).is_some(),
             Self::Skopeo | Self::Browser => true,

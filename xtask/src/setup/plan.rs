@@ -13,7 +13,7 @@ use super::{
     go_module::GoModule,
     linux::Linux,
     packages,
-    tools::{BPF_LINKER_VERSION, NEXTEST_VERSION},
+    tools::{BPF_LINKER_VERSION, CARGO_FUZZ_VERSION, NEXTEST_VERSION},
 };
 use crate::architecture::Architecture;
 
@@ -43,6 +43,7 @@ pub(crate) enum Step {
         llvm_major: u32,
     },
     InstallNextest,
+    InstallCargoFuzz,
     /// Installs Rust's standard library for another architecture.
     InstallStandardLibrary(Architecture),
     UnpackLinux(Linux, Mirror),
@@ -99,7 +100,7 @@ impl Step {
                 (Place::System, if toolchain { 2000 } else { 100 })
             }
             Self::InstallRustNightly => (Place::Rustup, 1000),
-            Self::InstallBpfLinker { .. } => (Place::Cache, 500),
+            Self::InstallBpfLinker { .. } | Self::InstallCargoFuzz => (Place::Cache, 500),
             Self::InstallNextest => (Place::Cache, 1500),
             Self::UnpackLinux(..) => (Place::Cache, 700),
             // The disk space estimate for building Kubernetes from source includes the Go build
@@ -135,6 +136,9 @@ impl fmt::Display for Step {
                     f,
                     "install cargo-nextest {NEXTEST_VERSION} (conda-forge, or cargo install)"
                 )
+            }
+            Self::InstallCargoFuzz => {
+                write!(f, "build cargo-fuzz {CARGO_FUZZ_VERSION} (cargo install)")
             }
             Self::InstallStandardLibrary(architecture) => {
                 write!(
@@ -195,6 +199,7 @@ fn step_for(extra: Extra, facts: &Facts) -> Result<Option<Step>, &'static str> {
     Ok(Some(match extra {
         Extra::Skopeo | Extra::Browser => return Ok(None),
         Extra::Tests => Step::InstallNextest,
+        Extra::Fuzzer => Step::InstallCargoFuzz,
         Extra::Layer7 => Step::InstallLayer7,
         Extra::TestRegistry => Step::UnpackTestRegistry,
         Extra::CrossCompiler(architecture) => Step::InstallStandardLibrary(architecture),

@@ -1,4 +1,4 @@
-//! Finds and installs the pinned versions of bpf-linker and cargo-nextest.
+//! Finds and installs the pinned versions of bpf-linker, cargo-nextest and cargo-fuzz.
 
 use std::{
     env,
@@ -107,6 +107,32 @@ pub(crate) fn install_nextest(locked: &LockedCache<'_>) -> anyhow::Result<()> {
         arguments,
         variables: Vec::new(),
         minutes: 3,
+    };
+    tool.install(locked).map(drop)
+}
+
+pub(crate) const CARGO_FUZZ_VERSION: &str = "0.13.2";
+const CARGO_FUZZ: &str = "cargo-fuzz";
+
+/// Finds the pinned version of cargo-fuzz, in the cache or in the PATH.
+pub(crate) fn cargo_fuzz(cache: &Cache) -> Option<PathBuf> {
+    let is_pinned_version = |program: &PathBuf| {
+        process::query(Command::new(program).arg("--version"))
+            .is_some_and(|output| output.trim() == format!("{CARGO_FUZZ} {CARGO_FUZZ_VERSION}"))
+    };
+
+    std::iter::once(cache.tools_bin().join(CARGO_FUZZ))
+        .chain(on_path(CARGO_FUZZ))
+        .find(is_pinned_version)
+}
+
+pub(crate) fn install_cargo_fuzz(locked: &LockedCache<'_>) -> anyhow::Result<()> {
+    let tool = CargoTool {
+        name: CARGO_FUZZ,
+        version: CARGO_FUZZ_VERSION,
+        arguments: Vec::new(),
+        variables: Vec::new(),
+        minutes: 1,
     };
     tool.install(locked).map(drop)
 }

@@ -86,6 +86,7 @@ fn after(mut facts: Facts, plan: &Plan) -> Facts {
             }
             Step::InstallBpfLinker { .. } => facts.has_bpf_linker = true,
             Step::InstallLayer7 => facts.present.push(Extra::Layer7),
+            Step::InstallCargoFuzz => facts.present.push(Extra::Fuzzer),
             Step::InstallNextest => facts.present.push(Extra::Tests),
             Step::InstallStandardLibrary(architecture) => {
                 facts.present.push(Extra::CrossCompiler(*architecture));
