@@ -243,7 +243,8 @@ cni:
   # Host directory for CNI configuration files
   confPath: /etc/cni/net.d
 cgroup:
-  # Where cgroup v2 is mounted on the nodes
+  # Where cgroup v2 is mounted on the nodes. On nodes that also have cgroup v1, the agent uses the
+  # subdirectory `unified`
   hostRoot: /sys/fs/cgroup
 
 # Resource requests and limits for the agent, which runs on every node

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use clap::builder::{PathBufValueParser, TypedValueParser as _};
 use landbridge_agent_mesh::MeshSettings;
 use landbridge_bpf_loader::maps::{Address, MAX_UPLINKS, NodeConfig, Uplink};
 use landbridge_bpf_loader::{Attachment, DatapathOptions, MapSizes};
@@ -44,8 +45,14 @@ pub(crate) struct BpfArgs {
     #[arg(long, value_name = "MAP=SIZE", value_delimiter = ',', value_parser = map_size)]
     map_size: Vec<(String, u32)>,
 
-    /// Root of the cgroup v2 hierarchy, used for socket-level load balancing
-    #[arg(long, value_name = "DIR", default_value = "/sys/fs/cgroup")]
+    /// Root of the cgroup v2 hierarchy, or its parent on a node that also has cgroup v1. Used for
+    /// socket-level load balancing
+    #[arg(
+        long,
+        value_name = "DIR",
+        default_value = "/sys/fs/cgroup",
+        value_parser = PathBufValueParser::new().map(find_cgroup_v2)
+    )]
     pub(crate) cgroup: PathBuf,
 }
 
@@ -150,4 +157,43 @@ fn map_size(text: &str) -> Result<(String, u32), String> {
         .set(name, size)
         .map_err(|error| error.to_string())?;
     Ok((name.to_owned(), size))
+}
+
+/// Returns where cgroup v2 is mounted: at `dir`, or at `dir/unified` in systemd's hybrid layout, in
+/// which `dir` holds the hierarchies of cgroup v1.
+fn find_cgroup_v2(dir: PathBuf) -> PathBuf {
+    let is_cgroup_v2 = |dir: &PathBuf| dir.join("cgroup.controllers").exists();
+
+    let unified = dir.join("unified");
+    if !is_cgroup_v2(&dir) && is_cgroup_v2(&unified) {
+        unified
+    } else {
+        dir
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cgroup_v2_is_found_in_both_layouts() {
+        for (cgroups, expected) in [
+            (&[""][..], ""),
+            (&["unified"], "unified"),
+            // In cgroup v2, `unified` is an ordinary group with only some of the processes.
+            (&["", "unified"], ""),
+            (&[], ""),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            for cgroup in cgroups {
+                let dir = root.path().join(cgroup);
+                std::fs::create_dir_all(&dir).unwrap();
+                std::fs::write(dir.join("cgroup.controllers"), "").unwrap();
+            }
+
+            let found = find_cgroup_v2(root.path().to_owned());
+            assert_eq!(found, root.path().join(expected), "{cgroups:?}");
+        }
+    }
 }
