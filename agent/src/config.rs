@@ -62,8 +62,9 @@ pub struct Args {
 
 const EXAMPLES: &str = "\
 Commands:
-  landbridge-agent monitor    Display packet drops, policy verdicts, connections and service calls
-  landbridge-agent cleanup    Remove everything that the agent keeps on this node
+  landbridge-agent monitor      Display packet drops, policy verdicts, connections and service calls
+  landbridge-agent cleanup      Remove everything that the agent keeps on this node
+  landbridge-agent mount-bpffs  Mount the BPF filesystem, unless it is mounted already
 
 Example:
   landbridge-agent --cluster paris --cluster-id 1 --node node-1 --uplink eth0 \\

@@ -27,6 +27,7 @@ pub mod agent;
 pub mod cleanup;
 pub mod preflight;
 
+pub mod bpffs;
 pub mod config;
 
 pub mod server;

@@ -13,6 +13,7 @@ use rustix::fs::statfs;
 use rustix::thread::{CapabilitySet, capabilities};
 use tracing::warn;
 
+use crate::bpffs::BPF_FS_MAGIC;
 use crate::cni::installation::CniDirs;
 use crate::config::Config;
 use crate::host::netlink::Netlink;
@@ -20,8 +21,6 @@ use crate::host::node_network::{OVERLAY_INTERFACE, UplinkError, Uplinks};
 
 /// Type of a cgroup v2 filesystem in statfs(2).
 const CGROUP2_MAGIC: i64 = 0x6367_7270;
-/// Type of a BPF filesystem in statfs(2).
-const BPF_FS_MAGIC: i64 = 0xcafe_4a11;
 
 /// The error of a failed preflight check, which lists every requirement that the machine misses.
 #[derive(Debug, thiserror::Error)]
@@ -67,7 +66,8 @@ impl fmt::Display for Missing {
             }
             Self::BpfFilesystem(path) => write!(
                 f,
-                "no bpf filesystem at {}: mount one (mount -t bpf bpf /sys/fs/bpf), or set --bpf-dir to a path on one",
+                "no bpf filesystem at {}: mount one (mount -t bpf bpf /sys/fs/bpf, or chart value \
+                 bpf.autoMount.enabled=true), or set --bpf-dir to a path on one",
                 path.display()
             ),
             Self::Uplink(error) => error.fmt(f),

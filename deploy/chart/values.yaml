@@ -180,6 +180,10 @@ dnsProxy:
 # Identity-relevant pod labels; see `--identity-labels`
 labels: ""
 bpf:
+  autoMount:
+    # Mount the BPF filesystem on nodes that lack it, with a privileged init container. systemd and
+    # Talos mount it themselves, but the nodes of kind do not
+    enabled: false
   # Maximum BPF map sizes by map name, such as `{policy: 524288}`. See the agent's `--map-size`
   mapSizes: {}
   # Maximum size of the `services` and `backends` maps; 0 uses the default

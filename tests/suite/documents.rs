@@ -36,7 +36,7 @@ fn generated_documents_are_current() {
         ),
         (
             "reference/agent.md",
-            reference::commands(&programs.agent(), &["monitor", "cleanup"]),
+            reference::commands(&programs.agent(), &["monitor", "cleanup", "mount-bpffs"]),
         ),
         (
             "reference/apiserver.md",

@@ -1,4 +1,4 @@
-//! The entry point of the node agent and of its `monitor` and `cleanup` commands.
+//! The entry point of the node agent and of its commands `monitor`, `cleanup` and `mount-bpffs`.
 
 use std::env;
 use std::process::ExitCode;
@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::Parser;
 use landbridge_agent::agent;
+use landbridge_agent::bpffs::MountArgs;
 use landbridge_agent::cleanup::CleanupArgs;
 use landbridge_agent::config::{Args, Config};
 use landbridge_agent::flows::monitor::MonitorArgs;
@@ -14,14 +15,17 @@ use landbridge_daemon::chart::translate_flags;
 use landbridge_daemon::shutdown_signal;
 use tracing::{error, info};
 
-/// Runs the `monitor` or `cleanup` command, the `--check` preflight, or otherwise the agent itself.
+/// Runs a command, the `--check` preflight, or otherwise the agent itself.
 #[tokio::main]
 async fn main() -> ExitCode {
-    // `monitor` and `cleanup` are not clap subcommands, because the agent's required flags do not
-    // apply to them.
+    // The commands are not clap subcommands, because the agent's required flags do not apply to
+    // them.
     let command = env::args_os().nth(1).unwrap_or_default();
     if command == "monitor" {
         return exit_code(MonitorArgs::parse_from(env::args_os().skip(1)).run().await);
+    }
+    if command == "mount-bpffs" {
+        return exit_code(MountArgs::parse_from(env::args_os().skip(1)).run());
     }
     if command == "cleanup" {
         let args = CleanupArgs::parse_from(env::args_os().skip(1));

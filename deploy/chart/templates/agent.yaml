@@ -71,6 +71,18 @@ spec:
         appArmorProfile: {type: Unconfined}
         # With SELinux, only this type may write to host paths.
         seLinuxOptions: {type: spc_t}
+      {{- if .Values.bpf.autoMount.enabled }}
+      initContainers:
+        - name: mount-bpffs
+          image: {{ include "landbridge.image" . | quote }}
+          imagePullPolicy: {{ toJson .Values.image.pullPolicy }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          command: [/usr/bin/landbridge-agent, mount-bpffs]
+          # Kubernetes lets only privileged containers propagate a mount to the node.
+          securityContext: {privileged: true, readOnlyRootFilesystem: true}
+          volumeMounts:
+            - {name: bpf, mountPath: /sys/fs/bpf, mountPropagation: Bidirectional}
+      {{- end }}
       containers:
         - name: agent
           image: {{ include "landbridge.image" . | quote }}

@@ -152,6 +152,7 @@ struct Agent {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Bpf {
+    auto_mount: Switch,
     map_sizes: BTreeMap<String, u32>,
     #[serde(default)]
     lb_map_max: u32,
