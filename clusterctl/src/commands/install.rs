@@ -9,6 +9,7 @@
 //! Each step can be repeated. After an interruption, the same command finishes the work.
 
 mod chart;
+mod distribution;
 mod facts;
 pub(super) mod from_cilium;
 mod migrate;
@@ -237,6 +238,10 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
         mode != Mode::Upgrade || facts.installed.is_some(),
         "clusterctl has not installed Landbridge in namespace {namespace}: use clusterctl install"
     );
+
+    if let Some(name) = facts.distribution.name() {
+        print_line(format_args!("detected {name}"))?;
+    }
 
     // The preflight checks must not report the DaemonSets that this command is about to delete.
     let replaced_daemon_sets = if mode == Mode::Replace {

@@ -2,6 +2,7 @@
 //! chart values.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use anyhow::Context as _;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
@@ -13,6 +14,7 @@ use kube::{Api, Client, ResourceExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::distribution::{Distribution, kube_prism};
 use super::rollout::linux_nodes;
 use super::values::Values;
 use crate::client::kubernetes::{ServerAddress, api_error};
@@ -69,6 +71,9 @@ pub(super) struct Facts {
     /// Major and minor version of Kubernetes.
     pub(super) version: (u32, u32),
     pub(super) nodes: Vec<Node>,
+    pub(super) distribution: Distribution,
+    /// Whether the kubelets run kube-proxy as static pods.
+    pub(super) has_static_kube_proxy: bool,
     /// Names of the `DaemonSet`s in the host network, with their namespaces.
     pub(super) daemon_sets: BTreeMap<String, String>,
     pub(super) old_pods: Vec<OldPod>,
@@ -76,6 +81,9 @@ pub(super) struct Facts {
     pub(super) pod_cidrs: Vec<String>,
     /// The IP and port of each Kubernetes API server, not including the service IP.
     pub(super) api_servers: Vec<(String, i32)>,
+    /// The loopback address at which each node reaches all Kubernetes API servers, if the
+    /// distribution has one.
+    pub(super) local_api_server: Option<SocketAddr>,
     /// Host and port of the Kubernetes API in the user's kubeconfig.
     pub(super) server: ServerAddress,
     /// The chart values of the existing Landbridge installation, if there is one.
@@ -130,11 +138,24 @@ impl Facts {
             old_pods.retain(|pod| !has_landbridge(pod, &nodes));
         }
 
+        let distribution = Distribution::detect(&nodes);
+        let first_node_ip = nodes.iter().find_map(|node| address(node)?.parse().ok());
+        let mut pod_cidrs = pod_cidrs(client).await?;
+        if pod_cidrs.is_empty() {
+            pod_cidrs = distribution.pod_cidrs(first_node_ip);
+        }
+        let local_api_server = local_api_server(client, &distribution, &pod_cidrs).await?;
+
         Ok(Self {
             version: (number(&version.major), number(&version.minor)),
             nodes,
+            distribution,
+            has_static_kube_proxy: !system_pods(client, "component=kube-proxy,tier=control-plane")
+                .await?
+                .is_empty(),
+            local_api_server,
             daemon_sets: daemon_set_namespaces(&daemon_sets.items),
-            pod_cidrs: pod_cidrs(client).await?,
+            pod_cidrs,
             api_servers: slices
                 .map_err(api_error)?
                 .iter()
@@ -169,9 +190,8 @@ impl Facts {
     pub(super) fn values(&self) -> Value {
         let (v4, v6): (Vec<_>, Vec<_>) =
             self.pod_cidrs.iter().partition(|cidr| !cidr.contains(':'));
-        let mut values = json!({
-            "ipam": {"operator": {"clusterPoolIPv4PodCIDRList": v4, "clusterPoolIPv6PodCIDRList": v6}},
-        });
+        let mut values = self.distribution.node_values();
+        values["ipam"] = json!({"operator": {"clusterPoolIPv4PodCIDRList": v4, "clusterPoolIPv6PodCIDRList": v6}});
 
         // Configure a direct address for the Kubernetes API, because its service IP works only
         // after Landbridge has started. Managed clusters are addressed by name, because their IPs
@@ -180,6 +200,9 @@ impl Facts {
         if MANAGED_DOMAINS.iter().any(|domain| host.ends_with(domain)) {
             values["k8sServiceHost"] = host.clone().into();
             values["k8sServicePort"] = (*port).into();
+        } else if let Some(address) = self.local_api_server {
+            values["k8sServiceHost"] = address.ip().to_string().into();
+            values["k8sServicePort"] = address.port().into();
         } else if let Some((address, port)) = self.api_servers.first() {
             // If possible, each Landbridge apiserver uses the Kubernetes API server on its own
             // node, so that losing one Kubernetes API server does not stop all replicas.
@@ -465,25 +488,14 @@ fn api_servers(slice: &EndpointSlice) -> Vec<(String, i32)> {
 /// of kube-controller-manager.
 async fn pod_cidrs(client: &Client) -> anyhow::Result<Vec<String>> {
     let split_cidrs = |text: &str| text.split(',').map(|cidr| cidr.trim().to_owned()).collect();
-    let config_map = Api::<ConfigMap>::namespaced(client.clone(), "kube-system")
-        .get_opt("kubeadm-config")
-        .await;
-    let data = config_map
-        .map_err(api_error)?
-        .and_then(|config_map| config_map.data)
-        .unwrap_or_default();
-    if let Some(subnet) = data
-        .get("ClusterConfiguration")
-        .and_then(|text| pod_subnet(text))
-    {
+    let kubeadm = system_setting(client, "kubeadm-config", "ClusterConfiguration").await?;
+    if let Some(subnet) = kubeadm.as_deref().and_then(pod_subnet) {
         return Ok(split_cidrs(&subnet));
     }
 
-    let pods = Api::<Pod>::namespaced(client.clone(), "kube-system");
-    let managers = pods
-        .list(&ListParams::default().labels("component=kube-controller-manager"))
-        .await;
-    let managers = managers.map_err(api_error)?;
+    // Older versions of Talos set only the second label.
+    let mut managers = system_pods(client, "component=kube-controller-manager").await?;
+    managers.extend(system_pods(client, "k8s-app=kube-controller-manager").await?);
     let containers = managers
         .iter()
         .filter_map(|pod| pod.spec.as_ref())
@@ -492,6 +504,34 @@ async fn pod_cidrs(client: &Client) -> anyhow::Result<Vec<String>> {
         containers.flat_map(|container| container.command.iter().chain(&container.args).flatten());
     let cidrs = flags.find_map(|flag| flag.strip_prefix("--cluster-cidr="));
     Ok(cidrs.map(split_cidrs).unwrap_or_default())
+}
+
+/// Finds the loopback address at which each node reaches the Kubernetes API, if there is one.
+async fn local_api_server(
+    client: &Client,
+    distribution: &Distribution,
+    pod_cidrs: &[String],
+) -> anyhow::Result<Option<SocketAddr>> {
+    if *distribution != Distribution::Talos {
+        return Ok(distribution.local_api_server(pod_cidrs));
+    }
+
+    let kubeconfig = system_setting(client, "kubeconfig-in-cluster", "kubeconfig").await?;
+    Ok(kubeconfig.as_deref().and_then(kube_prism))
+}
+
+/// Returns an entry of a `ConfigMap` in `kube-system`.
+async fn system_setting(client: &Client, name: &str, key: &str) -> anyhow::Result<Option<String>> {
+    let config_maps = Api::<ConfigMap>::namespaced(client.clone(), "kube-system");
+    let config_map = config_maps.get_opt(name).await.map_err(api_error)?;
+    Ok(config_map.and_then(|config_map| config_map.data?.remove(key)))
+}
+
+/// Returns the pods in `kube-system` that match a label selector.
+async fn system_pods(client: &Client, selector: &str) -> anyhow::Result<Vec<Pod>> {
+    let pods = Api::<Pod>::namespaced(client.clone(), "kube-system");
+    let selected = pods.list(&ListParams::default().labels(selector)).await;
+    Ok(selected.map_err(api_error)?.items)
 }
 
 fn pod_subnet(cluster_configuration: &str) -> Option<String> {

@@ -9,6 +9,7 @@ use kube::ResourceExt;
 use landbridge_checks::Version;
 use landbridge_kvstore_schema::{IpPrefix, MIGRATED_LABEL};
 
+use super::distribution::{Arguments, Distribution};
 use super::facts::{AGENTS, Facts, address};
 use super::values::{IpamMode, Values};
 
@@ -108,6 +109,9 @@ const OTHER_NETWORKS: [OtherNetwork; 15] = [
 /// hooks or make packets bypass the network stack.
 const EXCLUSIVE: [&str; 3] = ["anetd", "cilium", "ovnkube-node"];
 
+/// The `DaemonSet`s that Talos creates from its machine configuration.
+const TALOS_DAEMON_SETS: [&str; 2] = ["kube-flannel", "kube-proxy"];
+
 /// Whether another CNI or kube-proxy may keep running beside Landbridge, given the chart values.
 fn may_stay(daemon_set: &str, values: &Values) -> bool {
     match daemon_set {
@@ -130,6 +134,11 @@ pub(super) struct RemovableDaemonSet {
 
 /// Returns the `DaemonSet`s in `kube-system` that `install` can delete itself.
 pub(super) fn removable(facts: &Facts) -> Vec<RemovableDaemonSet> {
+    // Talos would create them again when a control plane node restarts.
+    if facts.distribution == Distribution::Talos {
+        return Vec::new();
+    }
+
     facts
         .daemon_sets
         .iter()
@@ -263,7 +272,16 @@ fn daemon_set_problems(facts: &Facts, values: &Values) -> Vec<String> {
         if let Some(namespace) = facts.daemon_sets.get(daemon_set)
             && !may_stay(daemon_set, values)
         {
-            let removal_steps = removal_steps.replace("NAMESPACE", namespace);
+            let is_from_talos = facts.distribution == Distribution::Talos
+                && TALOS_DAEMON_SETS.contains(&daemon_set);
+            let removal_steps = if is_from_talos {
+                format!(
+                    "disable it in the machine configuration, as docs/distributions.md shows; then run: \
+                     kubectl delete daemonset --namespace {namespace} {daemon_set}; then restart all nodes"
+                )
+            } else {
+                removal_steps.replace("NAMESPACE", namespace)
+            };
             let alternative = if EXCLUSIVE.contains(&daemon_set) {
                 ""
             } else {
@@ -277,53 +295,53 @@ fn daemon_set_problems(facts: &Facts, values: &Values) -> Vec<String> {
     problems
 }
 
-/// Finds conflicting components that GKE and k3s run without a `DaemonSet`.
+/// Finds conflicting components that a distribution runs without a `DaemonSet`.
 fn distribution_problems(facts: &Facts, values: &Values) -> Vec<String> {
-    let mut problems = Vec::new();
-    let runs_distribution = |node: &Node, distribution: &str| {
+    let is_gke = |node: &Node| {
         let info = node
             .status
             .as_ref()
             .and_then(|status| status.node_info.as_ref());
-        info.is_some_and(|info| info.kubelet_version.contains(distribution))
+        info.is_some_and(|info| info.kubelet_version.contains("-gke."))
     };
-    if values.replaces_kube_proxy()
-        && facts
-            .nodes
-            .iter()
-            .any(|node| runs_distribution(node, "-gke."))
-    {
+
+    let problems = match &facts.distribution {
+        Distribution::K3s(arguments) => k3s_problems(arguments, values),
+        _ if !values.replaces_kube_proxy() => Vec::new(),
+        Distribution::Rke2(_) if facts.has_static_kube_proxy => vec![
+            "RKE2 runs kube-proxy as static pods: set disable-kube-proxy: true on its servers, then restart all nodes; \
+             or keep it, see docs/migration.md",
+        ],
+        _ if facts.nodes.iter().any(is_gke) => {
+            vec![
+                "GKE runs kube-proxy as static pods, which cannot be removed: see docs/migration.md",
+            ]
+        }
+        _ => Vec::new(),
+    };
+    problems.into_iter().map(str::to_owned).collect()
+}
+
+/// Finds conflicting components that are built into k3s. Only its arguments show them.
+fn k3s_problems(arguments: &Arguments, values: &Values) -> Vec<&'static str> {
+    let mut problems = Vec::new();
+    let replaces_network = !values.migration.enabled && !values.is_chained();
+
+    if !values.migration.enabled && arguments.runs_flannel() {
         problems.push(
-            "GKE runs kube-proxy as static pods, which cannot be removed: see docs/migration.md"
-                .to_owned(),
+            "k3s runs Flannel: start its servers with --flannel-backend=none, then restart all nodes; \
+             or keep it, see docs/migration.md",
         );
     }
-
-    let has_flannel = |node: &Node| {
-        runs_distribution(node, "+k3s")
-            && node
-                .annotations()
-                .contains_key("flannel.alpha.coreos.com/backend-type")
-    };
-    if !values.migration.enabled && facts.nodes.iter().any(has_flannel) {
+    // This controller also runs without Flannel, and adds iptables rules for each pod.
+    if replaces_network && arguments.lacks("--disable-network-policy") {
         problems.push(
-            "k3s runs Flannel: start its servers with --flannel-backend=none --disable-network-policy, then delete \
-             the interface flannel.1 on all nodes"
-                .to_owned(),
+            "k3s enforces network policies itself: start its servers with --disable-network-policy, then restart all nodes",
         );
     }
-
-    // In k3s, kube-proxy is built into the binary, so detect it from the server's arguments.
-    let has_kube_proxy = |node: &Node| {
-        let args = node.annotations().get("k3s.io/node-args");
-        args.is_some_and(|args| {
-            args.starts_with("[\"server\"") && !args.contains("--disable-kube-proxy")
-        })
-    };
-    if values.replaces_kube_proxy() && facts.nodes.iter().any(has_kube_proxy) {
+    if values.replaces_kube_proxy() && arguments.lacks("--disable-kube-proxy") {
         problems.push(
-            "k3s runs kube-proxy: start its servers with --disable-kube-proxy, then restart all nodes"
-                .to_owned(),
+            "k3s runs kube-proxy: start its servers with --disable-kube-proxy, then restart all nodes",
         );
     }
     problems
@@ -452,6 +470,7 @@ mod tests {
     use k8s_openapi::api::apps::v1::DaemonSet;
     use serde_json::json;
 
+    use super::super::distribution::tests::cluster;
     use super::super::facts::daemon_set_namespaces;
     use super::super::values;
     use super::*;
@@ -594,9 +613,10 @@ mod tests {
             Some(vec!["10.1.3.0/24".to_owned(), "fd10:1::/64".to_owned()]);
         bad.daemon_sets
             .insert("kube-flannel-ds".to_owned(), "kube-flannel".to_owned());
-        bad.nodes[0]
-            .annotations_mut()
-            .insert("k3s.io/node-args".to_owned(), r#"["server"]"#.to_owned());
+        bad.distribution = cluster(
+            "k3s",
+            &["server --flannel-backend none --disable-network-policy"],
+        );
         let mut values = values();
         values.apiserver.replicas = 5;
         let found = problems(&bad, &values);
@@ -611,6 +631,61 @@ mod tests {
         assert_eq!(found.len(), expected.len(), "{found:?}");
         for (problem, expected) in found.iter().zip(expected) {
             assert!(problem.contains(expected), "{problem}");
+        }
+    }
+
+    #[test]
+    fn components_without_a_daemon_set_are_found() {
+        let k3s = |flags: &str| cluster("k3s", &["agent", &format!("server {flags}")]);
+        let all_off = "--flannel-backend none --disable-network-policy --disable-kube-proxy";
+
+        for (distribution, has_static_kube_proxy, expected) in [
+            (k3s(all_off), false, &[][..]),
+            (k3s(&format!("{all_off} true")), false, &[]),
+            (k3s(&format!("{all_off} false")), false, &["kube-proxy"]),
+            (
+                k3s("--flannel-backend none --disable-kube-proxy"),
+                false,
+                &["network policies"],
+            ),
+            (
+                k3s("--flannel-backend vxlan"),
+                false,
+                &["Flannel", "network policies", "kube-proxy"],
+            ),
+            (cluster("rke2", &["server"]), false, &[]),
+            (
+                cluster("rke2", &["server"]),
+                true,
+                &["disable-kube-proxy: true"],
+            ),
+        ] {
+            let facts = Facts {
+                distribution,
+                has_static_kube_proxy,
+                ..Facts::default()
+            };
+
+            let problems = distribution_problems(&facts, &values());
+            assert_eq!(problems.len(), expected.len(), "{problems:?}");
+            for (problem, expected) in problems.iter().zip(expected) {
+                assert!(problem.contains(expected), "{problem}");
+            }
+        }
+    }
+
+    #[test]
+    fn what_talos_would_create_again_is_not_just_deleted() {
+        for name in TALOS_DAEMON_SETS {
+            let facts = Facts {
+                distribution: Distribution::Talos,
+                daemon_sets: [(name.to_owned(), "kube-system".to_owned())].into(),
+                ..Facts::default()
+            };
+
+            let problem = daemon_set_problems(&facts, &values()).concat();
+            assert!(problem.contains("machine configuration"), "{problem}");
+            assert!(removable(&facts).is_empty());
         }
     }
 
