@@ -9,12 +9,14 @@
 //! Each step can be repeated. After an interruption, the same command finishes the work.
 
 mod chart;
+mod diagnosis;
 mod distribution;
 mod facts;
 pub(super) mod from_cilium;
 mod migrate;
 mod node_checks;
 mod objects;
+mod pod_network;
 mod preflight;
 pub(super) mod rollout;
 mod template;
@@ -87,7 +89,7 @@ struct Settings {
     /// Only print the objects that would change
     #[arg(long)]
     dry_run: bool,
-    /// Wait until the agents run and Kubernetes reports all nodes as Ready
+    /// Wait until the agents run, all nodes are Ready, and a new pod gets a network
     #[arg(long)]
     wait: bool,
     /// Continue even if the preflight checks find problems, and do not start preflight pods
@@ -298,6 +300,10 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
 
     if settings.wait {
         let skipped_nodes = wait_for(&client, namespace, Goal::Running, deadline).await?;
+        // During a migration, the previous CNI may still be responsible for new pods.
+        if !values.migration.enabled {
+            pod_network::verify(&client, namespace, deadline).await?;
+        }
         print_node_readiness(&skipped_nodes)?;
     }
 

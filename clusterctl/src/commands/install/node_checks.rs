@@ -14,13 +14,15 @@ use kube::{Api, Client, ResourceExt};
 use landbridge_output::print_line;
 use tokio::time::sleep;
 
+use super::diagnosis::{Diagnosis, Suspects, unready_container};
 use super::facts::Facts;
 use super::objects::{Change, apply, delete, is_kind};
 use super::rollout::{NAME_LABEL, POLL_INTERVAL, is_lost, is_ready};
 use crate::client::kubernetes::api_error;
 use crate::client::short_lived_pods::wait_for_service_account;
 
-const NAME: &str = "landbridge-check";
+/// The name of the short-lived pods that check an installation.
+pub(super) const NAME: &str = "landbridge-check";
 /// The agent's volumes that are also mounted in the preflight check pods.
 const VOLUMES: [&str; 3] = ["bpf", "cgroup", "cni-conf"];
 /// The minimum time allowed for deleting the namespace that was created for the preflight checks,
@@ -154,7 +156,8 @@ async fn run(
         node_by_pod.insert(created_pod.name_any(), node);
     }
 
-    collect_problems(&pods, node_by_pod, deadline).await
+    let diagnosis = Diagnosis::new(client, namespace);
+    collect_problems(&pods, node_by_pod, diagnosis, deadline).await
 }
 
 /// Waits for the check pods to finish, and returns each reported problem with the affected nodes.
@@ -163,12 +166,13 @@ async fn run(
 async fn collect_problems(
     pods: &Api<Pod>,
     mut node_by_pod: BTreeMap<String, String>,
+    mut diagnosis: Diagnosis<'_>,
     deadline: Instant,
 ) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
     let mut nodes_by_problem: BTreeMap<String, Vec<String>> = BTreeMap::new();
     while !node_by_pod.is_empty() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
-        let current_pods = pods.list(&selector()).await.map_err(api_error)?.items;
+        let mut current_pods = pods.list(&selector()).await.map_err(api_error)?.items;
 
         // Stop waiting for pods that have disappeared, which happens when their node is deleted.
         node_by_pod.retain(|name, _| {
@@ -177,8 +181,8 @@ async fn collect_problems(
                 .any(|pod| pod.metadata.name.as_ref() == Some(name))
         });
 
-        for pod in current_pods {
-            let Some(problems) = outcome(&pod) else {
+        for pod in &current_pods {
+            let Some(problems) = outcome(pod) else {
                 continue;
             };
             let Some(node) = node_by_pod.remove(&pod.name_any()) else {
@@ -191,10 +195,18 @@ async fn collect_problems(
                     .push(node.clone());
             }
         }
+
+        current_pods.retain(|pod| node_by_pod.contains_key(&pod.name_any()));
+        let suspects = Suspects {
+            pods: &current_pods,
+            nodes: &[],
+        };
+        let step = format!("{} checks are left", node_by_pod.len());
+        diagnosis.explain_if_stalled(&step, suspects).await?;
     }
 
     if !node_by_pod.is_empty() {
-        let problem = "the pod for the checks did not start in time: check that cgroup.hostRoot exists, or raise --timeout";
+        let problem = "the pod for the checks did not finish in time: resolve the warnings above, or raise --timeout";
         nodes_by_problem.insert(problem.to_owned(), node_by_pod.into_values().collect());
     }
     Ok(nodes_by_problem)
@@ -286,7 +298,7 @@ fn outcome(pod: &Pod) -> Option<Vec<String>> {
         return Some(Vec::new());
     }
 
-    let container = status.container_statuses.as_ref()?.first()?;
+    let container = unready_container(pod)?;
     let state = container.state.as_ref()?;
     if let Some(reason) = state
         .waiting

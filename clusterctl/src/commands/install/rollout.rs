@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::anyhow;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{DeleteParams, ListParams};
@@ -10,14 +9,13 @@ use kube::{Api, Client, ResourceExt};
 use landbridge_output::{Progress, escaped, print_line};
 use tokio::time::sleep;
 
+use super::diagnosis::{Diagnosis, Suspects};
 use crate::client::kubernetes::api_error;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The maximum number of unready pods that the rollout timeout error describes.
-const SHOWN_PODS: usize = 5;
 pub(super) const NAME_LABEL: &str = "app.kubernetes.io/name";
 /// The label selector that matches all Landbridge pods.
-const OWN_PODS: &str = "app.kubernetes.io/part-of=landbridge";
+pub(super) const OWN_PODS: &str = "app.kubernetes.io/part-of=landbridge";
 /// The name of the proxy's `DaemonSet`, and the [`NAME_LABEL`] of its pods.
 pub(super) const PROXY: &str = "landbridge-proxy";
 /// The grace period of proxies whose `DaemonSet` is deleted, in seconds.
@@ -100,7 +98,7 @@ impl Observed {
     }
 }
 
-fn is_component(pod: &Pod, component: &str) -> bool {
+pub(super) fn is_component(pod: &Pod, component: &str) -> bool {
     pod.labels()
         .get(NAME_LABEL)
         .is_some_and(|name| name == component)
@@ -116,10 +114,10 @@ pub(super) struct SkippedNodes {
 }
 
 /// Waits until the installation reaches a goal state, such as running on all nodes, and prints the
-/// progress.
+/// progress. When there is no progress, it also prints why.
 ///
 /// # Errors
-/// If the goal is not reached by the deadline. The error describes the pods that are not ready.
+/// If the goal is not reached by the deadline. The error describes what is not ready.
 pub(super) async fn wait_for(
     client: &Client,
     namespace: &str,
@@ -128,6 +126,7 @@ pub(super) async fn wait_for(
 ) -> anyhow::Result<SkippedNodes> {
     let started_at = Instant::now();
     let mut last_message = None;
+    let mut diagnosis = Diagnosis::new(client, namespace);
     let progress = Progress::start("waiting");
 
     loop {
@@ -164,31 +163,26 @@ pub(super) async fn wait_for(
             ))?;
         }
 
+        let suspects = Suspects {
+            pods: &observed.pods,
+            // Nodes are expected not to be Ready while Landbridge is removed.
+            nodes: if goal == Goal::Running {
+                &observed.nodes
+            } else {
+                &[]
+            },
+        };
         if Instant::now() >= deadline {
-            return Err(timeout_error(&observed, namespace, &missing));
+            return Err(diagnosis.timeout_error(&missing, suspects).await);
         }
+        diagnosis.explain_if_stalled(&missing, suspects).await?;
+
         last_message = Some(missing);
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Builds the error for a rollout timeout. It names the pending step, explains why pods are not
-/// ready, and shows how to get their logs.
-fn timeout_error(observed: &Observed, namespace: &str, missing: &str) -> anyhow::Error {
-    let reasons: Vec<_> = observed
-        .pods
-        .iter()
-        .filter_map(reason)
-        .take(SHOWN_PODS)
-        .collect();
-    let details = anyhow!(
-        "{missing}\n{}see the logs: kubectl logs --namespace {namespace} --selector {OWN_PODS} --prefix",
-        reasons.concat()
-    );
-    details.context(crate::TimedOut)
-}
-
-async fn own_pods(client: &Client, namespace: &str) -> anyhow::Result<Vec<Pod>> {
+pub(super) async fn own_pods(client: &Client, namespace: &str) -> anyhow::Result<Vec<Pod>> {
     let pods = Api::<Pod>::namespaced(client.clone(), namespace);
     Ok(pods
         .list(&ListParams::default().labels(OWN_PODS))
@@ -413,7 +407,7 @@ fn readiness(node: &Node) -> Option<&str> {
         .map(|condition| condition.status.as_str())
 }
 
-fn is_on(pod: &Pod, node: &Node) -> bool {
+pub(super) fn is_on(pod: &Pod, node: &Node) -> bool {
     pod.spec
         .as_ref()
         .is_some_and(|spec| spec.node_name == node.metadata.name)
@@ -421,62 +415,6 @@ fn is_on(pod: &Pod, node: &Node) -> bool {
 
 fn is_on_lost_node(pod: &Pod, nodes: &[Node]) -> bool {
     nodes.iter().any(|node| is_on(pod, node) && is_lost(node))
-}
-
-/// Returns one line that explains why a pod is not ready, or `None` if its status gives no reason.
-fn reason(pod: &Pod) -> Option<String> {
-    let status = pod.status.as_ref()?;
-    let unready_container = status
-        .container_statuses
-        .iter()
-        .flatten()
-        .find(|container| !container.ready);
-    let waiting = unready_container.and_then(|container| container.state.as_ref()?.waiting.clone());
-    let termination = unready_container.and_then(|container| {
-        let current_termination = container
-            .state
-            .as_ref()
-            .and_then(|state| state.terminated.clone());
-        current_termination.or_else(|| container.last_state.as_ref()?.terminated.clone())
-    });
-
-    // The termination message holds the end of the container's log, so use its last line.
-    let last_log_line = termination.as_ref().and_then(|termination| {
-        termination
-            .message
-            .as_deref()?
-            .lines()
-            .last()
-            .map(str::to_owned)
-    });
-    let failed_condition = status
-        .conditions
-        .iter()
-        .flatten()
-        .find(|condition| condition.status == "False");
-
-    // Pick the most specific explanation that the pod status offers.
-    let details = match (waiting, termination, failed_condition) {
-        _ if last_log_line.is_some() => last_log_line,
-        (Some(waiting), ..) if waiting.message.is_some() => waiting.message,
-        (_, Some(termination), _) => {
-            Some(format!("ended with exit code {}", termination.exit_code))
-        }
-        (Some(waiting), ..) => waiting.reason,
-        (.., Some(condition)) => condition.message.clone(),
-        _ => None,
-    };
-
-    let node = pod
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.node_name.as_deref())
-        .unwrap_or("no node");
-    Some(format!(
-        "  {} on {node}: {}\n",
-        pod.name_any(),
-        escaped(&details?)
-    ))
 }
 
 #[cfg(test)]
