@@ -6,6 +6,7 @@
 mod certificates;
 mod chaining;
 mod conformance;
+mod distributions;
 mod helm;
 mod migration;
 mod peer;
@@ -20,7 +21,8 @@ use std::sync::{Mutex, PoisonError};
 use landbridge_demo::guides;
 use landbridge_lab::requirement::{Requirement, met, programs_of};
 use landbridge_lab::{
-    Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring, Programs,
+    Distribution, Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring,
+    Programs,
 };
 
 use self::pods::PODS;
@@ -28,13 +30,36 @@ use self::pods::PODS;
 /// Held by each test.
 static ALONE: Mutex<()> = Mutex::new(());
 
-/// Runs a test on a cluster with this number of nodes. The lab also has the hosts for a [`peer`].
+/// Like [`with_cluster`], for a test that also needs Helm.
 fn with_helm(name: &str, nodes: u8, network: PodNetwork, test: fn(&Lab, &mut Kubernetes)) {
+    if met(&[Requirement::Helm]) {
+        with_cluster(name, nodes, network, test);
+    }
+}
+
+/// Runs a test on two nodes that imitate a distribution.
+fn on_distribution(distribution: Distribution, test: impl FnOnce(&Kubernetes)) {
+    if met(&[Requirement::CniPlugins]) {
+        with_cluster(
+            "distribution",
+            2,
+            PodNetwork::NoneOn(distribution),
+            |_, cluster| test(cluster),
+        );
+    }
+}
+
+/// Runs a test on a cluster with this number of nodes. The lab also has the hosts for a [`peer`].
+fn with_cluster(
+    name: &str,
+    nodes: u8,
+    network: PodNetwork,
+    test: impl FnOnce(&Lab, &mut Kubernetes),
+) {
     if !met(&[
         Requirement::Namespaces,
         Requirement::Ebpf,
         Requirement::Kubernetes,
-        Requirement::Helm,
     ]) {
         return;
     }
@@ -164,6 +189,37 @@ mod full {
                 values::take_effect(lab, cluster);
             });
         }
+    }
+
+    fn assert_needs_no_values(distribution: Distribution) {
+        on_distribution(distribution, |cluster| {
+            distributions::need_no_values(cluster, distribution);
+        });
+    }
+
+    #[test]
+    fn install_needs_no_values_on_k3s() {
+        assert_needs_no_values(Distribution::K3s);
+    }
+
+    #[test]
+    fn install_needs_no_values_on_kind() {
+        assert_needs_no_values(Distribution::Kind);
+    }
+
+    #[test]
+    fn install_needs_no_values_on_rke2() {
+        assert_needs_no_values(Distribution::Rke2);
+    }
+
+    #[test]
+    fn install_needs_no_values_on_talos() {
+        assert_needs_no_values(Distribution::Talos);
+    }
+
+    #[test]
+    fn install_says_why_it_hangs() {
+        on_distribution(Distribution::K3s, distributions::wrong_values_are_explained);
     }
 
     /// The tour checks each of its steps.

@@ -72,6 +72,17 @@ mod full {
         assert_passes("7.3", LOAD);
     }
 
+    /// Talos has these settings. With the first, the JIT compiler replaces each constant by several
+    /// instructions, which can put the target of a jump out of reach.
+    #[test]
+    fn programs_load_with_hardening_on_6_12() {
+        let script = format!(
+            r#"echo 2 >/proc/sys/net/core/bpf_jit_harden && echo 2 >/proc/sys/kernel/kptr_restrict &&
+            "$0" --list | grep -x '{LOAD}: test' >/dev/null && "$0" --exact --nocapture {LOAD}"#
+        );
+        assert_succeeds("6.12", &script, &env::current_exe().unwrap());
+    }
+
     #[test]
     fn packets_pass_on_6_1() {
         assert_passes("6.1", PACKETS);

@@ -11,6 +11,7 @@
 
 mod cgroups;
 mod control_plane;
+mod distribution;
 mod forward;
 mod image;
 mod node;
@@ -23,6 +24,8 @@ use std::io::{Seek, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use serde_json::json;
+
 use self::control_plane::{ControlPlane, SERVICE_CIDRS};
 use self::node::{Node, NodeConfig};
 use crate::deployment::{run_to_end, wait_for_socket};
@@ -30,6 +33,7 @@ use crate::error::{IoContext, last_lines, write_error};
 use crate::{DeploymentError, Host, Lab, LabError, PodWiring, Programs};
 
 pub(crate) use self::cgroups::remove_v1 as remove_v1_cgroups;
+pub use self::distribution::Distribution;
 pub(crate) use self::image::BUSYBOX;
 pub use self::image::{
     BUSYBOX_IMAGE, ContainerImage, install_busybox, install_program, write_images,
@@ -54,9 +58,18 @@ pub enum PodNetwork {
     RoutedReference,
     /// Nodes stay `NotReady` until something installs a CNI plugin.
     None,
+    /// Likewise, in a cluster that imitates a distribution.
+    NoneOn(Distribution),
 }
 
 impl PodNetwork {
+    const fn distribution(self) -> Option<Distribution> {
+        match self {
+            Self::NoneOn(distribution) => Some(distribution),
+            _ => None,
+        }
+    }
+
     const fn is_landbridge(self) -> bool {
         matches!(
             self,
@@ -102,8 +115,15 @@ impl Kubernetes {
             .cluster(cluster)
             .expect("a cluster with a spec has addresses");
         let host = |number: u8| lab.host(&format!("{cluster}{number}"));
-        let control_plane =
-            ControlPlane::start(host(1)?, addresses, cluster, landbridge, kubernetes.clone())?;
+        let distribution = network.distribution();
+        let control_plane = ControlPlane::start(
+            host(1)?,
+            addresses,
+            cluster,
+            landbridge,
+            kubernetes.clone(),
+            distribution,
+        )?;
         let mut this = Self {
             cluster: cluster.to_owned(),
             nodes: Vec::new(),
@@ -124,6 +144,8 @@ impl Kubernetes {
                 .pki
                 .kubeconfig(cluster, &this.control_plane.url()),
             ca: this.control_plane.pki.ca.clone(),
+            api_server: this.control_plane.api_server,
+            distribution,
         };
         for number in 2..=spec.nodes {
             let mut node = Node::install(host(number)?, config.clone())?;
@@ -145,12 +167,7 @@ impl Kubernetes {
             }
             this.nodes.push(node);
         }
-        // A kubelet that has to create its Node object itself can stay NotReady for minutes on a busy machine.
-        let names = this.nodes.iter().map(|node| node.host.name());
-        let objects =
-            names.map(|name| format!("apiVersion: v1\nkind: Node\nmetadata: {{name: {name}}}\n"));
-        this.apply(&objects.collect::<Vec<_>>().join("---\n"))?;
-        this.apply(DNS_MANIFEST)?;
+        this.create_objects(distribution)?;
         if matches!(
             network,
             PodNetwork::DirectLandbridge | PodNetwork::Reference | PodNetwork::RoutedReference
@@ -180,7 +197,7 @@ impl Kubernetes {
             "jsonpath={.status.nodeInfo.operatingSystem}=linux",
             &["node", "--all"],
         )?;
-        if network != PodNetwork::None {
+        if !matches!(network, PodNetwork::None | PodNetwork::NoneOn(_)) {
             this.wait_for("condition=Ready", &["node", "--all"])?;
             this.wait_for(
                 "condition=Available",
@@ -349,6 +366,48 @@ impl Kubernetes {
             .into_iter()
             .chain(nodes)
             .collect()
+    }
+
+    /// Creates the nodes, the DNS server, and the objects of a distribution.
+    fn create_objects(&self, distribution: Option<Distribution>) -> Result<(), DeploymentError> {
+        let pod_cidrs = &self.control_plane.pod_cidrs;
+        let mut objects = distribution.map_or_else(Vec::new, |distribution| {
+            distribution.system_objects(pod_cidrs)
+        });
+
+        // A kubelet that has to create its Node object itself can stay NotReady for minutes on a busy machine.
+        for (position, node) in self.nodes.iter().enumerate() {
+            let mut node =
+                json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": node.host.name()}});
+            if let Some(distribution) = distribution {
+                distribution.describe_node(&mut node, position == 0, pod_cidrs);
+            }
+            objects.push(node);
+        }
+
+        if distribution.is_some() {
+            // A pod is refused until its namespace has this account.
+            self.wait_for(
+                "create",
+                &["serviceaccount/default", "--namespace=kube-system"],
+            )?;
+        }
+        self.apply(&json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string())?;
+
+        if distribution == Some(Distribution::Talos) {
+            // CoreDNS forwards queries for other names to the DNS server of its node.
+            let manifest = DNS_MANIFEST
+                .replace(
+                    "      cache 5",
+                    "      forward . /etc/resolv.conf\n      cache 5",
+                )
+                .replace(
+                    "      serviceAccountName:",
+                    "      dnsPolicy: Default\n      serviceAccountName:",
+                );
+            return self.apply(&manifest);
+        }
+        self.apply(DNS_MANIFEST)
     }
 
     fn start_landbridge(

@@ -83,8 +83,8 @@ pub use error::LabError;
 pub use etcd::{Etcd, EtcdMember};
 pub use host::Host;
 pub use kubernetes::{
-    BUSYBOX_IMAGE, ContainerImage, Kubernetes, KubernetesPrograms, PodNetwork, install_busybox,
-    install_program, write_images,
+    BUSYBOX_IMAGE, ContainerImage, Distribution, Kubernetes, KubernetesPrograms, PodNetwork,
+    install_busybox, install_program, write_images,
 };
 pub use kubernetes_api::{ApiFault, ApiRequest, EncodedObject, SimulatedKubernetesApi};
 pub use lab::{Lab, LabState, LabSummary, data_of_kept, list};

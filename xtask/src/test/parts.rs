@@ -53,6 +53,12 @@ pub(super) const PARTS: &[Part] = &[
     .with_root(),
     part(
         "kubernetes",
+        "clusters::full::install_*",
+        &[KUBERNETES, Need::Image],
+    )
+    .with_root(),
+    part(
+        "kubernetes",
         "clusters::full::*",
         &[KUBERNETES, HELM_CLI, Need::Image],
     )

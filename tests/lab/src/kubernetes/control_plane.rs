@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use super::pki::Pki;
-use super::{KubernetesPrograms, write};
+use super::{Distribution, KubernetesPrograms, write};
 use crate::deployment::run_to_end;
 use crate::record::make_folder;
 use crate::{
@@ -46,6 +46,7 @@ impl ControlPlane {
         cluster: &str,
         landbridge: &Programs,
         programs: KubernetesPrograms,
+        distribution: Option<Distribution>,
     ) -> Result<Self, DeploymentError> {
         let [ipv4, ipv6] = host
             .addresses()
@@ -82,13 +83,16 @@ impl ControlPlane {
             processes: Vec::new(),
             store,
         };
-        control_plane.start_api_server()?;
+        control_plane.start_api_server(distribution)?;
         control_plane.wait_for_api_server()?;
         control_plane.start_controllers()?;
         Ok(control_plane)
     }
 
-    fn start_api_server(&mut self) -> Result<(), DeploymentError> {
+    fn start_api_server(
+        &mut self,
+        distribution: Option<Distribution>,
+    ) -> Result<(), DeploymentError> {
         let mut command = self.host.command(self.programs.program("kube-apiserver"))?;
         let address = self.api_server.ip().to_string();
         let file = |name| self.pki.file(name);
@@ -121,6 +125,11 @@ impl ControlPlane {
             "InternalIP",
             "--allow-privileged",
         ]);
+        if let Some(config) = distribution.and_then(Distribution::admission_config) {
+            let path = self.folder().join("admission.json");
+            write(&path, config.to_string())?;
+            command.arg("--admission-control-config-file").arg(path);
+        }
         self.spawn("kube-apiserver", command)
     }
 

@@ -1,7 +1,8 @@
 //! Makes container images from programs of this machine, so that nodes need no registry.
 
 use std::fmt::Write as _;
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -50,6 +51,12 @@ pub fn install_busybox(root: &Path) -> Result<(), DeploymentError> {
     for folder in ["usr/bin", "bin", "etc", "tmp"] {
         make_folder(&root.join(folder))?;
     }
+    // Pods that do not run as root need them, too.
+    for folder in ["", "usr", "usr/bin", "bin", "etc"].map(|folder| root.join(folder)) {
+        fs::set_permissions(&folder, Permissions::from_mode(0o755))
+            .map_err(DeploymentError::file("change the mode of", &folder))?;
+    }
+
     write(&root.join("etc/passwd"), "root:x:0:0:root:/:/bin/sh\n")?;
     let copy = root.join(&BUSYBOX[1..]);
     fs::copy(BUSYBOX, &copy).map_err(DeploymentError::file("copy", Path::new(BUSYBOX)))?;

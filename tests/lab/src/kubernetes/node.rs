@@ -12,6 +12,7 @@
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -20,13 +21,14 @@ use std::process::Command;
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 use serde_json::{Value, json};
 
-use super::{KubernetesPrograms, cgroups, image, write};
+use super::{Distribution, KubernetesPrograms, cgroups, image, write};
 use crate::deployment::issue_certificate;
 use crate::error::IoContext;
 use crate::record::make_folder;
 use crate::{DeploymentError, Host, LabError, LabName, Process, Programs, cgroup};
 
 const FIRST_PROCESS: &str = include_str!("node/node.sh");
+const DISTRIBUTIONS: &str = include_str!("node/distribution.sh");
 const CONTAINERD_CONFIG: &str = include_str!("node/containerd.toml");
 const KUBELET_CONFIG: &str = include_str!("node/kubelet.yaml");
 const CNI_CONFIG: &str = include_str!("node/landbridge.conflist");
@@ -39,6 +41,8 @@ pub(super) struct NodeConfig {
     pub(super) kubernetes: KubernetesPrograms,
     pub(super) kubeconfig: String,
     pub(super) ca: String,
+    pub(super) api_server: SocketAddr,
+    pub(super) distribution: Option<Distribution>,
 }
 
 #[derive(Debug)]
@@ -69,6 +73,7 @@ impl Node {
         }
         let files = [
             ("node.sh", FIRST_PROCESS),
+            ("opt/etc/distribution.sh", DISTRIBUTIONS),
             ("opt/etc/containerd.toml", CONTAINERD_CONFIG),
             ("opt/etc/kubelet.yaml", KUBELET_CONFIG),
             ("opt/etc/kubeconfig", &config.kubeconfig),
@@ -78,6 +83,14 @@ impl Node {
             write(&folder.join(path), content)?;
         }
         image::write_busybox(&folder.join("opt/etc/images.tar"))?;
+
+        // Talos and kind come with the loopback plugin. k3s without Flannel and RKE2 have no plugins.
+        if let Some(Distribution::Talos | Distribution::Kind) = config.distribution {
+            let plugin = Path::new(crate::requirement::REFERENCE_PLUGINS).join("loopback");
+            fs::copy(&plugin, folder.join("opt/cni/bin/loopback"))
+                .map_err(DeploymentError::file("copy", &plugin))?;
+        }
+
         Ok(Self {
             host,
             folder,
@@ -210,6 +223,13 @@ impl Node {
         command.env("LANDBRIDGE_PROGRAMS", self.config.landbridge.folder());
         command.env("KUBERNETES_PROGRAMS", self.config.kubernetes.folder());
         command.envs(self.agent.iter().map(|(name, value)| (name, value)));
+        if let Some(distribution) = self.config.distribution {
+            command.env("DISTRIBUTION", distribution.name());
+            command.env("API_SERVER", self.config.api_server.to_string());
+            if let Some(port) = distribution.local_api_port() {
+                command.env("LOCAL_API_PORT", port.to_string());
+            }
+        }
         enter_before_exec(&mut command, &self.host, groups, Some(procs(&own)?));
         self.process = Some(self.host.spawn("node", command)?);
         Ok(())

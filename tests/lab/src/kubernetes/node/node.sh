@@ -54,21 +54,31 @@ kernel/panic_on_oops 1
 kernel/keys/root_maxkeys 1000000
 kernel/keys/root_maxbytes 25000000
 END
+if [ -n "${DISTRIBUTION:-}" ]; then
+  source /opt/etc/distribution.sh
+  prepare_files "$1"
+fi
 # Containers see mounts that the kubelet adds later.
 mount --make-rshared /
 
 export PATH=/opt/kubernetes:$PATH
-run() { "$@" >> "/var/log/${1##*/}.log" 2>&1 & }
-run containerd --config /opt/etc/containerd.toml
+# Starts a command in the background. $1 is the name of its log.
+run() { "${@:2}" >> "/var/log/$1.log" 2>&1 & }
+containerd_prefix=()
+kubelet_prefix=()
+if [ -n "${DISTRIBUTION:-}" ]; then start_services; fi
+
+run containerd "${containerd_prefix[@]}" containerd --config /opt/etc/containerd.toml
 until [ -S /run/containerd/containerd.sock ]; do kill -0 $!; sleep 0.1; done
 ctr --namespace k8s.io images import /opt/etc/images.tar
 if [ -n "${LANDBRIDGE_AGENT_NODE:-}" ]; then
-  run /opt/landbridge/landbridge-agent --cgroup $cgroup2
+  run landbridge-agent /opt/landbridge/landbridge-agent --cgroup $cgroup2
 elif [ -e /opt/cni/bin/bridge ]; then
   # The settings of conntrack belong to the whole machine.
-  run kube-proxy --kubeconfig /opt/etc/kubeconfig --proxy-mode nftables --conntrack-max-per-core 0 \
+  run kube-proxy kube-proxy --kubeconfig /opt/etc/kubeconfig --proxy-mode nftables --conntrack-max-per-core 0 \
     --conntrack-tcp-timeout-established 0 --conntrack-tcp-timeout-close-wait 0
 fi
-run kubelet --config /opt/etc/kubelet.yaml --kubeconfig /opt/etc/kubeconfig --node-ip "$NODE_ADDRESSES"
+run kubelet "${kubelet_prefix[@]}" kubelet --config /opt/etc/kubelet.yaml --kubeconfig /opt/etc/kubeconfig \
+  --node-ip "$NODE_ADDRESSES"
 wait -n || true
 echo "a program of node $NODE has ended, and the node with it: see $1/log"
