@@ -168,6 +168,13 @@ fn fuzz(programs: &Path, target: &str, minutes: u32) -> anyhow::Result<()> {
         println!("fuzz: {target} passed: {summary}");
         return Ok(());
     }
+
+    // The output may be public, as in CI. So it names only the place of a fault, and not the input.
+    for line in log.lines() {
+        if line.contains("panicked at") || line.contains("ERROR: libFuzzer") {
+            println!("fuzz: {target}: {}", line.trim());
+        }
+    }
     match failing_input(&log) {
         Some(input) => anyhow::bail!(
             "see {}, and reproduce the fault with `{} {input}`",

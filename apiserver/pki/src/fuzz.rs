@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 
-use crate::invite::{TOKEN_PREFIX, Token};
+use crate::invite::{MAX_TOKEN_BYTES, TOKEN_PREFIX, Token};
 use crate::{Certificate, blocks, request};
 
 /// A time at which the certificates of the corpus are valid, in seconds since the Unix epoch.
@@ -42,8 +42,12 @@ fn read_token(text: &str) -> bool {
     };
 
     read_certificates(&token.ca);
-    // A token that is encoded again may exceed the size limit, but it must not change.
-    assert!(Token::parse(&token.encode()).is_none_or(|again| again == token));
+
+    // The escapes of JSON can make a token too large when it is encoded again.
+    let encoded = token.encode();
+    if encoded.len() <= MAX_TOKEN_BYTES {
+        assert_eq!(Token::parse(&encoded), Some(token));
+    }
     true
 }
 

@@ -10,7 +10,7 @@ use crate::checksum::sha256;
 /// The prefix of every invite token, which makes the token recognizable to someone who finds it.
 pub(crate) const TOKEN_PREFIX: &str = "landbridge-invite-";
 /// The size limit of an invite token, which contains a CA certificate and a few URLs.
-const MAX_TOKEN_BYTES: usize = 16 << 10;
+pub(crate) const MAX_TOKEN_BYTES: usize = 16 << 10;
 
 /// The decoded content of an invite token.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -74,6 +74,11 @@ impl LocalCluster {
                 assert!(!local_identities.contains(&entry.identity), "{address:?}");
             }
         }
+        for (cidr, entry) in &maps.cidrs {
+            if self.maps.cidrs.get(cidr) != Some(entry) {
+                assert!(!local_identities.contains(&entry.identity), "{cidr:?}");
+            }
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Empty};
 use hyper::body::Incoming;
-use hyper::header::{CONNECTION, UPGRADE};
+use hyper::header::{CONNECTION, HOST, HeaderValue, UPGRADE};
 use hyper::http::request::Parts;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response};
@@ -58,7 +58,11 @@ pub fn http(input: &[u8]) -> bool {
         return !received.is_empty();
     }
 
-    let requests: Vec<Parts> = received.iter().flat_map(|bytes| parse(bytes)).collect();
+    let may_be_upgraded = server_bytes(&turns).windows(3).any(|bytes| bytes == b"101");
+    let requests: Vec<Parts> = received
+        .iter()
+        .flat_map(|bytes| parse(bytes, may_be_upgraded))
+        .collect();
     for request in &requests {
         assert!(is_allowed(request), "the server has received {request:?}");
     }
@@ -116,8 +120,19 @@ fn gateway_rules() -> Value {
     ])
 }
 
-/// Returns the requests that a server finds in the bytes of a connection.
-fn parse(bytes: &[u8]) -> Vec<Parts> {
+fn server_bytes(turns: &[Turn<'_>]) -> Vec<u8> {
+    let mut sent = Vec::new();
+    for turn in turns {
+        if let Turn::Server(bytes) = turn {
+            sent.extend_from_slice(bytes);
+        }
+    }
+    sent
+}
+
+/// Returns the requests that a server finds in the bytes of a connection. `may_be_upgraded` is false
+/// if the server has certainly not accepted an upgrade.
+fn parse(bytes: &[u8], may_be_upgraded: bool) -> Vec<Parts> {
     let requests = Arc::new(Mutex::new(Vec::new()));
 
     let service = service_fn({
@@ -125,7 +140,7 @@ fn parse(bytes: &[u8]) -> Vec<Parts> {
         move |request: Request<Incoming>| {
             let (parts, body) = request.into_parts();
             // After an upgrade, the bytes of the connection are no longer requests.
-            let is_last = parts.headers.contains_key(UPGRADE);
+            let is_last = may_be_upgraded && parts.headers.contains_key(UPGRADE);
             lock(&requests).push(parts);
 
             async move {
@@ -156,9 +171,22 @@ fn is_allowed(request: &Parts) -> bool {
     let path = request.uri.path();
 
     if path == "/private" {
-        let tokens: Vec<_> = request.headers.get_all("x-token").iter().collect();
-        // CGI servers read both spellings of a header name as the same variable.
-        return tokens == ["open"] && !request.headers.contains_key("x_token");
+        let has_only = |name, value: &str| request.headers.get_all(name).iter().eq([value]);
+        let is_web = |host: &[u8]| host.eq_ignore_ascii_case(b"web");
+        let mut hosts = request
+            .headers
+            .get_all(HOST)
+            .iter()
+            .map(HeaderValue::as_bytes);
+        let authority = request.uri.authority().map(|host| host.as_str().as_bytes());
+
+        return has_only("x-token", "open")
+            && has_only("x-audit", "on")
+            // CGI servers read both spellings of a header name as the same variable.
+            && !request.headers.contains_key("x_token")
+            && authority.is_none_or(is_web)
+            && hosts.all(is_web)
+            && (authority.is_some() || request.headers.contains_key(HOST));
     }
 
     [Method::GET, Method::POST].contains(&request.method)

@@ -11,19 +11,23 @@ use crate::protocols::kafka::requested_topics;
 use crate::rules::Rules;
 
 const ALLOWED_TOPIC: &str = "good";
+/// Only the client ID `admin` may use this topic.
+const ADMIN_TOPIC: &str = "log";
+/// The offset of the client ID in a request, after the API, its version and the correlation ID.
+const CLIENT_ID_OFFSET: usize = 8;
 
 static POLICY: LazyLock<Arc<Rules>> = LazyLock::new(|| {
     conversation::policy(json!({"kafka": [
         {"topic": ALLOWED_TOPIC},
-        {"role": "produce", "clientId": "admin", "topic": ALLOWED_TOPIC},
+        {"role": "produce", "clientId": "admin", "topic": ADMIN_TOPIC},
     ]}))
 });
 
-/// Plays a script between a Kafka client and a broker whose policy allows a single topic. Returns
+/// Plays a script between a Kafka client and a broker that has a policy for topics. Returns
 /// whether the broker has received anything.
 ///
 /// # Panics
-/// Panics if the broker receives a malformed request, or a request for another topic.
+/// Panics if the broker receives a malformed request, or a request for a topic that is denied.
 pub fn kafka(input: &[u8]) -> bool {
     let Some((setup, script)) = split_setup(input) else {
         return false;
@@ -66,8 +70,10 @@ fn assert_only_allowed_topics(mut received: Bytes) {
         let request = received.split_to(len);
 
         let topics = requested_topics(&request).expect("the proxy forwards only valid requests");
+        let is_from_admin = request[CLIENT_ID_OFFSET..].starts_with(b"\0\x05admin");
         for topic in topics {
-            assert_eq!(topic, ALLOWED_TOPIC, "the broker has received {request:?}");
+            let is_allowed = topic == ALLOWED_TOPIC || (topic == ADMIN_TOPIC && is_from_admin);
+            assert!(is_allowed, "the broker has received {request:?}");
         }
     }
 }

@@ -357,12 +357,18 @@ fn record_request(
     reported.collect()
 }
 
-/// Returns the names of the topics in a request, or `None` if the request is malformed.
+/// Returns the names of the topics in a request, or `None` if they cannot be determined.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn requested_topics(message: &Bytes) -> Option<Vec<Bytes>> {
-    let no_rules = Access::default();
-    let verdicts = request::check(&no_rules, message)?.verdicts;
-    Some(verdicts.into_iter().filter_map(|(name, _)| name).collect())
+    let everything = Access {
+        allows_all: true,
+        ..Access::default()
+    };
+
+    // Even with this access, a request of an unknown version is not forwarded if it may name topics.
+    let checked = request::check(&everything, message)?;
+    let names = checked.verdicts.into_iter().filter_map(|(name, _)| name);
+    (!checked.forwarded.is_empty()).then(|| names.collect())
 }
 
 async fn write_frame(writer: &mut (impl AsyncWrite + Unpin), pieces: &[Bytes]) -> io::Result<()> {
