@@ -302,7 +302,7 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
         let skipped_nodes = wait_for(&client, namespace, Goal::Running, deadline).await?;
         // During a migration, the previous CNI may still be responsible for new pods.
         if !values.migration.enabled {
-            pod_network::verify(&client, namespace, deadline).await?;
+            Box::pin(pod_network::verify(&client, namespace, deadline)).await?;
         }
         print_node_readiness(&skipped_nodes)?;
     }

@@ -104,8 +104,6 @@ pub(super) fn prerequisites(namespace: &str) -> anyhow::Result<Vec<DynamicObject
                 MANAGED_BY_LABEL: MANAGED_BY_CLUSTERCTL,
                 "app.kubernetes.io/part-of": "landbridge",
                 "pod-security.kubernetes.io/enforce": "privileged",
-                "pod-security.kubernetes.io/audit": "privileged",
-                "pod-security.kubernetes.io/warn": "privileged",
             },
         },
     });

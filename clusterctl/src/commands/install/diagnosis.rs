@@ -15,7 +15,7 @@ use landbridge_kvstore_schema::unix_time::unix_seconds;
 use landbridge_output::{Mark, escaped, print_line};
 
 use super::facts::AGENTS;
-use super::rollout::{OWN_PODS, is_component, is_lost, is_on, is_ready};
+use super::rollout::{OWN_PODS, PROXY, is_component, is_lost, is_on, is_ready};
 
 /// How long a step may take before it counts as stalled. The kubelet alone needs up to 15 seconds
 /// to notice a new CNI configuration and to report its node as Ready.
@@ -45,12 +45,12 @@ const ADVICE: [(&[&str], &str); 6] = [
          that the runtime reads (conf_dir in the configuration of containerd)",
     ),
     (
-        &["hostpath type check failed"],
+        &["\"cgroup\" : hostpath type check failed"],
         "the node lacks this directory: set cgroup.hostRoot to where the node mounts cgroup v2",
     ),
     (
         &["read-only file system"],
-        "set cni.binPath and cni.confPath to directories that are writable on the node",
+        "this directory has to be writable on the node; if it is for the CNI, set cni.binPath or cni.confPath",
     ),
     (
         &["not a shared mount", "not a shared or slave mount"],
@@ -71,7 +71,7 @@ pub(super) struct Diagnosis<'a> {
     /// The steps that the wait has reached. Returning to one of them is no progress.
     steps: BTreeSet<String>,
     next_check: Instant,
-    /// The causes that were printed, without their timestamps and counters.
+    /// The causes that were printed, without their timestamps and IDs.
     printed: BTreeSet<String>,
 }
 
@@ -127,9 +127,12 @@ impl<'a> Diagnosis<'a> {
         }
 
         for cause in self.causes(suspects).await {
-            let text = cause.to_string();
-            if self.printed.insert(text.replace(char::is_numeric, "")) {
-                print_line(format_args!("{} {text}", Mark::Warning))?;
+            // Each retry has its own time, and its own ID for the container.
+            let gist = cause
+                .message
+                .replace(|letter: char| letter.is_ascii_hexdigit(), "");
+            if self.printed.insert(format!("{}: {gist}", cause.subject)) {
+                print_line(format_args!("{} {cause}", Mark::Warning))?;
             }
         }
         self.next_check = Instant::now() + CHECK_INTERVAL;
@@ -219,7 +222,10 @@ fn find_causes(suspects: Suspects<'_>, evidence: &Evidence) -> Vec<Cause> {
     let rejections = evidence
         .warnings
         .iter()
-        .rfind(|event| event.reason.as_deref() == Some("FailedCreate"))
+        .rfind(|event| {
+            let controller = event.involved_object.name.as_deref().unwrap_or_default();
+            event.reason.as_deref() == Some("FailedCreate") && controller.starts_with("landbridge-")
+        })
         .and_then(|event| {
             let controller = &event.involved_object;
             Some(Cause {
@@ -278,7 +284,14 @@ fn unready_pods(suspects: Suspects<'_>) -> Vec<&Pod> {
     let mut pods: Vec<&Pod> = suspects
         .pods
         .iter()
-        .filter(|pod| !is_pod_ready(pod) && pod.metadata.deletion_timestamp.is_none())
+        .filter(|pod| {
+            // Nothing waits for a proxy that is draining its connections.
+            if pod.metadata.deletion_timestamp.is_some() {
+                !is_component(pod, PROXY)
+            } else {
+                !is_pod_ready(pod)
+            }
+        })
         .filter(|pod| !is_on_lost_node(pod))
         .collect();
 
@@ -312,6 +325,10 @@ pub(super) fn unready_container(pod: &Pod) -> Option<&ContainerStatus> {
 
 /// Returns the most specific explanation of why a pod is not ready.
 fn pod_message(pod: &Pod, evidence: &Evidence) -> Option<String> {
+    if pod.metadata.deletion_timestamp.is_some() {
+        return Some("is still terminating".to_owned());
+    }
+
     let container = unready_container(pod);
     let state = container.and_then(|container| container.state.as_ref());
     let waiting = state.and_then(|state| state.waiting.as_ref());
@@ -353,7 +370,8 @@ fn pod_message(pod: &Pod, evidence: &Evidence) -> Option<String> {
 /// Returns the next step for a message that has a known reason.
 fn advice(message: &str) -> Option<String> {
     // libcni, which both containerd and CRI-O use, lists the directories that it has searched.
-    if let Some((_, rest)) = message.split_once("failed to find plugin")
+    if let Some((_, rest)) = message.split_once("failed to find plugin \"")
+        && (rest.starts_with("landbridge-cni\"") || rest.starts_with("loopback\""))
         && let Some((_, directories)) = rest.split_once("in path [")
         && let Some(directory) = directories.split([' ', ']']).next()
     {
@@ -392,7 +410,8 @@ mod tests {
     fn pod(component: &str, state: Option<Value>) -> Pod {
         let is_ready = state.is_none();
         let condition = json!({"type": "Ready", "status": if is_ready { "True" } else { "False" }});
-        let container = json!({"name": "main", "ready": is_ready, "state": state});
+        let container =
+            json!({"name": "main", "ready": is_ready, "state": state.unwrap_or_default()});
 
         let pod = json!({
             "metadata": {"name": component, "uid": component, "labels": {NAME_LABEL: component}},
@@ -503,6 +522,22 @@ mod tests {
     }
 
     #[test]
+    fn a_pod_that_does_not_terminate_is_a_cause_unless_it_is_a_proxy() {
+        for (component, expected) in [
+            (
+                APISERVER,
+                &["landbridge-apiserver on a1: is still terminating"][..],
+            ),
+            (PROXY, &[]),
+        ] {
+            let mut pod = pod(component, None);
+            pod.metadata.deletion_timestamp = from_value(json!("2027-01-01T00:00:00Z")).unwrap();
+
+            assert_eq!(explain(&[pod], &Evidence::default()), expected);
+        }
+    }
+
+    #[test]
     fn pods_that_are_rejected_are_explained_by_their_controller() {
         let evidence = Evidence {
             warnings: vec![warning(
@@ -542,7 +577,7 @@ mod tests {
                 "cni.confPath",
             ),
             (
-                "hostPath type check failed: /cgroup is not a directory",
+                "for volume \"cgroup\" : hostPath type check failed: /c is not a directory",
                 "cgroup.hostRoot",
             ),
             ("mkdir /usr/libexec/cni: read-only file system", "writable"),
@@ -554,6 +589,12 @@ mod tests {
             let advice = advice(message).unwrap_or_default();
             assert!(advice.contains(expected), "{message}: {advice}");
         }
-        assert_eq!(advice("0/3 nodes are available"), None);
+        for message in [
+            "0/3 nodes are available",
+            "failed to find plugin \"portmap\" in path [/opt/cni/bin]",
+            "for volume \"bpf\" : hostPath type check failed: /sys/fs/bpf is not a directory",
+        ] {
+            assert_eq!(advice(message), None, "{message}");
+        }
     }
 }

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 /// their configuration files.
 const K3S_ARGUMENTS: &str = "k3s.io/node-args";
 const RKE2_ARGUMENTS: &str = "rke2.io/node-args";
+const FLANNEL_ANNOTATION: &str = "flannel.alpha.coreos.com/backend-type";
 
 /// The defaults of k3s and RKE2 for `--https-listen-port` and `--lb-server-port`.
 const DEFAULT_SERVER_PORT: u16 = 6443;
@@ -33,15 +34,22 @@ pub(super) enum Distribution {
     Other,
 }
 
-/// The arguments of each node of a k3s or RKE2 cluster.
+/// The arguments of the nodes of a k3s or RKE2 cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Arguments(Vec<NodeArguments>);
+pub(super) struct Arguments {
+    /// The servers also configure the agents. There are none if the servers are not nodes.
+    servers: Vec<NodeArguments>,
+    agents: Vec<NodeArguments>,
+    /// Whether Flannel has annotated a node. The annotations stay when Flannel is turned off.
+    has_flannel_annotation: bool,
+}
 
-/// The role of a node, followed by its flags. `--flag=value` is published as two elements.
+/// The arguments of one node. `--flag=value` is published as two elements.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct NodeArguments(Vec<String>);
 
 impl Distribution {
+    /// Recognizes the distribution. A node can say anything about itself, so no single worker decides.
     pub(super) fn detect(nodes: &[Node]) -> Self {
         let is_talos = |node: &Node| {
             let info = node
@@ -62,9 +70,9 @@ impl Distribution {
             Self::Rke2(arguments)
         } else if let Some(arguments) = Arguments::read(nodes, K3S_ARGUMENTS) {
             Self::K3s(arguments)
-        } else if nodes.iter().any(is_talos) {
+        } else if all_are(nodes, is_talos) {
             Self::Talos
-        } else if nodes.iter().any(is_kind) {
+        } else if all_are(nodes, is_kind) {
             Self::Kind
         } else {
             Self::Other
@@ -104,7 +112,7 @@ impl Distribution {
         let Self::K3s(arguments) = self else {
             return Vec::new();
         };
-        let Some(server) = arguments.servers().next() else {
+        let Some(server) = arguments.servers.first() else {
             return Vec::new();
         };
 
@@ -129,21 +137,21 @@ impl Distribution {
 
         // k3s keeps `--https-listen-port` for itself, and RKE2 keeps `--lb-server-port`. The
         // Kubernetes API then has the neighbouring port.
-        let port_of = |node: &NodeArguments| {
-            let server_port = node.port("--https-listen-port", DEFAULT_SERVER_PORT)?;
-            let balancer_port = node.port("--lb-server-port", DEFAULT_LOAD_BALANCER_PORT)?;
-            let runs_api_server = node.is_server() && !node.is_set("--disable-apiserver");
-
-            match (self, runs_api_server) {
-                (Self::K3s(_), true) => server_port.checked_add(1),
-                (Self::K3s(_), false) if node.is_server() => None,
-                (Self::K3s(_), false) => Some(balancer_port),
-                (_, true) => Some(server_port),
-                (_, false) => balancer_port.checked_sub(1),
-            }
+        let is_k3s = matches!(self, Self::K3s(_));
+        let server_port = |server: &NodeArguments| {
+            let port = server.port("--https-listen-port", DEFAULT_SERVER_PORT)?;
+            port.checked_add(is_k3s.into())
+                .filter(|_| !server.is_set("--disable-apiserver"))
         };
-        let mut ports: BTreeSet<Option<u16>> = arguments.0.iter().map(port_of).collect();
-        if arguments.0.iter().all(NodeArguments::is_server) {
+        let agent_port = |agent: &NodeArguments| {
+            let port = agent.port("--lb-server-port", DEFAULT_LOAD_BALANCER_PORT)?;
+            port.checked_sub((!is_k3s).into())
+                .filter(|_| !agent.is_set("--disable-apiserver-lb"))
+        };
+
+        let mut ports: BTreeSet<Option<u16>> = arguments.servers.iter().map(server_port).collect();
+        ports.extend(arguments.agents.iter().map(agent_port));
+        if arguments.agents.is_empty() {
             ports.insert(Some(default_agent_port));
         }
         let port = ports.pop_first()?.filter(|_| ports.is_empty())?;
@@ -174,34 +182,60 @@ pub(super) fn kube_prism(kubeconfig: &str) -> Option<SocketAddr> {
         .then_some(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port))
 }
 
-impl Arguments {
-    /// Reads the arguments from a node annotation. Returns `None` if no node has it.
-    fn read(nodes: &[Node], annotation: &str) -> Option<Self> {
-        let arguments: Vec<NodeArguments> = nodes
-            .iter()
-            .filter_map(|node| serde_json::from_str(node.annotations().get(annotation)?).ok())
-            .map(NodeArguments)
-            .collect();
-        (!arguments.is_empty()).then_some(Self(arguments))
-    }
+fn all_are(nodes: &[Node], has_trait: impl Fn(&Node) -> bool) -> bool {
+    !nodes.is_empty() && nodes.iter().all(has_trait)
+}
 
-    /// Returns the arguments of the servers, which also configure the agents.
-    fn servers(&self) -> impl Iterator<Item = &NodeArguments> {
-        self.0.iter().filter(|node| node.is_server())
+/// Whether a node has a label of the control plane, which a kubelet cannot give itself.
+fn is_server(node: &Node) -> bool {
+    ["control-plane", "etcd"].iter().any(|role| {
+        node.labels()
+            .contains_key(&format!("node-role.kubernetes.io/{role}"))
+    })
+}
+
+impl Arguments {
+    /// Reads the arguments from a node annotation. Returns `None` unless all servers have it, or all
+    /// nodes if none is a server.
+    fn read(nodes: &[Node], annotation: &str) -> Option<Self> {
+        let arguments_of = |node: &Node| {
+            let text = node.annotations().get(annotation)?;
+            serde_json::from_str(text).ok().map(NodeArguments)
+        };
+
+        let servers = nodes.iter().filter(|node| is_server(node));
+        let servers: Vec<NodeArguments> = servers.map(arguments_of).collect::<Option<_>>()?;
+        if servers.is_empty() && !all_are(nodes, |node| arguments_of(node).is_some()) {
+            return None;
+        }
+
+        let agents = nodes.iter().filter(|node| !is_server(node));
+        Some(Self {
+            servers,
+            agents: agents.filter_map(arguments_of).collect(),
+            has_flannel_annotation: nodes
+                .iter()
+                .any(|node| node.annotations().contains_key(FLANNEL_ANNOTATION)),
+        })
     }
 
     /// Whether a server lacks the flag that turns a built-in component off.
     pub(super) fn lacks(&self, flag: &str) -> bool {
-        self.servers().any(|server| !server.is_set(flag))
+        self.servers.iter().any(|server| !server.is_set(flag))
     }
 
     pub(super) fn runs_flannel(&self) -> bool {
-        self.servers()
+        if self.servers.is_empty() {
+            return self.has_flannel_annotation;
+        }
+
+        self.servers
+            .iter()
             .any(|server| server.values("--flannel-backend").last() != Some("none"))
     }
 
     fn data_dir(&self) -> &str {
-        let configured = self.servers().find_map(|server| {
+        let configured = self.servers.iter().find_map(|server| {
             let values = server.values("--data-dir").chain(server.values("-d"));
             values.last()
         });
@@ -210,10 +244,6 @@ impl Arguments {
 }
 
 impl NodeArguments {
-    fn is_server(&self) -> bool {
-        self.0.first().is_some_and(|role| role == "server")
-    }
-
     /// Returns what follows each occurrence of a flag. The last occurrence takes precedence.
     fn values(&self, flag: &str) -> impl Iterator<Item = &str> {
         let positions = (0..self.0.len()).filter(move |position| self.0[*position] == flag);
@@ -246,18 +276,32 @@ impl NodeArguments {
 pub(super) mod tests {
     use super::*;
 
-    /// Returns a cluster whose nodes have these arguments, which are separated by spaces.
+    /// Returns a node with these arguments, which are separated by spaces.
+    fn node_with_arguments(name: &str, arguments: &str) -> Node {
+        let mut node = Node::default();
+        let words: Vec<&str> = arguments.split(' ').collect();
+        node.annotations_mut()
+            .insert(format!("{name}.io/node-args"), json!(words).to_string());
+
+        if words[0] == "server" {
+            node.labels_mut().insert(
+                "node-role.kubernetes.io/control-plane".to_owned(),
+                "true".to_owned(),
+            );
+        }
+        node
+    }
+
     pub(crate) fn cluster(name: &str, arguments: &[&str]) -> Distribution {
-        let node = |arguments: &&str| {
-            let arguments = json!(arguments.split(' ').collect::<Vec<_>>()).to_string();
-            let annotations = json!({format!("{name}.io/node-args"): arguments});
-            serde_json::from_value(json!({"metadata": {"annotations": annotations}})).unwrap()
-        };
-        Distribution::detect(&arguments.iter().map(node).collect::<Vec<Node>>())
+        let nodes: Vec<Node> = arguments
+            .iter()
+            .map(|arguments| node_with_arguments(name, arguments))
+            .collect();
+        Distribution::detect(&nodes)
     }
 
     #[test]
-    fn a_distribution_is_recognized_by_its_nodes() {
+    fn a_distribution_is_recognized_by_its_nodes_but_not_by_a_single_worker() {
         for (node, expected) in [
             (
                 json!({"status": {"nodeInfo": {"osImage": "Talos (v1.12.6)"}}}),
@@ -289,10 +333,38 @@ pub(super) mod tests {
             ),
         ] {
             let nodes = [
-                Node::default(),
                 serde_json::from_value(node.clone()).unwrap(),
+                Node::default(),
             ];
-            assert_eq!(Distribution::detect(&nodes).name(), expected, "{node}");
+
+            assert_eq!(Distribution::detect(&nodes[..1]).name(), expected, "{node}");
+            assert_eq!(Distribution::detect(&nodes), Distribution::Other, "{node}");
+        }
+    }
+
+    #[test]
+    fn a_worker_cannot_pose_as_a_server() {
+        let mut worker =
+            node_with_arguments("k3s", "server --cluster-cidr 10.9.0.0/16 --data-dir /etc");
+        worker.labels_mut().clear();
+
+        let k3s = Distribution::detect(&[worker, node_with_arguments("k3s", "server")]);
+        assert_eq!(k3s.pod_cidrs(None), [K3S_IPV4_POD_CIDR]);
+        assert_eq!(
+            k3s.node_values()["cni"]["binPath"],
+            "/var/lib/rancher/k3s/data/cni"
+        );
+    }
+
+    #[test]
+    fn the_annotation_of_flannel_counts_only_if_the_servers_are_not_nodes() {
+        for (arguments, expected) in [("agent", true), ("server --flannel-backend none", false)] {
+            let mut node = node_with_arguments("k3s", arguments);
+            node.annotations_mut()
+                .insert(FLANNEL_ANNOTATION.to_owned(), "host-gw".to_owned());
+
+            let arguments = Arguments::read(&[node], K3S_ARGUMENTS).unwrap();
+            assert_eq!(arguments.runs_flannel(), expected, "{arguments:?}");
         }
     }
 
@@ -312,6 +384,7 @@ pub(super) mod tests {
                 Some("127.0.0.1:7001"),
             ),
             ("k3s", &["server", "server --disable-apiserver"], None),
+            ("k3s", &["server", "agent --disable-apiserver-lb"], None),
             ("k3s", &["server --https-listen-port 65535", "agent"], None),
             ("rke2", &["server", "agent"], Some("127.0.0.1:6443")),
             ("rke2", &["server", "agent --lb-server-port 7001"], None),

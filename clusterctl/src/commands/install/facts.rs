@@ -200,7 +200,10 @@ impl Facts {
         if MANAGED_DOMAINS.iter().any(|domain| host.ends_with(domain)) {
             values["k8sServiceHost"] = host.clone().into();
             values["k8sServicePort"] = (*port).into();
-        } else if let Some(address) = self.local_api_server {
+        } else if let Some(address) = self.local_api_server
+            // `hostIP` is preferred, because it also keeps the apiservers on the control plane nodes.
+            && !self.has_local_api_servers()
+        {
             values["k8sServiceHost"] = address.ip().to_string().into();
             values["k8sServicePort"] = address.port().into();
         } else if let Some((address, port)) = self.api_servers.first() {
@@ -626,6 +629,26 @@ mod tests {
             chosen(&facts),
             "1 at ab12.gr7.eu-west-3.eks.amazonaws.com:443"
         );
+    }
+
+    #[test]
+    fn the_loopback_address_is_used_unless_the_control_plane_has_three_nodes() {
+        let labels = json!({"node-role.kubernetes.io/control-plane": ""});
+
+        for (count, expected) in [(1, "127.0.0.1"), (3, HOST_IP)] {
+            let addresses = (1..=count).map(|number| format!("192.0.2.{number}"));
+            let facts = Facts {
+                nodes: addresses
+                    .clone()
+                    .map(|address| node(&address, &address, &labels))
+                    .collect(),
+                api_servers: addresses.map(|address| (address, 6443)).collect(),
+                local_api_server: "127.0.0.1:7445".parse().ok(),
+                ..Facts::default()
+            };
+
+            assert_eq!(facts.values()["k8sServiceHost"], expected);
+        }
     }
 
     #[test]

@@ -539,7 +539,7 @@ impl Cluster {
                 ignore_problems: false,
                 timeout: FINISH_TIMEOUT.into(),
             };
-            deploy(target, &settings, Mode::Upgrade).await?;
+            Box::pin(deploy(target, &settings, Mode::Upgrade)).await?;
             print_line(format_args!(
                 "{} the migration is finished, and all policies are enforced",
                 Mark::Good

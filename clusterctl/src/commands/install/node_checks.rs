@@ -206,7 +206,7 @@ async fn collect_problems(
     }
 
     if !node_by_pod.is_empty() {
-        let problem = "the pod for the checks did not finish in time: resolve the warnings above, or raise --timeout";
+        let problem = "the pod for the checks did not finish in time: resolve any warnings above, or raise --timeout";
         nodes_by_problem.insert(problem.to_owned(), node_by_pod.into_values().collect());
     }
     Ok(nodes_by_problem)

@@ -24,7 +24,7 @@ use crate::client::short_lived_pods::ConnectivityPod;
 /// Runs a short-lived pod on one of the nodes that have an agent.
 ///
 /// # Errors
-/// If the pod has not started by `deadline`, or a request to the Kubernetes API fails.
+/// If the pod has no IP address by `deadline`, or a request to the Kubernetes API fails.
 pub(super) async fn verify(
     client: &Client,
     namespace: &str,
@@ -38,18 +38,11 @@ pub(super) async fn verify(
     let pods = Api::<Pod>::namespaced(client.clone(), namespace);
     let pod = match pods.create(&PostParams::default(), &pod).await {
         Ok(pod) => pod,
-        Err(error) => {
-            let error = api_error(error).to_string();
-            return print_line(format_args!(
-                "{} cannot verify that pods get a network: {}",
-                Mark::Warning,
-                escaped(&error)
-            ));
-        }
+        Err(error) => return warn_unverified(&api_error(error).to_string()),
     };
 
     let mut diagnosis = Diagnosis::new(client, namespace);
-    let result = wait_until_ended(&pods, &pod.name_any(), &mut diagnosis, deadline).await;
+    let result = wait_for_network(&pods, &pod.name_any(), &mut diagnosis, deadline).await;
     delete_pods(client, namespace).await?;
     result
 }
@@ -78,7 +71,8 @@ async fn test_pod(client: &Client, namespace: &str) -> anyhow::Result<Option<Pod
     Ok(manifest.map(serde_json::from_value).transpose()?)
 }
 
-async fn wait_until_ended(
+/// Waits until the pod has an IP address, or can no longer get one.
+async fn wait_for_network(
     pods: &Api<Pod>,
     name: &str,
     diagnosis: &mut Diagnosis<'_>,
@@ -86,15 +80,15 @@ async fn wait_until_ended(
 ) -> anyhow::Result<()> {
     const STEP: &str = "a new pod gets a network";
 
-    // The pod disappears if its node is deleted.
     while let Some(pod) = pods.get_opt(name).await.map_err(api_error)? {
-        // A pod fails without having started if its node is full, which is no fault of the network.
-        let phase = pod
-            .status
-            .as_ref()
-            .and_then(|status| status.phase.as_deref());
-        if matches!(phase, Some("Succeeded" | "Failed")) {
-            break;
+        let status = pod.status.clone().unwrap_or_default();
+        let phase = status.phase.as_deref();
+        if status.pod_ip.is_some() || phase == Some("Succeeded") {
+            return Ok(());
+        }
+        // The pod has not started, for example because its node is full.
+        if phase == Some("Failed") {
+            return warn_unverified(&status.message.unwrap_or_default());
         }
 
         let suspects = Suspects {
@@ -107,5 +101,13 @@ async fn wait_until_ended(
         diagnosis.explain_if_stalled(STEP, suspects).await?;
         sleep(POLL_INTERVAL).await;
     }
-    Ok(())
+    warn_unverified("the pod for this check was deleted")
+}
+
+fn warn_unverified(reason: &str) -> anyhow::Result<()> {
+    print_line(format_args!(
+        "{} cannot verify that pods get a network: {}",
+        Mark::Warning,
+        escaped(reason)
+    ))
 }

@@ -82,6 +82,9 @@ impl Distribution {
             Self::Talos => return,
         };
 
+        if is_first {
+            node["metadata"]["labels"] = json!({"node-role.kubernetes.io/control-plane": "true"});
+        }
         let annotation = format!("{}.io/node-args", self.name());
         node["metadata"]["annotations"] = json!({annotation: arguments.to_string()});
     }
