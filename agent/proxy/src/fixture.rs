@@ -1,4 +1,5 @@
 //! A proxy whose network is a table of servers in memory, for tests and fuzz targets.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 pub(crate) mod gateway;
 

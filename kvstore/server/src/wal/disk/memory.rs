@@ -4,6 +4,7 @@
 //! write ─► written ── sync ─► durable        name: pending ── sync of its directory ─► durable
 //!             └─ crash ─► a seed decides for each sector whether the written or the durable content is left
 //! ```
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
