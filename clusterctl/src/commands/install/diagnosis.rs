@@ -352,15 +352,20 @@ fn pod_message(pod: &Pod, evidence: &Evidence) -> Option<String> {
         .flatten()
         .find(|condition| condition.status == "False");
 
+    // The warnings about a running pod describe obstacles that it has overcome.
+    let is_running = state.is_some_and(|state| state.running.is_some());
+    let current_warning = if is_running {
+        None
+    } else {
+        warning.and_then(|event| event.message.clone())
+    };
+
     let explanations = [
         last_words.map(str::to_owned),
         evidence.log_lines.get(&pod.name_any()).cloned(),
         waiting.and_then(|waiting| waiting.message.clone()),
         exit_code,
-        // The warnings about a running pod describe obstacles that it has overcome.
-        warning
-            .filter(|_| state.is_none_or(|state| state.running.is_none()))
-            .and_then(|event| event.message.clone()),
+        current_warning,
         waiting.and_then(|waiting| waiting.reason.clone()),
         failed_condition.and_then(|condition| condition.message.clone()),
     ];

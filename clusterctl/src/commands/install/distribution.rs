@@ -139,14 +139,18 @@ impl Distribution {
         // Kubernetes API then has the neighbouring port.
         let is_k3s = matches!(self, Self::K3s(_));
         let server_port = |server: &NodeArguments| {
+            if server.is_set("--disable-apiserver") {
+                return None;
+            }
             let port = server.port("--https-listen-port", DEFAULT_SERVER_PORT)?;
             port.checked_add(is_k3s.into())
-                .filter(|_| !server.is_set("--disable-apiserver"))
         };
         let agent_port = |agent: &NodeArguments| {
+            if agent.is_set("--disable-apiserver-lb") {
+                return None;
+            }
             let port = agent.port("--lb-server-port", DEFAULT_LOAD_BALANCER_PORT)?;
             port.checked_sub((!is_k3s).into())
-                .filter(|_| !agent.is_set("--disable-apiserver-lb"))
         };
 
         let mut ports: BTreeSet<Option<u16>> = arguments.servers.iter().map(server_port).collect();
@@ -154,7 +158,10 @@ impl Distribution {
         if arguments.agents.is_empty() {
             ports.insert(Some(default_agent_port));
         }
-        let port = ports.pop_first()?.filter(|_| ports.is_empty())?;
+        if ports.len() > 1 {
+            return None;
+        }
+        let port = ports.pop_first().flatten()?;
 
         // The loopback address has the cluster's primary IP family.
         let is_ipv6 = pod_cidrs.first().is_some_and(|cidr| cidr.contains(':'));
