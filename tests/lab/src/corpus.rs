@@ -20,7 +20,7 @@ thread_local! {
 /// # Panics
 /// Panics if the corpus has no accepted input, if an input has another result than its name says,
 /// or if the harness panics. As under libFuzzer, a panic that the harness catches counts, too, such
-/// as that of a Tokio task on this thread.
+/// as a panic in a Tokio task on this thread.
 pub fn replay_corpus(target: &str, harness: fn(&[u8]) -> bool) {
     count_panics();
 

@@ -58,7 +58,7 @@ pub enum PodNetwork {
     RoutedReference,
     /// Nodes stay `NotReady` until something installs a CNI plugin.
     None,
-    /// Likewise, in a cluster that imitates a distribution.
+    /// A cluster that imitates a distribution, and has no CNI plugin for pods yet.
     NoneOn(Distribution),
 }
 

@@ -154,7 +154,7 @@ fn parse(bytes: &[u8], may_be_upgraded: bool) -> Vec<Parts> {
     });
 
     conversation::runtime().block_on(async {
-        // The buffer also takes all responses, which nobody reads.
+        // The buffer is unbounded, so that unread responses never block the server.
         let (mut proxy_end, server_end) = duplex(usize::MAX);
         let _ = proxy_end.write_all(bytes).await;
 

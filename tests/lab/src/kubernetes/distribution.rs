@@ -1,7 +1,7 @@
-//! Imitates what sets a Kubernetes distribution apart for a CNI. The programs are always those of
+//! Imitates what sets a Kubernetes distribution apart for a CNI. The lab always runs the programs of
 //! upstream Kubernetes. `docs/distributions.md` lists the traits and their sources.
 //!
-//! This module has the traits that the Kubernetes API shows. Those of a node are in `node/*.sh`.
+//! This module has the traits that the Kubernetes API shows. The traits of a node are in `node/*.sh`.
 
 use serde_json::{Value, json};
 
