@@ -14,7 +14,7 @@ use landbridge_apiserver::store::data_dir::cluster_of;
 use landbridge_apiserver::store::revocation;
 use landbridge_apiserver::store::{DEFAULT_DATA_DIR, client_files};
 use landbridge_daemon::chart::translate_flags;
-use landbridge_daemon::{LogArgs, shutdown_signal};
+use landbridge_daemon::{LogArgs, name_service, shutdown_signal};
 use landbridge_kvstore_client::{ClientOptions, KvClient};
 use landbridge_kvstore_schema::ClusterName;
 use landbridge_kvstore_server::raise_open_files;
@@ -130,6 +130,8 @@ struct CheckArgs {
 }
 
 fn main() -> ExitCode {
+    name_service::use_built_in_sources();
+
     let arguments = Arguments::parse();
     let outcome = arguments.log.init().and_then(|()| match arguments.command {
         Command::Serve(args) => serve(*args),

@@ -17,6 +17,7 @@ use std::{env, fmt};
 use anyhow::Context as _;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::CompleteEnv;
+use landbridge_daemon::name_service;
 use landbridge_output::{OutputArgs, print_error};
 
 use crate::commands::{
@@ -139,6 +140,8 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 }
 
 fn main() -> ExitCode {
+    name_service::use_built_in_sources();
+
     // If a shell invoked this program for tab completion, print the candidates and exit.
     CompleteEnv::with_factory(Args::command).complete();
     let outcome = completion::answer_kubectl(&mut Args::command()).and_then(|is_completion| {

@@ -24,6 +24,7 @@ mod local_clients;
 mod log;
 pub mod metrics;
 pub mod mutual_tls;
+pub mod name_service;
 mod prepared_tasks;
 mod readiness;
 mod shutdown;

@@ -26,6 +26,7 @@ mod kernels;
 mod launcher;
 mod layer7;
 mod monitoring;
+mod name_service;
 mod outages;
 mod proxies;
 mod release;

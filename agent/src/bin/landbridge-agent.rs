@@ -12,12 +12,14 @@ use landbridge_agent::config::{Args, Config};
 use landbridge_agent::flows::monitor::MonitorArgs;
 use landbridge_agent::preflight;
 use landbridge_daemon::chart::translate_flags;
-use landbridge_daemon::shutdown_signal;
+use landbridge_daemon::{name_service, shutdown_signal};
 use tracing::{error, info};
 
 /// Runs a command, the `--check` preflight, or otherwise the agent itself.
 #[tokio::main]
 async fn main() -> ExitCode {
+    name_service::use_built_in_sources();
+
     // The commands are not clap subcommands, because the agent's required flags do not apply to
     // them.
     let command = env::args_os().nth(1).unwrap_or_default();

@@ -19,7 +19,7 @@ use std::pin::pin;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, anyhow};
-use landbridge_daemon::{chain, shutdown_signal};
+use landbridge_daemon::{chain, name_service, shutdown_signal};
 use landbridge_kvstore_server::backup::{BackupFile, import_etcd};
 use landbridge_kvstore_server::{Server, raise_open_files};
 use tracing::{error, info, warn};
@@ -36,6 +36,8 @@ const INVALID_FLAGS: u8 = 2;
 
 /// Runs the `snapshot` subcommand, prints the help or the version, or starts the store server.
 fn main() -> ExitCode {
+    name_service::use_built_in_sources();
+
     let mut arguments = env::args().skip(1).peekable();
     if arguments
         .next_if(|word| word == snapshot::COMMAND)
