@@ -27,6 +27,7 @@ jobs:
           - soak gateway
           - soak upgrade
           - soak etcd
+          - release && cargo xtask soak release target/releases/landbridge-*
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:

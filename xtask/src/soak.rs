@@ -19,7 +19,7 @@ pub(crate) struct Args {
     /// Duration of the random scenarios
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), required_unless_present = "rest")]
     minutes: Option<u32>,
-    /// `matrix`, `upgrade`, `kubernetes`, `mcs`, `gateway`, `cilium` or `etcd` with its options, or more options of the scenarios, such as --seed 7
+    /// `matrix`, `upgrade`, `kubernetes`, `mcs`, `gateway`, `cilium`, `release` or `etcd` with its options, or more options of the scenarios, such as --seed 7
     #[arg(
         value_name = "ARGS",
         trailing_var_arg = true,
@@ -51,6 +51,9 @@ Examples:
   # Connect to a real Cilium cluster, and replace Cilium at the end
   cargo xtask soak cilium
 
+  # Install, connect and drill two clusters with the files of a release
+  cargo xtask soak release target/releases/landbridge-0.1.0
+
   # Run etcd's own tests of leases against the store
   cargo xtask soak etcd --focus Lease";
 
@@ -67,19 +70,20 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
         return upgrade::run();
     }
 
-    let extras: &[Extra] = match args.rest.first().and_then(|first| first.to_str()) {
+    let suite = args.rest.first().and_then(|first| first.to_str());
+    let extras: &[Extra] = match suite {
         Some("kubernetes") => &setup::KUBERNETES_TESTS,
         Some("mcs") => &[Extra::Kubernetes, Extra::Programs(&setup::MCS_TESTS)],
         Some("gateway") => &[Extra::Kubernetes, Extra::Programs(&setup::GATEWAY_TESTS)],
         Some("cilium") => &setup::CILIUM_CLUSTER,
+        Some("release") => &[Extra::Kubernetes],
         _ => &[],
     };
-    let is_matrix = args.rest.first().is_some_and(|first| first == "matrix");
-    let is_named_suite = is_matrix || !extras.is_empty();
+    let is_named_suite = suite == Some("matrix") || !extras.is_empty();
     if is_named_suite {
         setup::install(extras)?;
         cargo::build_programs(&[&cargo::PROGRAMS[..], &["landbridge-soak"]].concat())?;
-        let needs_image = !is_matrix && extras != setup::KUBERNETES_TESTS;
+        let needs_image = matches!(suite, Some("mcs" | "gateway" | "cilium"));
         if needs_image {
             images::write_debug()?;
         }

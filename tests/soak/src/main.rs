@@ -11,6 +11,7 @@ mod lab_churn;
 mod matrix;
 mod mcs;
 mod random_seeds;
+mod release;
 mod resources;
 mod upgrade;
 
@@ -48,6 +49,7 @@ enum Command {
     Gateway(gateway::Args),
     Cilium(cilium::Args),
     Upgrade(upgrade::Args),
+    Release(release::Args),
 }
 
 /// A scenario uses this random generator for all choices, and cleans up after itself.
@@ -74,6 +76,7 @@ fn main() -> ExitCode {
         Some(Command::Gateway(args)) => gateway::run(args),
         Some(Command::Cilium(args)) => cilium::run(args),
         Some(Command::Upgrade(args)) => upgrade::run(args),
+        Some(Command::Release(args)) => release::run(args),
         None => run(&args),
     };
     match outcome {

@@ -23,7 +23,16 @@ pub struct TwoClusters {
     pub a: Kubernetes,
     pub b: Kubernetes,
     pub lab: Lab,
-    programs: Programs,
+    /// What the operator installs. It is the current build, unless a scenario replaces it.
+    pub artifacts: Artifacts,
+}
+
+/// The files that an operator needs to install Landbridge.
+#[derive(Debug)]
+pub struct Artifacts {
+    pub clusterctl: PathBuf,
+    /// The container image, as an OCI archive.
+    pub image: PathBuf,
 }
 
 impl TwoClusters {
@@ -61,7 +70,10 @@ impl TwoClusters {
             a,
             b,
             lab,
-            programs,
+            artifacts: Artifacts {
+                clusterctl: programs.clusterctl(),
+                image: programs.folder().join("../images/landbridge.tar"),
+            },
         };
         fs::write(
             this.file("clusterctl.yaml"),
@@ -107,10 +119,12 @@ impl TwoClusters {
 
     /// Runs `clusterctl`, prints its output, and checks its exit code and a part of its output.
     pub fn clusterctl(&self, words: &str, code: i32, text: &str) -> Result<String> {
-        let mut command = self.command(&self.programs.clusterctl())?;
+        let mut command = self.command(&self.artifacts.clusterctl)?;
         let output = command
             .args(words.split(' '))
             .env("CLUSTERCTL_CONFIG", self.file("clusterctl.yaml"))
+            // Users may have no other program, such as a compiler, kubectl or Helm.
+            .env("PATH", "/nonexistent")
             .output()?;
         let found = String::from_utf8([output.stdout, output.stderr].concat())?;
         eprintln!("$ clusterctl {words}\n{found}");
@@ -122,12 +136,18 @@ impl TwoClusters {
         Ok(found)
     }
 
-    /// Installs Landbridge with the image of `cargo xtask images`.
+    /// Installs Landbridge without the pods of the proxy, which saves CPU time.
     pub fn install(&self, cluster: &Kubernetes, flags: &str) -> Result<()> {
-        cluster.import_images(&self.programs.folder().join("../images/landbridge.tar"))?;
-        let (name, cgroup) = (cluster.cluster(), Kubernetes::cgroup_root());
-        let values =
-            format!("cni.confPath=/opt/cni/net.d,cgroup.hostRoot={cgroup},proxy.enabled=false");
+        self.install_with_proxy(cluster, &format!("{flags} --set proxy.enabled=false"))
+    }
+
+    /// Loads the image on all nodes, and runs `clusterctl install` with additional flags.
+    pub fn install_with_proxy(&self, cluster: &Kubernetes, flags: &str) -> Result<()> {
+        cluster.import_images(&self.artifacts.image)?;
+
+        let name = cluster.cluster();
+        let cgroup = Kubernetes::cgroup_root();
+        let values = format!("cni.confPath=/opt/cni/net.d,cgroup.hostRoot={cgroup}");
         self.clusterctl(
             &format!("install --context {name} --wait {flags} --set {values}"),
             0,
