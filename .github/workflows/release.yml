@@ -56,7 +56,7 @@ jobs:
           cargo build --locked --release --package clusterctl --target "$TARGET"
           mkdir files content
           cp "target/$TARGET/release/clusterctl" LICENSE content
-          tar -czf "files/clusterctl_${GITHUB_REF_NAME#v}_darwin_$ARCHITECTURE.tar.gz" -C content clusterctl LICENSE
+          tar -cf "files/clusterctl_${GITHUB_REF_NAME#v}_darwin_$ARCHITECTURE.tar" -C content clusterctl LICENSE
       - uses: actions/upload-artifact@v4
         with:
           name: macos-${{ matrix.architecture }}
@@ -109,6 +109,12 @@ jobs:
         run: |
           mkdir files
           find downloads -type f -exec mv --target-directory files {} +
+
+          # The Linux job has collected the licences for all platforms.
+          for archive in files/clusterctl_*_darwin_*.tar; do
+            tar --append --file "$archive" --directory files THIRD-PARTY-LICENSES.txt
+            gzip --no-name "$archive"
+          done
           (cd files && sha256sum clusterctl_*_darwin_*.tar.gz > SHA256SUMS.darwin)
 
           awk -v heading="## ${GITHUB_REF_NAME#v}" '/^## /{is_wanted = ($0 == heading); next} is_wanted' CHANGELOG.md > notes.md

@@ -178,7 +178,7 @@ mod full {
         let components = sbom["components"].as_array().unwrap();
         let is_listed = |name: &str| components.iter().any(|component| component["name"] == name);
 
-        for name in ["rustls", "aya-ebpf", "react", "glibc"] {
+        for name in ["rustls", "aya-ebpf", "react", "glibc", "core-foundation"] {
             assert!(is_listed(name), "{name}");
         }
         for name in ["proptest", "serde_derive", "typescript", "landbridge-api"] {

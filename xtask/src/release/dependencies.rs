@@ -25,6 +25,8 @@ use crate::{
 
 /// The npm package that bundles the service map, and is not part of the bundle.
 const BUNDLER: &str = "esbuild";
+/// The targets for which the release workflow builds `clusterctl` on macOS.
+const MACOS_TARGETS: [&str; 2] = ["aarch64-apple-darwin", "x86_64-apple-darwin"];
 /// The licence of glibc, where Debian keeps it.
 const LGPL_TEXT: &str = "/usr/share/common-licenses/LGPL-2.1";
 
@@ -48,15 +50,16 @@ impl Dependency {
 }
 
 pub(super) fn collect(platforms: &[Binaries]) -> anyhow::Result<BTreeSet<Dependency>> {
+    let manifest = workspace::root().join("Cargo.toml");
+
     let mut dependencies = BTreeSet::new();
     for binaries in platforms {
         let target = binaries.architecture.rust_target();
-        dependencies.extend(crates(
-            &workspace::root().join("Cargo.toml"),
-            &programs::PACKAGES,
-            &target,
-        )?);
+        dependencies.extend(crates(&manifest, &programs::PACKAGES, &target)?);
         dependencies.extend(standard_libraries(binaries.architecture)?);
+    }
+    for target in MACOS_TARGETS {
+        dependencies.extend(crates(&manifest, &["clusterctl"], target)?);
     }
 
     let bpf_manifest = workspace::bpf_programs_manifest();
