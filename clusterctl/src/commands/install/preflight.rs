@@ -16,6 +16,10 @@ use super::values::{IpamMode, Values};
 /// The oldest supported Kubernetes version, the first to bind service account tokens to nodes.
 const OLDEST_KUBERNETES: (u32, u32) = (1, 30);
 
+/// The taint that Cilium recommends for new nodes. Cilium's operator removes it once the node has a
+/// Cilium agent.
+const CILIUM_STARTUP_TAINT: &str = "node.cilium.io/agent-not-ready";
+
 /// A CNI or service proxy that does the same work as Landbridge.
 struct OtherNetwork {
     daemon_set: &'static str,
@@ -255,6 +259,7 @@ pub(super) fn problems(facts: &Facts, values: &Values) -> Vec<String> {
 
     problems.extend(daemon_set_problems(facts, values));
     problems.extend(distribution_problems(facts, values));
+    problems.extend(startup_taint_problem(facts));
     problems.extend(duplicate_node_ip_problems(facts));
     problems.extend(pod_cidr_problems(facts, values));
     problems
@@ -345,6 +350,24 @@ fn k3s_problems(arguments: &Arguments, values: &Values) -> Vec<&'static str> {
         );
     }
     problems
+}
+
+/// Finds a node that waits for Cilium. The agent tolerates the taint, so the node would become Ready,
+/// but would never run an application.
+fn startup_taint_problem(facts: &Facts) -> Option<String> {
+    let waits_for_cilium = |node: &&Node| {
+        let taints = node.spec.iter().flat_map(|spec| &spec.taints);
+        taints
+            .flatten()
+            .any(|taint| taint.key == CILIUM_STARTUP_TAINT)
+    };
+
+    let node = facts.nodes.iter().find(waits_for_cilium)?;
+    Some(format!(
+        "node {} has the taint {CILIUM_STARTUP_TAINT}, which only Cilium removes: delete it from the settings for new \
+         nodes; then run: kubectl taint nodes --all {CILIUM_STARTUP_TAINT}-",
+        node.name_any()
+    ))
 }
 
 /// Finds nodes that have the same node IP.
@@ -724,6 +747,31 @@ mod tests {
 
             assert_eq!(daemon_set_problems(&facts, &values()).len(), problem_count);
             assert_eq!(removable_namespaces, expected_namespaces);
+        }
+    }
+
+    #[test]
+    fn only_the_startup_taint_of_cilium_is_a_problem() {
+        for (key, effect, is_problem) in [
+            ("node.cilium.io/agent-not-ready", "NoExecute", true),
+            ("node.cilium.io/agent-not-ready", "NoSchedule", true),
+            ("node.kubernetes.io/not-ready", "NoSchedule", false),
+        ] {
+            let node = json!({
+                "metadata": {"name": "pi"},
+                "spec": {"taints": [{"key": key, "effect": effect}]},
+            });
+            let facts = Facts {
+                nodes: vec![serde_json::from_value(node).unwrap()],
+                ..Facts::default()
+            };
+
+            let problems = problems(&facts, &values()).concat();
+            assert_eq!(
+                problems.contains("node pi has the taint"),
+                is_problem,
+                "{key}"
+            );
         }
     }
 
