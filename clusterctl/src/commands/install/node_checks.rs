@@ -318,12 +318,19 @@ fn outcome(pod: &Pod) -> Option<Vec<String>> {
         return Some(Vec::new());
     }
 
-    // `landbridge-agent --check` prints one bullet point per problem. If its output has no bullet
-    // points, report the whole output as a single problem.
     let output = termination
         .message
         .clone()
         .unwrap_or_else(|| format!("the checks ended with exit code {}", termination.exit_code));
+    if output.contains("exec format error") {
+        return Some(vec![format!(
+            "the image {} is for another processor architecture: use the image of a release, which has amd64 and arm64",
+            container.image
+        )]);
+    }
+
+    // `landbridge-agent --check` prints one bullet point per problem. If its output has no bullet
+    // points, report the whole output as a single problem.
     let items: Vec<_> = output
         .lines()
         .filter_map(|line| line.strip_prefix("  - "))
@@ -408,6 +415,10 @@ mod tests {
             problems(json!({"terminated": {"exitCode": 1, "message": message}})).unwrap()
         };
         assert_eq!(failed("requirements:\n  - one\n  - two\n"), ["one", "two"]);
-        assert_eq!(failed("exec format error\n"), ["exec format error"]);
+        assert_eq!(failed("out of memory\n"), ["out of memory"]);
+        assert!(
+            failed("exec /usr/bin/landbridge-agent: exec format error\n")[0]
+                .starts_with("the image lb:1 is for another processor architecture")
+        );
     }
 }
