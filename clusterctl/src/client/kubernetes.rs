@@ -1,5 +1,6 @@
 //! Finds clusters in a kubeconfig, and connects to the Kubernetes API.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -90,6 +91,7 @@ pub(crate) async fn client(kubeconfig: Kubeconfig, context: &str) -> anyhow::Res
 
 impl Connection {
     async fn new(kubeconfig: Kubeconfig, context: String) -> anyhow::Result<Self> {
+        let has_proxy_url = has_proxy_url(&kubeconfig, &context);
         let options = KubeConfigOptions {
             context: Some(context.clone()),
             ..KubeConfigOptions::default()
@@ -104,6 +106,12 @@ impl Connection {
             host: url.host().unwrap_or_default().to_owned(),
             port: url.port_u16().unwrap_or(443),
         };
+
+        // Like kubectl, ignore `HTTPS_PROXY` for a cluster on this machine, such as kind or k3s.
+        if !has_proxy_url && is_loopback(&server.host) {
+            config.proxy_url = None;
+        }
+
         let client = Client::try_from(config).context("cannot create a Kubernetes API client")?;
         Ok(Self {
             client,
@@ -111,6 +119,29 @@ impl Connection {
             server,
         })
     }
+}
+
+/// Whether the kubeconfig itself names a proxy for the cluster of a context.
+fn has_proxy_url(kubeconfig: &Kubeconfig, context: &str) -> bool {
+    let proxy_url = || {
+        let context = kubeconfig
+            .contexts
+            .iter()
+            .find(|entry| entry.name == context)?;
+        let cluster_name = &context.context.as_ref()?.cluster;
+        let cluster = kubeconfig
+            .clusters
+            .iter()
+            .find(|entry| entry.name == *cluster_name)?;
+        cluster.cluster.as_ref()?.proxy_url.as_ref()
+    };
+    proxy_url().is_some_and(|url| !url.is_empty())
+}
+
+/// Whether the host of a URL is this machine. An IPv6 address is in brackets.
+fn is_loopback(host: &str) -> bool {
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
 /// The error for a Kubernetes cluster without Landbridge.

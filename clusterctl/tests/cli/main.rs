@@ -12,6 +12,7 @@ mod install;
 mod journeys;
 mod many_clusters;
 mod preconditions;
+mod proxies;
 mod publish;
 mod ui;
 
