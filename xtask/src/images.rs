@@ -38,6 +38,9 @@ pub(crate) struct Args {
     /// Push the image to this registry, with skopeo and its credentials
     #[arg(long, value_name = "REGISTRY", value_parser = Registry::parse)]
     push: Option<Registry>,
+    /// With --push, replace an image of this version that the registry already has
+    #[arg(long, requires = "push")]
+    replace: bool,
     /// Write the image's root filesystem to this directory instead of an archive, for use in a
     /// Dockerfile
     #[arg(long, value_name = "FOLDER", conflicts_with_all = ["arch", "push"])]
@@ -83,6 +86,11 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     println!("{} is in {}", registry.image(), archive.display());
 
     if args.push.is_some() {
+        if !args.replace {
+            registry
+                .check_is_not_replaced(&archive, &registry.image())
+                .context("the image was not pushed; --replace pushes it without this check")?;
+        }
         registry.push(&archive, &registry.image())?;
     }
     Ok(ExitCode::SUCCESS)

@@ -4,7 +4,10 @@ use std::{path::Path, process::Command};
 
 use anyhow::{Context, ensure};
 
-use crate::{process, workspace::VERSION};
+use crate::{
+    process::{self, CommandError},
+    workspace::VERSION,
+};
 
 /// A registry host with an optional path, such as `registry.example/team`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,15 +84,23 @@ impl Registry {
             if self.is_on_loopback() {
                 skopeo.arg("--tls-verify=false");
             }
-            process::query(skopeo.arg(source))
+            process::run_quietly(skopeo.arg(source))
         };
 
-        // Registries report a missing repository in many ways. The push reports all other errors.
-        let Some(published) = manifest_of(format!("docker://{name}")) else {
-            return Ok(());
+        let published = match manifest_of(format!("docker://{name}")) {
+            Ok(manifest) => manifest,
+            Err(CommandError::Failed { output, .. }) if means_not_published(&output) => {
+                return Ok(());
+            }
+            Err(error) => {
+                return Err(error).context(format!(
+                    "cannot check whether {name} is already published: check `skopeo login`, and that the repository exists"
+                ));
+            }
         };
+
         ensure!(
-            Some(published) == manifest_of(format!("oci-archive:{}", archive.display())),
+            published == manifest_of(format!("oci-archive:{}", archive.display()))?,
             "{name} is already published with different content: release a new version"
         );
         Ok(())
@@ -99,6 +110,15 @@ impl Registry {
         let host = self.0.split([':', '/']).next();
         matches!(host, Some("localhost" | "127.0.0.1"))
     }
+}
+
+/// Whether an error of skopeo says that a tag or its repository does not exist. The first two
+/// messages are error codes of the OCI distribution specification.
+fn means_not_published(error: &str) -> bool {
+    let error = error.to_lowercase();
+    ["manifest unknown", "name unknown", "not found"]
+        .iter()
+        .any(|message| error.contains(message))
 }
 
 #[cfg(test)]
@@ -126,6 +146,25 @@ mod tests {
             "registry.example/team:1.0",
         ] {
             assert!(Registry::parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_failing_registry_does_not_count_as_empty() {
+        for (error, is_not_published) in [
+            (
+                "reading manifest 1.0 in r.example/a: manifest unknown",
+                true,
+            ),
+            ("reading manifest 1.0 in r.example/a: name unknown", true),
+            (
+                "received unexpected HTTP status: 503 Service Unavailable",
+                false,
+            ),
+            ("toomanyrequests: retry later", false),
+            ("dial tcp 192.0.2.1:443: i/o timeout", false),
+        ] {
+            assert_eq!(means_not_published(error), is_not_published, "{error}");
         }
     }
 
