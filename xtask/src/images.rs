@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use crate::{
     architecture::Architecture,
-    archive,
+    archive, dependencies,
     oci::Layout,
     programs::{self, Binaries, Build},
     registry::Registry,
@@ -67,7 +67,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }
 
     let registry = args.push.clone().unwrap_or_default();
-    let platforms = if args.debug {
+    let mut platforms = if args.debug {
         vec![Binaries::debug()?]
     } else if args.arch.is_empty() {
         vec![Binaries::build_release(Architecture::host()?, &registry)?]
@@ -75,6 +75,10 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         let build = |architecture: &Architecture| Binaries::build_release(*architecture, &registry);
         args.arch.iter().map(build).collect::<anyhow::Result<_>>()?
     };
+
+    if !args.debug {
+        dependencies::attach_licenses(&mut platforms, &workspace::target_dir())?;
+    }
 
     if let Some(root) = &args.root {
         install(&platforms[0], root)?;

@@ -11,6 +11,7 @@ mod cargo;
 mod cargo_tool;
 mod check;
 mod demo;
+mod dependencies;
 mod docs;
 mod fuzz;
 mod images;

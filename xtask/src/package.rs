@@ -12,13 +12,14 @@ use std::{
     os::unix::fs::{PermissionsExt, symlink},
     path::{Path, PathBuf},
     process::{Command, ExitCode},
+    slice,
 };
 
 use anyhow::{Context, ensure};
 
 use crate::{
     architecture::Architecture,
-    cargo, process,
+    cargo, dependencies, process,
     programs::{self, Binaries, Build},
     registry::Registry,
     workspace::{self, VERSION},
@@ -53,7 +54,8 @@ fi
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let architecture = args.arch.map_or_else(Architecture::host, Ok)?;
-    let binaries = Binaries::build_release(architecture, &Registry::default())?;
+    let mut binaries = Binaries::build_release(architecture, &Registry::default())?;
+    dependencies::attach_licenses(slice::from_mut(&mut binaries), &workspace::target_dir())?;
 
     // A cross-compiled `clusterctl` cannot write its man pages on this machine.
     let local_clusterctl = if architecture.is_host() {

@@ -11,7 +11,6 @@
 //! the procedure.
 
 mod chart;
-mod dependencies;
 mod manifests;
 
 use std::{
@@ -24,7 +23,9 @@ use anyhow::{Context, ensure};
 
 use crate::{
     architecture::Architecture,
-    archive, images, package,
+    archive,
+    dependencies::{self, THIRD_PARTY_LICENSES},
+    images, package,
     programs::Binaries,
     registry::Registry,
     setup::{self, Extra},
@@ -32,7 +33,6 @@ use crate::{
 };
 
 const CHECKSUMS: &str = "SHA256SUMS";
-const THIRD_PARTY_LICENSES: &str = "THIRD-PARTY-LICENSES.txt";
 
 /// Build all files of a release: clusterctl, packages, image, chart, manifests, SBOM and checksums
 ///
@@ -149,7 +149,7 @@ impl Release {
             .context("a release is built on amd64 or arm64")?
             .path("clusterctl");
 
-        let dependencies = dependencies::collect(platforms)?;
+        let dependencies = dependencies::attach_licenses(platforms, &self.folder)?;
         let sbom = serde_json::to_string_pretty(&dependencies::sbom(&dependencies))?;
         fs::write(
             self.folder
@@ -157,14 +157,7 @@ impl Release {
             sbom + "\n",
         )?;
 
-        let third_party_licenses = self.folder.join(THIRD_PARTY_LICENSES);
-        fs::write(
-            &third_party_licenses,
-            dependencies::licenses(&dependencies)?,
-        )?;
-
-        for binaries in &mut *platforms {
-            binaries.license_files.push(third_party_licenses.clone());
+        for binaries in &*platforms {
             self.write_clusterctl_archive(binaries)?;
             package::write(binaries, &local_clusterctl, &self.folder)?;
         }

@@ -23,6 +23,9 @@ use crate::{
     workspace::{self, VERSION},
 };
 
+/// The name of the file that lists all dependencies with their licences.
+pub(crate) const THIRD_PARTY_LICENSES: &str = "THIRD-PARTY-LICENSES.txt";
+
 /// The npm package that bundles the service map, and is not part of the bundle.
 const BUNDLER: &str = "esbuild";
 /// The targets for which the release workflow builds `clusterctl` on macOS.
@@ -31,7 +34,7 @@ const MACOS_TARGETS: [&str; 2] = ["aarch64-apple-darwin", "x86_64-apple-darwin"]
 const LGPL_TEXT: &str = "/usr/share/common-licenses/LGPL-2.1";
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Dependency {
+pub(crate) struct Dependency {
     /// The type in the package URL (purl specification): `cargo`, `npm` or `generic`.
     ecosystem: &'static str,
     name: String,
@@ -49,7 +52,24 @@ impl Dependency {
     }
 }
 
-pub(super) fn collect(platforms: &[Binaries]) -> anyhow::Result<BTreeSet<Dependency>> {
+/// Writes the licences of all dependencies to a file in `folder`, and makes that file accompany the
+/// programs of each platform. Returns the dependencies.
+pub(crate) fn attach_licenses(
+    platforms: &mut [Binaries],
+    folder: &Path,
+) -> anyhow::Result<BTreeSet<Dependency>> {
+    let dependencies = collect(platforms)?;
+
+    let file = folder.join(THIRD_PARTY_LICENSES);
+    fs::write(&file, licenses(&dependencies)?)
+        .with_context(|| format!("cannot write {}", file.display()))?;
+    for binaries in platforms {
+        binaries.license_files.push(file.clone());
+    }
+    Ok(dependencies)
+}
+
+fn collect(platforms: &[Binaries]) -> anyhow::Result<BTreeSet<Dependency>> {
     let manifest = workspace::root().join("Cargo.toml");
 
     let mut dependencies = BTreeSet::new();
@@ -271,7 +291,7 @@ fn glibc_version(architecture: Architecture) -> anyhow::Result<String> {
 
 /// Returns the software bill of materials, in the JSON format of `CycloneDX` 1.5. It has neither a
 /// timestamp nor a serial number, so that it is reproducible.
-pub(super) fn sbom(dependencies: &BTreeSet<Dependency>) -> Value {
+pub(crate) fn sbom(dependencies: &BTreeSet<Dependency>) -> Value {
     let component = |dependency: &Dependency| {
         json!({
             "type": "library",
@@ -301,7 +321,7 @@ pub(super) fn sbom(dependencies: &BTreeSet<Dependency>) -> Value {
 
 /// Returns a list of the dependencies, followed by their licence files. Each distinct text appears
 /// once.
-pub(super) fn licenses(dependencies: &BTreeSet<Dependency>) -> anyhow::Result<String> {
+fn licenses(dependencies: &BTreeSet<Dependency>) -> anyhow::Result<String> {
     let mut document = "The programs of Landbridge contain the following software.\n\n".to_owned();
     let mut names_by_text: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
 
