@@ -54,9 +54,8 @@ jobs:
           LANDBRIDGE_REQUIRE_MAP: "1"
         run: |
           cargo build --locked --release --package clusterctl --target "$TARGET"
-          mkdir files content
-          cp "target/$TARGET/release/clusterctl" LICENSE content
-          tar -cf "files/clusterctl_${GITHUB_REF_NAME#v}_darwin_$ARCHITECTURE.tar" -C content clusterctl LICENSE
+          mkdir files
+          cp "target/$TARGET/release/clusterctl" "files/darwin_$ARCHITECTURE"
       - uses: actions/upload-artifact@v4
         with:
           name: macos-${{ matrix.architecture }}
@@ -67,9 +66,10 @@ jobs:
     needs: [gate, macos]
     environment: release
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 360
     container:
       image: buildpack-deps:bookworm
+      options: --privileged --cgroupns=host --init --volume /lib/modules:/lib/modules:ro
     steps:
       - uses: actions/checkout@v4
         with:
@@ -77,6 +77,8 @@ jobs:
       - uses: ./.github/actions/setup
       # Build before the login, so that no build script of a dependency runs beside the credentials.
       - run: cargo xtask release --registry "$REGISTRY"
+      # A published version cannot be replaced, so test the files first.
+      - run: cargo xtask soak release target/releases/landbridge-*
       - name: Log in to the registry
         shell: bash
         env:
@@ -111,9 +113,12 @@ jobs:
           find downloads -type f -exec mv --target-directory files {} +
 
           # The Linux job has collected the licences for all platforms.
-          for archive in files/clusterctl_*_darwin_*.tar; do
-            tar --append --file "$archive" --directory files THIRD-PARTY-LICENSES.txt
-            gzip --no-name "$archive"
+          for architecture in amd64 arm64; do
+            install --mode 755 "files/darwin_$architecture" clusterctl-for-macos
+            rm "files/darwin_$architecture"
+            tar --create --gzip --owner 0 --group 0 --numeric-owner --transform 's/-for-macos//;s,files/,,' \
+              --file "files/clusterctl_${GITHUB_REF_NAME#v}_darwin_$architecture.tar.gz" \
+              clusterctl-for-macos LICENSE files/THIRD-PARTY-LICENSES.txt
           done
           (cd files && sha256sum clusterctl_*_darwin_*.tar.gz > SHA256SUMS.darwin)
 
