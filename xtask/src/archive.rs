@@ -35,13 +35,29 @@ pub(crate) fn pack(folder: &Path, entries: &[&str], archive: &Path) -> anyhow::R
 }
 
 /// Replaces a file with its compressed form, and returns the new path, which ends in `.gz`.
-pub(crate) fn gzip(file: &Path, compression: Compression) -> anyhow::Result<PathBuf> {
+fn gzip(file: &Path, compression: Compression) -> anyhow::Result<PathBuf> {
     let level = match compression {
         Compression::Fast => "--fast",
         Compression::Best => "--best",
     };
     process::run_quietly(Command::new("gzip").args(["--no-name", level]).arg(file))?;
     Ok(file.with_added_extension("gz"))
+}
+
+/// Replaces a file with its compressed form, and returns the new path, which ends in `.zst`.
+pub(crate) fn zstd(file: &Path, compression: Compression) -> anyhow::Result<PathBuf> {
+    let level: &[&str] = match compression {
+        Compression::Fast => &["-1"],
+        // This level searches the previous 128 MiB for matches, so the libraries that several
+        // programs contain are mostly stored once. Decoders accept that window by default.
+        Compression::Best => &["--ultra", "-22"],
+    };
+
+    let mut zstd = Command::new("zstd");
+    zstd.args(["--quiet", "--rm", "--single-thread"])
+        .args(level);
+    process::run_quietly(zstd.arg(file))?;
+    Ok(file.with_added_extension("zst"))
 }
 
 /// Like [`pack`], but compresses the archive.

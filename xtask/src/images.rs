@@ -65,6 +65,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if args.push.is_some() {
         setup::install(&[Extra::Skopeo])?;
     }
+    if args.root.is_none() {
+        setup::install(&[Extra::Zstd])?;
+    }
 
     let registry = args.push.clone().unwrap_or_default();
     let mut platforms = if args.debug {
@@ -166,15 +169,15 @@ fn install(binaries: &Binaries, root: &Path) -> anyhow::Result<()> {
 fn add_image(layout: &Layout, binaries: &Binaries, root: &Path) -> anyhow::Result<Value> {
     let architecture = binaries.architecture.name();
 
-    // The image config identifies a layer by its uncompressed digest, so hash before gzip runs.
+    // The image config identifies a layer by its uncompressed digest, so hash it first.
     let layer = root.with_extension("tar");
     archive::pack(root, &["."], &layer)?;
     let diff_id = archive::sha256(&layer)?;
 
-    let layer = archive::gzip(&layer, binaries.build.compression())?;
+    let layer = archive::zstd(&layer, binaries.build.compression())?;
     let megabytes = fs::metadata(&layer)?.len().div_ceil(1_000_000);
     println!("the image for {architecture} has {megabytes} MB, compressed");
-    let layer = layout.add_file(&layer, "application/vnd.oci.image.layer.v1.tar+gzip")?;
+    let layer = layout.add_file(&layer, "application/vnd.oci.image.layer.v1.tar+zstd")?;
 
     let platform = json!({"architecture": architecture, "os": "linux"});
     let mut config = platform.clone();

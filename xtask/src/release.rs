@@ -72,6 +72,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         );
         setup::install(&[Extra::Skopeo])?;
     }
+    setup::install(&[Extra::Zstd])?;
 
     let mut platforms = if args.debug {
         vec![Binaries::debug()?]

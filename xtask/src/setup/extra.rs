@@ -20,6 +20,8 @@ pub(crate) enum Extra {
     CrossCompiler(Architecture),
     /// The program that pushes images and charts to a registry.
     Skopeo,
+    /// The program that compresses the container image.
+    Zstd,
     /// An OCI registry that tests run on loopback, and the tools with which they use a release.
     TestRegistry,
     Browser,
@@ -37,6 +39,8 @@ impl Extra {
     pub(super) const fn packages(self) -> &'static [(&'static str, &'static str)] {
         // Use the static build of busybox, because it runs inside containers and virtual machines.
         const BUSYBOX: (&str, &str) = ("busybox-static", "busybox");
+        const ZSTD: (&str, &str) = ("zstd", "zstd");
+
         match self {
             Self::Tests => &[
                 ("iptables", "iptables"),
@@ -64,7 +68,8 @@ impl Extra {
             ],
             Self::Fuzzer => &[("g++", "c++")],
             Self::Skopeo => &[("skopeo", "skopeo")],
-            Self::TestRegistry => &[("gettext-base", "envsubst"), ("skopeo", "skopeo")],
+            Self::Zstd => &[ZSTD],
+            Self::TestRegistry => &[("gettext-base", "envsubst"), ("skopeo", "skopeo"), ZSTD],
             Self::Browser => &[("chromium", "chromium")],
             Self::Layer7 => &[
                 ("curl", "curl"),
@@ -72,7 +77,7 @@ impl Extra {
                 ("maven", "mvn"),
                 ("python3-pip", "pip3"),
             ],
-            Self::Kubernetes => &[("runc", "runc"), BUSYBOX],
+            Self::Kubernetes => &[("runc", "runc"), BUSYBOX, ZSTD],
             // The upstream Kubernetes network tests run `dig`, `curl` and `nc` inside their pods.
             Self::KubernetesTests => &[
                 ("bind9-dnsutils", "dig"),
@@ -90,7 +95,7 @@ impl Extra {
             Self::Fuzzer => tools::cargo_fuzz(cache).is_some(),
             Self::Guest(linux) => linux.is_unpacked(cache),
             Self::CrossCompiler(architecture) => Compiler::find(architecture, cache).is_some(),
-            Self::Skopeo | Self::Browser => true,
+            Self::Skopeo | Self::Zstd | Self::Browser => true,
             Self::TestRegistry => test_registry::is_unpacked(cache),
             Self::Layer7 => layer7::is_installed(cache),
             Self::Kubernetes => kubernetes::is_built(cache),

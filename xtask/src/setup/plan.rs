@@ -197,7 +197,7 @@ fn step_for(extra: Extra, facts: &Facts) -> Result<Option<Step>, &'static str> {
          install Go (https://go.dev/dl), then run the command again",
     );
     Ok(Some(match extra {
-        Extra::Skopeo | Extra::Browser => return Ok(None),
+        Extra::Skopeo | Extra::Zstd | Extra::Browser => return Ok(None),
         Extra::Tests => Step::InstallNextest,
         Extra::Fuzzer => Step::InstallCargoFuzz,
         Extra::Layer7 => Step::InstallLayer7,
