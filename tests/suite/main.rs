@@ -23,6 +23,7 @@ mod hubble;
 mod installation;
 mod ipv6_clusters;
 mod kernels;
+mod kubernetes_api;
 mod launcher;
 mod layer7;
 mod monitoring;

@@ -1,12 +1,8 @@
 //! The programs never load the host's NSS modules, which a statically linked release cannot use.
 
-use std::fs;
-use std::net::TcpListener;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use landbridge_lab::requirement::{Requirement, met};
-use landbridge_lab::{Programs, wait_until};
-use serde_json::json;
+use landbridge_lab::Programs;
 
 const RELEASED_PROGRAMS: [&str; 7] = [
     "clusterctl",
@@ -74,54 +70,4 @@ fn every_program_that_looks_up_names_configures_their_sources() {
     }
 
     assert!(lookups_found > 0);
-}
-
-#[test]
-fn clusterctl_resolves_the_kubernetes_api_without_the_sources_of_the_host() {
-    if !met(&[Requirement::Namespaces]) {
-        return;
-    }
-
-    let api_server = TcpListener::bind("127.0.0.1:0").unwrap();
-    api_server.set_nonblocking(true).unwrap();
-    let port = api_server.local_addr().unwrap().port();
-
-    let kubeconfig = json!({
-        "clusters": [{"name": "paris", "cluster": {"server": format!("http://paris.test:{port}")}}],
-        "contexts": [{"name": "paris", "context": {"cluster": "paris"}}],
-        "current-context": "paris",
-    });
-    let folder = tempfile::tempdir().unwrap();
-    for (file, content) in [
-        ("kubeconfig", kubeconfig.to_string().as_str()),
-        ("hosts", "127.0.0.1 paris.test\n"),
-        // A program that follows this line cannot resolve any name.
-        ("nsswitch.conf", "hosts: absent\n"),
-    ] {
-        fs::write(folder.path().join(file), content).unwrap();
-    }
-
-    let script = r#"mount --bind hosts /etc/hosts
-                    mount --bind nsswitch.conf /etc/nsswitch.conf
-                    exec "$0" status --context paris"#;
-    let mut clusterctl = Command::new("unshare")
-        .args(["--mount", "sh", "-ec", script])
-        .arg(Programs::beside_this().unwrap().clusterctl())
-        .current_dir(folder.path())
-        .env("HOME", folder.path())
-        .env("KUBECONFIG", "kubeconfig")
-        .env("NO_PROXY", "paris.test")
-        .stdin(Stdio::null())
-        .spawn()
-        .unwrap();
-
-    let has_connected = wait_until("clusterctl to connect or to fail", || {
-        let has_ended = clusterctl.try_wait().unwrap().is_some();
-        let has_connected = api_server.accept().is_ok();
-        (has_ended || has_connected).then_some(has_connected)
-    });
-    let _ = clusterctl.kill();
-    clusterctl.wait().unwrap();
-
-    assert!(has_connected);
 }

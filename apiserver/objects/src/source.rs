@@ -47,8 +47,8 @@ use crate::source::brake::PruneRequests;
 pub use annotation::{AnnotatedFile, AnnotationError, annotate};
 use directory::ManifestDir;
 pub use kubernetes::{
-    addresses as kubernetes_addresses, check_availability, connect as connect_kubernetes,
-    event_note,
+    addresses as kubernetes_addresses, check_availability, client_config,
+    connect as connect_kubernetes, event_note,
 };
 use missing_objects::{DirectoryBrake, HELD};
 pub use policies::{PolicyManifest, PolicyManifests, UnreadableManifest};

@@ -1,14 +1,14 @@
 //! Finds clusters in a kubeconfig, and connects to the Kubernetes API.
 
-use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
-use kube::config::{KubeConfigOptions, Kubeconfig};
-use kube::{Client, Config, Error};
+use kube::config::Kubeconfig;
+use kube::{Client, Error};
+use landbridge_objects::source::client_config;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -91,14 +91,9 @@ pub(crate) async fn client(kubeconfig: Kubeconfig, context: &str) -> anyhow::Res
 
 impl Connection {
     async fn new(kubeconfig: Kubeconfig, context: String) -> anyhow::Result<Self> {
-        let has_proxy_url = has_proxy_url(&kubeconfig, &context);
-        let options = KubeConfigOptions {
-            context: Some(context.clone()),
-            ..KubeConfigOptions::default()
-        };
-        let config = Config::from_custom_kubeconfig(kubeconfig, &options).await;
-        let mut config =
-            config.with_context(|| format!("cannot use context {context} of the kubeconfig"))?;
+        let mut config = client_config(kubeconfig, Some(&context))
+            .await
+            .with_context(|| format!("cannot use context {context} of the kubeconfig"))?;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
 
         let url = &config.cluster_url;
@@ -107,11 +102,6 @@ impl Connection {
             port: url.port_u16().unwrap_or(443),
         };
 
-        // Like kubectl, ignore `HTTPS_PROXY` for a cluster on this machine, such as kind or k3s.
-        if !has_proxy_url && is_loopback(&server.host) {
-            config.proxy_url = None;
-        }
-
         let client = Client::try_from(config).context("cannot create a Kubernetes API client")?;
         Ok(Self {
             client,
@@ -119,29 +109,6 @@ impl Connection {
             server,
         })
     }
-}
-
-/// Whether the kubeconfig itself names a proxy for the cluster of a context.
-fn has_proxy_url(kubeconfig: &Kubeconfig, context: &str) -> bool {
-    let proxy_url = || {
-        let context = kubeconfig
-            .contexts
-            .iter()
-            .find(|entry| entry.name == context)?;
-        let cluster_name = &context.context.as_ref()?.cluster;
-        let cluster = kubeconfig
-            .clusters
-            .iter()
-            .find(|entry| entry.name == *cluster_name)?;
-        cluster.cluster.as_ref()?.proxy_url.as_ref()
-    };
-    proxy_url().is_some_and(|url| !url.is_empty())
-}
-
-/// Whether the host of a URL is this machine. An IPv6 address is in brackets.
-fn is_loopback(host: &str) -> bool {
-    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
 /// The error for a Kubernetes cluster without Landbridge.

@@ -12,7 +12,6 @@ mod install;
 mod journeys;
 mod many_clusters;
 mod preconditions;
-mod proxies;
 mod publish;
 mod ui;
 

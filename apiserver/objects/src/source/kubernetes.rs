@@ -36,7 +36,7 @@ use crate::model::{Object, Objects};
 use crate::source::brake::PruneRequests;
 
 pub use availability::check_availability;
-pub use connection::{addresses, connect};
+pub use connection::{addresses, client_config, connect};
 pub use event_reporter::event_note;
 pub(super) use kinds::list_policy_objects;
 

@@ -1,16 +1,26 @@
-//! `clusterctl` reaches the Kubernetes API through the same proxy as kubectl.
+//! How the programs that read a kubeconfig find the Kubernetes API: proxies and host names.
 
 use std::fs;
 use std::io::Read as _;
 use std::net::{SocketAddr, TcpListener};
 use std::process::{Command, Stdio};
 
-use landbridge_lab::wait_until;
+use landbridge_lab::requirement::{Requirement, met};
+use landbridge_lab::{Programs, wait_until};
 use serde_json::json;
 
-use crate::CLUSTERCTL;
+/// The programs that read a kubeconfig, with arguments that make them connect.
+const COMMANDS: [(&str, &str); 2] = [
+    ("clusterctl", "status --context paris"),
+    (
+        "landbridge-apiserver",
+        "serve --cluster paris --cluster-id 1 --pod-cidr 10.1.0.0/16 --kubeconfig kubeconfig \
+         --data-dir data --advertise https://127.0.0.1:2379 --listen 127.0.0.1:0 \
+         --status-address 127.0.0.1:0",
+    ),
+];
 
-/// How `clusterctl` has tried to reach the Kubernetes API.
+/// How a program has tried to reach the Kubernetes API.
 #[derive(Debug, PartialEq, Eq)]
 enum Route {
     Direct,
@@ -26,6 +36,8 @@ struct Settings {
     no_proxy: &'static str,
     /// The field `proxy-url` in the kubeconfig.
     proxy_url: &'static str,
+    /// Files that replace those of the same name in `/etc`, with their content.
+    etc: &'static [(&'static str, &'static str)],
 }
 
 fn listen() -> (TcpListener, SocketAddr) {
@@ -35,8 +47,8 @@ fn listen() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-/// Runs `clusterctl` until it connects. Returns `None` if it ends without a connection.
-fn route_with(settings: &Settings) -> Option<Route> {
+/// Runs a program until it connects. Returns `None` if it ends without a connection.
+fn route_of(program: &str, arguments: &str, settings: &Settings) -> Option<Route> {
     let (api_server, api_address) = listen();
     let (proxy, proxy_address) = listen();
     let with_proxy = |setting: &str| setting.replace("PROXY", &proxy_address.to_string());
@@ -48,30 +60,57 @@ fn route_with(settings: &Settings) -> Option<Route> {
     let kubeconfig = json!({
         "clusters": [{"name": "cluster", "cluster": cluster}],
         "contexts": [{"name": "paris", "context": {"cluster": "cluster"}}],
+        "current-context": "paris",
     });
     let home = tempfile::tempdir().unwrap();
-    let kubeconfig_path = home.path().join("kubeconfig");
-    fs::write(&kubeconfig_path, kubeconfig.to_string()).unwrap();
+    fs::write(home.path().join("kubeconfig"), kubeconfig.to_string()).unwrap();
+    for (file, content) in settings.etc {
+        fs::write(home.path().join(file), content).unwrap();
+    }
 
-    let mut clusterctl = Command::new(CLUSTERCTL)
-        .args(["status", "--context", "paris"])
-        .env_clear()
+    let mut child = command_for(program, settings)
+        .args(arguments.split(' '))
+        .current_dir(home.path())
         .env("HOME", home.path())
-        .env("KUBECONFIG", kubeconfig_path)
+        .env("KUBECONFIG", "kubeconfig")
         .env("HTTPS_PROXY", with_proxy(settings.https_proxy))
         .env("NO_PROXY", settings.no_proxy)
+        .env_remove("https_proxy")
+        .env_remove("no_proxy")
+        .env_remove("CLUSTERCTL_CONFIG")
         .stdin(Stdio::null())
         .spawn()
         .unwrap();
 
-    let route = wait_until("clusterctl to connect or to fail", || {
-        let has_ended = clusterctl.try_wait().unwrap().is_some();
+    let route = wait_until("the program to connect or to fail", || {
+        let has_ended = child.try_wait().unwrap().is_some();
         let route = accept_route(&api_server, &proxy);
         (has_ended || route.is_some()).then_some(route)
     });
-    let _ = clusterctl.kill();
-    clusterctl.wait().unwrap();
+    let _ = child.kill();
+    child.wait().unwrap();
     route
+}
+
+/// Returns a command that runs a program, in a mount namespace if files in `/etc` are replaced.
+fn command_for(program: &str, settings: &Settings) -> Command {
+    let program = Programs::beside_this().unwrap().folder().join(program);
+    if settings.etc.is_empty() {
+        return Command::new(program);
+    }
+
+    let mut script: Vec<String> = settings
+        .etc
+        .iter()
+        .map(|(file, _)| format!("mount --bind {file} /etc/{file}"))
+        .collect();
+    script.push(r#"exec "$0" "$@""#.to_owned());
+
+    let mut command = Command::new("unshare");
+    command
+        .args(["--mount", "sh", "-ec", &script.join("\n")])
+        .arg(program);
+    command
 }
 
 fn accept_route(api_server: &TcpListener, proxy: &TcpListener) -> Option<Route> {
@@ -89,6 +128,13 @@ fn accept_route(api_server: &TcpListener, proxy: &TcpListener) -> Option<Route> 
         [b'C'] => Some(Route::HttpProxy),
         [5] => Some(Route::SocksProxy),
         other => panic!("the proxy has received {other:?}"),
+    }
+}
+
+fn assert_all_programs_take(expected: &Route, settings: &Settings) {
+    for (program, arguments) in COMMANDS {
+        let route = route_of(program, arguments, settings);
+        assert_eq!(route.as_ref(), Some(expected), "{program}: {settings:?}");
     }
 }
 
@@ -124,6 +170,25 @@ fn the_proxy_is_chosen_as_kubectl_chooses_it() {
     ];
 
     for (settings, expected) in cases {
-        assert_eq!(route_with(&settings), Some(expected), "{settings:?}");
+        assert_all_programs_take(&expected, &settings);
     }
+}
+
+#[test]
+fn host_names_are_resolved_without_the_nss_modules_of_the_host() {
+    if !met(&[Requirement::Namespaces]) {
+        return;
+    }
+
+    let settings = Settings {
+        api_host: "paris.test",
+        etc: &[
+            ("hosts", "127.0.0.1 paris.test\n"),
+            // A program that follows this line cannot resolve any name.
+            ("nsswitch.conf", "hosts: absent\n"),
+        ],
+        ..Settings::default()
+    };
+
+    assert_all_programs_take(&Route::Direct, &settings);
 }
