@@ -112,13 +112,18 @@ impl Registry {
     }
 }
 
-/// Whether an error of skopeo says that a tag or its repository does not exist. The first two
-/// messages are error codes of the OCI distribution specification.
+/// Whether an error of skopeo says that a tag or its repository does not exist.
 fn means_not_published(error: &str) -> bool {
     let error = error.to_lowercase();
-    ["manifest unknown", "name unknown", "not found"]
-        .iter()
-        .any(|message| error.contains(message))
+    let has_any = |messages: [&str; 2]| messages.iter().any(|message| error.contains(message));
+
+    // These are error codes of the OCI distribution specification.
+    let has_standard_code = has_any(["manifest unknown", "name unknown"]);
+    // Harbor has its own code, which skopeo prints as "unknown" (containers/image issue 2203).
+    let has_code_of_harbor =
+        has_any(["unknown: artifact ", "unknown: repository "]) && error.contains(" not found");
+
+    has_standard_code || has_code_of_harbor
 }
 
 #[cfg(test)]
@@ -159,6 +164,12 @@ mod tests {
             ("reading manifest 1.0 in r.example/a: name unknown", true),
             (
                 "received unexpected HTTP status: 503 Service Unavailable",
+                false,
+            ),
+            ("unknown: artifact team/a:1.0 not found", true),
+            ("unknown: repository team/a not found", true),
+            (
+                "error getting credentials: executable file not found in $PATH",
                 false,
             ),
             ("toomanyrequests: retry later", false),
