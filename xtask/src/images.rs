@@ -169,7 +169,7 @@ fn install(binaries: &Binaries, root: &Path) -> anyhow::Result<()> {
 fn add_image(layout: &Layout, binaries: &Binaries, root: &Path) -> anyhow::Result<Value> {
     let architecture = binaries.architecture.name();
 
-    // The image config identifies a layer by its uncompressed digest, so hash it first.
+    // The image config identifies a layer by its uncompressed digest, so hash it before compressing it.
     let layer = root.with_extension("tar");
     archive::pack(root, &["."], &layer)?;
     let diff_id = archive::sha256(&layer)?;
