@@ -9,7 +9,7 @@ use landbridge_lab::requirement::{etcd, helm, programs_of};
 use landbridge_lab::{ContainerImage, Kubernetes, install_busybox, install_program, write_images};
 use serde_json::json;
 
-use crate::two_clusters::{TwoClusters, kubectl, open_shop};
+use crate::two_clusters::{TwoClusters, cluster_values, kubectl, open_shop};
 
 const IMAGE: &str = "landbridge.test/cilium:1";
 /// The files of the build, and their places in the image.
@@ -81,12 +81,15 @@ fn write_image(root: &Path, archive: &Path) -> Result<()> {
 
 /// Installs Landbridge in cluster a, Cilium with more `flags` of Helm in cluster b, and the shop in both.
 pub fn install_beside_landbridge(clusters: &TwoClusters, flags: &[&str]) -> Result<()> {
-    let values = "--set cluster.name=a,cluster.id=1,clustermesh.mcsapi.enabled=true,ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16},\
-                  ipam.operator.clusterPoolIPv6PodCIDRList={fd10:1::/32}";
+    let values = format!(
+        "{} --set clustermesh.mcsapi.enabled=true",
+        cluster_values(&clusters.a)
+    );
+
     thread::scope(|scope| {
         let cilium = scope.spawn(|| install(clusters, flags).and_then(|()| open_shop(&clusters.b)));
         clusters
-            .install(&clusters.a, values)
+            .install(&clusters.a, &values)
             .and_then(|()| open_shop(&clusters.a))?;
         cilium
             .join()

@@ -11,7 +11,7 @@ use landbridge_lab::{
     Programs, install_busybox, install_program, write_images,
 };
 
-use landbridge_soak::two_clusters::kubectl;
+use landbridge_soak::two_clusters::{cluster_values, kubectl};
 
 const PROFILES: &str =
     "GATEWAY-HTTP,GATEWAY-GRPC,GATEWAY-TLS,GATEWAY-TCP,GATEWAY-UDP,MESH-HTTP,MESH-GRPC";
@@ -133,9 +133,11 @@ fn install(cluster: &Kubernetes, programs: &Programs, suite: &Path, images: &Pat
         cluster.import_images(archive)?;
     }
     let values = [
-        "cluster.name=a,cluster.id=1,apiserver.replicas=1,gatewayAPI.enabled=true".to_owned(),
-        "ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16},ipam.operator.clusterPoolIPv6PodCIDRList={fd10:1::/32}".to_owned(),
-        format!("loadBalancer.pool={{{}}},cni.confPath=/opt/cni/net.d,cgroup.hostRoot={}", POOL.join("-"), Kubernetes::cgroup_root()),
+        "apiserver.replicas=1".to_owned(),
+        "gatewayAPI.enabled=true".to_owned(),
+        format!("loadBalancer.pool={{{}}}", POOL.join("-")),
+        "cni.confPath=/opt/cni/net.d".to_owned(),
+        format!("cgroup.hostRoot={}", Kubernetes::cgroup_root()),
     ];
     let mut command = cluster.control_plane().command(programs.clusterctl())?;
     command
@@ -147,6 +149,7 @@ fn install(cluster: &Kubernetes, programs: &Programs, suite: &Path, images: &Pat
             "--set",
             &values.join(","),
         ])
+        .args(cluster_values(cluster).split(' '))
         .env("KUBECONFIG", cluster.kubeconfig());
     ensure!(command.status()?.success(), "Landbridge is not installed");
     kubectl(

@@ -12,7 +12,7 @@ use landbridge_lab::{
 use serde_json::{Value, json};
 
 use landbridge_soak::two_clusters::{
-    TIMEOUT, TwoClusters, address_of, expect_answers, kubectl, open_shop,
+    TIMEOUT, TwoClusters, address_of, cluster_values, expect_answers, kubectl, open_shop,
 };
 
 /// The suite names these. Images with programs of this machine stand in.
@@ -97,7 +97,7 @@ fn set_up(clusters: &TwoClusters) -> Result<()> {
         }),
         &archive,
     )?;
-    for (id, cluster) in [(1, &clusters.a), (2, &clusters.b)] {
+    for cluster in [&clusters.a, &clusters.b] {
         cluster.import_images(&archive)?;
         let corefile = kubectl(
             cluster,
@@ -112,15 +112,10 @@ fn set_up(clusters: &TwoClusters) -> Result<()> {
             "--patch",
             &patch,
         ])?;
-        let values = [
-            format!("cluster.name={},cluster.id={id}", cluster.cluster()),
-            format!(
-                "ipam.operator.clusterPoolIPv4PodCIDRList={{10.{id}.0.0/16}},ipam.operator.clusterPoolIPv6PodCIDRList={{fd10:{id}::/32}}"
-            ),
-            "clustermesh.mcsapi.enabled=true,clustermesh.enableEndpointSliceSynchronization=true"
-                .to_owned(),
-        ];
-        clusters.install(cluster, &format!("--set {}", values.join(",")))?;
+
+        let features = "--set clustermesh.mcsapi.enabled=true \
+                        --set clustermesh.enableEndpointSliceSynchronization=true";
+        clusters.install(cluster, &format!("{} {features}", cluster_values(cluster)))?;
         kubectl(
             cluster,
             "rollout status deployment/coredns --namespace=kube-system --timeout=5m",

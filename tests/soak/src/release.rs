@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use landbridge_lab::Kubernetes;
 use landbridge_soak::two_clusters::{
-    Artifacts, TwoClusters, address_of, expect_answers, kubectl, open_shop,
+    Artifacts, TwoClusters, address_of, cluster_values, expect_answers, kubectl, open_shop,
 };
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -33,8 +33,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
     TwoClusters::run("release", NODES_PER_CLUSTER, args.hold, |clusters| {
         clusters.artifacts = artifacts;
-        for (id, cluster) in [(1, &clusters.a), (2, &clusters.b)] {
-            install(clusters, cluster, id)?;
+        for cluster in [&clusters.a, &clusters.b] {
+            install(clusters, cluster)?;
         }
 
         clusters.clusterctl("connect a b --timeout 2m", 0, "connected")?;
@@ -85,13 +85,8 @@ fn unpack(release: &Path, destination: &Path) -> Result<Artifacts> {
 }
 
 /// Installs Landbridge with all its components, and starts the sample application.
-fn install(clusters: &TwoClusters, cluster: &Kubernetes, id: u8) -> Result<()> {
-    let values = [
-        format!("cluster.name={},cluster.id={id}", cluster.cluster()),
-        format!("ipam.operator.clusterPoolIPv4PodCIDRList={{10.{id}.0.0/16}}"),
-        format!("ipam.operator.clusterPoolIPv6PodCIDRList={{fd10:{id}::/32}}"),
-    ];
-    clusters.install_with_proxy(cluster, &format!("--set {}", values.join(",")))?;
+fn install(clusters: &TwoClusters, cluster: &Kubernetes) -> Result<()> {
+    clusters.install_with_proxy(cluster, &cluster_values(cluster))?;
 
     kubectl(
         cluster,

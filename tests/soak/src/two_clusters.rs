@@ -157,6 +157,20 @@ impl TwoClusters {
     }
 }
 
+/// Returns the `--set` flag that gives cluster a or b its name, its ID and its pod CIDRs.
+pub fn cluster_values(cluster: &Kubernetes) -> String {
+    let name = cluster.cluster();
+    let id = if name == "a" { 1 } else { 2 };
+
+    let values = [
+        format!("cluster.name={name}"),
+        format!("cluster.id={id}"),
+        format!("ipam.operator.clusterPoolIPv4PodCIDRList={{10.{id}.0.0/16}}"),
+        format!("ipam.operator.clusterPoolIPv6PodCIDRList={{fd10:{id}::/32}}"),
+    ];
+    format!("--set {}", values.join(","))
+}
+
 pub fn kubectl(cluster: &Kubernetes, words: &str) -> Result<String> {
     Ok(cluster.kubectl(&words.split(' ').collect::<Vec<_>>())?)
 }
