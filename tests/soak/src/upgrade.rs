@@ -11,7 +11,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use landbridge_demo::{Load, Mesh, Requests, WEB_PORT};
 use landbridge_lab::{Deployment, LabName, Programs, try_wait_until};
 use serde_json::json;
@@ -46,15 +46,24 @@ struct Traffic {
     start: SystemTime,
 }
 
+/// One change of the programs in one cluster.
+struct Step<'a> {
+    name: &'static str,
+    /// The folder with the programs to install.
+    programs: &'a Path,
+    cluster: &'static str,
+    restarts_apiserver: bool,
+}
+
 pub(crate) fn run(args: &Args) -> Result<()> {
-    let (this, installed) = (Programs::beside_this()?, tempfile::tempdir()?);
-    let installed = installed.path();
-    install(&args.earlier, installed)?;
-    let programs = Programs::in_folder(installed)?;
+    let this = Programs::beside_this()?;
+    let installed = tempfile::tempdir()?;
+    install(&args.earlier, installed.path())?;
+
     let mut mesh = Mesh::start_build(
         LabName::unique("upgrade")?,
         None,
-        programs,
+        Programs::in_folder(installed.path())?,
         Default::default(),
         |_| {},
     )?;
@@ -62,33 +71,63 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     ensure!(connected.status.success(), "{connected:?}");
     let mut traffic = Traffic::start(&mesh)?;
 
-    let mut layouts = vec![layout(&mesh)?];
-    for (step, from, cluster, has_apiserver) in [
-        ("upgraded-a", this.folder(), "a", true),
-        ("upgraded-b", this.folder(), "b", true),
-        ("later-a", &args.later, "a", false),
-        ("rolled-back-a", this.folder(), "a", false),
-    ] {
-        install(from, installed)?;
-        let deployment = if cluster == "a" {
+    let mut layouts = Vec::new();
+    for (number, step) in (1..).zip(steps(this.folder(), &args.later)) {
+        let name = step.name;
+        install(step.programs, installed.path())?;
+
+        let deployment = if step.cluster == "a" {
             &mut mesh.a
         } else {
             &mut mesh.b
         };
-        restart(deployment, has_apiserver).with_context(|| format!("step {step}"))?;
-        let requests = check(&mesh, (u8::try_from(layouts.len())?, step), &mut traffic)
-            .with_context(|| format!("step {step}\n{}", mesh.log_tails()))?;
-        layouts.push(layout(&mesh)?);
-        println!(
-            "{step}: node a1 has the maps {}; {requests} requests, none failed",
-            layouts[layouts.len() - 1]
-        );
+        restart(deployment, step.restarts_apiserver).with_context(|| format!("step {name}"))?;
+
+        let requests = check(&mesh, number, name, &mut traffic)
+            .with_context(|| format!("step {name}\n{}", mesh.log_tails()))?;
+        let layout = layout(&mesh)?;
+        println!("{name}: node a1 has the maps {layout}; {requests} requests, none failed");
+        layouts.push(layout);
     }
+
+    // The earlier version may have the same layout as this one, but the later version must not.
+    let [upgraded, _, later, rolled_back] = layouts.as_slice() else {
+        bail!("expected one layout for each step, but got {layouts:?}");
+    };
     ensure!(
-        layouts[0] != layouts[1] && layouts[3] != layouts[1] && layouts[4] == layouts[1],
+        later != upgraded && rolled_back == upgraded,
         "the layouts were {layouts:?}"
     );
     Ok(())
+}
+
+fn steps<'a>(this: &'a Path, later: &'a Path) -> [Step<'a>; 4] {
+    [
+        Step {
+            name: "upgraded-a",
+            programs: this,
+            cluster: "a",
+            restarts_apiserver: true,
+        },
+        Step {
+            name: "upgraded-b",
+            programs: this,
+            cluster: "b",
+            restarts_apiserver: true,
+        },
+        Step {
+            name: "later-a",
+            programs: later,
+            cluster: "a",
+            restarts_apiserver: false,
+        },
+        Step {
+            name: "rolled-back-a",
+            programs: this,
+            cluster: "a",
+            restarts_apiserver: false,
+        },
+    ]
 }
 
 /// Replaces the programs that `from` has, as a package manager does.
@@ -100,13 +139,13 @@ fn install(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-fn restart(deployment: &mut Deployment, has_apiserver: bool) -> Result<()> {
+fn restart(deployment: &mut Deployment, restarts_apiserver: bool) -> Result<()> {
     let nodes: Vec<_> = deployment
         .nodes()
         .map(|node| node.name().to_owned())
         .collect();
     let replicas = if nodes.len() < 3 { 1 } else { 3 };
-    for node in nodes.iter().take(replicas).filter(|_| has_apiserver) {
+    for node in nodes.iter().take(replicas).filter(|_| restarts_apiserver) {
         deployment.restart_replica(node)?;
     }
     Ok((0..nodes.len()).try_for_each(|index| deployment.restart_agent(index))?)
@@ -122,7 +161,7 @@ fn layout(mesh: &Mesh) -> Result<String> {
 }
 
 /// Checks that changes still reach the other cluster, that policies hold, and that nothing broke. Returns the number of requests.
-fn check(mesh: &Mesh, (number, step): (u8, &str), traffic: &mut Traffic) -> Result<usize> {
+fn check(mesh: &Mesh, number: u8, step: &str, traffic: &mut Traffic) -> Result<usize> {
     let annotations = json!({"service.cilium.io/global": "true"});
     for (host, own, other) in [(1, &mesh.a, &mesh.b), (2, &mesh.b, &mesh.a)] {
         // Only the other cluster has backends.
