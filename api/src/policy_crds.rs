@@ -11,7 +11,8 @@ pub const POLICY_CRDS: [&str; 3] = [
 ];
 
 /// Compares an installed CRD with Landbridge's version, and returns a warning that lists the
-/// supported fields that the installed CRD lacks. Kubernetes rejects or prunes such fields.
+/// supported fields that the installed CRD lacks. Unless a client asks for strict validation,
+/// Kubernetes silently removes such fields, which can make a policy allow more traffic.
 ///
 /// Both arguments are complete CRD objects. Returns `None` if no field is missing.
 pub fn lacking_fields(our_crd: &Value, installed_crd: &Value) -> Option<String> {
@@ -29,13 +30,8 @@ pub fn lacking_fields(our_crd: &Value, installed_crd: &Value) -> Option<String> 
     let mut missing_fields = Vec::new();
     compare(our_schema, installed_schema, "", &mut missing_fields);
     // Do not warn about missing fields under `specs`, which repeat those under `spec`, or in deny
-    // rules, where Cilium's CRDs omit the fields that do not apply. L7 ingress rules are not
-    // reported either.
-    missing_fields.retain(|path| {
-        !path.starts_with("specs[")
-            && !path.contains("Deny[")
-            && !path.starts_with("spec.ingress[].toPorts[].rules")
-    });
+    // rules, where Cilium's CRDs omit the fields that do not apply.
+    missing_fields.retain(|path| !path.starts_with("specs[") && !path.contains("Deny["));
     if missing_fields.is_empty() {
         return None;
     }
@@ -79,10 +75,29 @@ fn compare(ours: &Value, other: &Value, path: &str, missing: &mut Vec<String>) {
         };
         match &other["properties"][name] {
             Value::Null if other["x-kubernetes-preserve-unknown-fields"] == true => {}
+            Value::Null if refuses_other_protocols(other, &path) => {}
             Value::Null => missing.push(path),
             other => compare(field, other, &path, missing),
         }
     }
+}
+
+/// Whether `path` is an L7 protocol, and the installed schema of its `rules` requires one of the
+/// protocols that it knows. Kubernetes then refuses a policy with that protocol, so the author
+/// notices, and a cluster that does not use the protocol has no problem.
+///
+/// This is the case for Kafka with the CRDs of Cilium 1.20, which has removed Kafka rules.
+fn refuses_other_protocols(installed_rules: &Value, path: &str) -> bool {
+    let is_protocol = path
+        .rsplit_once('.')
+        .is_some_and(|(parent, _)| parent.ends_with(".toPorts[].rules"));
+    let requires_a_protocol = installed_rules["oneOf"].as_array().is_some_and(|choices| {
+        choices
+            .iter()
+            .all(|choice| choice["required"][0].is_string())
+    });
+
+    is_protocol && requires_a_protocol
 }
 
 #[cfg(test)]
@@ -109,5 +124,30 @@ mod tests {
             ""
         );
         assert!(lacking("v2alpha1", json!({})).contains("does not serve"));
+    }
+
+    #[test]
+    fn a_missing_protocol_is_named_only_if_kubernetes_would_accept_the_policy() {
+        let crd = |direction: &str, rules: Value| {
+            let port = json!({"items": {"properties": {"rules": rules}}});
+            let rule = json!({"items": {"properties": {"toPorts": port}}});
+            let schema = json!({"properties": {"spec": {"properties": {direction: rule}}}});
+            let version =
+                json!({"name": "v2", "served": true, "schema": {"openAPIV3Schema": schema}});
+            json!({"metadata": {"name": "x"}, "spec": {"versions": [version]}})
+        };
+
+        for direction in ["ingress", "egress"] {
+            let ours = crd(direction, json!({"properties": {"http": {}, "kafka": {}}}));
+            let lacking = |rules| lacking_fields(&ours, &crd(direction, rules));
+
+            let refusing = json!({"properties": {"http": {}}, "oneOf": [{"required": ["http"]}]});
+            assert_eq!(lacking(refusing), None, "{direction}");
+
+            let accepting = json!({"properties": {"http": {}}});
+            let warning = lacking(accepting).unwrap_or_default();
+            let field = format!("spec.{direction}[].toPorts[].rules.kafka");
+            assert!(warning.contains(&field), "{direction}: {warning}");
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! A mesh of Landbridge (cluster a) and the real Cilium (cluster b), with two nodes each. At the end, b changes to Landbridge.
 
+use std::fs;
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
@@ -329,5 +330,48 @@ fn replace(clusters: &mut TwoClusters) -> Result<()> {
         .into_iter()
         .try_for_each(|cluster| expect_answers(cluster, web(cluster)?, "ab"))?;
     expect_answers(b, address_of(b, "serviceimport/web")?, "b")?;
-    clusters.clusterctl("status b", 0, "").map(drop)
+    clusters.clusterctl("status b", 0, "")?;
+    kafka_rules_need_our_crd(b)
+}
+
+/// Cilium's CRD has no Kafka rules. `status` does not report that, which is only right as long as
+/// Kubernetes refuses such a policy, and does not store it without its rules.
+fn kafka_rules_need_our_crd(cluster: &Kubernetes) -> Result<()> {
+    const CRD: &str = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../deploy/chart/shared-crds/cilium.io_ciliumnetworkpolicies.yaml"
+    );
+    const KAFKA_POLICY: &str = "
+apiVersion: cilium.io/v2
+kind: CiliumNetworkPolicy
+metadata: {name: kafka}
+spec:
+  endpointSelector: {matchLabels: {app: broker}}
+  ingress:
+    - toPorts:
+        - ports: [{port: '9092', protocol: TCP}]
+          rules: {kafka: [{role: consume, topic: orders}]}
+";
+
+    let policy = tempfile::NamedTempFile::new()?;
+    fs::write(&policy, KAFKA_POLICY)?;
+    let create = format!(
+        "create --validate=false --dry-run=server --output=yaml --filename={}",
+        policy.path().display()
+    );
+
+    let refusal = kubectl(cluster, &create).map_err(|error| format!("{error:#}"));
+    ensure!(
+        refusal.as_ref().is_err_and(|error| error.contains("oneOf")),
+        "Cilium's CRD has not refused a Kafka rule: {refusal:?}"
+    );
+
+    kubectl(
+        cluster,
+        &format!("apply --server-side --force-conflicts --filename={CRD}"),
+    )?;
+    try_wait_until("Kubernetes to keep a Kafka rule", TIMEOUT, || {
+        kubectl(cluster, &create).is_ok_and(|stored| stored.contains("topic: orders"))
+    })?;
+    Ok(())
 }
