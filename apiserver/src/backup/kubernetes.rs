@@ -156,8 +156,8 @@ impl KubernetesObjects {
                 return Ok(());
             }
             bail!(
-                "Kubernetes does not know MeshPeer objects; run: kubectl apply --filename \
-                 deploy/crds/landbridge.io_meshpeers.yaml"
+                "Kubernetes does not know MeshPeer objects; run `clusterctl upgrade`, or `kubectl apply` \
+                 the file crds/landbridge.io_meshpeers.yaml of the Helm chart"
             );
         };
 

@@ -180,7 +180,7 @@ async fn a_cluster_that_lost_its_volume_is_restored_from_kubernetes() {
     })
     .await;
     assert!(
-        problem.contains("deploy/crds/landbridge.io_meshpeers.yaml"),
+        problem.contains("crds/landbridge.io_meshpeers.yaml"),
         "{problem}"
     );
     api.apply(serde_json::to_value(MeshPeer::crd()).unwrap());

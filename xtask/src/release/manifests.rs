@@ -15,6 +15,7 @@ const HEADER: &str = "\
 #     envsubst < THIS_FILE | kubectl apply --server-side --filename -
 #
 # The Kubernetes API must listen on port 6443. For other values, use `clusterctl install --print`.
+# The CRDs for Cilium's policies and for the MCS API are in the folder shared-crds of the Helm chart.
 ";
 
 /// Returns the manifests that `clusterctl` renders, with a variable for each required value.

@@ -275,7 +275,10 @@ fn reason(error: &Error) -> String {
                     .as_ref()
                     .is_none_or(|details| details.name.is_empty()) =>
         {
-            format!("{}; apply the CRDs in deploy/crds", status.message.trim())
+            format!(
+                "{}; apply the CRDs in the folder shared-crds of the Helm chart",
+                status.message.trim()
+            )
         }
         Error::Api(status) => status.message.clone(),
         error => chain(error),

@@ -43,7 +43,7 @@ async fn check_crds(api: &Api<DynamicObject>) -> Vec<Problem> {
         if let Ok(installed_crd) = api.get(name).await
             && let Some(message) = lacking_fields(&bundled_crd, &installed_crd.data)
         {
-            let hint = "apply the CRD from deploy/crds, or from a newer Cilium version";
+            let hint = "apply the CRD from the folder shared-crds of the Helm chart";
             problems.push(Problem::of_source(message, hint));
         }
     }
