@@ -288,7 +288,8 @@ Finish the upgrade of the cluster. On a host, install the package of the apiserv
 respond.
 
 Check that the remote apiserver is running, and that the local apiserver can reach it on port
-2379 (2479 on Kubernetes)."
+2379 (2479 on Kubernetes). An apiserver that has moved to another node is found automatically. If
+it has moved to a new node, or has a new public address, run `clusterctl connect` again."
 
     PEER_CONFIRMED "M0402" Peers "connections are complete"
     "`clusterctl connect` was interrupted. The connection will be removed automatically.

@@ -1,12 +1,22 @@
 //! Tracks the endpoints and the CA of a peer's store. The peer's apiservers may move to other nodes
 //! or be scaled up, and its CA may be replaced.
+//!
+//! - A peer publishes such changes in its store, where they are read through a known endpoint.
+//! - If all apiservers of the peer have moved at once, no known endpoint is left. The store is then
+//!   searched on the peer's other nodes. Its certificate shows that it is the right store.
 
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::time::SystemTime;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, ClientOptions, KvClient, TlsFiles};
-use landbridge_kvstore_schema::{ClusterName, LandbridgeRecord, Peer, StoreEndpoints};
-use landbridge_objects::addresses::{comma_separated, url_host};
+use landbridge_kvstore_schema::{
+    ClusterId, ClusterName, IpPrefix, LandbridgeRecord, Peer, StoreEndpoints,
+};
+use landbridge_objects::addresses::{comma_separated, url_host, url_port};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
@@ -14,23 +24,29 @@ use tracing::{info, warn};
 use super::REQUEST_TIMEOUT;
 use super::shared_keys::{SharedKeys, SharedKeysError};
 use crate::store::RecordView;
+use landbridge_kvstore_peers::node_owners::copied_nodes;
 use landbridge_kvstore_peers::pace::Pace;
 use landbridge_kvstore_peers::shared_view::{self, SharedView};
+use landbridge_kvstore_peers::state::PeerState;
 
 /// The number of saved store URLs that a peer cluster must still advertise for the saved list to be
 /// kept when the peer advertises new URLs.
 const MIN_VALID_ENDPOINTS: usize = 3;
 /// The maximum number of URLs that are used for a peer cluster's store or flow relay.
 const MAX_ENDPOINTS: usize = 10;
+/// The number of a peer's nodes on which its store is searched at the same time.
+const NODES_PER_SEARCH: usize = 8;
 
 /// Keeps the endpoints and the CA of a peer up to date.
 pub(super) struct EndpointUpdater {
     pub peer: ClusterName,
+    pub peer_id: ClusterId,
     /// The name of the local cluster.
     pub cluster: ClusterName,
     pub local_store: KvClient,
     pub peers: RecordView<ClusterName, Peer>,
     pub shared: SharedView,
+    pub state: watch::Receiver<PeerState>,
     /// TLS files for connections to the peer's store.
     pub tls: TlsFiles,
     pub pace: Pace,
@@ -42,9 +58,14 @@ pub(super) struct EndpointUpdater {
 
 impl EndpointUpdater {
     /// Applies changes of the peer's store endpoints and CA until the future is dropped.
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(self) {
+        tokio::join!(self.follow_published(), self.search_during_outages());
+    }
+
+    async fn follow_published(&self) {
+        let mut shared = self.shared.clone();
         loop {
-            shared_view::wait_until_current(&mut self.shared).await;
+            shared_view::wait_until_current(&mut shared).await;
             let started = Instant::now();
             if *self.is_publisher.borrow()
                 && let Err(error) = self.update().await
@@ -53,6 +74,62 @@ impl EndpointUpdater {
             }
             sleep_until(self.pace.next_check(started)).await;
         }
+    }
+
+    async fn search_during_outages(&self) {
+        // The position in the list of candidates at which the next search continues.
+        let mut position = 0;
+        loop {
+            sleep_until(self.pace.next_check(Instant::now())).await;
+
+            let is_unreachable = self.state.borrow().outage.is_some();
+            if !is_unreachable || !*self.is_publisher.borrow() {
+                continue;
+            }
+
+            if let Err(error) = self.search(position).await {
+                warn!(cluster = %self.peer, error = chain(&error), "cannot search the store of a peer on its nodes");
+            }
+            position = position.wrapping_add(NODES_PER_SEARCH);
+        }
+    }
+
+    /// Tries some of the peer's nodes, and saves the first URL at which the peer's store responds.
+    /// The other URLs follow once the store can be read again.
+    async fn search(&self, position: usize) -> Result<(), ClientError> {
+        // Cilium publishes no URLs, so nothing would restore those that the operator has chosen.
+        let Some(known_peer) = self.known_peer().filter(|peer| !peer.is_cilium) else {
+            return Ok(());
+        };
+
+        let nodes = copied_nodes(&self.local_store, &self.peer, self.peer_id).await?;
+        let node_cidrs = known_peer.node_cidrs.as_deref().unwrap_or_default();
+        let candidates = urls_on_other_nodes(&known_peer.endpoints, node_cidrs, &nodes);
+
+        let mut probes: FuturesUnordered<_> = part_to_search(&candidates, position)
+            .map(|url| async move {
+                let endpoints = vec![url.clone()];
+                let responds = self.responds(&endpoints, self.tls.clone()).await;
+                responds.then_some(endpoints)
+            })
+            .collect();
+
+        while let Some(result) = probes.next().await {
+            if let Some(endpoints) = result {
+                info!(cluster = %self.peer, address = comma_separated(&endpoints), "found the peer's store on another node");
+                let peer = Peer {
+                    endpoints,
+                    ..known_peer.clone()
+                };
+                return self.replace(&known_peer, &peer).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn known_peer(&self) -> Option<Peer> {
+        let peers = self.peers.borrow();
+        peers.as_ref()?.records.get(&self.peer).cloned()
     }
 
     /// Updates the local record of the peer with the CA, store URLs and flow relay URLs that the
@@ -71,12 +148,7 @@ impl EndpointUpdater {
             flow_relay,
         } = published;
 
-        let known_peer = self
-            .peers
-            .borrow()
-            .as_ref()
-            .and_then(|peers| peers.records.get(&self.peer).cloned());
-        let Some(known_peer) = known_peer else {
+        let Some(known_peer) = self.known_peer() else {
             return Ok(());
         };
         let mut peer = known_peer.clone();
@@ -177,6 +249,42 @@ fn is_outdated(known: &[String], published: &[String]) -> bool {
     valid < published.len().min(MIN_VALID_ENDPOINTS)
 }
 
+/// Returns the URLs to which a store may have moved: the port of a `known` URL, on another of the
+/// peer's `nodes` in the same address family.
+///
+/// Returns no URLs if no known URL is in the peer's `node_cidrs`. Such a store is behind NAT or a
+/// load balancer, so the ports of its nodes are unknown.
+fn urls_on_other_nodes(
+    known: &[String],
+    node_cidrs: &[IpPrefix],
+    nodes: &BTreeSet<IpAddr>,
+) -> Vec<String> {
+    let is_in_node_cidrs = |ip: IpAddr| node_cidrs.iter().any(|cidr| cidr.contains(ip));
+    let address_of = |url: &String| {
+        let ip = url_host(url)?.parse().ok()?;
+        Some(SocketAddr::new(ip, url_port(url)?))
+    };
+
+    let mut known_addresses = known.iter().filter_map(address_of);
+    let Some(previous) = known_addresses.find(|address| is_in_node_cidrs(address.ip())) else {
+        return Vec::new();
+    };
+
+    nodes
+        .iter()
+        .filter(|ip| ip.is_ipv4() == previous.is_ipv4() && is_in_node_cidrs(**ip))
+        .map(|ip| format!("https://{}", SocketAddr::new(*ip, previous.port())))
+        .filter(|url| !known.contains(url))
+        .collect()
+}
+
+/// Returns up to `NODES_PER_SEARCH` candidates from `position` on, and wraps around at the end.
+fn part_to_search<T>(candidates: &[T], position: usize) -> impl Iterator<Item = &T> {
+    let start = position.checked_rem(candidates.len()).unwrap_or_default();
+    let (before, after) = candidates.split_at(start);
+    after.iter().chain(before).take(NODES_PER_SEARCH)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -201,5 +309,44 @@ mod tests {
             usable(vec!["http://a:1".to_owned(), "https://a:1".to_owned()]),
             ["https://a:1"]
         );
+    }
+
+    #[test]
+    fn a_store_is_searched_only_on_the_nodes_of_its_cluster() {
+        let node_cidrs = ["172.30.2.0/24", "fd30:2::/64"].map(|cidr| cidr.parse().unwrap());
+        let nodes = ["172.30.2.1", "172.30.2.2", "fd30:2::2", "203.0.113.7"];
+        let nodes = nodes.map(|ip| ip.parse().unwrap()).into();
+
+        let cases: [(&str, &[&str]); 5] = [
+            ("https://172.30.2.1:2479", &["https://172.30.2.2:2479"]),
+            (
+                // The node of this URL has been deleted.
+                "https://172.30.2.9:32379",
+                &["https://172.30.2.1:32379", "https://172.30.2.2:32379"],
+            ),
+            ("https://[fd30:2::1]:2479", &["https://[fd30:2::2]:2479"]),
+            ("https://203.0.113.9:2479", &[]),
+            ("https://store.example:2479", &[]),
+        ];
+        for (known, expected) in cases {
+            let urls = urls_on_other_nodes(&[known.to_owned()], &node_cidrs, &nodes);
+            assert_eq!(urls, expected, "{known}");
+        }
+    }
+
+    #[test]
+    fn successive_searches_try_every_node() {
+        for count in [0_usize, 1, 8, 9, 100] {
+            let candidates: Vec<_> = (0..count).collect();
+
+            let mut tried = BTreeSet::<&usize>::new();
+            for search in 0..count.div_ceil(NODES_PER_SEARCH).max(1) {
+                let position = (search + 3) * NODES_PER_SEARCH;
+                let part: Vec<_> = part_to_search(&candidates, position).collect();
+                assert_eq!(part.len(), count.min(NODES_PER_SEARCH));
+                tried.extend(part);
+            }
+            assert_eq!(tried.len(), count);
+        }
     }
 }

@@ -49,6 +49,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         for cluster in [&clusters.a, &clusters.b] {
             check_no_container_has_restarted(cluster)?;
         }
+
+        clusters_find_moved_apiservers(clusters)?;
         println!("two clusters were installed, connected and drilled with release {VERSION}");
         Ok(())
     })
@@ -93,6 +95,28 @@ fn install(clusters: &TwoClusters, cluster: &Kubernetes) -> Result<()> {
         "rollout status deployment/coredns --namespace=kube-system --timeout=5m",
     )?;
     open_shop(cluster)
+}
+
+/// Moves the only apiserver of each cluster to its other node, both at once, as an upgrade may do.
+fn clusters_find_moved_apiservers(clusters: &TwoClusters) -> Result<()> {
+    const APISERVER: &str =
+        "--namespace=landbridge-system --selector=app.kubernetes.io/name=landbridge-apiserver";
+
+    for cluster in [&clusters.a, &clusters.b] {
+        let node = kubectl(
+            cluster,
+            &format!("get pods {APISERVER} --output=jsonpath={{..spec.nodeName}}"),
+        )?;
+        kubectl(cluster, &format!("cordon {node}"))?;
+        kubectl(cluster, &format!("delete pods {APISERVER}"))?;
+    }
+
+    // A cluster answers again only if the other cluster learns of its new pods.
+    for (cluster, other) in [(&clusters.a, &clusters.b), (&clusters.b, &clusters.a)] {
+        kubectl(cluster, "delete pods --selector=app=web")?;
+        expect_answers(other, address_of(other, "service/web")?, "ab")?;
+    }
+    clusters.clusterctl("status --wait", 0, "").map(drop)
 }
 
 /// Checks that no program of the release has crashed, which a restart would otherwise hide.

@@ -5,9 +5,11 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_api::admin::RemovePeerRequest;
 use landbridge_kvstore_schema::{ClusterConfig, ClusterName, LandbridgeRecord, MaxClusters, Peer};
+use tokio::runtime::Runtime;
 use tonic::Code;
 
-use landbridge_lab::wait_until_async;
+use landbridge_lab::requirement::{Requirement, met};
+use landbridge_lab::{Lab, LabName, LabSpec, wait_until_async};
 
 use super::cluster::{Cluster, connect, is_epoch};
 
@@ -336,4 +338,61 @@ async fn a_peer_that_moves_its_store_is_still_found() {
     })
     .await;
     paris.wait_until_synced("lyon").await;
+}
+
+/// Runs a test on a host that has the addresses of the nodes 1 and 2 of cluster 2.
+fn with_node_addresses(test: impl AsyncFnOnce() + Send) {
+    let spec = LabSpec::new(LabName::unique("moved").unwrap()).with_clusters(1, 1, 0);
+    let lab = Lab::start(spec).unwrap();
+    let host = lab.host("a1").unwrap();
+
+    for address in ["172.30.2.1/32", "172.30.2.2/32"] {
+        let mut ip = host.command("ip").unwrap();
+        ip.args(["address", "add", address, "dev", "lo"]);
+        assert!(ip.status().unwrap().success());
+    }
+
+    // The threads of the runtime inherit the network namespace.
+    host.inside(|| Runtime::new().unwrap().block_on(test()))
+        .unwrap();
+}
+
+#[test]
+fn a_peer_whose_only_apiserver_moves_to_another_node_is_found_there() {
+    if !met(&[Requirement::Namespaces]) {
+        return;
+    }
+
+    let move_to = async |cluster: &mut Cluster, node_ip: [u8; 4]| {
+        cluster.stop().await;
+        let store = &mut cluster.args.store;
+        store.listen.set_ip(node_ip.into());
+        store.advertise = vec![format!("https://{}", store.listen)];
+        cluster.restart().await;
+    };
+
+    with_node_addresses(async || {
+        let mut paris = Cluster::start("paris", 1).await;
+        let mut lyon = Cluster::start("lyon", 2).await;
+        let second_node = "{apiVersion: v1, kind: Node, metadata: {name: lyon2}, \
+                           spec: {podCIDR: 10.2.2.0/24}, \
+                           status: {addresses: [{type: InternalIP, address: 172.30.2.2}]}}";
+        fs::write(lyon.manifest("node2.yaml"), second_node).unwrap();
+        move_to(&mut lyon, [172, 30, 2, 1]).await;
+
+        connect(&mut paris, &mut lyon).await;
+        wait_until_async("paris has both nodes of lyon", async || {
+            paris.keys("cilium/cache/nodes/").await.len() == 2
+        })
+        .await;
+
+        move_to(&mut lyon, [172, 30, 2, 2]).await;
+        fs::remove_file(lyon.manifest("node1.yaml")).unwrap();
+
+        wait_until_async("paris receives a change from lyon", async || {
+            paris.keys("cilium/cache/nodes/").await.len() == 1
+        })
+        .await;
+        paris.wait_until_synced("lyon").await;
+    });
 }
