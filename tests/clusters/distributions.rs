@@ -93,6 +93,12 @@ pub(super) fn wrong_values_are_explained(cluster: &Kubernetes) {
         ),
     ] {
         assert_is_explained_before_the_timeout(cluster, values, expected);
+
+        // Users of Helm see no output of `install`, so `status` has to name this cause too.
+        if expected == "set cni.confPath" {
+            let status = clusterctl(cluster, "status").unwrap_err();
+            assert!(status.contains("M0320"), "{status}");
+        }
     }
 
     install(cluster, &format!("{INSTALL},cni.binPath=/opt/cni/bin"));

@@ -29,6 +29,8 @@ pub struct Node {
     pub is_network_unavailable: bool,
     /// Whether the node's `Ready` condition is `Unknown`, meaning that the kubelet has stopped reporting.
     pub is_lost: bool,
+    /// Whether the node is not `Ready` because its container runtime has no CNI configuration.
+    pub lacks_network_plugin: bool,
     /// An ID that changes each time the node boots. It is empty if unknown.
     pub boot_id: String,
     /// The public WireGuard endpoint from the node's annotation.

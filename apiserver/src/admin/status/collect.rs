@@ -95,6 +95,7 @@ impl AdminContext {
             replicas,
             store_urls: self.store_endpoints(),
             nodes: nodes.records.clone(),
+            nodes_without_plugin: self.nodes_without_plugin(),
             reports,
             peers: peers.records.iter().map(peer_snapshot).collect(),
             services,
@@ -108,6 +109,16 @@ impl AdminContext {
             now,
         };
         Ok(response(&snapshot, request))
+    }
+
+    fn nodes_without_plugin(&self) -> Vec<ObjectName> {
+        let objects = latest(&self.objects);
+        objects
+            .iter()
+            .flat_map(|objects| objects.nodes.values())
+            .filter(|node| node.lacks_network_plugin)
+            .map(|node| node.name.clone())
+            .collect()
     }
 
     fn peer_snapshot(

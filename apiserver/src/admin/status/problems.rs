@@ -28,6 +28,7 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Vec
     }
     drill_problems(snapshot, &mut problems);
     node_problems(snapshot, &mut problems);
+    problems.extend(network_plugin_problem(snapshot));
     agent_report_problems(snapshot, &mut problems);
     version_problems(snapshot, &mut problems);
     crashes::problems(snapshot, &mut problems);
@@ -160,6 +161,26 @@ fn node_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
         map_problems(node, report, problems);
         sync_problems(snapshot, node, report, problems);
     }
+}
+
+/// Reports the nodes that cannot start pods although their agents run. A missing agent is a
+/// sufficient explanation, and is reported elsewhere.
+fn network_plugin_problem(snapshot: &StatusSnapshot) -> Option<Problem> {
+    let nodes: Vec<_> = snapshot
+        .nodes_without_plugin
+        .iter()
+        .filter(|node| snapshot.reports.contains_key(*node))
+        .collect();
+    if nodes.is_empty() {
+        return None;
+    }
+
+    let text = format!(
+        "{}: Kubernetes reports NotReady, because the container runtime has no CNI configuration; \
+         if that lasts for more than a minute, correct the chart value cni.confPath",
+        describe_nodes(&nodes)
+    );
+    Some(Problem::new(&checks::NETWORK_PLUGIN, text))
 }
 
 /// Reports the BPF maps of a node that are nearly full or have overflowed.

@@ -27,6 +27,8 @@ pub(super) struct StatusSnapshot {
     /// The URLs at which peers reach the store.
     pub(super) store_urls: Vec<String>,
     pub(super) nodes: BTreeMap<ObjectName, Node>,
+    /// The nodes whose container runtime has no CNI configuration, according to Kubernetes.
+    pub(super) nodes_without_plugin: Vec<ObjectName>,
     pub(super) reports: BTreeMap<ObjectName, NodeReport>,
     pub(super) peers: BTreeMap<ClusterName, PeerSnapshot>,
     pub(super) services: BTreeMap<NamespacedName, LocalService>,

@@ -88,6 +88,7 @@ fn snapshot() -> StatusSnapshot {
     state.last_response = Some(now);
     state.counts.admitted = [(Kind::Ips, 7)].into();
     StatusSnapshot {
+        nodes_without_plugin: Vec::new(),
         encryption: EncryptionMode::Off,
         cluster: cluster("paris"),
         id: ClusterId::new(1, MaxClusters::Of255).unwrap(),
@@ -159,6 +160,20 @@ fn agents_with_an_unsupported_version_are_reported_together() {
         matches!(&too_new[..], [only] if only.starts_with("2 nodes, such as n1: the agent has version 0.900.1,")),
         "{too_new:?}"
     );
+}
+
+#[test]
+fn a_node_without_a_cni_configuration_is_reported_only_if_its_agent_runs() {
+    let mut snapshot = snapshot();
+    snapshot.nodes_without_plugin = vec![name("n1")];
+    let mentions_path = |snapshot: &StatusSnapshot| {
+        let problems = response(snapshot, FULL).problems;
+        problems.iter().any(|text| text.contains("cni.confPath"))
+    };
+    assert!(mentions_path(&snapshot));
+
+    snapshot.reports.clear();
+    assert!(!mentions_path(&snapshot));
 }
 
 #[test]

@@ -64,6 +64,7 @@ fn node(name: &str, pod_cidr: Option<&str>) -> Node {
         assigned_cidrs: (None, None),
         ignored_cidrs: Vec::new(),
         is_network_unavailable: false,
+        lacks_network_plugin: false,
         is_lost: false,
         boot_id: String::new(),
     }

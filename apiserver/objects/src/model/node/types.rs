@@ -38,6 +38,7 @@ pub struct NodeCondition {
     #[serde(rename = "type")]
     pub condition_type: Option<String>,
     pub status: Option<String>,
+    pub message: Option<String>,
 }
 
 #[derive(Clone, Debug, Deserialize)]

@@ -61,6 +61,7 @@ impl Node {
             ignored_cidrs: Vec::new(),
             is_network_unavailable: has_condition(&status, "NetworkUnavailable", "True"),
             is_lost: has_condition(&status, "Ready", "Unknown"),
+            lacks_network_plugin: lacks_network_plugin(&status),
             boot_id: status
                 .node_info
                 .and_then(|info| info.boot_id)
@@ -94,6 +95,18 @@ fn has_condition(status: &types::NodeStatus, condition_type: &str, value: &str) 
     status.conditions.iter().flatten().any(|condition| {
         condition.condition_type.as_deref() == Some(condition_type)
             && condition.status.as_deref() == Some(value)
+    })
+}
+
+/// Whether the kubelet reports that the container runtime's network is not ready. The kubelet has
+/// one reason for all faults, so only the message tells them apart. It quotes the runtime's
+/// condition, whose name is defined by the Container Runtime Interface.
+fn lacks_network_plugin(status: &types::NodeStatus) -> bool {
+    status.conditions.iter().flatten().any(|condition| {
+        let message = condition.message.as_deref().unwrap_or_default();
+        condition.condition_type.as_deref() == Some("Ready")
+            && condition.status.as_deref() == Some("False")
+            && message.contains("NetworkReady=false")
     })
 }
 
