@@ -1,5 +1,7 @@
 //! Installs Landbridge with the real Helm, and operates it.
 
+use std::process::Output;
+
 use landbridge_lab::requirement::helm;
 use landbridge_lab::{Kubernetes, Programs};
 use serde_json::{Value, json};
@@ -36,9 +38,47 @@ pub(crate) fn import_image(cluster: &Kubernetes) {
 
 /// Installs or upgrades the chart as the dependency of another one. Returns its notes.
 pub(crate) fn install(cluster: &Kubernetes, mut values: Value) -> String {
+    values["cluster"] = json!({"name": "a", "id": 1});
+
+    let output = run_helm(cluster, values);
+    assert!(output.status.success(), "{output:?}\n{}", logs(cluster));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Helm refuses the values with which the installed apiserver would no longer start.
+pub(crate) fn the_identity_cannot_change(cluster: &Kubernetes) {
+    let values = json!({
+        "cluster": {"name": "a", "id": 1},
+        "clustermesh": {"maxConnectedClusters": 255},
+        "k8sServiceHost": "auto",
+        "ipam": {"operator": {
+            "clusterPoolIPv4PodCIDRList": ["10.1.0.0/16"],
+            "clusterPoolIPv6PodCIDRList": ["fd10:1::/32"],
+        }},
+    });
+    import_image(cluster);
+    install(cluster, values.clone());
+
+    for (section, key, value) in [
+        ("cluster", "name", json!("b")),
+        ("cluster", "id", json!(2)),
+        ("clustermesh", "maxConnectedClusters", json!(511)),
+    ] {
+        let mut changed = values.clone();
+        changed[section][key] = value;
+
+        let error = String::from_utf8(run_helm(cluster, changed).stderr).unwrap();
+        let expected = format!("{section}.{key}: the cluster was installed with");
+        assert!(error.contains(&expected), "{error}");
+    }
+
+    // An upgrade with the same identity still works.
+    install(cluster, values);
+}
+
+fn run_helm(cluster: &Kubernetes, mut values: Value) -> Output {
     let parent = tempfile::tempdir().unwrap();
     let chart = json!({"apiVersion": "v2", "name": "platform", "version": "1.0.0"});
-    values["cluster"] = json!({"name": "a", "id": 1});
     values["cni"]["confPath"] = "/opt/cni/net.d".into();
     values["cgroup"]["hostRoot"] = Kubernetes::cgroup_root().into();
     values["proxy"]["enabled"] = false.into();
@@ -52,13 +92,11 @@ pub(crate) fn install(cluster: &Kubernetes, mut values: Value) -> String {
         .args(["-ec", &script])
         .arg(helm().unwrap())
         .arg(landbridge_demo::guides::repository().join("deploy/chart"));
-    let output = shell
+    shell
         .current_dir(parent.path())
         .env("KUBECONFIG", cluster.kubeconfig())
         .output()
-        .unwrap();
-    assert!(output.status.success(), "{output:?}\n{}", logs(cluster));
-    String::from_utf8(output.stdout).unwrap()
+        .unwrap()
 }
 
 pub(crate) fn kubectl(cluster: &Kubernetes, words: &str) -> String {

@@ -191,6 +191,13 @@ mod full {
         }
     }
 
+    #[test]
+    fn helm_refuses_another_identity() {
+        with_helm("identity", 1, PodNetwork::None, |_, cluster| {
+            helm::the_identity_cannot_change(cluster);
+        });
+    }
+
     fn assert_needs_no_values(distribution: Distribution) {
         on_distribution(distribution, |cluster| {
             distributions::need_no_values(cluster, distribution);

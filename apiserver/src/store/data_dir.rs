@@ -252,7 +252,8 @@ fn check(
     existing: &ClusterIdentity,
     identity: &ClusterIdentity,
 ) -> anyhow::Result<()> {
-    let advice = "use another data directory, because identities and certificates depend on it";
+    let advice = "identities and certificates depend on that value, so restore it, or install the \
+                  cluster again without its data";
     let ClusterIdentity {
         name,
         id,
@@ -322,7 +323,7 @@ mod tests {
         ] {
             let error = DataDir::open(&path, &other).unwrap_err().to_string();
             assert!(
-                error.starts_with(flag) && error.contains("use another data directory"),
+                error.starts_with(flag) && error.contains("install the cluster again"),
                 "{error}"
             );
         }

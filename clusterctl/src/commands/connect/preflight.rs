@@ -26,13 +26,13 @@ pub(super) fn check(
     }
     if near.name == far.name {
         bail!(
-            "both clusters are named {}: give one of them another name (chart value cluster.name, or --cluster of landbridge-apiserver)",
+            "both clusters are named {}: reinstall one of them with another name (chart value cluster.name, or --cluster of landbridge-apiserver)",
             near.name
         );
     }
     if near.id == far.id {
         bail!(
-            "clusters {} and {} both have ID {}: give one of them another ID (chart value cluster.id, or --cluster-id of landbridge-apiserver)",
+            "clusters {} and {} both have ID {}: reinstall one of them with another ID (chart value cluster.id, or --cluster-id of landbridge-apiserver)",
             near.name,
             far.name,
             near.id
