@@ -32,6 +32,7 @@ mod outages;
 mod proxies;
 mod release;
 mod scene;
+mod stopping;
 mod tailscale;
 mod traffic;
 mod two_clusters;

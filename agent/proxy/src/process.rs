@@ -180,10 +180,23 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         return CrashLog::new(&args.dir).check_takeover();
     }
 
+    // Listen for signals before anything can block. As the first process of a container, the proxy
+    // would otherwise ignore SIGTERM. This runtime starts no threads.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let arrival = runtime.block_on(async { shutdown_signal() });
+    let mut stop_signal = StopSignal {
+        arrival: pin!(arrival.context("cannot listen for signals")?),
+        has_arrived: false,
+    };
+
     // Obtain the network namespace, BPF maps and sockets from the running proxy or the
     // agent.
     let folder = Folder(args.dir.clone());
-    let mut handover = wait_for_handover(&folder);
+    let Some(mut handover) = runtime.block_on(wait_for_handover(&folder, &mut stop_signal)) else {
+        return Ok(());
+    };
     handover.sender = Sender::this_version(args.supervised);
 
     let maps = ProxyMaps::from_fds(
@@ -200,12 +213,9 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     let workers =
         Workers::start(Arc::clone(&context), threads).context("cannot start the worker threads")?;
 
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
     LocalSet::new().block_on(&runtime, async {
         let proxy = Proxy::new(folder, handover, maps, context, workers)?;
-        proxy.run(*args.drain_timeout).await
+        proxy.run(*args.drain_timeout, stop_signal).await
     })
 }
 
@@ -215,15 +225,15 @@ fn default_threads() -> NonZeroUsize {
 }
 
 /// Obtains the sockets that this proxy needs from the proxy that it replaces or, failing that, from
-/// the agent. Retries until one of them answers.
-fn wait_for_handover(folder: &Folder) -> Handover {
+/// the agent. Retries until one of them answers. Returns `None` if the stop signal arrives first.
+async fn wait_for_handover(folder: &Folder, stop_signal: &mut StopSignal<'_>) -> Option<Handover> {
     let mut is_first_attempt = true;
 
     loop {
         let handover = Handover::request(&folder.proxy_socket())
             .or_else(|_| Handover::request(&folder.agent_socket()));
         match handover {
-            Ok(handover) => return handover,
+            Ok(handover) => return Some(handover),
             Err(error) if is_first_attempt => {
                 info!(%error, socket = %folder.agent_socket().display(), "waiting for the agent");
             }
@@ -231,7 +241,9 @@ fn wait_for_handover(folder: &Folder) -> Handover {
         }
 
         is_first_attempt = false;
-        std::thread::sleep(INTERVAL);
+        if timeout(INTERVAL, stop_signal.wait()).await.is_ok() {
+            return None;
+        }
     }
 }
 
@@ -308,13 +320,11 @@ impl Proxy {
 
     /// Serves traffic until a stop signal arrives or a new proxy (the successor) takes over. Then
     /// finishes pending DNS queries, and drains open connections for up to `drain_timeout`.
-    async fn run(mut self, drain_timeout: Duration) -> anyhow::Result<()> {
-        let arrival = pin!(shutdown_signal().context("cannot listen for signals")?);
-        let mut stop_signal = StopSignal {
-            arrival,
-            has_arrived: false,
-        };
-
+    async fn run(
+        mut self,
+        drain_timeout: Duration,
+        mut stop_signal: StopSignal<'_>,
+    ) -> anyhow::Result<()> {
         let has_successor = self.serve(&mut stop_signal).await?;
 
         let query_timeout = if has_successor {
