@@ -150,7 +150,7 @@ struct Consent {
     #[arg(short, long)]
     yes: bool,
     /// Start even if services would lose their last healthy backends, some nodes cannot inject the
-    /// fault, or no call would be affected
+    /// fault, no call would be affected, or calls already fail
     #[arg(long)]
     force: bool,
 }
@@ -580,6 +580,18 @@ impl Limit {
     fn budget(self, rate: u32) -> Budget {
         Budget::new(self.max_percent, rate, self.time)
     }
+
+    /// Refuses a drill whose calls exceed the limit without any fault. It would disturb real
+    /// clients, and could only fail.
+    fn check_baseline(self, errors: u32, calls: u32) -> anyhow::Result<()> {
+        ensure!(
+            percent(errors, calls) <= self.max_percent,
+            "{errors} of {calls} calls failed before the fault, which is above --max-errors, so \
+             no fault was injected; the calls come from a node, and `clusterctl why CLUSTER/NODE \
+             NAMESPACE/SERVICE` shows whether a policy denies them; --force starts the drill anyway"
+        );
+        Ok(())
+    }
 }
 
 /// The state of a drill in progress.
@@ -643,6 +655,13 @@ impl Running {
     async fn run_phases(&mut self, plan: &Plan, times: &LoadArgs) -> Option<Stop> {
         if let Some(stop) = self.baseline(plan, times).await {
             return Some(stop);
+        }
+
+        if !self.force
+            && !self.keep_going
+            && let Err(error) = self.limit.check_baseline(self.errors, self.calls)
+        {
+            return Some(Stop::Failed(error));
         }
 
         // Look for other drills again, because one may have started during the baseline phase.
@@ -844,4 +863,23 @@ fn is_confirmed() -> anyhow::Result<bool> {
     Ok(crate::terminal::confirmation::ask(
         "These are not the clusters of `demo up`. Start the drill?",
     )? == Some(true))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_fault_is_injected_if_the_baseline_is_above_the_limit() {
+        let limit = Limit {
+            max_percent: 5.0,
+            rate: 20,
+            time: Duration::from_secs(50),
+        };
+
+        for (errors, calls, may_start) in [(0, 0, true), (10, 200, true), (19, 200, false)] {
+            let result = limit.check_baseline(errors, calls);
+            assert_eq!(result.is_ok(), may_start, "{errors} of {calls}");
+        }
+    }
 }
