@@ -59,7 +59,7 @@ ipam:
     clusterPoolIPv6PodCIDRList: []
 
 image:
-  # Image repository. `cargo xtask images` builds an archive with this name. If you use a registry,
+  # Image repository. The image archive of a release has this name. If you use your own registry,
   # push the image there.
   repository: localhost/landbridge
   # Image tag. Defaults to the chart version
