@@ -444,7 +444,6 @@ impl PeerWatchers {
 
     /// Spawns the task that copies a peer's records and maintains the connection to its store.
     fn start(&self, name: &ClusterName, peer: &Peer, rules: AdmissionRules) -> RunningWatcher {
-        let peer_id = rules.origin.cluster_id;
         let (claimed_sender, claimed_nodes) = watch::channel(None);
         let (rules, rules_receiver) = watch::channel(rules);
         let (state_sender, state) = watch::channel(PeerState::new());
@@ -495,12 +494,12 @@ impl PeerWatchers {
                 };
                 let endpoints = EndpointUpdater {
                     peer: name.clone(),
-                    peer_id,
                     cluster: renewal.cluster.clone(),
                     local_store: self.context.local_store.clone(),
                     peers: self.context.records.peers.clone(),
                     shared,
                     state: state.clone(),
+                    rules: rules.subscribe(),
                     tls,
                     pace,
                     keys: self.context.keys.through(&self.context.local_store),

@@ -295,8 +295,8 @@ containerd, `containerd config dump` shows them as conf_dir and bin_dirs."
 respond.
 
 Check that the remote apiserver is running, and that the local apiserver can reach it on port
-2379 (2479 on Kubernetes). An apiserver that has moved to another node is found automatically. If
-it has moved to a new node, or has a new public address, run `clusterctl connect` again."
+2379 (2479 on Kubernetes). A Landbridge apiserver that has moved to another known node is found
+automatically. After any other change of its address or port, run `clusterctl connect` again."
 
     PEER_CONFIRMED "M0402" Peers "connections are complete"
     "`clusterctl connect` was interrupted. The connection will be removed automatically.

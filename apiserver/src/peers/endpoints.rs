@@ -7,15 +7,14 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::slice;
 use std::time::SystemTime;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, ClientOptions, KvClient, TlsFiles};
-use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, IpPrefix, LandbridgeRecord, Peer, StoreEndpoints,
-};
+use landbridge_kvstore_schema::{ClusterName, IpPrefix, LandbridgeRecord, Peer, StoreEndpoints};
 use landbridge_objects::addresses::{comma_separated, url_host, url_port};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -24,7 +23,7 @@ use tracing::{info, warn};
 use super::REQUEST_TIMEOUT;
 use super::shared_keys::{SharedKeys, SharedKeysError};
 use crate::store::RecordView;
-use landbridge_kvstore_peers::node_owners::copied_nodes;
+use landbridge_kvstore_peers::admission::AdmissionRules;
 use landbridge_kvstore_peers::pace::Pace;
 use landbridge_kvstore_peers::shared_view::{self, SharedView};
 use landbridge_kvstore_peers::state::PeerState;
@@ -40,13 +39,14 @@ const NODES_PER_SEARCH: usize = 8;
 /// Keeps the endpoints and the CA of a peer up to date.
 pub(super) struct EndpointUpdater {
     pub peer: ClusterName,
-    pub peer_id: ClusterId,
     /// The name of the local cluster.
     pub cluster: ClusterName,
     pub local_store: KvClient,
     pub peers: RecordView<ClusterName, Peer>,
     pub shared: SharedView,
     pub state: watch::Receiver<PeerState>,
+    /// The rules for the peer's records, which also say which node IPs belong to the peer.
+    pub rules: watch::Receiver<AdmissionRules>,
     /// TLS files for connections to the peer's store.
     pub tls: TlsFiles,
     pub pace: Pace,
@@ -88,7 +88,7 @@ impl EndpointUpdater {
             }
 
             if let Err(error) = self.search(position).await {
-                warn!(cluster = %self.peer, error = chain(&error), "cannot search the store of a peer on its nodes");
+                warn!(cluster = %self.peer, error = chain(&error), "cannot save the new address of a peer's store");
             }
             position = position.wrapping_add(NODES_PER_SEARCH);
         }
@@ -102,29 +102,49 @@ impl EndpointUpdater {
             return Ok(());
         };
 
-        let nodes = copied_nodes(&self.local_store, &self.peer, self.peer_id).await?;
+        // If the local store was rebuilt during the outage, these are the nodes that the peer had
+        // when it was connected.
+        let nodes = self.rules.borrow().node_owners.of(&self.peer).collect();
         let node_cidrs = known_peer.node_cidrs.as_deref().unwrap_or_default();
         let candidates = urls_on_other_nodes(&known_peer.endpoints, node_cidrs, &nodes);
 
-        let mut probes: FuturesUnordered<_> = part_to_search(&candidates, position)
-            .map(|url| async move {
-                let endpoints = vec![url.clone()];
-                let responds = self.responds(&endpoints, self.tls.clone()).await;
-                responds.then_some(endpoints)
-            })
-            .collect();
+        let to_search = part_to_search(&candidates, position);
+        let Some(url) = self.first_to_respond(to_search).await else {
+            return Ok(());
+        };
+
+        // Keep the known URLs if the outage has just ended.
+        if self.responds(&known_peer.endpoints, self.tls.clone()).await {
+            return Ok(());
+        }
+
+        info!(cluster = %self.peer, url, "found the peer's store on another node");
+        let peer = Peer {
+            endpoints: vec![url.clone()],
+            ..known_peer.clone()
+        };
+        self.replace(&known_peer, &peer).await
+    }
+
+    /// Probes all `urls` at once, and returns the first at which the peer's store responds.
+    async fn first_to_respond<'a>(
+        &self,
+        urls: impl Iterator<Item = &'a String>,
+    ) -> Option<&'a String> {
+        let mut probes = FuturesUnordered::new();
+        for url in urls {
+            probes.push(async move {
+                let responds = self.responds(slice::from_ref(url), self.tls.clone()).await;
+                responds.then_some(url)
+            });
+        }
 
         while let Some(result) = probes.next().await {
-            if let Some(endpoints) = result {
-                info!(cluster = %self.peer, address = comma_separated(&endpoints), "found the peer's store on another node");
-                let peer = Peer {
-                    endpoints,
-                    ..known_peer.clone()
-                };
-                return self.replace(&known_peer, &peer).await;
+            if result.is_some() {
+                return result;
             }
         }
-        Ok(())
+        None
     }
 
     fn known_peer(&self) -> Option<Peer> {
@@ -252,8 +272,8 @@ fn is_outdated(known: &[String], published: &[String]) -> bool {
 /// Returns the URLs to which a store may have moved: the port of a `known` URL, on another of the
 /// peer's `nodes` in the same address family.
 ///
-/// Returns no URLs if no known URL is in the peer's `node_cidrs`. Such a store is behind NAT or a
-/// load balancer, so the ports of its nodes are unknown.
+/// Returns no URLs if no known URL is in the peer's `node_cidrs`. Such a store is behind NAT or an
+/// external load balancer, so the port on its nodes is unknown.
 fn urls_on_other_nodes(
     known: &[String],
     node_cidrs: &[IpPrefix],

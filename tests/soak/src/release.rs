@@ -114,6 +114,7 @@ fn clusters_find_moved_apiservers(clusters: &TwoClusters) -> Result<()> {
     // A cluster answers again only if the other cluster learns of its new pods.
     for (cluster, other) in [(&clusters.a, &clusters.b), (&clusters.b, &clusters.a)] {
         kubectl(cluster, "delete pods --selector=app=web")?;
+        kubectl(cluster, "rollout status daemonset/web --timeout=3m")?;
         expect_answers(other, address_of(other, "service/web")?, "ab")?;
     }
     clusters.clusterctl("status --wait", 0, "").map(drop)
