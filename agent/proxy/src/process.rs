@@ -67,6 +67,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a replaced proxy keeps its remaining connections open while the new proxy is down. The
 /// datapath drops their packets during that time, but TCP retransmits them.
 const SUCCESSOR_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+/// A wait that lets the runtime deliver a signal that has already arrived.
+const SIGNAL_DELIVERY: Duration = Duration::from_millis(1);
 /// Pause after a failed `accept`, for example because no file descriptor is free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// Maximum number of worker threads if `--threads` is not set.
@@ -325,6 +327,11 @@ impl Proxy {
         drain_timeout: Duration,
         mut stop_signal: StopSignal<'_>,
     ) -> anyhow::Result<()> {
+        // A proxy that was stopped during its start must not take over from a healthy one.
+        if timeout(SIGNAL_DELIVERY, stop_signal.wait()).await.is_ok() {
+            return Ok(());
+        }
+
         let has_successor = self.serve(&mut stop_signal).await?;
 
         let query_timeout = if has_successor {
