@@ -150,7 +150,7 @@ struct Consent {
     #[arg(short, long)]
     yes: bool,
     /// Start even if services would lose their last healthy backends, some nodes cannot inject the
-    /// fault, no call would be affected, or calls already fail
+    /// fault, or no call would be affected
     #[arg(long)]
     force: bool,
 }
@@ -437,7 +437,9 @@ impl Run {
             Some(Stop::Interrupted) => (DrillResult::Interrupted, String::new()),
             Some(Stop::TooManyErrors) if drill.phases.fault_on.is_none() => (
                 DrillResult::BudgetExceeded,
-                "the service already fails without a fault, so no fault was injected".to_owned(),
+                "the service already fails without a fault, so no fault was injected; the calls come \
+                 from a node, and `clusterctl why` shows whether a policy denies them"
+                    .to_owned(),
             ),
             Some(Stop::TooManyErrors) => {
                 let message = "the fault ended early; --keep-going shows how long the errors last";
@@ -581,16 +583,9 @@ impl Limit {
         Budget::new(self.max_percent, rate, self.time)
     }
 
-    /// Refuses a drill whose calls exceed the limit without any fault. It would disturb real
-    /// clients, and could only fail.
-    fn check_baseline(self, errors: u32, calls: u32) -> anyhow::Result<()> {
-        ensure!(
-            percent(errors, calls) <= self.max_percent,
-            "{errors} of {calls} calls failed before the fault, which is above --max-errors, so \
-             no fault was injected; the calls come from a node, and `clusterctl why CLUSTER/NODE \
-             NAMESPACE/SERVICE` shows whether a policy denies them; --force starts the drill anyway"
-        );
-        Ok(())
+    /// Whether the share of failed calls is above the limit.
+    fn is_exceeded_by(self, errors: u32, calls: u32) -> bool {
+        percent(errors, calls) > self.max_percent
     }
 }
 
@@ -657,11 +652,11 @@ impl Running {
             return Some(stop);
         }
 
-        if !self.force
-            && !self.keep_going
-            && let Err(error) = self.limit.check_baseline(self.errors, self.calls)
-        {
-            return Some(Stop::Failed(error));
+        // The budget of the whole drill is too large to stop a short baseline. With this share of
+        // errors, the fault would disturb real clients for a drill that can only fail.
+        if !self.keep_going && self.limit.is_exceeded_by(self.errors, self.calls) {
+            self.tell("too many errors");
+            return Some(Stop::TooManyErrors);
         }
 
         // Look for other drills again, because one may have started during the baseline phase.
@@ -878,8 +873,8 @@ mod tests {
         };
 
         for (errors, calls, may_start) in [(0, 0, true), (10, 200, true), (19, 200, false)] {
-            let result = limit.check_baseline(errors, calls);
-            assert_eq!(result.is_ok(), may_start, "{errors} of {calls}");
+            let is_exceeded = limit.is_exceeded_by(errors, calls);
+            assert_eq!(!is_exceeded, may_start, "{errors} of {calls}");
         }
     }
 }
