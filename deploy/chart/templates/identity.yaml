@@ -3,7 +3,8 @@ Refuses to change the values that identities and certificates depend on, because
 The apiserver keeps these values next to its CA. `clusterctl upgrade` has its own check, and does not use this file.
 */}}
 {{- $secret := lookup "v1" "Secret" .Release.Namespace "landbridge-ca" }}
-{{- with dig "data" "cluster.json" "" $secret }}
+{{- /* The cleanup runs no apiserver. */}}
+{{- with and (not .Values.cleanup) (dig "data" "cluster.json" "" $secret) }}
 {{- $installed := b64dec . | fromJson }}
 {{- range list
   (dict "key" "cluster.name" "old" $installed.name "new" $.Values.cluster.name)
@@ -11,7 +12,7 @@ The apiserver keeps these values next to its CA. `clusterctl upgrade` has its ow
   (dict "key" "clustermesh.maxConnectedClusters" "old" $installed.maxClusters "new" $.Values.clustermesh.maxConnectedClusters)
 }}
 {{- if ne (toString .old) (toString .new) }}
-{{- fail (printf "%s: the cluster was installed with %v, which cannot change to %v; keep the value, or uninstall Landbridge and delete its namespace first" .key .old .new) }}
+{{- fail (printf "%s: the cluster was installed with %v, which cannot change to %v; keep the value, or first uninstall Landbridge completely, starting with cleanup=true" .key .old .new) }}
 {{- end }}
 {{- end }}
 {{- end }}
