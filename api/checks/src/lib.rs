@@ -288,7 +288,8 @@ Finish the upgrade of the cluster. On a host, install the package of the apiserv
 the node as NotReady, and starts no pods there. This is normal for the first seconds of an agent.
 
 Set the chart values cni.confPath and cni.binPath to the directories that the runtime reads. For
-containerd, `containerd config dump` shows them as conf_dir and bin_dirs."
+containerd, `containerd config dump` shows them as conf_dir and bin_dirs. If Landbridge runs
+behind another CNI, check that CNI first."
 
     PEER_SYNC "M0401" Peers "connected clusters are synced"
     "Updates from the remote cluster are not arriving. Traffic to it continues as long as its nodes
