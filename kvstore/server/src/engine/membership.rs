@@ -9,6 +9,9 @@
 //! - Only the leader changes the membership, one change at a time. The previous change has to be committed.
 //! - Unlike in etcd, a new member becomes a voter only after it has caught up. A single-member
 //!   cluster therefore keeps its quorum if the second member never starts.
+//! - A change of the voters takes two log entries. After the first one, the joint configuration,
+//!   every decision needs a quorum of both the old and the new voters. If the change is interrupted
+//!   there, the leader completes it.
 
 mod error;
 mod tasks;
@@ -31,7 +34,7 @@ use super::codec::proto::{
 };
 use super::identity::member_id;
 use super::peers::{CallError, TrafficClass};
-use super::types::{LogId, Member, TypeConfig};
+use super::types::{LogId, Member, StoredMembership, TypeConfig};
 use super::{ClusterMember, Engine};
 
 /// A learner can be promoted once it has replicated this percentage of the leader's log.
@@ -73,7 +76,8 @@ impl Engine {
             .list(&self.0.server_metrics.borrow_watched().membership_config)
     }
 
-    /// Returns the IDs of all voting members of the cluster.
+    /// Returns the IDs of all voting members of the cluster. During a membership change, these are
+    /// both the old and the new voters.
     pub fn voters(&self) -> Vec<u64> {
         self.0
             .server_metrics
@@ -81,6 +85,14 @@ impl Engine {
             .membership_config
             .voter_ids()
             .collect()
+    }
+
+    /// Whether this member knows of a membership change that is not complete. Until it is, a
+    /// majority of [`Self::voters`] may not be a quorum.
+    pub fn is_changing_members(&self) -> bool {
+        let metrics = self.0.server_metrics.borrow_watched();
+        let latest = &metrics.membership_config;
+        is_joint(latest) || latest.log_id() != metrics.committed_membership_config.log_id()
     }
 
     /// Whether all voters have answered this leader within an election timeout.
@@ -253,6 +265,13 @@ impl Engine {
     /// until the request timeout while there is no leader.
     async fn change_members(&self, change: Change) -> Result<u64, MemberError> {
         let deadline = Instant::now() + self.request_timeout();
+        let member_to_remove = self
+            .members()
+            .iter()
+            .map(|member| member.id)
+            .find(|id| change == Change::Remove(*id));
+
+        let mut is_retry = false;
         loop {
             let outcome = match self.leader() {
                 Some(leader) if leader == self.0.identity.member_id => {
@@ -270,6 +289,11 @@ impl Engine {
                 }
                 Err(MemberError::NoLeader) if Instant::now() < deadline => {
                     self.leader_changes().await;
+                    is_retry = true;
+                }
+                // The leader has completed the removal that an earlier attempt began.
+                Err(MemberError::NotFound) if is_retry => {
+                    return member_to_remove.ok_or(MemberError::NotFound);
                 }
                 outcome => return outcome,
             }
@@ -540,6 +564,11 @@ impl Engine {
             .count();
         self.knows_connections() && connected > voters.len() / 2
     }
+}
+
+/// Whether a membership is a joint configuration, which has both the old and the new voters.
+fn is_joint(membership: &StoredMembership) -> bool {
+    membership.get_joint_config().len() > 1
 }
 
 fn check_update(

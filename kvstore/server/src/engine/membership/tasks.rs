@@ -2,10 +2,12 @@
 //!
 //! - Updates its connection pool when the peer URLs of other members change.
 //! - Confirms that it has not lost its data.
+//! - As the leader: completes a membership change that was interrupted.
 //! - As the leader: promotes members that were added as voters, once they have caught up.
 //! - Publishes its name and client URLs.
 //! - Stops once it was removed.
 
+use std::collections::BTreeSet;
 use std::sync::Weak;
 
 use openraft::ChangeMembers;
@@ -14,6 +16,7 @@ use tokio::time::{Instant, Interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use super::is_joint;
 use crate::engine::members::Attributes;
 use crate::engine::{Command, Engine, EngineOptions, Inner};
 
@@ -58,14 +61,15 @@ pub(in crate::engine) async fn run_membership_tasks(
 }
 
 impl Engine {
-    /// Checks for data loss, promotes new members that have caught up, and publishes this member's
-    /// name and client URLs. Returns false if this member has lost its data and was stopped.
+    /// Checks for data loss, advances membership changes, and publishes this member's name and
+    /// client URLs. Returns false if this member has lost its data and was stopped.
     async fn maintain_membership(&self) -> bool {
         if let Err(data_lost) = self.confirm_first_start().await {
             self.stop_for_good(data_lost.to_string()).await;
             return false;
         }
 
+        self.complete_interrupted_change().await;
         self.promote_caught_up().await;
         self.publish().await;
         true
@@ -83,6 +87,36 @@ impl Engine {
         {
             self.0.peers.set_urls(*id, &member.peer_urls);
         }
+    }
+
+    /// Leaves a committed joint configuration that no running change is going to leave.
+    ///
+    /// openraft proposes the second entry of a change in the caller's future. So that entry is never
+    /// written if the request times out or is cancelled, or if the leader changes or briefly loses
+    /// its lease.
+    async fn complete_interrupted_change(&self) {
+        let Ok(_changing) = self.0.membership_change.try_lock() else {
+            return;
+        };
+        if !self.leads() || !self.has_committed_joint_configuration() {
+            return;
+        }
+
+        // A change that changes nothing makes openraft write the new voters alone.
+        let no_change = ChangeMembers::AddVoterIds(BTreeSet::new());
+        let deadline = Instant::now() + self.request_timeout();
+        match self.commit(no_change, deadline).await {
+            Ok(()) => info!("completed a membership change that was interrupted"),
+            Err(error) => {
+                warn!(%error, "cannot complete a membership change that was interrupted, will retry");
+            }
+        }
+    }
+
+    fn has_committed_joint_configuration(&self) -> bool {
+        let metrics = self.0.server_metrics.borrow_watched();
+        let latest = &metrics.membership_config;
+        is_joint(latest) && latest.log_id() == metrics.committed_membership_config.log_id()
     }
 
     async fn promote_caught_up(&self) {

@@ -292,6 +292,16 @@ impl Cluster {
         }
     }
 
+    /// Waits until the member `by` knows of `count` voters, and the change that led there is
+    /// complete. Only then does the cluster survive the loss of a minority of them.
+    pub(crate) async fn wait_for_voters(&self, by: usize, count: usize) {
+        let engine = self.engine(by);
+        wait_until_async(&format!("{count} voters at member {by}"), async || {
+            engine.voters().len() == count && !engine.is_changing_members()
+        })
+        .await;
+    }
+
     /// Waits until the cluster knows the client URLs of all members.
     pub(crate) async fn all_published(&self) {
         for (number, engine) in self.running() {

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use landbridge_kvstore_server::engine::{ClusterState, Engine, OpenError};
 use landbridge_kvstore_server::{ListenAddress, ListenUrl};
-use landbridge_lab::wait_until_async;
 use tokio::time::timeout;
 
 use crate::cluster::harness::{Cluster, block_on, put, value};
@@ -95,10 +94,7 @@ fn acknowledged_writes_survive_a_lost_disk_and_one_more_member_that_is_down() {
             .await
             .unwrap();
         cluster.restart(lost).await;
-        wait_until_async("a vote for the new member", async || {
-            cluster.engine(by).voters().len() == 3
-        })
-        .await;
+        cluster.wait_for_voters(by, 3).await;
         cluster.assert_converged().await;
         assert!(has_all_twenty(cluster.engine(lost)));
         assert_ne!(cluster.engine(lost).status().member_id, status.member_id);
@@ -118,10 +114,7 @@ fn an_added_member_that_lost_its_disk_before_it_published_its_urls_does_not_rejo
         (options.heartbeat, options.election_timeout) =
             (Duration::from_mins(5), Duration::from_mins(10));
         cluster.restart(added).await;
-        wait_until_async("a vote for the new member", async || {
-            cluster.engine(0).voters().len() == 2
-        })
-        .await;
+        cluster.wait_for_voters(0, 2).await;
         write_twenty(cluster.engine(0)).await;
         let is_published = |engine: &Engine| {
             engine
@@ -155,10 +148,7 @@ fn the_answer_of_one_member_that_is_behind_is_not_enough_to_rejoin() {
         let behind = (leader + 1) % 3;
         cluster.stop(behind).await;
         cluster.restart(added).await;
-        wait_until_async("a vote for the new member", async || {
-            cluster.engine(leader).voters().len() == 4
-        })
-        .await;
+        cluster.wait_for_voters(leader, 4).await;
         for number in [added, leader, (leader + 2) % 3] {
             cluster.kill(number);
         }
@@ -185,10 +175,7 @@ fn a_join_that_was_interrupted_before_the_log_existed_can_be_repeated() {
         fs::write(log.join("lock"), "").unwrap();
         fs::write(log.join("spare-new-0000000000000001.wal"), [0; 512]).unwrap();
         cluster.restart(added).await;
-        wait_until_async("a vote for the new member", async || {
-            cluster.engine(0).voters().len() == 2
-        })
-        .await;
+        cluster.wait_for_voters(0, 2).await;
         let id = cluster.engine(added).status().member_id;
         assert!(
             cluster
@@ -243,16 +230,14 @@ fn a_joining_member_adds_itself_and_replaces_the_one_that_lost_its_data() {
             .unwrap();
         cluster.join().await;
         cluster.join().await;
-        let three_voters = async || (cluster.engine(0).voters().len() == 3).then_some(());
-        wait_until_async("all members have a vote", three_voters).await;
+        cluster.wait_for_voters(0, 3).await;
         cluster.assert_converged().await;
         let lost = cluster.engine(1).status().member_id;
 
         cluster.kill(1);
         cluster.wipe(1);
         cluster.restart(1).await;
-        let three_voters = async || (cluster.engine(0).voters().len() == 3).then_some(());
-        wait_until_async("the new member has a vote", three_voters).await;
+        cluster.wait_for_voters(0, 3).await;
         let members = cluster.engine(0).members();
         assert!(
             members.len() == 3 && members.iter().all(|member| member.id != lost),
@@ -277,8 +262,7 @@ fn a_joining_member_does_not_replace_one_that_runs() {
         let mut cluster = Cluster::new(1);
         cluster.start().await;
         cluster.join().await;
-        let two_voters = async || (cluster.engine(0).voters().len() == 2).then_some(());
-        wait_until_async("both members have a vote", two_voters).await;
+        cluster.wait_for_voters(0, 2).await;
         cluster.all_published().await;
         let members = cluster.engine(0).members();
 

@@ -33,6 +33,41 @@ async fn assert_removed(engine: &Engine) {
     );
 }
 
+/// A client that gives up leaves the cluster in the joint configuration, in which it needs a quorum
+/// of both the old and the new voters.
+#[test]
+fn the_leader_completes_a_change_whose_request_was_cancelled() {
+    block_on(async {
+        let mut cluster = Cluster::new(3);
+        for node in &mut cluster.nodes {
+            node.options.strict_reconfig_check = None;
+        }
+        cluster.start().await;
+        cluster.all_published().await;
+        let leader = cluster.leader().await;
+        let stopped = (leader + 1) % 3;
+        let removed = (leader + 2) % 3;
+        let removed_id = cluster.engine(removed).status().member_id;
+
+        // The two voters that remain have no quorum, so the change cannot finish yet.
+        cluster.stop(stopped).await;
+        let engine = cluster.engine(leader);
+        // Once both running members have the first entry, no election can discard it.
+        let has_begun = async || cluster.engine(removed).is_changing_members();
+        tokio::select! {
+            outcome = engine.remove_member(removed_id) => panic!("the change has ended: {outcome:?}"),
+            () = wait_until_async("the change to begin", has_begun) => {}
+        }
+
+        cluster.restart(stopped).await;
+
+        cluster.wait_for_voters(leader, 2).await;
+        assert!(!cluster.engine(leader).voters().contains(&removed_id));
+        cluster.stop(leader).await;
+        cluster.stop(stopped).await;
+    });
+}
+
 #[test]
 fn a_cluster_of_one_grows_to_five_and_shrinks_again() {
     block_on(async {
@@ -45,9 +80,9 @@ fn a_cluster_of_one_grows_to_five_and_shrinks_again() {
             .unwrap();
         for size in 2..=5 {
             let number = cluster.add(0, false).await;
-            wait_until_async("a vote for the new member", async || {
-                cluster.engine(0).voters().len() == size
-                    && cluster.engine(number).members().len() == size
+            cluster.wait_for_voters(0, size).await;
+            wait_until_async("the member list of the new member", async || {
+                cluster.engine(number).members().len() == size
             })
             .await;
             let engine = cluster.engine(number);
