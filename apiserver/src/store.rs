@@ -65,7 +65,7 @@ use landbridge_pki::{Certificate, CertificateFiles};
 use self::age::skip_lost_revisions;
 use self::cluster::{
     Members, check_for_other_clusters, release_lost_lock, remove_former_replicas, stopped,
-    update_own_url, wait_for_quorum,
+    update_own_url, wait_for_quorum, wait_for_vote,
 };
 use self::isolation::follow_isolation;
 use self::records::spawn_view;
@@ -374,13 +374,14 @@ async fn prepare_forced_cluster(engine: &mut EngineOptions) -> anyhow::Result<()
     Ok(())
 }
 
-/// Waits until the replicas have a quorum and this replica has caught up with the Raft log.
+/// Waits until the replicas have a quorum, and this replica has caught up with the Raft log and has
+/// a vote. A rollout stops the next replica once this one is ready, so its vote is needed then.
 async fn wait_until_caught_up(engine: &Engine) -> anyhow::Result<()> {
     wait_for_quorum(engine).await?;
     while engine.read_barrier().await.is_err() {
         wait_for_quorum(engine).await?;
     }
-    Ok(())
+    wait_for_vote(engine).await
 }
 
 /// Runs this replica's Raft maintenance tasks, such as updating its member URL and removing former

@@ -261,10 +261,42 @@ pub(super) async fn wait_for_quorum(engine: &Engine) -> anyhow::Result<()> {
         }
         Ok(())
     };
-    tokio::select! {
-        result = waiting => result,
-        reason = engine.ended() => Err(if engine.is_removed() { Removed.into() } else { stopped(reason) }),
+    unless_ended(engine, waiting).await
+}
+
+/// Waits until this replica counts towards the quorum. A replica that has just joined gets its
+/// vote only after it has caught up.
+///
+/// # Errors
+/// [`Removed`], or if the store ends.
+pub(super) async fn wait_for_vote(engine: &Engine) -> anyhow::Result<()> {
+    let own_id = engine.status().member_id;
+    let has_vote = || engine.voters().contains(&own_id) && !engine.is_changing_members();
+
+    let waiting = async {
+        // An operator may have added the replica as a learner, which gets no vote by itself.
+        while !has_vote() && !engine.is_learner() {
+            sleep(CHECK_INTERVAL).await;
+        }
+        Ok(())
+    };
+    unless_ended(engine, waiting).await
+}
+
+/// Runs `waiting`, and fails if the store ends before it does.
+async fn unless_ended(
+    engine: &Engine,
+    waiting: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    let reason = tokio::select! {
+        result = waiting => return result,
+        reason = engine.ended() => reason,
+    };
+
+    if engine.is_removed() {
+        return Err(Removed.into());
     }
+    Err(stopped(reason))
 }
 
 /// Detects a split brain: fails if this replica is the only member of its Raft cluster while other
