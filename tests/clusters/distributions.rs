@@ -77,29 +77,27 @@ pub(super) fn wrong_values_are_explained(cluster: &Kubernetes) {
     import_image(cluster);
 
     // Values that are not set again stay as they are.
-    for (values, expected) in [
-        ("cgroup.hostRoot=/missing", "set cgroup.hostRoot"),
-        (
-            "k8sServicePort=6445",
-            "check k8sServiceHost and k8sServicePort",
-        ),
-        (
-            "k8sServicePort=6444,cni.confPath=/var/lib/net.d,cni.binPath=/var/lib/bin",
-            "set cni.confPath",
-        ),
-        (
-            "cni.confPath=/etc/cni/net.d",
-            "set cni.binPath=/opt/cni/bin",
-        ),
-    ] {
+    let explains = |values, expected| {
         assert_is_explained_before_the_timeout(cluster, values, expected);
+    };
+    explains("cgroup.hostRoot=/missing", "set cgroup.hostRoot");
+    explains(
+        "k8sServicePort=6445",
+        "check k8sServiceHost and k8sServicePort",
+    );
+    explains(
+        "k8sServicePort=6444,cni.confPath=/var/lib/net.d,cni.binPath=/var/lib/bin",
+        "set cni.confPath",
+    );
 
-        // Users of Helm see no output of `install`, so `status` has to name this cause too.
-        if expected == "set cni.confPath" {
-            let status = clusterctl(cluster, "status").unwrap_err();
-            assert!(status.contains("M0320"), "{status}");
-        }
-    }
+    // Users of Helm see no output of `install`, so `status` has to name this cause too.
+    let status = clusterctl(cluster, "status").unwrap_err();
+    assert!(status.contains("M0320"), "{status}");
+
+    explains(
+        "cni.confPath=/etc/cni/net.d",
+        "set cni.binPath=/opt/cni/bin",
+    );
 
     install(cluster, &format!("{INSTALL},cni.binPath=/opt/cni/bin"));
     a_client_reaches_a_service_by_name(cluster);

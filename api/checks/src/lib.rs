@@ -284,8 +284,9 @@ larger difference, the agent may misread or ignore records, including policies.
 Finish the upgrade of the cluster. On a host, install the package of the apiserver's version."
 
     NETWORK_PLUGIN "M0320" Nodes "container runtimes have found the CNI plugin"
-    "The agent runs, but the node's container runtime has no CNI configuration. Kubernetes reports
-the node as NotReady, and starts no pods there. This is normal for the first seconds of an agent.
+    "The agent runs, but the node's container runtime has not found the CNI plugin or its
+configuration. Kubernetes reports the node as NotReady, and starts no pods there. This is normal for
+the first seconds of an agent.
 
 Set the chart values cni.confPath and cni.binPath to the directories that the runtime reads. For
 containerd, `containerd config dump` shows them as conf_dir and bin_dirs. If Landbridge runs

@@ -29,7 +29,7 @@ pub struct Node {
     pub is_network_unavailable: bool,
     /// Whether the node's `Ready` condition is `Unknown`, meaning that the kubelet has stopped reporting.
     pub is_lost: bool,
-    /// Whether the node is not `Ready` because its container runtime has no CNI configuration.
+    /// Whether the node is not `Ready` because its container runtime has no working CNI plugin.
     pub lacks_network_plugin: bool,
     /// An ID that changes each time the node boots. It is empty if unknown.
     pub boot_id: String,

@@ -176,8 +176,9 @@ fn network_plugin_problem(snapshot: &StatusSnapshot) -> Option<Problem> {
     }
 
     let text = format!(
-        "{}: Kubernetes reports NotReady, because the container runtime has no CNI configuration; \
-         if that lasts for more than a minute, correct the chart value cni.confPath",
+        "{}: Kubernetes reports NotReady, because the container runtime has not found the CNI \
+         plugin or its configuration; if that lasts for more than a minute, check the chart values \
+         cni.binPath and cni.confPath",
         describe_nodes(&nodes)
     );
     Some(Problem::new(&checks::NETWORK_PLUGIN, text))

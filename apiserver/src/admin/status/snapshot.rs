@@ -27,7 +27,7 @@ pub(super) struct StatusSnapshot {
     /// The URLs at which peers reach the store.
     pub(super) store_urls: Vec<String>,
     pub(super) nodes: BTreeMap<ObjectName, Node>,
-    /// The nodes whose container runtime has no CNI configuration, according to Kubernetes.
+    /// The nodes whose container runtime has no working CNI plugin, according to Kubernetes.
     pub(super) nodes_without_plugin: Vec<ObjectName>,
     pub(super) reports: BTreeMap<ObjectName, NodeReport>,
     pub(super) peers: BTreeMap<ClusterName, PeerSnapshot>,

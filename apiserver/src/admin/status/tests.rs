@@ -168,7 +168,9 @@ fn a_node_without_a_cni_configuration_is_reported_only_if_its_agent_runs() {
     snapshot.nodes_without_plugin = vec![name("n1")];
     let mentions_path = |snapshot: &StatusSnapshot| {
         let problems = response(snapshot, FULL).problems;
-        problems.iter().any(|text| text.contains("cni.confPath"))
+        problems
+            .iter()
+            .any(|text| text.contains("cni.binPath and cni.confPath"))
     };
     assert!(mentions_path(&snapshot));
 

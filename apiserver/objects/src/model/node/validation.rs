@@ -100,7 +100,7 @@ fn has_condition(status: &types::NodeStatus, condition_type: &str, value: &str) 
 
 /// Whether the kubelet reports that the container runtime's network is not ready. The kubelet has
 /// one reason for all faults, so only the message tells them apart. It quotes the runtime's
-/// condition, whose name is defined by the Container Runtime Interface.
+/// condition `NetworkReady`, which the Container Runtime Interface defines.
 fn lacks_network_plugin(status: &types::NodeStatus) -> bool {
     status.conditions.iter().flatten().any(|condition| {
         let message = condition.message.as_deref().unwrap_or_default();
