@@ -8,7 +8,10 @@ prepare_files() {
   # The node gets its own /etc, so that it can have the usual directory for CNI configurations.
   mkdir -p "$1/etc/upper" "$1/etc/work"
   mount -t overlay -o "lowerdir=/etc,upperdir=$1/etc/upper,workdir=$1/etc/work" overlay /etc
-  mkdir -p /etc/cni/net.d
+
+  # The node must not see the CNI configurations of the machine.
+  mkdir -p "$1/etc/cni/net.d" /etc/cni
+  mount --bind "$1/etc/cni" /etc/cni
   sed --in-place 's|"/opt/cni/net.d"|"/etc/cni/net.d"|' /opt/etc/containerd.toml
 
   case $DISTRIBUTION in
