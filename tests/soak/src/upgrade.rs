@@ -144,11 +144,18 @@ fn restart(deployment: &mut Deployment, restarts_apiserver: bool) -> Result<()> 
         .nodes()
         .map(|node| node.name().to_owned())
         .collect();
-    let replicas = if nodes.len() < 3 { 1 } else { 3 };
-    for node in nodes.iter().take(replicas).filter(|_| restarts_apiserver) {
-        deployment.restart_replica(node)?;
+
+    if restarts_apiserver {
+        let replicas = if nodes.len() < 3 { 1 } else { 3 };
+        for node in nodes.iter().take(replicas) {
+            deployment.restart_replica(node)?;
+        }
     }
-    Ok((0..nodes.len()).try_for_each(|index| deployment.restart_agent(index))?)
+
+    for index in 0..nodes.len() {
+        deployment.restart_agent(index)?;
+    }
+    Ok(())
 }
 
 /// The names of the folders with pins.
