@@ -36,7 +36,7 @@ struct Settings {
     no_proxy: &'static str,
     /// The field `proxy-url` in the kubeconfig.
     proxy_url: &'static str,
-    /// Files that replace those of the same name in `/etc`, with their content.
+    /// The name and content of each file that is mounted over a file in `/etc`.
     etc: &'static [(&'static str, &'static str)],
 }
 

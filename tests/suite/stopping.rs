@@ -1,6 +1,6 @@
-//! The daemons stop on SIGTERM while they still wait for another program.
+//! The proxy stops on SIGTERM while it still waits for the agent.
 //!
-//! A signal without a handler does not end the first process of a container. So a daemon has to
+//! A signal without a handler does not end the first process of a container. So the proxy has to
 //! exit by itself, or its pod stays until the grace period is over.
 
 use std::fs::{self, File};

@@ -67,7 +67,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a replaced proxy keeps its remaining connections open while the new proxy is down. The
 /// datapath drops their packets during that time, but TCP retransmits them.
 const SUCCESSOR_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
-/// A wait that lets the runtime deliver a signal that has already arrived.
+/// How long to wait for a signal that has already arrived. Tokio's signal driver passes it on only
+/// when the runtime next polls for events.
 const SIGNAL_DELIVERY: Duration = Duration::from_millis(1);
 /// Pause after a failed `accept`, for example because no file descriptor is free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
