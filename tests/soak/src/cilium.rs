@@ -222,7 +222,9 @@ fn moved_store(clusters: &TwoClusters) -> Result<()> {
     })?;
     clusters.clusterctl("connect a b", 0, "connected a and b")?;
     expect_answers(b, web(b)?, "ab")?;
-    clusters.clusterctl("status a", 0, "").map(drop)
+
+    // An agent reports the ejection of a deleted backend until it next reloads the service.
+    clusters.clusterctl("status a --wait", 0, "").map(drop)
 }
 
 fn upgrade(clusters: &TwoClusters) -> Result<()> {
@@ -330,7 +332,7 @@ fn replace(clusters: &mut TwoClusters) -> Result<()> {
         .into_iter()
         .try_for_each(|cluster| expect_answers(cluster, web(cluster)?, "ab"))?;
     expect_answers(b, address_of(b, "serviceimport/web")?, "b")?;
-    clusters.clusterctl("status b", 0, "")?;
+    clusters.clusterctl("status b --wait", 0, "")?;
     kafka_rules_need_our_crd(b)
 }
 
