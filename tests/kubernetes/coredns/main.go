@@ -1,9 +1,10 @@
-// CoreDNS with the plugins that a cluster's DNS, and the tests of Kubernetes and of the Gateway API need.
+// CoreDNS with the plugins that a cluster's DNS, a Talos node's DNS, and the tests of Kubernetes and of the Gateway API need.
 package main
 
 import (
 	"github.com/coredns/coredns/core/dnsserver"
 	"github.com/coredns/coredns/coremain"
+	_ "github.com/coredns/coredns/plugin/bind"
 	_ "github.com/coredns/coredns/plugin/cache"
 	_ "github.com/coredns/coredns/plugin/errors"
 	_ "github.com/coredns/coredns/plugin/forward"
@@ -17,6 +18,6 @@ import (
 
 func main() {
 	// The order in which plugins handle a request.
-	dnsserver.Directives = []string{"health", "ready", "errors", "log", "cache", "hosts", "kubernetes", "forward", "whoami"}
+	dnsserver.Directives = []string{"bind", "health", "ready", "errors", "log", "cache", "hosts", "kubernetes", "forward", "whoami"}
 	coremain.Run()
 }
