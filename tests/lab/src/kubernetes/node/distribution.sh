@@ -3,15 +3,18 @@
 # Talos runs a DNS cache on each node, to which CoreDNS forwards the queries for external names.
 HOST_DNS=169.254.116.108
 
-# Changes the node's files and mounts. $1 is the node's folder.
+# Changes the node's files and mounts.
 prepare_files() {
+  # By now, /var/lib is the node's own. Stay out of /var/lib/landbridge, which an uninstallation deletes.
+  local etc=/var/lib/etc
+
   # The node gets its own /etc, so that it can have the usual directory for CNI configurations.
-  mkdir -p "$1/etc/upper" "$1/etc/work"
-  mount -t overlay -o "lowerdir=/etc,upperdir=$1/etc/upper,workdir=$1/etc/work" overlay /etc
+  mkdir -p "$etc/upper" "$etc/work"
+  mount -t overlay -o "lowerdir=/etc,upperdir=$etc/upper,workdir=$etc/work" overlay /etc
 
   # The node must not see the CNI configurations of the machine.
-  mkdir -p "$1/etc/cni/net.d" /etc/cni
-  mount --bind "$1/etc/cni" /etc/cni
+  mkdir -p "$etc/cni/net.d" /etc/cni
+  mount --bind "$etc/cni" /etc/cni
   sed --in-place 's|"/opt/cni/net.d"|"/etc/cni/net.d"|' /opt/etc/containerd.toml
 
   case $DISTRIBUTION in

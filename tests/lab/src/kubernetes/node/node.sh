@@ -56,7 +56,7 @@ kernel/keys/root_maxbytes 25000000
 END
 if [ -n "${DISTRIBUTION:-}" ]; then
   source /opt/etc/distribution.sh
-  prepare_files "$1"
+  prepare_files
 fi
 # Containers see mounts that the kubelet adds later.
 mount --make-rshared /
