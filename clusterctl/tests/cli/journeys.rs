@@ -1,6 +1,7 @@
 //! What users type and see, with the clusters of `clusterctl demo up`.
 //!
-//! Each step runs the program and compares its output with the text below. Numbers that vary are replaced by `N`.
+//! Each step runs the program and compares its output with the text below. Numbers that vary are replaced by `N`,
+//! and the version of this build by `CURRENT`.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -158,9 +159,10 @@ impl Playground {
 
 /// Replaces what varies from run to run, and the spaces that align columns.
 fn without_numbers(text: &str) -> String {
+    let text = text.replace(concat!("  ", env!("CARGO_PKG_VERSION")), "  CURRENT");
     let text = Regex::new(r"\b\d+(\.\d+)? ?(ms|s|days|hours|m)\b")
         .unwrap()
-        .replace_all(text, "N $2");
+        .replace_all(&text, "N $2");
     let text = Regex::new(r"\brevision \d+|\d+ revisions? behind|up to date")
         .unwrap()
         .replace_all(&text, "revision N");
@@ -407,8 +409,8 @@ fn kubectl_and_the_manual_know_the_commands() {
 
 const UNCONNECTED: &str = "
 CLUSTER  STATUS  NODES READY  PODS  PEERS  GLOBAL SERVICES  CERTIFICATES  VERSION
-a  ok  2/2  6  -  2  N days  0.1.0
-b  ok  2/2  6  -  2  N days  0.1.0
+a  ok  2/2  6  -  2  N days  CURRENT
+b  ok  2/2  6  -  2  N days  CURRENT
 
 ✓ no problems found; the clusters are not connected: clusterctl connect a b";
 
@@ -431,8 +433,8 @@ connected a and b in N s";
 
 const CONNECTED: &str = "
 CLUSTER  STATUS  NODES READY  PODS  PEERS  GLOBAL SERVICES  CERTIFICATES  VERSION
-a  ok  2/2  6  b  2  N days  0.1.0
-b  ok  2/2  6  a  2  N days  0.1.0
+a  ok  2/2  6  b  2  N days  CURRENT
+b  ok  2/2  6  a  2  N days  CURRENT
 
 CLUSTERS  PODS' PATH  ROUND TRIP  LOSS  RECORDS  ENCRYPTION
 a - b  ok  N ms  N %  synced  WireGuard (user space)
@@ -460,8 +462,8 @@ const DRAIN: &str = "
 
 const DRAINED: &str = "
 CLUSTER  STATUS  NODES READY  PODS  PEERS  GLOBAL SERVICES  CERTIFICATES  VERSION
-a  ok  2/2  6  b  2  N days  0.1.0
-b  ok  2/2  6  a  2  N days  0.1.0
+a  ok  2/2  6  b  2  N days  CURRENT
+b  ok  2/2  6  a  2  N days  CURRENT
 
 CLUSTERS  PODS' PATH  ROUND TRIP  LOSS  RECORDS  ENCRYPTION
 a - b  ok  N ms  N %  synced  WireGuard (user space)
@@ -482,7 +484,7 @@ a  peer b  DATE  N days  automatic";
 
 const WITHOUT_AGENT: &str = "
 CLUSTER  STATUS  NODES READY  PODS  PEERS  GLOBAL SERVICES  CERTIFICATES  VERSION
-a  2 problems  1/2  3  b  2  N days  0.1.0
+a  2 problems  1/2  3  b  2  N days  CURRENT
 
 CLUSTERS  PODS' PATH  ROUND TRIP  LOSS  RECORDS  ENCRYPTION
 a - b  ok  N ms  N %  synced  WireGuard (user space)
