@@ -10,8 +10,8 @@ use anyhow::{Context, ensure};
 
 use crate::{cache::Cache, cargo, process, workspace};
 
-/// The commit that the test upgrades from: the first commit that runs on distribution kernels.
-const EARLIER: &str = "3cb975700013acd58071e7fd39296b3c1e1c4d2c";
+/// The commit that the test upgrades from: the latest release, 0.1.0.
+const EARLIER: &str = "e7d13a73287cbce5780269377127d81f9d5d9727";
 /// The constants that are doubled in `HEAD` to simulate a future version: the schema version of the
 /// BPF maps, and the size of one map. Each entry is a file and the start of the declaration.
 const CHANGES: [(&str, &str); 2] = [
@@ -24,17 +24,7 @@ pub(super) fn run() -> anyhow::Result<ExitCode> {
         .peers()
         .join(format!("landbridge-{}-debug", &EARLIER[..7]));
     if !earlier.is_dir() {
-        build(
-            EARLIER,
-            &[],
-            &[
-                "clusterctl",
-                "landbridge-agent",
-                "landbridge-apiserver",
-                "landbridge-cni",
-            ],
-            &earlier,
-        )?;
+        build(EARLIER, &[], &cargo::PROGRAMS, &earlier)?;
     }
 
     let later = folder().join("later");
