@@ -271,7 +271,7 @@ pub(super) async fn wait_for_quorum(engine: &Engine) -> anyhow::Result<()> {
 /// [`Removed`], or if the store ends.
 pub(super) async fn wait_for_vote(engine: &Engine) -> anyhow::Result<()> {
     let own_id = engine.status().member_id;
-    let has_vote = || engine.voters().contains(&own_id) && !engine.is_changing_members();
+    let has_vote = || engine.is_voter(own_id) && !engine.is_changing_members();
 
     let waiting = async {
         // An operator may have added the replica as a learner, which gets no vote by itself.

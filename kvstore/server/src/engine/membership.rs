@@ -34,7 +34,7 @@ use super::codec::proto::{
 };
 use super::identity::member_id;
 use super::peers::{CallError, TrafficClass};
-use super::types::{LogId, Member, StoredMembership, TypeConfig};
+use super::types::{LogId, Member, TypeConfig};
 use super::{ClusterMember, Engine};
 
 /// A learner can be promoted once it has replicated this percentage of the leader's log.
@@ -60,6 +60,17 @@ struct CheckedChange {
     /// The ID of the member that is added, removed, updated or promoted.
     member: u64,
     change: ChangeMembers<u64, Member>,
+}
+
+/// How far the latest membership change has come, as far as the local member knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ChangeStage {
+    /// The latest membership entry in the log is not committed yet.
+    Uncommitted,
+    /// The joint configuration is committed, and the entry that leaves it is not in the log yet.
+    Joint,
+    /// No change is in progress.
+    Complete,
 }
 
 impl Engine {
@@ -90,9 +101,25 @@ impl Engine {
     /// Whether this member knows of a membership change that is not complete. Until it is, a
     /// majority of [`Self::voters`] may not be a quorum.
     pub fn is_changing_members(&self) -> bool {
+        self.change_stage() != ChangeStage::Complete
+    }
+
+    /// Whether `member` is one of [`Self::voters`].
+    pub fn is_voter(&self, member: u64) -> bool {
+        self.voters().contains(&member)
+    }
+
+    fn change_stage(&self) -> ChangeStage {
         let metrics = self.0.server_metrics.borrow_watched();
         let latest = &metrics.membership_config;
-        is_joint(latest) || latest.log_id() != metrics.committed_membership_config.log_id()
+
+        if latest.log_id() != metrics.committed_membership_config.log_id() {
+            ChangeStage::Uncommitted
+        } else if latest.get_joint_config().len() > 1 {
+            ChangeStage::Joint
+        } else {
+            ChangeStage::Complete
+        }
     }
 
     /// Whether all voters have answered this leader within an election timeout.
@@ -265,11 +292,10 @@ impl Engine {
     /// until the request timeout while there is no leader.
     async fn change_members(&self, change: Change) -> Result<u64, MemberError> {
         let deadline = Instant::now() + self.request_timeout();
-        let member_to_remove = self
-            .members()
-            .iter()
-            .map(|member| member.id)
-            .find(|id| change == Change::Remove(*id));
+        let member_to_remove = match change {
+            Change::Remove(id) if self.members().iter().any(|member| member.id == id) => Some(id),
+            _ => None,
+        };
 
         let mut is_retry = false;
         loop {
@@ -512,10 +538,6 @@ impl Engine {
         }
     }
 
-    fn is_voter(&self, member: u64) -> bool {
-        self.voters().contains(&member)
-    }
-
     /// Returns how much of this leader's log `member` has replicated.
     pub(super) fn replication_progress(&self, member: u64) -> ReplicationProgress {
         let metrics = self.0.raft.metrics();
@@ -564,11 +586,6 @@ impl Engine {
             .count();
         self.knows_connections() && connected > voters.len() / 2
     }
-}
-
-/// Whether a membership is a joint configuration, which has both the old and the new voters.
-fn is_joint(membership: &StoredMembership) -> bool {
-    membership.get_joint_config().len() > 1
 }
 
 fn check_update(

@@ -16,7 +16,7 @@ use tokio::time::{Instant, Interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use super::is_joint;
+use super::ChangeStage;
 use crate::engine::members::Attributes;
 use crate::engine::{Command, Engine, EngineOptions, Inner};
 
@@ -91,14 +91,14 @@ impl Engine {
 
     /// Leaves a committed joint configuration that no running change is going to leave.
     ///
-    /// openraft proposes the second entry of a change in the caller's future. So that entry is never
-    /// written if the request times out or is cancelled, or if the leader changes or briefly loses
-    /// its lease.
+    /// openraft proposes the second entry of a change from the task that serves the request. So that
+    /// entry is never written if the request times out or is cancelled, or if the leader changes or
+    /// briefly loses its lease.
     async fn complete_interrupted_change(&self) {
         let Ok(_changing) = self.0.membership_change.try_lock() else {
             return;
         };
-        if !self.leads() || !self.has_committed_joint_configuration() {
+        if !self.leads() || self.change_stage() != ChangeStage::Joint {
             return;
         }
 
@@ -111,12 +111,6 @@ impl Engine {
                 warn!(%error, "cannot complete a membership change that was interrupted, will retry");
             }
         }
-    }
-
-    fn has_committed_joint_configuration(&self) -> bool {
-        let metrics = self.0.server_metrics.borrow_watched();
-        let latest = &metrics.membership_config;
-        is_joint(latest) && latest.log_id() == metrics.committed_membership_config.log_id()
     }
 
     async fn promote_caught_up(&self) {

@@ -49,7 +49,8 @@ fn the_leader_completes_a_change_whose_request_was_cancelled() {
         let removed = (leader + 2) % 3;
         let removed_id = cluster.engine(removed).status().member_id;
 
-        // The two voters that remain have no quorum, so the change cannot finish yet.
+        // After the removal, the voters are the leader and the stopped member. They have no quorum,
+        // so the change cannot finish yet.
         cluster.stop(stopped).await;
         let engine = cluster.engine(leader);
         // Once both running members have the first entry, no election can discard it.
