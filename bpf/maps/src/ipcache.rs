@@ -135,8 +135,12 @@ pub const NODES_LEN: u32 = 65_536;
 pub struct NodeEntry {
     /// The node's underlay address, to which tunnel packets are sent, or `::` if the entry is unused.
     pub underlay: Address,
-    /// ID of the node's cluster. Packets from this node may have identities of this cluster only.
-    pub cluster: u32,
+    /// The local ID of the node's cluster. Packets from this node may have identities of this cluster
+    /// only.
+    pub cluster: u16,
+    /// The bits in which the cluster's real ID differs from `cluster`. The identities in tunnel
+    /// headers from this node contain the real ID. It is 0 unless the cluster was renumbered.
+    pub renumbered_bits: u16,
     /// The tunnel MTU to the node if health probes have discovered a smaller path MTU, and otherwise 0.
     pub mtu: u32,
 }

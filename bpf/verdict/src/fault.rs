@@ -59,7 +59,7 @@ pub fn effect(
     // Collect the injected faults that target the remote end's node, cluster, or address and port.
     // Each map key is built in its own statement, so that the keys can reuse the same stack space.
     let mut fault_bits = faults.of_target(&FaultTarget::node(node.underlay));
-    fault_bits |= faults.of_target(&FaultTarget::cluster(node.cluster));
+    fault_bits |= faults.of_target(&FaultTarget::cluster(node.cluster.into()));
     fault_bits |= faults.of_target(&FaultTarget::backend(
         *flow.peer_address(direction),
         peer_port,
@@ -126,11 +126,13 @@ mod tests {
     const NODE: NodeEntry = NodeEntry {
         underlay: Address::from_ipv4([172, 30, 2, 1]),
         cluster: 2,
+        renumbered_bits: 0,
         mtu: 0,
     };
     const OUTSIDE: NodeEntry = NodeEntry {
         underlay: Address([0; 16]),
         cluster: 0,
+        renumbered_bits: 0,
         mtu: 0,
     };
     const DEADLINE: u64 = 1000;

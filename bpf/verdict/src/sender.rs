@@ -7,8 +7,11 @@
 //! The claimed identity need not match the pod's record. The record is stale for a moment after
 //! each label change, and for as long as a store is unreachable. A node could use the address of
 //! any of its pods anyway.
+//!
+//! Cluster IDs are local to each cluster. A sender puts its identity into the tunnel header with
+//! its real cluster ID, and the receiver replaces that with the ID that it uses for the cluster.
 
-use landbridge_bpf_maps::{Address, NodeNumber, Reason, identity};
+use landbridge_bpf_maps::{Address, NodeEntry, NodeNumber, Reason, identity};
 
 use crate::identity::{Ipcache, cluster_of, is_allocated};
 
@@ -18,12 +21,26 @@ use crate::identity::{Ipcache, cluster_of, is_allocated};
 /// These numbers name no cluster, so a rule that denies a cluster would miss them. The receiver takes the identity that it
 /// has for the source address instead.
 #[inline(always)]
-#[must_use]
-pub const fn is_reserved_by_cilium(claimed: u32) -> bool {
+const fn is_reserved_by_cilium(claimed: u32) -> bool {
     matches!(claimed, 3..=5 | 8)
 }
 
+/// Converts the identity in a tunnel header from `node` to the number that this cluster uses for
+/// it. Reserved identities are the same in all clusters. The result is not verified, see [`check`].
+///
+/// `shift` is the number of identity bits below the cluster ID.
+#[inline(always)]
+#[must_use]
+pub fn local_identity(node: &NodeEntry, claimed: u32, shift: u32) -> u32 {
+    if is_allocated(claimed) {
+        claimed ^ u32::from(node.renumbered_bits).wrapping_shl(shift)
+    } else {
+        claimed
+    }
+}
+
 /// Checks that the node which sent a tunnel packet may use its inner source address and identity.
+/// Returns the sender's identity as this cluster numbers it, which is what policies select.
 ///
 /// `source` is the inner source address, `tunnel_source` the outer source address, and `claimed` the
 /// identity in the VNI. `shift` is the number of identity bits below the cluster ID.
@@ -38,7 +55,7 @@ pub fn check<O: Ipcache>(
     tunnel_source: &Address,
     claimed: u32,
     shift: u32,
-) -> Result<(), Reason> {
+) -> Result<u32, Reason> {
     let Some(entry) = ipcache.ipcache_entry(source) else {
         return Err(Reason::UNKNOWN_SENDER);
     };
@@ -46,12 +63,13 @@ pub fn check<O: Ipcache>(
     if entry.node == NodeNumber::NONE {
         // The inner source is in no node's pod CIDR. Accept it only if it is the sending node's own
         // IP, that is, the outer source address.
-        let is_sending_node = entry.identity == identity::REMOTE_NODE && source == tunnel_source;
-        return match (is_sending_node, claimed) {
-            (false, _) => Err(Reason::UNKNOWN_SENDER),
-            (true, identity::REMOTE_NODE) => Ok(()),
-            (true, _) => Err(Reason::INVALID_IDENTITY),
-        };
+        if entry.identity != identity::REMOTE_NODE || source != tunnel_source {
+            return Err(Reason::UNKNOWN_SENDER);
+        }
+        if claimed != identity::REMOTE_NODE && !is_reserved_by_cilium(claimed) {
+            return Err(Reason::INVALID_IDENTITY);
+        }
+        return Ok(identity::REMOTE_NODE);
     }
 
     // The packet must come from the node that owns the inner source address.
@@ -62,23 +80,26 @@ pub fn check<O: Ipcache>(
         return Err(Reason::UNKNOWN_SENDER);
     }
 
+    let sender = if is_reserved_by_cilium(claimed) {
+        entry.identity
+    } else {
+        local_identity(&node, claimed, shift)
+    };
+
     // A packet from a node's address may claim `REMOTE_NODE` for the node's own traffic, or `WORLD`
     // for an external client's traffic that the node forwards to a service.
     let is_node_address = entry.identity == identity::REMOTE_NODE;
-    if is_node_address && (claimed == identity::REMOTE_NODE || claimed == identity::WORLD) {
-        return Ok(());
+    if is_node_address && (sender == identity::REMOTE_NODE || sender == identity::WORLD) {
+        return Ok(sender);
     }
 
     // If the packet is not from a node or an external client, it must be from a pod. The identity
     // in the tunnel header and the ipcache identity of the source IP must both belong to the
     // sending node's cluster.
-    if !is_allocated(claimed) || cluster_of(claimed, shift) != node.cluster {
-        return Err(Reason::INVALID_IDENTITY);
-    }
-    let is_pod_address =
-        is_allocated(entry.identity) && cluster_of(entry.identity, shift) == node.cluster;
-    if is_pod_address {
-        Ok(())
+    let is_of_cluster =
+        |identity| is_allocated(identity) && cluster_of(identity, shift) == u32::from(node.cluster);
+    if is_of_cluster(sender) && is_of_cluster(entry.identity) {
+        Ok(sender)
     } else {
         Err(Reason::INVALID_IDENTITY)
     }
@@ -86,7 +107,7 @@ pub fn check<O: Ipcache>(
 
 #[cfg(test)]
 mod tests {
-    use landbridge_bpf_maps::{CidrKey, IPV4_PREFIX_BITS, IpcacheEntry, NodeEntry};
+    use landbridge_bpf_maps::{CidrKey, IPV4_PREFIX_BITS, IpcacheEntry};
 
     use super::*;
     use crate::tables::{Tables, v4};
@@ -160,6 +181,7 @@ mod tests {
             NodeEntry {
                 underlay: NODE,
                 cluster: 2,
+                renumbered_bits: 0,
                 mtu: 0,
             },
         );
@@ -168,6 +190,7 @@ mod tests {
             NodeEntry {
                 underlay: OTHER_NODE,
                 cluster: 3,
+                renumbered_bits: 0,
                 mtu: 0,
             },
         );
@@ -308,9 +331,38 @@ mod tests {
         ] {
             assert_eq!(
                 check(&tables, &source, &tunnel_source, claimed, SHIFT),
-                expected,
+                expected.map(|()| claimed),
                 "{name}"
             );
+        }
+    }
+
+    #[test]
+    fn a_renumbered_cluster_claims_its_real_id_and_gets_the_local_one() {
+        // This cluster has ID 1, and so has the cluster that it numbers as 2.
+        let mut tables = tables();
+        tables
+            .nodes
+            .get_mut(&NodeNumber(1))
+            .unwrap()
+            .renumbered_bits = 1 ^ 2;
+
+        let invalid = Err(Reason::INVALID_IDENTITY);
+        let cases = [
+            (POD, of_cluster(1, 300), Ok(POD_IDENTITY)),
+            (NEW_POD, of_cluster(1, 999), Ok(of_cluster(2, 999))),
+            // Converted without a check, this would be an identity of the receiver's own cluster.
+            (POD, of_cluster(2, 300), invalid),
+            (POD, of_cluster(3, 300), invalid),
+            (POD, of_cluster(0, 300), invalid),
+            (POD, identity::HEALTH, Ok(POD_IDENTITY)),
+            (ROUTER, identity::REMOTE_NODE, Ok(identity::REMOTE_NODE)),
+            (ROUTER, identity::WORLD, Ok(identity::WORLD)),
+            (ROUTER, of_cluster(1, 300), invalid),
+        ];
+        for (source, claimed, expected) in cases {
+            let sender = check(&tables, &source, &NODE, claimed, SHIFT);
+            assert_eq!(sender, expected, "{source:?} as {claimed:#x}");
         }
     }
 }

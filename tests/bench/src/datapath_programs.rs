@@ -198,6 +198,7 @@ fn node(flags: u32, rules: u32) -> Result<Trial> {
         NodeEntry {
             underlay,
             cluster: 2,
+            renumbered_bits: 0,
             mtu: 0,
         },
     )?;

@@ -182,12 +182,13 @@ fn icmp_errors_are_accepted_only_from_routers_on_the_path() {
                 NodeEntry {
                     underlay: end.into(),
                     cluster,
+                    renumbered_bits: 0,
                     mtu: 0,
                 },
             )
             .unwrap();
         for (address, identity) in [
-            (pod, identity_of(cluster, 300)),
+            (pod, identity_of(cluster.into(), 300)),
             (gateway, identity::REMOTE_NODE),
         ] {
             trial

@@ -175,6 +175,7 @@ fn fill(trial: &mut Trial) {
             NodeEntry {
                 underlay: UNDERLAY.into(),
                 cluster: 2,
+                renumbered_bits: 0,
                 mtu: 0,
             },
         )

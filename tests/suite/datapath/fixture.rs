@@ -478,7 +478,8 @@ impl Node {
                 PEER,
                 NodeEntry {
                     underlay: address.into(),
-                    cluster,
+                    cluster: cluster.try_into().unwrap(),
+                    renumbered_bits: 0,
                     mtu: 0,
                 },
             )

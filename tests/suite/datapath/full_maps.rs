@@ -460,6 +460,7 @@ fn entries_of_external_clients_are_counted() {
             NodeEntry {
                 underlay: UNDERLAY.into(),
                 cluster: 2,
+                renumbered_bits: 0,
                 mtu: 0,
             },
         )

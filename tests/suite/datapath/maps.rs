@@ -99,6 +99,7 @@ fn entries_are_read_back_by_the_next_process() {
     let there = NodeEntry {
         underlay: one,
         cluster: 2,
+        renumbered_bits: 0,
         mtu: 0,
     };
     datapath.nodes().set(NodeNumber(5), there).unwrap();

@@ -46,7 +46,14 @@ impl NodeNumbers {
             end,
             found: startup_entries
                 .into_iter()
-                .map(|(number, entry)| (NodeEntry { mtu: 0, ..entry }, number))
+                .map(|(number, entry)| {
+                    let identifying_part = NodeEntry {
+                        renumbered_bits: 0,
+                        mtu: 0,
+                        ..entry
+                    };
+                    (identifying_part, number)
+                })
                 .collect(),
         }
     }
@@ -126,7 +133,8 @@ impl NodeNumbers {
 pub(crate) fn entry(node: &MeshNode) -> NodeEntry {
     NodeEntry {
         underlay: Address::from(node.underlay),
-        cluster: u32::from(node.cluster_id.get()),
+        cluster: node.cluster_id.get(),
+        renumbered_bits: 0,
         mtu: 0,
     }
 }

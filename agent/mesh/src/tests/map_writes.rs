@@ -107,6 +107,7 @@ fn any_desired(sets: Sets) -> impl Strategy<Value = MapContents> {
                             NodeEntry {
                                 underlay,
                                 cluster: 1,
+                                renumbered_bits: 0,
                                 mtu: 0,
                             },
                         )

@@ -56,6 +56,7 @@ fn nodes_have_entries_for_their_addresses_and_pod_cidrs() {
             NodeEntry {
                 underlay: address(underlay),
                 cluster,
+                renumbered_bits: 0,
                 mtu: 0,
             },
         )
@@ -301,6 +302,7 @@ fn nodes_keep_their_numbers() {
     let entry = |underlay: &str, cluster| NodeEntry {
         underlay: address(underlay),
         cluster,
+        renumbered_bits: 0,
         mtu: 0,
     };
     let found = BTreeMap::from([

@@ -36,7 +36,9 @@ use crate::packet::frame::{
 use crate::packet::policy::check_host;
 use crate::packet::routing::is_forwarded;
 use crate::packet::tunnel::tunnel_identity;
-use crate::state::tables::{Maps, encrypted, endpoint, has_tunnel, identity_of, sender_entry};
+use crate::state::tables::{
+    Maps, encrypted, endpoint, has_tunnel, identity_of, local_identity, sender_entry,
+};
 
 const IN: Direction = Direction::Ingress;
 const OUT: Direction = Direction::Egress;
@@ -192,7 +194,9 @@ pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
     // Determine the sender's security identity. If the packet comes from the tunnel or a pod, an
     // earlier BPF program on that interface has already rejected spoofed source addresses.
     let peer = if interface(ctx) == overlay_interface() {
-        tunnel_identity(ctx).unwrap_or(identity::WORLD)
+        tunnel_identity(ctx).map_or(identity::WORLD, |claimed| {
+            local_identity(&flow.source, claimed)
+        })
     } else {
         match sender_entry(&flow.source) {
             // An incoming packet whose source is one of this node's own addresses may be spoofed,

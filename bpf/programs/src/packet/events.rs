@@ -25,7 +25,7 @@ use landbridge_bpf_verdict::{ConntrackStatus, Flow, budget, packet::tcp};
 
 use crate::packet::frame::read_packet_global;
 use crate::packet::tunnel::tunnel_identity;
-use crate::state::tables::{identity_of, ipcache_entry};
+use crate::state::tables::{identity_of, ipcache_entry, local_identity};
 
 #[map]
 static EVENTS: RingBuf = RingBuf::with_byte_size(1 << 22, 0);
@@ -479,7 +479,7 @@ pub extern "C" fn emit_drop_event(skb: *mut __sk_buff, description: u64) -> u64 
     // is no such header, or if the header's identity field only marks the packet as direct server
     // return.
     let source = match tunnel_identity(&TcContext::new(skb)) {
-        Ok(claimed) if claimed != identity::DSR => claimed,
+        Ok(claimed) if claimed != identity::DSR => local_identity(&flow.source, claimed),
         _ => identity_of(&flow.source),
     };
     emit_packet_event(

@@ -123,7 +123,8 @@ pub fn write_key(skb: *mut __sk_buff, underlay: &Address, identity: u32, flags: 
 pub struct TunnelKey {
     /// The remote node's underlay address.
     pub source: Address,
-    /// The sender's identity, from the VNI. Not authenticated, see
+    /// The sender's identity, from the VNI. It has the real ID of the sender's cluster, and is not
+    /// authenticated, see
     /// [`check_sender`](crate::state::tables::check_sender).
     pub identity: u32,
 }

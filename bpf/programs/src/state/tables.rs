@@ -235,8 +235,8 @@ pub extern "C" fn range_verdict_global(key: *const PolicyKey, bits: u32) -> u64 
     unsafe { key.as_ref() }.map_or(0, |key| u64::from(range_verdict(&Maps, key, bits as u8)))
 }
 
-/// Checks that a tunnel packet is not spoofed. Returns the drop reason, or 0 if the packet is
-/// valid.
+/// Checks that a tunnel packet is not spoofed. Returns the drop reason in the lower 32 bits, or the
+/// sender's identity in the upper 32 bits if the packet is valid.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn check_sender_global(
@@ -251,9 +251,20 @@ pub extern "C" fn check_sender_global(
         return u64::from(Reason::UNKNOWN_SENDER.0);
     };
     match sender::check(&Maps, source, tunnel_source, claimed, cluster_shift()) {
-        Ok(()) => 0,
+        Ok(sender) => u64::from(sender) << 32,
         Err(reason) => u64::from(reason.0),
     }
+}
+
+/// Converts the identity in a tunnel header from a node to this cluster's number for it, see
+/// [`sender::local_identity`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn local_identity_global(node: u32, claimed: u32) -> u64 {
+    let sender = Maps.node(NodeNumber(node)).map_or(claimed, |node| {
+        sender::local_identity(&node, claimed, cluster_shift())
+    });
+    sender.into()
 }
 
 /// Looks up an address in the ipcache. Returns the node number in the upper 32 bits and the
@@ -385,13 +396,26 @@ pub fn to_result(number: u64) -> Result<(), Reason> {
     }
 }
 
-/// Checks the source and the identity of a packet from a tunnel, see [`sender::check`].
+/// Checks the source and the identity of a packet from a tunnel, and returns the sender's identity.
+/// See [`sender::check`].
 ///
 /// # Errors
 /// Returns the drop reason if the source address or the claimed identity is spoofed.
 #[inline(always)]
-pub fn check_sender(source: &Address, tunnel_source: &Address, claimed: u32) -> Result<(), Reason> {
-    to_result(check_sender_global(source, tunnel_source, claimed))
+pub fn check_sender(
+    source: &Address,
+    tunnel_source: &Address,
+    claimed: u32,
+) -> Result<u32, Reason> {
+    let result = check_sender_global(source, tunnel_source, claimed);
+    to_result((result as u32).into()).map(|()| (result >> 32) as u32)
+}
+
+/// Returns this cluster's number for the identity in the tunnel header of a packet from `source`.
+/// Unlike [`check_sender`], this verifies nothing.
+#[inline(always)]
+pub fn local_identity(source: &Address, claimed: u32) -> u32 {
+    local_identity_global(ipcache_entry(source).node.0, claimed) as u32
 }
 
 /// Whether an address is reserved for services, because it is in a service CIDR or is announced for

@@ -238,6 +238,7 @@ pub(super) fn add_other_node(
         NodeEntry {
             underlay: underlay.into(),
             cluster: 1,
+            renumbered_bits: 0,
             mtu: 0,
         },
     )?;

@@ -370,12 +370,7 @@ impl Model {
         let (claimed, tunnel_source) = tunnel.ok_or((Reason::INVALID_TUNNEL_KEY, IN))?;
         let flow = read(&arrival.frame).map_err(|reason| (reason, IN))?;
         let mut flow = flow.ok_or((Reason::UNSUPPORTED_PROTOCOL, IN))?;
-        let claimed = if sender::is_reserved_by_cilium(claimed) {
-            self.ipcache_entry(&flow.source).identity
-        } else {
-            claimed
-        };
-        sender::check(
+        let claimed = sender::check(
             &self.tables,
             &flow.source,
             &tunnel_source,

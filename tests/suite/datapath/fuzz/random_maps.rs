@@ -253,7 +253,8 @@ pub(super) fn random_model(random: &mut Rng, config: NodeConfig, now: Duration) 
             NodeNumber(number),
             NodeEntry {
                 underlay,
-                cluster: random.u32(1..4),
+                cluster: random.u16(1..4),
+                renumbered_bits: if number == 2 { 3 } else { 0 },
                 mtu: pick(random, &[0, 0, 600, 1300]),
             },
         );

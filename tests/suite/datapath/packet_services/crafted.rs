@@ -62,6 +62,7 @@ fn node(build: Build) -> Trial {
             NodeEntry {
                 underlay: UNDERLAY.into(),
                 cluster: 2,
+                renumbered_bits: 0,
                 mtu: 0,
             },
         )

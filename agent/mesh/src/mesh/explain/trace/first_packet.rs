@@ -270,7 +270,7 @@ impl FirstPacket {
                 .endpoint(&self.source)
                 .map_or(identity::HOST, |sender| sender.identity)),
             Arrival::Tunnel { source, identity } => {
-                sender::check(maps, &self.source, &source, identity, shift).map(|()| identity)
+                sender::check(maps, &self.source, &source, identity, shift)
             }
             Arrival::Underlay => Ok(match identity_of(maps, &self.source) {
                 identity::HOST => return Err(Reason::INVALID_SOURCE),
