@@ -77,7 +77,7 @@ spec:
                     description: Whether the peer runs Cilium.
                     type: boolean
                   clusterID:
-                    description: ID of the peer, unique among connected clusters.
+                    description: ID of the peer in this cluster, unique among this cluster and its peers.
                     format: int32
                     maximum: 511.0
                     minimum: 1.0
@@ -121,6 +121,13 @@ spec:
                       format: cidr
                       type: string
                     type: array
+                  realClusterID:
+                    description: ID that the peer has given itself. Missing if it equals `clusterID`.
+                    format: int32
+                    maximum: 511.0
+                    minimum: 1.0
+                    nullable: true
+                    type: integer
                   unconfirmedUntil:
                     description: >-
                       When an unconfirmed connection is removed, in seconds since 1970. Missing once

@@ -23,7 +23,7 @@ use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::unix_time::{unix_micros, unix_seconds};
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, EncryptionMode, FlowRelay, Grantee, KeyPrefix, LandbridgeRecord, Node,
-    ObjectName, Peer, TunnelProtocol, used_ca_key,
+    ObjectName, Peer, Translation, TunnelProtocol, used_ca_key,
 };
 use landbridge_objects::addresses::{Ipam, local_addresses, url_host};
 use landbridge_pki::user::User;
@@ -296,6 +296,7 @@ impl AdminContext {
             node_addresses: peer.addresses.nodes.into_iter().collect(),
             unconfirmed_until: confirmed_peer.is_none().then_some(confirm_deadline),
             encryption: encryption_mode(&request, existing_peer),
+            translation: Translation::default(),
             is_cilium: description.is_cilium,
             given_urls: if description.is_cilium {
                 self.store_endpoints()

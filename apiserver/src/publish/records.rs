@@ -8,8 +8,9 @@ use landbridge_kvstore_schema::{
     AddressRange, AddressType, Capabilities, ClusterConfig, ClusterEncryption, EncryptionMode,
     EndpointSlicesExportMode, Family, Identity, IpIdentityPair, IpOrPrefix, Kind, Labels,
     LandbridgeKey, LandbridgeRecord, NamespacedName, Node as NodeRecord, NodeAddress, NodeKeys,
-    NumericIdentity, Origin, ReuseRecord, ServiceCidrs, SharedFacts, cluster_config_key,
-    load_balancer_ips_key, node_port_key, pod_cidr_key, rfc3339, service_address_key,
+    NumericIdentity, Origin, ReuseRecord, ServiceCidrs, SharedFacts, Translation,
+    cluster_config_key, load_balancer_ips_key, node_port_key, pod_cidr_key, rfc3339,
+    service_address_key,
 };
 use landbridge_objects::addresses::ExternalIps;
 use landbridge_objects::addresses::{ClusterCidrs, Ipam, comma_separated, service_cidrs};
@@ -208,6 +209,7 @@ pub(super) fn cluster_records(
                 EndpointSlicesExportMode::ServicesOnly
             },
             encryption: ClusterEncryption::new(facts.encryption, &facts.cidrs.pods),
+            translation: Translation::default(),
         },
     };
 

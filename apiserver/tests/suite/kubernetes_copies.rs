@@ -16,7 +16,7 @@ use landbridge_apiserver::store::{LocalRecords, LocalStore, StoreOptions};
 use landbridge_daemon::Tasks;
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, EncryptionMode, Grantee, Keyspace, LandbridgeRecord, MaxClusters,
-    Origin, Peer,
+    Origin, Peer, Translation,
 };
 use landbridge_lab::{ApiFault, SimulatedKubernetesApi, unused_port, wait_until_async};
 use landbridge_pki::Pki;
@@ -133,6 +133,7 @@ fn peer() -> Peer {
         node_addresses: vec![],
         unconfirmed_until: None,
         flow_relays: Vec::new(),
+        translation: Translation::default(),
         is_cilium: false,
         given_urls: Vec::new(),
     }

@@ -1,7 +1,7 @@
 //! Admission of peer records: decides which records of a connected cluster are copied.
 //!
 //! ```text
-//! record ─► schema: valid, and only the peer's identities? ─► rules: only the peer's addresses? ─► admitted
+//! record ─► schema: valid, and only the peer's identities? ─► rules: only the peer's addresses? ─► translate ─► admitted
 //! ```
 //!
 //! Peers are not trusted:
@@ -13,7 +13,11 @@
 //! - A record is admitted or refused as a whole, because it is copied byte for byte. Services and
 //!   nodes are the exception: they are copied without the addresses that the peer may not use, so
 //!   that a single bad address does not disable the valid addresses.
+//! - If the peer has a [`Translation`], the checks apply to what the peer has published, and the
+//!   copy has the local values.
 //! - This module is pure: the same record and rules always give the same result.
+
+mod local_view;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -24,8 +28,8 @@ use landbridge_kvstore_schema::{
     AddressType, AuthenticationRules, ClientView, ClusterId, ClusterName, ClusterService,
     Confirmations, Drains, EncryptionMode, ExportedService, Identity, InvalidClusterId,
     IpIdentityPair, IpPrefix, Keyspace, Kind, LandbridgeRecord, MaxClusters, Node, NodeAddress,
-    Origin, Peer, Protocol, RecordError, RecordName, Rejection, SharedFacts, TrustBundle,
-    WantedLabels,
+    Origin, Peer, Protocol, RecordError, RecordName, Rejection, SharedFacts, Translation,
+    TrustBundle, WantedLabels,
 };
 
 use super::node_cidrs::{allows, needed_addresses};
@@ -192,8 +196,12 @@ pub fn admit_authentication_rules(value: &[u8]) -> Result<Vec<u8>, RecordError> 
 /// The cluster name, cluster ID and IP addresses that a peer cluster may use in its records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdmissionRules {
-    /// Name and ID of the peer, and the keyspace of its records.
+    /// Name and real ID of the peer, and the keyspace of its records.
     pub origin: Origin,
+    /// The ID that the copies of the peer's records have.
+    pub local_id: ClusterId,
+    /// How the copies differ from the peer's records.
+    pub translation: Translation,
     /// Pod CIDRs that were agreed on when the peer was connected.
     pub pod_cidrs: Vec<IpPrefix>,
     /// The CIDRs in which the peer cluster may have node IPs. `None` allows all addresses, see
@@ -219,14 +227,14 @@ pub fn admit(
     name: &RecordName,
     value: &[u8],
 ) -> Result<Admitted, Refusal> {
-    match name {
+    let admitted = match name {
         RecordName::Node(node_name) => {
             let node = Node::decode(&rules.origin, node_name, value)?;
-            check_size(admit_node(rules, node)?, value)
+            admit_node(rules, node)?
         }
         RecordName::Identity(number) => {
             Identity::decode(&rules.origin, *number, value)?;
-            Ok(Admitted::default())
+            Admitted::default()
         }
         RecordName::Ip(ip) => {
             let pair = IpIdentityPair::decode(&rules.origin, *ip, value)?;
@@ -236,34 +244,33 @@ pub fn admit(
                 rules.check_owner(&BTreeSet::from([host]))?;
                 rules.check_node_cidrs(host)?;
             }
-            Ok(Admitted {
+            Admitted {
                 host: pair.host_ip,
+                copy: rules.is_translated().then(|| rules.encode_ip(pair)),
                 ..Admitted::default()
-            })
+            }
         }
         RecordName::Service(service_name) => {
             let service = ClusterService::decode(&rules.origin, service_name, value)?;
-            check_size(admit_service(rules, is_node, service)?, value)
+            admit_service(rules, is_node, service)?
         }
         RecordName::ServiceExport(service) => {
             ExportedService::decode(&rules.origin.keyspace, service, value)?;
-            Ok(Admitted::default())
+            Admitted::default()
         }
         // A peer's endpoint slices are never copied on their own. They are merged into its service
         // records first, and validated as part of those.
-        RecordName::EndpointSlice(_) => Err(Refusal::Kind { kind: name.kind() }),
-    }
+        RecordName::EndpointSlice(_) => return Err(Refusal::Kind { kind: name.kind() }),
+    };
+    check_size(admitted, value)
 }
 
 /// Refuses a peer record if the value to copy is too large for the local store, or much larger
 /// than the `original` value.
 fn check_size(admitted: Admitted, original: &[u8]) -> Result<Admitted, Refusal> {
-    let bytes = admitted
-        .reduced
-        .as_ref()
-        .map_or(original.len(), |(reduced, _)| reduced.len());
-    // Refuse a record that grows too much when it is re-encoded without its refused addresses. JSON
-    // escapes can make it six times as large, and the per-peer size limits count only the original.
+    let bytes = admitted.copy.as_ref().map_or(original.len(), Bytes::len);
+    // Refuse a record that grows too much when it is re-encoded. JSON escapes can make it six times
+    // as large, and the per-peer size limits count only the original.
     let max_bytes = MAX_COPY_BYTES.min(2 * original.len() + 1024);
     if bytes > max_bytes {
         Err(Refusal::LargeCopy { bytes, max_bytes })
@@ -296,24 +303,19 @@ fn admit_service(
         }
     });
 
-    match first_refusal {
-        Some(refusal) if service.backends.is_empty() => Err(refusal),
-        Some(refusal) => {
-            let value = service.encode(&rules.origin).into();
-            // A backend IP that was removed as not belonging to the peer may be the IP of a node
-            // whose record has not arrived yet. So recheck the service when the peer's nodes
-            // change.
-            Ok(Admitted {
-                depends_on_nodes: true,
-                reduced: Some((value, refusal)),
-                ..Admitted::default()
-            })
-        }
-        None => Ok(Admitted {
-            depends_on_nodes,
-            ..Admitted::default()
-        }),
-    }
+    let refusal = match first_refusal {
+        Some(refusal) if service.backends.is_empty() => return Err(refusal),
+        refusal => refusal,
+    };
+    let is_changed = refusal.is_some() || rules.is_translated();
+    Ok(Admitted {
+        // A backend IP that was removed as not belonging to the peer may be the IP of a node whose
+        // record has not arrived yet. So recheck the service when the peer's nodes change.
+        depends_on_nodes: depends_on_nodes || refusal.is_some(),
+        copy: is_changed.then(|| rules.encode_service(&service)),
+        refusal,
+        ..Admitted::default()
+    })
 }
 
 /// Checks a peer cluster's node against the size limits and the address ranges of that peer.
@@ -347,15 +349,15 @@ fn admit_node(rules: &AdmissionRules, mut node: Node) -> Result<Admitted, Refusa
     let node_addresses: BTreeSet<_> = underlay_addresses(&node).collect();
     rules.check_owner(&node_addresses)?;
 
-    let reduced = match refusal {
+    let refusal = match refusal {
         Some(refusal) if node_addresses.is_empty() => return Err(refusal),
-        // Some addresses were removed, so copy the re-encoded node instead of the original value.
-        Some(refusal) => Some((node.encode(&rules.origin).into(), refusal)),
-        None => None,
+        refusal => refusal,
     };
+    let is_changed = refusal.is_some() || rules.is_translated();
     Ok(Admitted {
         node_addresses,
-        reduced,
+        copy: is_changed.then(|| rules.encode_node(&node)),
+        refusal,
         ..Admitted::default()
     })
 }
@@ -430,8 +432,10 @@ impl AdmissionRules {
         Ok(Self {
             origin: Origin {
                 keyspace: Keyspace::state(name.clone()),
-                cluster_id: ClusterId::new(peer.id.into(), max_clusters)?,
+                cluster_id: ClusterId::new(peer.real_id().into(), max_clusters)?,
             },
+            local_id: ClusterId::new(peer.id.into(), max_clusters)?,
+            translation: peer.translation.clone(),
             pod_cidrs: peer.pod_cidrs.clone(),
             node_cidrs: peer.node_cidrs.clone(),
             encryption: peer.encryption,
@@ -560,9 +564,11 @@ pub struct Admitted {
     pub host: Option<IpAddr>,
     /// Whether the decision to admit this record depends on the peer cluster's current nodes.
     pub depends_on_nodes: bool,
-    /// If some addresses in the peer's record were refused, the record re-encoded without them and
-    /// the reason for the first refusal.
-    pub reduced: Option<(Bytes, Refusal)>,
+    /// The value to copy, if it differs from the peer's value because it was translated or some of
+    /// its addresses were refused.
+    pub copy: Option<Bytes>,
+    /// If some addresses in the peer's record were refused, the reason for the first refusal.
+    pub refusal: Option<Refusal>,
 }
 
 /// Why a peer cluster's record, or part of it, is not copied to the local cluster.

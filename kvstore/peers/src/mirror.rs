@@ -7,8 +7,8 @@
 //! ```
 //!
 //! - A refused record is not in the copy. If an admitted record becomes invalid, its copy is deleted.
-//! - Values are copied byte for byte, except for services with refused backends and services that
-//!   are built from endpoint slices.
+//! - Values are copied byte for byte, except for records with refused addresses, services that are
+//!   built from endpoint slices, and the records of a peer that this cluster translates.
 //! - Memory is bounded by the limits of each kind, whatever the peer publishes.
 //! - This module is pure. It orders writes as readers need them: nodes, identities, addresses, services,
 //!   then deletions.
@@ -143,6 +143,11 @@ impl Mirror {
         }
     }
 
+    /// Returns the key in the local store to which an admitted record is copied.
+    fn copy_key(&self, name: &RecordName) -> String {
+        self.copy.key(&self.rules.copy_name(name))
+    }
+
     fn epoch_write(&self) -> Option<Write> {
         Some(Write::Put {
             key: Epoch::copy_key(&self.copy.cluster),
@@ -224,7 +229,7 @@ impl Mirror {
         };
         recount(&mut self.hosts, &admitted.host, []);
         let delete = Write::Delete {
-            key: self.copy.key(name),
+            key: self.copy_key(name),
         };
         let services = self.replace_node(&admitted.node_addresses, &BTreeSet::new());
         [delete].into_iter().chain(services).collect()
@@ -232,6 +237,9 @@ impl Mirror {
 
     /// Replaces the admission rules and rechecks the peer records that the change can affect.
     /// Returns the writes that update the local copy.
+    ///
+    /// If the peer's translation changes, then so do the keys of its copies. The caller must then
+    /// use [`Mirror::diff`] instead of these writes.
     pub fn set_rules(&mut self, rules: AdmissionRules) -> Vec<Write> {
         let old_rules = std::mem::replace(&mut self.rules, rules);
         let rules = &self.rules;
@@ -240,6 +248,8 @@ impl Mirror {
         // is too often to revalidate every record. Do so only in the rare case that this peer's
         // settings or the pod CIDRs of other clusters have changed.
         let affects_all = old_rules.origin != rules.origin
+            || old_rules.local_id != rules.local_id
+            || old_rules.translation != rules.translation
             || old_rules.pod_cidrs != rules.pod_cidrs
             || old_rules.node_cidrs != rules.node_cidrs
             || !old_rules
@@ -292,6 +302,10 @@ impl Mirror {
         }
     }
 
+    pub const fn rules(&self) -> &AdmissionRules {
+        &self.rules
+    }
+
     /// Returns the addresses of the peer's valid nodes, including addresses that another peer owns.
     pub fn claimed_nodes(&self) -> BTreeSet<IpAddr> {
         let nodes = self
@@ -320,11 +334,11 @@ impl Mirror {
         let actual: BTreeMap<_, _> = actual.into_iter().collect();
         let desired: BTreeMap<String, &Bytes> = self
             .copies()
-            .map(|(name, value)| (self.copy.key(name), value))
+            .map(|(name, value)| (self.copy_key(name), value))
             .collect();
 
         let puts = self.copies().filter_map(|(name, value)| {
-            let key = self.copy.key(name);
+            let key = self.copy_key(name);
             (actual.get(key.as_str()) != Some(&&value[..])).then(|| Write::Put {
                 key,
                 value: value.to_vec(),
@@ -385,9 +399,9 @@ impl Mirror {
         for (kind, name) in &self.refused {
             let refusal = match &self.records[kind][name].result {
                 Ok(admitted) => admitted
-                    .reduced
+                    .refusal
                     .as_ref()
-                    .map(|(_, refusal)| (refusal, "; the remaining addresses are used")),
+                    .map(|refusal| (refusal, "; the remaining addresses are used")),
                 Err(refusal) => {
                     *counts.admitted.entry(*kind).or_default() -= 1;
                     Some((refusal, ""))
@@ -468,12 +482,12 @@ impl Mirror {
             &name,
             &value,
         );
-        let key = self.copy.key(&name);
+        let key = self.copy_key(&name);
 
         // Track the record as refused even if validation has only removed some of its addresses.
         let is_fully_admitted = result
             .as_ref()
-            .is_ok_and(|admitted| admitted.reduced.is_none());
+            .is_ok_and(|admitted| admitted.refusal.is_none());
         if is_fully_admitted {
             self.refused.remove(&(name.kind(), name.clone()));
         } else {
@@ -624,12 +638,7 @@ impl Record {
     /// refused.
     fn copy(&self) -> Option<&Bytes> {
         let admitted = self.result.as_ref().ok()?;
-        Some(
-            admitted
-                .reduced
-                .as_ref()
-                .map_or(&self.value, |(reduced, _)| reduced),
-        )
+        Some(admitted.copy.as_ref().unwrap_or(&self.value))
     }
 }
 

@@ -30,6 +30,7 @@ mod landbridge;
 mod name;
 mod prefix;
 mod rejection;
+mod translation;
 pub mod unix_time;
 
 pub use address_range::{AddressRange, InvalidAddressRange};
@@ -77,3 +78,4 @@ pub use landbridge::{
 pub use name::{InvalidName, NamespacedName, ObjectName};
 pub use prefix::{Family, InvalidPrefix, IpOrPrefix, IpPrefix, Ipv4Prefix, Ipv6Prefix, Prefix};
 pub use rejection::{RecordError, Rejection};
+pub use translation::Translation;

@@ -15,7 +15,7 @@ use landbridge_kvstore_peers::admission::{AdmissionRules, KINDS};
 use landbridge_kvstore_peers::watcher::mirrored_config;
 use landbridge_kvstore_schema::{
     Addresses, ClusterEncryption, ClusterId, ClusterName, EncryptionMode, IpPrefix, Keyspace,
-    MaxClusters, NamespacedName, ObjectName, Origin, cluster_config_key,
+    MaxClusters, NamespacedName, ObjectName, Origin, Translation, cluster_config_key,
 };
 
 use crate::{SEPARATOR, split, split_once};
@@ -103,6 +103,8 @@ fn admission_rules() -> AdmissionRules {
             keyspace: Keyspace::state(peer_name()),
             cluster_id: cluster_id(2),
         },
+        local_id: cluster_id(2),
+        translation: Translation::default(),
         pod_cidrs,
         node_cidrs: Some(vec![prefix("172.30.0.0/16"), prefix("2001:db8::/32")]),
         encryption: EncryptionMode::On,
@@ -131,7 +133,7 @@ fn mesh(rules: &AdmissionRules) -> Mesh {
 
     // The apiserver writes these records itself when it has listed the peer's store.
     let encryption = ClusterEncryption::new(rules.encryption, &rules.pod_cidrs);
-    let config = mirrored_config(rules.origin.cluster_id, encryption);
+    let config = mirrored_config(rules.local_id, encryption, rules.translation.clone());
     put(&cluster_config_key(&peer_name()), &config.encode());
     for kind in KINDS {
         put(&Keyspace::cache(peer_name()).canary(kind), b"");

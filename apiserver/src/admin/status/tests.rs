@@ -4,7 +4,7 @@ use std::time::Duration;
 use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{
     ClusterId, CredentialsReport, DatapathReport, Drains, EncryptionMode, LocalBackend, MapUsage,
-    MaxClusters, PathReport, Peer, Ramp, RecentCrashes, TrafficRecords,
+    MaxClusters, PathReport, Peer, Ramp, RecentCrashes, TrafficRecords, Translation,
 };
 
 use super::*;
@@ -77,6 +77,7 @@ fn snapshot() -> StatusSnapshot {
         node_addresses: vec![],
         unconfirmed_until: None,
         flow_relays: Vec::new(),
+        translation: Translation::default(),
         is_cilium: false,
         given_urls: vec![
             "https://gone:2379".to_owned(),

@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use kube::CustomResource;
-use landbridge_kvstore_schema::{ClusterName, EncryptionMode, Grantee, LandbridgeRecord, Peer};
+use landbridge_kvstore_schema::{
+    ClusterName, EncryptionMode, Grantee, LandbridgeRecord, Peer, Translation,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -83,11 +85,19 @@ pub struct MeshPeerSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PeerConnection {
-    /// ID of the peer, unique among connected clusters.
+    /// ID of the peer in this cluster, unique among this cluster and its peers.
     #[serde(rename = "clusterID")]
     // Declare the ID as `i32` in the schema, because Kubernetes has no format for `u16`.
     #[schemars(with = "i32", range(min = 1, max = 511))]
     pub cluster_id: u16,
+    /// ID that the peer has given itself. Missing if it equals `clusterID`.
+    #[serde(
+        default,
+        rename = "realClusterID",
+        skip_serializing_if = "Option::is_none"
+    )]
+    #[schemars(with = "Option<i32>", range(min = 1, max = 511))]
+    pub real_cluster_id: Option<u16>,
     /// URLs of the peer's store.
     pub endpoints: Vec<String>,
     /// CA certificate of the peer's store, in PEM format.
@@ -180,6 +190,7 @@ pub(super) fn specs(records: &Document) -> anyhow::Result<BTreeMap<ClusterName, 
             let peer = Peer::decode(key, value.as_bytes())?;
             spec.connection = Some(PeerConnection {
                 cluster_id: peer.id,
+                real_cluster_id: peer.translation.real_id,
                 endpoints: peer.endpoints,
                 ca_certificate: peer.ca_certificate,
                 pod_cidrs: peer.pod_cidrs.iter().map(ToString::to_string).collect(),
@@ -244,6 +255,9 @@ pub(super) fn records(name: &str, spec: MeshPeerSpec) -> anyhow::Result<Document
             flow_relays: connection.flow_relays,
             is_cilium: connection.cilium,
             given_urls: connection.given_urls,
+            translation: Translation {
+                real_id: connection.real_cluster_id,
+            },
             encryption: (connection.encryption).map_or(EncryptionMode::Off, |name| {
                 EncryptionMode::from_name(&name).unwrap_or(EncryptionMode::On)
             }),
@@ -303,6 +317,7 @@ mod tests {
             is_cilium: false,
             given_urls: vec!["https://192.0.2.1:2379".to_owned()],
             encryption: EncryptionMode::On,
+            translation: Translation { real_id: Some(1) },
         };
         let text = |value| String::from_utf8(value).unwrap();
         let before = Document::from([

@@ -1,7 +1,7 @@
 use std::time::{Duration, SystemTime};
 
 use landbridge_api::admin::DescribeClusterResponse;
-use landbridge_kvstore_schema::{EncryptionMode, MaxClusters};
+use landbridge_kvstore_schema::{EncryptionMode, MaxClusters, Translation};
 use landbridge_objects::addresses::contains;
 use landbridge_pki::Pki;
 use proptest::prelude::*;
@@ -75,6 +75,7 @@ fn nice(ca: &Certificate) -> (ClusterName, Peer) {
         node_addresses: vec!["172.30.3.1".parse().unwrap()],
         unconfirmed_until: None,
         flow_relays: Vec::new(),
+        translation: Translation::default(),
         is_cilium: false,
         given_urls: Vec::new(),
     };

@@ -13,6 +13,7 @@ use landbridge_apiserver::store::{LocalRecords, LocalStore, StoreOptions};
 use landbridge_daemon::Tasks;
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, EncryptionMode, Keyspace, LandbridgeRecord, MaxClusters, Origin, Peer,
+    Translation,
 };
 use landbridge_objects::addresses::ClusterCidrs;
 use landbridge_pki::{Certificate, Pki};
@@ -81,6 +82,7 @@ async fn only_the_publisher_writes() {
         node_addresses: vec![],
         unconfirmed_until: None,
         flow_relays: Vec::new(),
+        translation: Translation::default(),
         is_cilium: false,
         given_urls: Vec::new(),
     };

@@ -28,6 +28,8 @@ pub(crate) fn lyon() -> AdmissionRules {
     AdmissionRules {
         encryption: EncryptionMode::Off,
         origin: origin("lyon", 2),
+        local_id: origin("lyon", 2).cluster_id,
+        translation: Translation::default(),
         pod_cidrs: ranges(&["10.2.0.0/16", "10.22.0.0/16"]),
         node_cidrs: None,
         clusters: Arc::new(AddressesByCluster::from(BTreeMap::from([
@@ -251,12 +253,10 @@ fn pod_addresses_outside_of_the_agreed_cidrs_are_refused() {
             "{backend}"
         );
         // Other backends of the service are used.
-        let (reduced, refusal) = admit_service(&service(&["10.2.1.7", backend]))
-            .unwrap()
-            .reduced
-            .unwrap();
+        let admitted = admit_service(&service(&["10.2.1.7", backend])).unwrap();
+        let refusal = admitted.refusal.unwrap();
         assert_eq!(
-            reduced,
+            admitted.copy.unwrap(),
             service(&["10.2.1.7"]).encode(&lyon().origin),
             "{backend}"
         );
@@ -365,7 +365,7 @@ fn a_node_keeps_only_its_addresses_in_the_node_cidrs() {
     let name = RecordName::Node(ObjectName::new("n1").unwrap());
     let admit_node = |node: &Node| admit(&rules, |_| false, &name, &node.encode(&rules.origin));
     let own = node("n1", "172.30.2.1", "10.2.1.0/24");
-    assert_eq!(admit_node(&own).unwrap().reduced, None);
+    assert_eq!(admit_node(&own).unwrap().copy, None);
     for (address_type, expected) in [
         (
             AddressType::InternalIp,
@@ -386,8 +386,8 @@ fn a_node_keeps_only_its_addresses_in_the_node_cidrs() {
             admitted.node_addresses,
             ["172.30.2.1".parse().unwrap()].into()
         );
-        let (copy, refusal) = admitted.reduced.unwrap();
-        assert_eq!(copy, own.encode(&rules.origin));
+        assert_eq!(admitted.copy.unwrap(), own.encode(&rules.origin));
+        let refusal = admitted.refusal.unwrap();
         assert!(refusal.to_string().starts_with(expected), "{refusal}");
     }
     assert_eq!(

@@ -1,3 +1,5 @@
+mod translation;
+
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{ClusterEndpointSlice, ClusterName};

@@ -11,7 +11,7 @@ use landbridge_daemon::chain;
 use landbridge_kvstore_client::{Feed, FeedEvent, Write};
 use landbridge_kvstore_schema::{
     Capabilities, ClusterConfig, ClusterEncryption, ClusterId, EndpointSlicesExportMode, Epoch,
-    cluster_config_key,
+    Translation, cluster_config_key,
 };
 
 use super::super::admission::AdmissionRules;
@@ -95,6 +95,11 @@ impl PeerRecords {
     }
 
     pub(super) fn set_rules(&mut self, rules: AdmissionRules) {
+        // Another translation gives the copies other keys, and only a full sync deletes the old ones.
+        let old_rules = self.mirror.rules();
+        self.needs_full_sync |=
+            old_rules.local_id != rules.local_id || old_rules.translation != rules.translation;
+
         let config = config_of(&rules);
         if config != self.config {
             self.config.clone_from(&config);
@@ -261,8 +266,9 @@ impl PeerRecords {
 
 fn config_of(rules: &AdmissionRules) -> Vec<u8> {
     mirrored_config(
-        rules.origin.cluster_id,
+        rules.local_id,
         ClusterEncryption::new(rules.encryption, &rules.pod_cidrs),
+        rules.translation.clone(),
     )
     .encode()
 }
@@ -271,7 +277,11 @@ fn config_of(rules: &AdmissionRules) -> Vec<u8> {
 ///
 /// The config says that the peer's records are cached in the local store, and advertises only the
 /// kinds of records that are copied there.
-pub fn mirrored_config(id: ClusterId, encryption: Option<ClusterEncryption>) -> ClusterConfig {
+pub fn mirrored_config(
+    id: ClusterId,
+    encryption: Option<ClusterEncryption>,
+    translation: Translation,
+) -> ClusterConfig {
     ClusterConfig {
         id,
         capabilities: Capabilities {
@@ -281,6 +291,7 @@ pub fn mirrored_config(id: ClusterId, encryption: Option<ClusterEncryption>) -> 
             service_exports_enabled: None,
             endpoint_slices_export_mode: EndpointSlicesExportMode::ServicesOnly,
             encryption,
+            translation,
         },
     }
 }

@@ -2,12 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ClusterEncryption;
 use crate::cilium::go_json::{self, Zero};
 use crate::cilium::key::{Keyspace, cluster_config_key};
 use crate::cluster::{ClusterId, ClusterName, MaxClusters};
 use crate::excerpt::Excerpt;
 use crate::rejection::{RecordError, Rejection};
+use crate::{ClusterEncryption, Translation};
 
 /// The ID and capabilities of a cluster (`CiliumClusterConfig`). Readers fetch this record before
 /// any other record of the cluster.
@@ -38,6 +38,9 @@ pub struct Capabilities {
     pub endpoint_slices_export_mode: EndpointSlicesExportMode,
     /// The encryption settings for the agents that read this store. Cilium ignores this field.
     pub encryption: Option<ClusterEncryption>,
+    /// How the cached records differ from those that the cluster has published. Only the reading
+    /// cluster sets this field, for its own agents.
+    pub translation: Translation,
 }
 
 /// Whether a cluster publishes the endpoints of global services in service records, in endpoint
@@ -91,6 +94,7 @@ impl ClusterConfig {
                 service_exports_enabled: capabilities.service_exports_enabled,
                 endpoint_slices_export_mode: Zero(export_mode),
                 landbridge_encryption: capabilities.encryption.clone(),
+                landbridge_translation: capabilities.translation.clone(),
             }),
         })
     }
@@ -139,6 +143,8 @@ struct WireCapabilities {
     endpoint_slices_export_mode: Zero<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     landbridge_encryption: Option<ClusterEncryption>,
+    #[serde(skip_serializing_if = "Translation::is_empty")]
+    landbridge_translation: Translation,
 }
 
 impl Wire {
@@ -181,6 +187,7 @@ impl Wire {
                 service_exports_enabled: capabilities.service_exports_enabled,
                 endpoint_slices_export_mode,
                 encryption: capabilities.landbridge_encryption,
+                translation: capabilities.landbridge_translation,
             },
         })
     }

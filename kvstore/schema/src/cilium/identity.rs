@@ -95,6 +95,14 @@ impl NumericIdentity {
         ClusterId::new(self.0 >> max.local_bits(), max).ok()
     }
 
+    /// Returns the identity that has the same number within the cluster, but the ID `cluster`.
+    #[must_use]
+    pub fn in_cluster(self, cluster: ClusterId) -> Self {
+        let local_bits = cluster.max_clusters().local_bits();
+        let number_within_cluster = self.0 & ((1 << local_bits) - 1);
+        Self(u32::from(cluster.get()) << local_bits | number_within_cluster)
+    }
+
     /// Parses an identity number from a store key. Rejects a sign or leading zeros, so that each
     /// identity has exactly one key.
     pub(crate) fn from_decimal(text: &str) -> Option<Self> {

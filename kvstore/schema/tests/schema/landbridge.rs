@@ -10,9 +10,9 @@ use landbridge_kvstore_schema::{
     LabelKey, LabelOperator, LandbridgeKey, LandbridgeRecord, LoadBalancing, LocalBackend,
     LocalBackendPort, LocalPod, LocalPort, LocalService, NamedPort, NamespacedName, NodeReport,
     ObjectName, PathReport, Peer, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, Protocol,
-    RateLimits, Selector, TrafficPolicy, Validity, agent_certificate_key, certificate_request_key,
-    count_backends, load_balancer_ips_key, node_port_key, service_address_key,
-    signed_certificate_key,
+    RateLimits, Selector, TrafficPolicy, Translation, Validity, agent_certificate_key,
+    certificate_request_key, count_backends, load_balancer_ips_key, node_port_key,
+    service_address_key, signed_certificate_key,
 };
 
 fn cart() -> NamespacedName {
@@ -328,6 +328,7 @@ fn json_of_pods_peers_and_reports_is_stable() {
         node_addresses: vec!["172.30.2.1".parse().unwrap()],
         unconfirmed_until: Some(7),
         flow_relays: Vec::new(),
+        translation: Translation::default(),
         is_cilium: false,
         given_urls: Vec::new(),
     };

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use etcd_client::{Certificate, Client, ConnectOptions, GetOptions, TlsOptions};
 use landbridge_kvstore_schema::{
-    ClusterName, EncryptionMode, LandbridgeRecord, Layout, Peer, StoreEndpoints, used_ca_key,
+    ClusterName, EncryptionMode, LandbridgeRecord, Layout, Peer, StoreEndpoints, Translation,
+    used_ca_key,
 };
 use landbridge_lab::{Etcd, EtcdMember};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
@@ -209,6 +210,7 @@ pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access
             node_addresses: Vec::new(),
             unconfirmed_until: None,
             flow_relays: Vec::new(),
+            translation: Translation::default(),
             is_cilium: false,
             given_urls: Vec::new(),
         };

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::landbridge::{LandbridgeRecord, folder, is_default, key};
-use crate::{Area, ClusterName, EncryptionMode, IpPrefix, KeyPrefix, LandbridgeKey};
+use crate::{Area, ClusterName, EncryptionMode, IpPrefix, KeyPrefix, LandbridgeKey, Translation};
 
 const PEERS: &str = "peers";
 const PEER_KEYS: &str = "peer-keys";
@@ -19,8 +19,8 @@ const READERS: &str = "readers";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Peer {
-    /// The peer's cluster ID. Security identity numbers contain a cluster ID, and the peer may only
-    /// publish identities that contain this one.
+    /// The peer's local ID, which is unique among this cluster and its peers. The peer's security
+    /// identities contain this ID in the local copies of its records.
     pub id: u16,
     /// The URLs of the peer's store.
     pub endpoints: Vec<String>,
@@ -58,6 +58,9 @@ pub struct Peer {
     /// new URLs by itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub given_urls: Vec<String>,
+    /// How the values in this record differ from those that the peer itself uses.
+    #[serde(default, skip_serializing_if = "Translation::is_empty")]
+    pub translation: Translation,
 }
 
 impl LandbridgeRecord for Peer {}
@@ -69,6 +72,12 @@ impl Peer {
 
     pub fn prefix() -> KeyPrefix {
         folder(Area::Config, PEERS)
+    }
+
+    /// Returns the ID that the peer has given itself. The peer may only publish identities that
+    /// contain this ID.
+    pub fn real_id(&self) -> u16 {
+        self.translation.real_id.unwrap_or(self.id)
     }
 }
 
