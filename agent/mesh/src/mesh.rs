@@ -15,6 +15,7 @@ mod pass;
 mod proxied_services;
 mod service_address;
 mod settings;
+mod translations;
 mod withdrawals;
 
 use std::borrow::Cow;

@@ -225,13 +225,8 @@ impl Policies {
     }
 
     /// Returns the L7 and mTLS rules that the proxy enforces, together with the pods in `endpoints`
-    /// that use these rules.
-    pub(crate) fn proxy_rules(
-        &self,
-        endpoints: &BTreeMap<Address, Endpoint>,
-        identity_bits: u32,
-        trust_domains: BTreeMap<u32, Arc<TrustDomain>>,
-    ) -> ProxyRules {
+    /// that use these rules. The fields that describe the clusters are empty.
+    pub(crate) fn proxy_rules(&self, endpoints: &BTreeMap<Address, Endpoint>) -> ProxyRules {
         let rule_sets = self.rule_sets.for_proxy();
         let pods = endpoints.iter().map(|(address, pod)| {
             let is_audited = pod.flags & Endpoint::AUDIT != 0;
@@ -253,8 +248,7 @@ impl Policies {
         ProxyRules {
             pods: pods.collect(),
             rule_sets,
-            identity_bits,
-            trust_domains,
+            ..ProxyRules::default()
         }
     }
 

@@ -77,6 +77,8 @@ struct Parties {
     own_key: Arc<CertifiedKey>,
     own_id: SpiffeId,
     peer_identity: u32,
+    /// The number that the peer's identity has in the peer's own cluster, and so in its certificate.
+    peer_real_identity: u32,
     peer_domain: Arc<TrustDomain>,
 }
 
@@ -246,6 +248,7 @@ impl Authenticator {
             own_key,
             own_id,
             peer_identity: ends.peer,
+            peer_real_identity: rules.real_identity(ends.peer),
             peer_domain: Arc::clone(peer_domain),
         })
     }
@@ -283,7 +286,7 @@ impl Parties {
     }
 
     fn peer_name(&self) -> anyhow::Result<ServerName<'static>> {
-        let name = SpiffeId::identity_name(&self.peer_domain.cluster, self.peer_identity);
+        let name = SpiffeId::identity_name(&self.peer_domain.cluster, self.peer_real_identity);
         Ok(name.try_into()?)
     }
 
@@ -299,7 +302,7 @@ impl Parties {
         ensure!(
             verify_server_name(&certificate.try_into()?, &self.peer_name()?).is_ok(),
             "the peer's certificate is not for its identity {}",
-            self.peer_identity
+            self.peer_real_identity
         );
         let peer_id = spiffe_id(certificate, &self.peer_domain).with_context(|| {
             let domain = SpiffeId::trust_domain(&self.peer_domain.cluster);
@@ -317,7 +320,7 @@ impl Parties {
 }
 
 impl Peer {
-    /// Returns the numeric identity that the certificate names.
+    /// Returns this cluster's number for the identity that the certificate names.
     pub(crate) const fn identity(&self) -> u32 {
         self.identity
     }

@@ -34,6 +34,9 @@ pub struct ProxyRules {
     /// The trust domains of the local cluster and all connected clusters, by cluster ID.
     #[serde(default)]
     pub trust_domains: BTreeMap<u32, Arc<TrustDomain>>,
+    /// The real IDs of the peers that this cluster has renumbered, by their local ID.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub real_ids: BTreeMap<u32, u32>,
 }
 
 /// The CAs that may sign certificates for the pods of one cluster.
@@ -52,6 +55,14 @@ impl ProxyRules {
         }
         self.trust_domains
             .get(&cluster_of(identity, self.identity_bits))
+    }
+
+    /// Returns the number that a security identity has in its own cluster, which is the number in
+    /// its certificates.
+    pub fn real_identity(&self, identity: u32) -> u32 {
+        let local_id = cluster_of(identity, self.identity_bits);
+        let real_id = self.real_ids.get(&local_id).unwrap_or(&local_id);
+        identity ^ (local_id ^ real_id).wrapping_shl(self.identity_bits)
     }
 
     /// Whether the pod needs a certificate, because its ingress or egress rules require mTLS.

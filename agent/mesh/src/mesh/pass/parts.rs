@@ -18,7 +18,7 @@ use crate::nodes::topology::{MeshNode, Topology};
 use crate::policy::{EndpointRules, HOST, IpFamilies, Policies, Subject};
 use crate::records::RemoteService;
 use crate::services::{ServicesInMaps, host_ports, node_ports};
-use crate::{Mesh, OtherCni, Problem, ServiceSpec, policy};
+use crate::{Mesh, OtherCni, Problem, ProxyRules, ServiceSpec, policy};
 
 impl Mesh {
     pub(super) fn node_entry(&self, node: &MeshNode) -> NodeEntry {
@@ -26,7 +26,10 @@ impl Mesh {
             self.observed.path_mtus.get(&node.name.cluster),
             self.encryption.mtu(node),
         ];
+        let real_id = self.real_id(&node.name.cluster);
+
         NodeEntry {
+            renumbered_bits: real_id.map_or(0, |real_id| real_id ^ node.cluster_id.get()),
             mtu: limits.into_iter().flatten().min().map_or(0, u32::from),
             ..numbers::entry(node)
         }
@@ -286,11 +289,12 @@ impl Mesh {
             endpoints.insert(Endpoint::HOST_KEY, host_endpoint);
         }
 
-        self.caches.proxy_rules = Arc::new(self.policies.proxy_rules(
-            &endpoints,
-            self.identity_bits(),
-            self.trust_domains(),
-        ));
+        self.caches.proxy_rules = Arc::new(ProxyRules {
+            identity_bits: self.identity_bits(),
+            trust_domains: self.trust_domains(),
+            real_ids: self.real_ids(),
+            ..self.policies.proxy_rules(&endpoints)
+        });
         self.hosts.exemptions = if host_endpoint.is_some() {
             self.exemptions(&self.policies, topology)
         } else {
