@@ -12,6 +12,7 @@
 //! - Only the replica that holds the publisher lock writes to the store.
 //! - Each watcher reports the node IPs of its peer. `node_owners` decides which peer owns each IP.
 
+pub mod alias_pool;
 pub mod compatibility;
 mod direct;
 mod endpoints;

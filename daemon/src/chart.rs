@@ -52,6 +52,7 @@ pub const AGENT_SETTINGS: &[Setting] = &[
 ///
 /// `--encryption` is omitted, because messages also recommend the `clusterctl` flag of that name.
 pub const APISERVER_SETTINGS: &[Setting] = &[
+    Setting::new("alias-cidrs", &["clustermesh.aliasCIDRs"]),
     Setting::new("cluster", &["cluster.name"]),
     Setting::new("cluster-id", &["cluster.id"]),
     Setting::new("external-ip-cidr", &["externalIPs.cidrs"]),

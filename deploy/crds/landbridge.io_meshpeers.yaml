@@ -70,6 +70,23 @@ spec:
                 description: How this cluster reads the peer. Missing if it does not.
                 nullable: true
                 properties:
+                  aliases:
+                    description: CIDRs of the peer that this cluster sees at other addresses.
+                    items:
+                      properties:
+                        local:
+                          description: The CIDR that this cluster uses in its place.
+                          format: cidr
+                          type: string
+                        real:
+                          description: The CIDR that the peer uses.
+                          format: cidr
+                          type: string
+                      required:
+                      - local
+                      - real
+                      type: object
+                    type: array
                   caCertificate:
                     description: CA certificate of the peer's store, in PEM format.
                     type: string
@@ -116,7 +133,7 @@ spec:
                     nullable: true
                     type: array
                   podCIDRs:
-                    description: "The peer's pod CIDRs. Pod IPs outside them are rejected."
+                    description: "The peer's pod CIDRs, or their aliases. Pod IPs outside them are rejected."
                     items:
                       format: cidr
                       type: string
@@ -128,6 +145,9 @@ spec:
                     minimum: 1.0
                     nullable: true
                     type: integer
+                  tunnelAddresses:
+                    description: Whether tunnels to the peer end at derived addresses instead of node IPs.
+                    type: boolean
                   unconfirmedUntil:
                     description: >-
                       When an unconfirmed connection is removed, in seconds since 1970. Missing once

@@ -39,6 +39,11 @@ impl Version {
         self.major == other.major && self.minor.abs_diff(other.minor) <= 1
     }
 
+    /// Whether this version can connect to peers whose IDs or addresses are in use, which 0.1 cannot.
+    pub fn can_translate(self) -> bool {
+        (self.major, self.minor) >= (0, 2)
+    }
+
     /// Parses `text`, and returns the version if it is not compatible with this one.
     pub fn find_skew(self, text: &str) -> Option<Self> {
         Self::parse(text).filter(|other| !self.is_compatible_with(*other))

@@ -19,11 +19,13 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use landbridge_api::admin::{AddPeerRequest, AddPeerResponse, DescribeClusterResponse};
-use landbridge_kvstore_client::KvClient;
+use landbridge_checks::Version;
+use landbridge_kvstore_client::{KeyValue, KvClient};
+use landbridge_kvstore_peers::node_cidrs::allows;
 use landbridge_kvstore_schema::unix_time::{unix_micros, unix_seconds};
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, EncryptionMode, FlowRelay, Grantee, KeyPrefix, LandbridgeRecord, Node,
-    ObjectName, Peer, Translation, TunnelProtocol, used_ca_key,
+    NodeReport, ObjectName, Peer, TunnelProtocol, used_ca_key,
 };
 use landbridge_objects::addresses::{Ipam, local_addresses, url_host};
 use landbridge_pki::user::User;
@@ -34,11 +36,13 @@ use tracing::info;
 use super::AdminContext;
 use super::error::AdminError;
 use super::node_cidrs::Trust;
+use super::status::address_aliases;
 use super::status::collect::reports;
 use super::store_endpoints::{service_urls, url_of};
 use crate::cluster::ObjectSource;
 use crate::peers::compatibility::{
-    ClusterDescription, Conflict, LocalCluster, conflicts, network_conflict, version_conflict,
+    ClusterDescription, Conflict, LocalCluster, Terms, TunnelAddresses, conflicts,
+    network_conflict, resolve, version_conflict,
 };
 use crate::peers::{copied_nodes, mirrored_clusters};
 use crate::store::revocation;
@@ -54,6 +58,16 @@ const PURGE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long `DescribeCluster` waits for a newly started cluster to publish its first nodes. This is
 /// shorter than the callers' timeout of 10 s.
 const FIRST_NODES_TIMEOUT: Duration = Duration::from_secs(8);
+/// How often `AddPeer` starts over because another apiserver replica has changed a peer meanwhile.
+const MAX_ADD_ATTEMPTS: usize = 10;
+
+/// A checked change of a peer that is not written yet.
+struct PlannedPeer {
+    record: Peer,
+    response: AddPeerResponse,
+    /// The revision of the other peers' records from which the local ID and the aliases were chosen.
+    revision: i64,
+}
 
 impl AdminContext {
     /// Returns what another cluster needs to connect to this cluster and to check for conflicts: its
@@ -105,13 +119,10 @@ impl AdminContext {
             peers: peers.records.keys().map(ToString::to_string).collect(),
             nodes: nodes.records.keys().map(ToString::to_string).collect(),
             can_encrypt: !self.is_chained(),
+            can_translate: all_agents_translate(&reports),
             is_chained: self.is_chained(),
             lacks_flow_relay: self.args.hubble_relay_listen.is_none(),
-            tunnel_port: reports
-                .values()
-                .find_map(|report| report.network.tunnel_port)
-                .unwrap_or_default()
-                .into(),
+            tunnel_port: tunnel_port(&reports).unwrap_or_default().into(),
             is_cilium: false,
             cilium_peers: peers
                 .records
@@ -232,15 +243,59 @@ impl AdminContext {
             .ok_or(AdminError::Missing { field: "peer" })?;
         self.check_ca()?;
         let timeout_seconds = confirm_timeout_seconds(request.confirm_within_seconds)?;
-        if request.encrypt && self.is_chained() {
+        // A dry run asks for the encryption of a new pair, also if the peer is already connected.
+        if request.encrypt && self.is_chained() && !request.dry_run {
             return Err(AdminError::Chained);
         }
         let peer = ClusterDescription::parse(description, now)?;
 
         let _lock = self.connect_lock.lock().await;
-        let mut known_peers = self.list_records::<Peer>(&Peer::prefix()).await?;
-        self.update_node_addresses(&mut known_peers).await?;
-        let mut peer_conflicts = conflicts(&self.local_cluster()?, &known_peers, &peer);
+        let confirm_deadline = deadline(now, timeout_seconds);
+        let plan = || self.plan_peer(&request, description, &peer, trust, confirm_deadline);
+        let mut planned = plan().await?;
+        if request.dry_run {
+            return Ok(planned.response);
+        }
+
+        let user = User::Remote(self.config.cluster().clone()).common_name(&peer.name);
+        self.keys
+            .install(&peer.name, &user, &request.certificate, &peer.ca, now)
+            .await?;
+
+        // Both directions of a new connection expire unless one `ConfirmPeer` call makes them
+        // permanent. Extend the peer's read access to this store, so that it does not expire first.
+        self.extend_reader(&peer.name, confirm_deadline).await?;
+
+        for _ in 0..MAX_ADD_ATTEMPTS {
+            let record = &planned.record;
+            if let Some(revision) = self
+                .write_peer(&peer.name, record, planned.revision)
+                .await?
+            {
+                info!(cluster = %peer.name, id = record.id, translation = ?record.translation, "added a peer");
+                return Ok(AddPeerResponse {
+                    revision,
+                    ..planned.response
+                });
+            }
+            planned = plan().await?;
+        }
+        Err(AdminError::Changed { name: peer.name })
+    }
+
+    /// Checks a peer against this cluster and its other peers, and computes the peer's record.
+    async fn plan_peer(
+        &self,
+        request: &AddPeerRequest,
+        description: &DescribeClusterResponse,
+        peer: &ClusterDescription,
+        trust: Trust<'_>,
+        confirm_deadline: i64,
+    ) -> Result<PlannedPeer, AdminError> {
+        let own_description = self.describe(SystemTime::now()).await?;
+        let local = self.local_cluster().await?;
+        let (mut known_peers, revision) = self.current_peers().await?;
+        let mut peer_conflicts = conflicts(&local, &known_peers, peer);
 
         // A different cluster may already be connected under the new peer's name. If the caller is
         // willing to replace that cluster, a dry run reports this instead of failing.
@@ -252,75 +307,116 @@ impl AdminContext {
             peer_conflicts.retain(|conflict| !conflict.is_other_cluster());
         }
 
-        let both_clusters = [&self.describe(now).await?, description];
+        let both_clusters = [&own_description, description];
         peer_conflicts.extend(network_conflict(both_clusters));
 
         // Connecting again renews certificates and addresses, which has to work with any version.
-        if !known_peers.contains_key(&peer.name) {
+        let existing_peer = known_peers.get(&peer.name);
+        if existing_peer.is_none() {
             peer_conflicts.extend(version_conflict(both_clusters));
-        }
-        if !peer_conflicts.is_empty() {
-            return Err(AdminError::Conflicts(peer_conflicts));
         }
 
         // When a permanently connected peer is added again, keep the CIDRs in which it may have
         // nodes. Recomputing them from the node IPs that it reports would let the peer widen them
         // at will.
-        let existing_peer = known_peers.get(&peer.name);
         let confirmed_peer = existing_peer.filter(|record| record.unconfirmed_until.is_none());
         let node_cidrs = match confirmed_peer.and_then(|record| record.node_cidrs.as_ref()) {
             Some(cidrs) if !cidrs.is_empty() => cidrs.clone(),
-            _ => trust.node_cidrs(&peer)?,
+            _ => trust.node_cidrs(peer)?,
         };
+
+        let encryption = encryption_mode(request, existing_peer);
+        let terms = Terms {
+            node_cidrs: &node_cidrs,
+            is_encrypted: encryption == EncryptionMode::On,
+            tunnel_addresses: tunnel_addresses(request),
+            is_invited: matches!(trust, Trust::Invite(_)),
+        };
+        let resolution = match resolve(&local, &known_peers, peer, terms) {
+            Ok(resolution) if peer_conflicts.is_empty() => resolution,
+            outcome => {
+                peer_conflicts.extend(outcome.err().unwrap_or_default());
+                return Err(AdminError::Conflicts(peer_conflicts));
+            }
+        };
+
+        let translation = resolution.translation;
         let response = AddPeerResponse {
             revision: 0,
             needs_replacement,
             node_cidrs: node_cidrs.iter().map(ToString::to_string).collect(),
+            resolutions: resolution.explanations,
+            aliases: address_aliases(&translation),
+            uses_tunnel_addresses: translation.uses_tunnel_addresses,
+            needs_encryption: resolution.needs_encryption,
         };
-        if request.dry_run {
-            return Ok(response);
-        }
 
-        let user = User::Remote(self.config.cluster().clone()).common_name(&peer.name);
-        self.keys
-            .install(&peer.name, &user, &request.certificate, &peer.ca, now)
-            .await?;
+        let pod_cidrs = peer.addresses.pod_cidrs.iter();
 
-        let confirm_deadline = deadline(now, timeout_seconds);
+        // The record reserves these addresses for the peer, so it must not have any that were not
+        // checked for conflicts.
+        let mut node_addresses = peer.addresses.nodes.clone();
+        node_addresses.retain(|address| allows(&node_cidrs, *address));
+        let node_addresses = node_addresses.iter();
+
         let record = Peer {
-            id: u16::try_from(peer.id).expect("`conflicts` has checked the ID"),
-            endpoints: peer.endpoints,
+            id: resolution.local_id,
+            endpoints: peer.endpoints.clone(),
             ca_certificate: peer.ca.pem().to_owned(),
-            pod_cidrs: peer.addresses.pod_cidrs,
+            pod_cidrs: pod_cidrs
+                .map(|cidr| translation.prefix_to_local(*cidr))
+                .collect(),
             node_cidrs: Some(node_cidrs),
-            node_addresses: peer.addresses.nodes.into_iter().collect(),
+            node_addresses: node_addresses.map(|ip| translation.to_local(*ip)).collect(),
             unconfirmed_until: confirmed_peer.is_none().then_some(confirm_deadline),
-            encryption: encryption_mode(&request, existing_peer),
-            translation: Translation::default(),
-            is_cilium: description.is_cilium,
-            given_urls: if description.is_cilium {
+            encryption,
+            translation,
+            is_cilium: peer.is_cilium,
+            given_urls: if peer.is_cilium {
                 self.store_endpoints()
             } else {
                 Vec::new()
             },
-            flow_relays: known_peers
-                .remove(&peer.name)
-                .map(|old_record| old_record.flow_relays)
+            flow_relays: existing_peer
+                .map(|old_record| old_record.flow_relays.clone())
                 .unwrap_or_default(),
         };
 
-        // Both directions of a new connection expire unless one `ConfirmPeer` call makes them
-        // permanent. Extend the peer's read access to this store, so that it does not expire first.
-        self.extend_reader(&peer.name, confirm_deadline).await?;
-        let revision = self
-            .store
-            .put(&Peer::key(&peer.name).to_string(), record.encode(), None)
-            .await?;
-        info!(cluster = %peer.name, id = peer.id, "added a peer");
-        Ok(AddPeerResponse {
+        Ok(PlannedPeer {
+            record,
+            response,
             revision,
-            ..response
         })
+    }
+
+    /// Writes a peer's record, unless any peer was added or changed after `revision`. Returns the
+    /// revision of the write.
+    ///
+    /// `connect_lock` only covers this replica. Without the condition, two replicas could give two
+    /// peers the same local ID or alias.
+    pub(super) async fn write_peer(
+        &self,
+        name: &ClusterName,
+        record: &Peer,
+        revision: i64,
+    ) -> Result<Option<i64>, AdminError> {
+        let key = Peer::key(name).to_string();
+        let all_peers = Peer::prefix();
+        let written =
+            self.store
+                .put_if_unchanged(&key, record.encode(), all_peers.as_str(), revision);
+        Ok(written.await?)
+    }
+
+    /// Returns all peers with their current node IPs, and the revision at which they were read.
+    pub(super) async fn current_peers(
+        &self,
+    ) -> Result<(BTreeMap<ClusterName, Peer>, i64), AdminError> {
+        let listing = self.store.list(Peer::prefix().as_str()).await?;
+        let mut peers = decode_by_cluster(&Peer::prefix(), &listing.key_values);
+
+        self.update_node_addresses(&mut peers).await?;
+        Ok((peers, listing.revision))
     }
 
     /// Updates the node IPs of each peer to the addresses that the peer currently publishes.
@@ -543,14 +639,11 @@ impl AdminContext {
         prefix: &KeyPrefix,
     ) -> Result<BTreeMap<ClusterName, T>, AdminError> {
         let records = self.store.list(prefix.as_str()).await?.key_values;
-        let decode = |record: &landbridge_kvstore_client::KeyValue| {
-            let name = ClusterName::new(record.key.strip_prefix(prefix.as_str())?).ok()?;
-            Some((name, T::decode(&record.key, &record.value).ok()?))
-        };
-        Ok(records.iter().filter_map(decode).collect())
+        Ok(decode_by_cluster(prefix, &records))
     }
 
-    fn local_cluster(&self) -> Result<LocalCluster, AdminError> {
+    pub(super) async fn local_cluster(&self) -> Result<LocalCluster, AdminError> {
+        let reports = reports(&self.store, &mut Vec::new()).await?;
         let nodes = self
             .records
             .nodes
@@ -562,6 +655,10 @@ impl AdminContext {
             id: self.config.origin.cluster_id,
             ca_fingerprint: self.pki.ca().fingerprint(),
             addresses: self.addresses(&nodes.records),
+            node_cidrs: Self::own_node_cidrs(&reports, &nodes.records),
+            alias_pool: self.args.alias_cidrs.clone(),
+            can_translate: all_agents_translate(&reports),
+            has_tunnels: tunnel_port(&reports).is_some(),
         })
     }
 
@@ -649,6 +746,42 @@ impl AdminContext {
         } else {
             Ok(name)
         }
+    }
+}
+
+/// Decodes the store records under `prefix`, keyed by cluster name. Invalid records are skipped.
+fn decode_by_cluster<T: LandbridgeRecord>(
+    prefix: &KeyPrefix,
+    records: &[KeyValue],
+) -> BTreeMap<ClusterName, T> {
+    let decode = |record: &KeyValue| {
+        let name = ClusterName::new(record.key.strip_prefix(prefix.as_str())?).ok()?;
+        Some((name, T::decode(&record.key, &record.value).ok()?))
+    };
+    records.iter().filter_map(decode).collect()
+}
+
+fn all_agents_translate(reports: &BTreeMap<ObjectName, NodeReport>) -> bool {
+    let mut versions = reports
+        .values()
+        .filter_map(|report| Version::parse(&report.version));
+    versions.all(Version::can_translate)
+}
+
+/// Returns the UDP port of this cluster's tunnels, or `None` with direct routing.
+fn tunnel_port(reports: &BTreeMap<ObjectName, NodeReport>) -> Option<u16> {
+    reports
+        .values()
+        .find_map(|report| report.network.tunnel_port)
+}
+
+const fn tunnel_addresses(request: &AddPeerRequest) -> TunnelAddresses {
+    if request.use_tunnel_addresses {
+        TunnelAddresses::On
+    } else if request.dry_run {
+        TunnelAddresses::IfNeeded
+    } else {
+        TunnelAddresses::Off
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_api::admin::{RotateKeysRequest, RotateKeysResponse, SetEncryptionRequest};
-use landbridge_kvstore_schema::{EncryptionMode, LandbridgeRecord, Peer, RetiredKeys};
+use landbridge_kvstore_schema::{ClusterName, EncryptionMode, LandbridgeRecord, Peer, RetiredKeys};
 use landbridge_objects::addresses::comma_separated;
 use tracing::info;
 
@@ -25,6 +25,10 @@ impl AdminContext {
         }
 
         let _lock = self.connect_lock.lock().await;
+        if mode != EncryptionMode::On && self.needs_encryption(&name).await? {
+            return Err(AdminError::NeedsEncryption { name });
+        }
+
         let set_mode = |peer: &mut Peer| peer.encryption = mode;
         let peer_exists = self
             .change_record(&name, &Peer::key(&name).to_string(), set_mode)
@@ -34,6 +38,20 @@ impl AdminContext {
         }
         info!(cluster = %name, mode = mode.name(), "set the encryption with a peer");
         Ok(())
+    }
+
+    /// Whether the addresses of a peer can only be translated inside WireGuard.
+    async fn needs_encryption(&self, name: &ClusterName) -> Result<bool, AdminError> {
+        let peers = self.list_records::<Peer>(&Peer::prefix()).await?;
+        let Some(peer) = peers.get(name) else {
+            return Ok(false);
+        };
+
+        let translation = &peer.translation;
+        if translation.aliases.is_empty() || translation.uses_tunnel_addresses {
+            return Ok(translation.uses_tunnel_addresses);
+        }
+        Ok(!self.local_cluster().await?.has_tunnels)
     }
 
     /// Asks the requested nodes, or all nodes if none is named, to replace their WireGuard keys.

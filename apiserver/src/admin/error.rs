@@ -60,6 +60,10 @@ pub enum AdminError {
     EncryptionMode,
     #[error("a cluster behind another CNI cannot encrypt: use --encryption off")]
     Chained,
+    #[error(
+        "the addresses of cluster {name} overlap others and are translated inside WireGuard, so its encryption cannot be turned off"
+    )]
+    NeedsEncryption { name: ClusterName },
     #[error("there is no peer {name}; connect it with clusterctl connect")]
     NoPeer { name: ClusterName },
     #[error(
@@ -177,6 +181,7 @@ impl AdminError {
                 Code::InvalidArgument
             }
             Self::Conflicts(_)
+            | Self::NeedsEncryption { .. }
             | Self::OtherCa { .. }
             | Self::Connected { .. }
             | Self::NoService { .. }

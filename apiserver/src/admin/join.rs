@@ -293,11 +293,12 @@ impl Join for InvitedJoin {
         }
 
         request.confirm_within_seconds = request.confirm_within_seconds.min(MAX_CONFIRM_SECONDS);
-        Ok(Response::new(
-            self.0
-                .add_peer(request, Trust::Invite(&guest.node_cidrs), SystemTime::now())
-                .await?,
-        ))
+        let trust = Trust::Invite(&guest.node_cidrs);
+        let mut response = self.0.add_peer(request, trust, SystemTime::now()).await?;
+
+        // The explanations name this cluster's other peers, which a guest must not learn.
+        response.resolutions.clear();
+        Ok(Response::new(response))
     }
 
     async fn confirm_peer(

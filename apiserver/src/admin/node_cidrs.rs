@@ -1,15 +1,18 @@
 //! Sets and changes the [CIDRs in which a peer may have nodes](landbridge_kvstore_peers::node_cidrs).
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use landbridge_api::admin::{ChangeNodeCidrsRequest, ChangeNodeCidrsResponse};
-use landbridge_kvstore_schema::{IpPrefix, LandbridgeRecord, Node, NodeReport, ObjectName, Peer};
+use landbridge_kvstore_schema::{
+    ClusterName, IpPrefix, Node, NodeReport, ObjectName, Peer, Translation,
+};
 use landbridge_objects::addresses::comma_separated;
 use tracing::info;
 
 use super::AdminContext;
 use super::error::AdminError;
-use crate::peers::compatibility::ClusterDescription;
+use crate::peers::compatibility::{ClusterDescription, aliases_for_node_cidrs};
 use landbridge_kvstore_peers::node_cidrs::{
     MAX_INVITED_CIDRS, allows, default_cidr, is_private, merged, needed_addresses,
 };
@@ -92,17 +95,19 @@ impl AdminContext {
         let removed = parse(&request.remove)?;
 
         let _lock = self.connect_lock.lock().await;
-        let key = Peer::key(&name).to_string();
-        let Some(stored) = self.store.get(&key).await? else {
+        let (peers, revision) = self.current_peers().await?;
+        let Some(peer) = peers.get(&name) else {
             return Err(AdminError::NoPeer { name });
         };
-        let peer = Peer::decode(&key, &stored.value)?;
+
+        let to_real = |node_ip: &IpAddr| peer.translation.to_real(*node_ip);
+        let nodes = self.copied_nodes(&name, peer).await?;
+        let nodes: Vec<_> = nodes.iter().map(to_real).collect();
 
         // Older Landbridge versions stored no node CIDRs for a peer cluster. In that case, derive
         // them from the peer's node IPs.
-        let nodes = self.copied_nodes(&name, &peer).await?;
         let old_cidrs = peer.node_cidrs.clone().unwrap_or_else(|| {
-            let node_ips = nodes.iter().chain(&peer.node_addresses);
+            let node_ips = peer.node_addresses.iter();
             merged(node_ips.map(|node_ip| default_cidr(*node_ip, &[])))
         });
         if let Some(cidr) = removed.iter().find(|cidr| !old_cidrs.contains(cidr)) {
@@ -133,15 +138,9 @@ impl AdminContext {
 
         let node_cidrs = cidrs.iter().map(ToString::to_string).collect();
         if peer.node_cidrs.as_ref() != Some(&cidrs) {
-            let updated_peer = Peer {
-                node_cidrs: Some(cidrs),
-                ..peer
-            };
-            let is_replaced = self
-                .store
-                .replace(&key, updated_peer.encode(), stored.mod_revision)
-                .await?;
-            if !is_replaced {
+            let updated_peer = self.with_node_cidrs(&peers, &name, peer, cidrs).await?;
+            let written = self.write_peer(&name, &updated_peer, revision).await?;
+            if written.is_none() {
                 return Err(AdminError::Changed { name });
             }
             info!(cluster = %name, ?node_cidrs, "set the node CIDRs of a peer");
@@ -150,6 +149,35 @@ impl AdminContext {
         Ok(ChangeNodeCidrsResponse {
             node_cidrs,
             refused_nodes,
+        })
+    }
+
+    /// Returns the record of `peer` with other node CIDRs, and with aliases for those that are in use.
+    async fn with_node_cidrs(
+        &self,
+        peers: &BTreeMap<ClusterName, Peer>,
+        name: &ClusterName,
+        peer: &Peer,
+        node_cidrs: Vec<IpPrefix>,
+    ) -> Result<Peer, AdminError> {
+        let local = self.local_cluster().await?;
+        let aliases = aliases_for_node_cidrs(&local, peers, name, peer, &node_cidrs)
+            .map_err(|conflict| AdminError::Conflicts(vec![conflict]))?;
+
+        let old = &peer.translation;
+        let new = Translation {
+            aliases,
+            ..old.clone()
+        };
+        let move_cidr = |cidr: &IpPrefix| new.prefix_to_local(old.prefix_to_real(*cidr));
+        let move_address = |address: &IpAddr| new.to_local(old.to_real(*address));
+
+        Ok(Peer {
+            node_cidrs: Some(node_cidrs),
+            pod_cidrs: peer.pod_cidrs.iter().map(move_cidr).collect(),
+            node_addresses: peer.node_addresses.iter().map(move_address).collect(),
+            translation: new,
+            ..peer.clone()
         })
     }
 

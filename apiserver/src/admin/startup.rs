@@ -16,6 +16,7 @@ use crate::agents::{AGENT_PORT, AgentConnections};
 use crate::backup::BackupState;
 use crate::cluster::ClusterContext;
 use crate::peers::RunningPeers;
+use crate::peers::alias_pool::{AliasPool, DEFAULT_POOL};
 use crate::publish::Publishing;
 
 const DEFAULT_ADMIN_SOCKET: &str = "/run/landbridge/admin.sock";
@@ -55,6 +56,14 @@ pub struct AdminArgs {
     /// 2391 on the --listen address]
     #[arg(long, value_name = "IP:PORT")]
     pub join_listen: Option<SocketAddr>,
+
+    /// Comma-separated ranges for aliases: the addresses at which this cluster sees the pods and
+    /// nodes of a peer whose real addresses are in use
+    ///
+    /// Nothing else that pods connect to may use these ranges. Connected peers keep their aliases
+    /// if the ranges change.
+    #[arg(long, value_name = "CIDRS", default_value = DEFAULT_POOL, help_heading = "Connected clusters")]
+    pub alias_cidrs: AliasPool,
 }
 
 impl AdminArgs {

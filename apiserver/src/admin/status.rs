@@ -26,12 +26,12 @@ pub(super) mod traffic;
 use std::time::Instant;
 
 use landbridge_api::admin::{
-    CertificateStatus, DropCount, GetStatusRequest, GetStatusResponse, NodeStatus, OmittedPaths,
-    Path, PeerStatus, ServicePort, ServiceStatus,
+    AddressAlias, CertificateStatus, DropCount, GetStatusRequest, GetStatusResponse, NodeStatus,
+    OmittedPaths, Path, PeerStatus, ServicePort, ServiceStatus,
 };
 use landbridge_kvstore_schema::{
     AddressType, ClusterName, Kind, LocalService, NamespacedName, Node, NodeReport, ObjectName,
-    Validity, count_backends,
+    Translation, Validity, count_backends,
 };
 
 use self::snapshot::{PeerSnapshot, StatusSnapshot};
@@ -217,6 +217,8 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
     PeerStatus {
         name: name.to_string(),
         id: peer.record.id.into(),
+        real_id: peer.record.real_id().into(),
+        aliases: address_aliases(&peer.record.translation),
         state: state.name().to_owned(),
         message: state.message(now),
         confirmed: peer.record.unconfirmed_until.is_none(),
@@ -241,6 +243,14 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
             .map(ToString::to_string)
             .collect(),
     }
+}
+
+pub(super) fn address_aliases(translation: &Translation) -> Vec<AddressAlias> {
+    let aliases = translation.aliases.iter().map(|alias| AddressAlias {
+        real: alias.real().to_string(),
+        local: alias.local().to_string(),
+    });
+    aliases.collect()
 }
 
 /// Returns whether a backend runs on a node of `cluster` that is fully drained.

@@ -1,22 +1,27 @@
 //! Checks whether two clusters can be connected.
 //!
 //! ```text
-//! DescribeClusterResponse ─ parse ─► ClusterDescription ─┐
-//! this cluster, connected peers ─────────────────────────┴─ conflicts ─► all reasons against the connection
+//! DescribeClusterResponse ─ parse ─► ClusterDescription ─┬─ conflicts ─► reasons against the connection
+//! this cluster, connected peers ─────────────────────────┴─ resolve ───► local ID and aliases, or further reasons
 //! ```
 //!
 //! This module is pure. Both clusters run these checks before `clusterctl connect` changes anything.
 
 mod description;
+mod resolution;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use landbridge_api::admin::DescribeClusterResponse;
 use landbridge_checks::Version;
-use landbridge_kvstore_schema::{ClusterId, ClusterName, Family, IpPrefix, Peer};
+use landbridge_kvstore_schema::{ClusterId, ClusterName, Family, IpPrefix, Peer, Translation};
 
 pub use self::description::{ClusterDescription, InvalidDescription};
+pub use self::resolution::{
+    Obstacle, Resolution, Terms, TunnelAddresses, aliases_for_node_cidrs, resolve,
+};
+use super::alias_pool::AliasPool;
 use landbridge_kvstore_schema::Addresses;
 use landbridge_objects::addresses::{comma_separated, overlap, url_host};
 use landbridge_pki::Certificate;
@@ -28,18 +33,29 @@ pub struct LocalCluster {
     pub id: ClusterId,
     pub ca_fingerprint: String,
     pub addresses: Addresses,
+    /// The subnets of the cluster's nodes.
+    pub node_cidrs: Vec<IpPrefix>,
+    pub alias_pool: AliasPool,
+    /// Whether all agents can translate the IDs and addresses of peers.
+    pub can_translate: bool,
+    /// Whether unencrypted traffic uses tunnels, as opposed to direct routing.
+    pub has_tunnels: bool,
 }
 
 /// A reason why two clusters cannot be connected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
-    #[error("both clusters are named {name}; rename one of them")]
+    #[error(
+        "both clusters are named {name}; rename one of them with `clusterctl upgrade --set cluster.name=NAME`"
+    )]
     Name { name: ClusterName },
-    #[error("clusters {peer} and {other} both have ID {id}; IDs must be unique in the mesh")]
-    Id {
+    #[error(
+        "cluster {local} has no ID left for {peer}, because it and its peers use all {max} IDs; disconnect another peer first"
+    )]
+    NoFreeId {
+        local: ClusterName,
         peer: ClusterName,
-        id: u32,
-        other: ClusterName,
+        max: u16,
     },
     #[error("cluster {peer} has ID {id}, which is not in 1..={max}")]
     InvalidId {
@@ -79,25 +95,37 @@ pub enum Conflict {
         "cluster {peer} is connected with another CA certificate; if its CA was replaced, disconnect it first"
     )]
     CaChanged { peer: ClusterName },
+    /// An ID or an address is in use, and cannot be translated.
+    #[error("{conflict}, and {obstacle}")]
+    Unresolvable {
+        conflict: String,
+        obstacle: Obstacle,
+    },
     #[error(
-        "pod CIDR {cidr} of cluster {peer} overlaps {used} of {other}; addresses must be unique in the mesh"
+        "{cidr} of cluster {peer} needs an alias of the same size, but the alias pool {pool} has no room for it; add a range to --alias-cidrs"
     )]
-    PodCidr {
+    PoolExhausted {
         peer: ClusterName,
         cidr: IpPrefix,
-        used: IpPrefix,
-        other: ClusterName,
+        pool: String,
     },
     #[error(
-        "node address {address} of cluster {peer} is in {used} of {other}; addresses must be unique in the \
-         mesh"
+        "{count} CIDRs of cluster {peer} need an alias, but a peer can have at most {}; give that cluster fewer and larger CIDRs",
+        Translation::MAX_ALIASES
     )]
-    NodeAddress {
+    TooManyAliases { peer: ClusterName, count: usize },
+    #[error(
+        "{cidr} of cluster {peer} contains {aliased}, whose alias would have to change; add only the new addresses, or disconnect the cluster first"
+    )]
+    WiderThanAlias {
         peer: ClusterName,
-        address: IpAddr,
-        used: IpPrefix,
-        other: ClusterName,
+        cidr: IpPrefix,
+        aliased: IpPrefix,
     },
+    #[error(
+        "cluster {peer} needs larger aliases than an invite allows, which is a /11 for IPv4 and a /24 for IPv6; use `clusterctl connect`"
+    )]
+    LargeAliases { peer: ClusterName },
     #[error(
         "{what} of cluster {peer} have {family} addresses only, but those of {local} have none, so they cannot reach each other; use the same IP family in both clusters"
     )]
@@ -149,7 +177,8 @@ impl Conflict {
     }
 }
 
-/// Returns all conflicts that prevent connecting the cluster `peer`.
+/// Returns the conflicts that prevent connecting the cluster `peer` whatever its addresses are.
+/// [`resolve`] handles IDs and addresses that are in use.
 ///
 /// If `peer` is already connected, its ID and CA must be unchanged, but its addresses and endpoints
 /// may differ.
@@ -160,30 +189,14 @@ pub fn conflicts(
 ) -> Vec<Conflict> {
     let mut reasons = Vec::new();
     if peer.name == local.name {
-        return vec![Conflict::Name {
+        reasons.push(Conflict::Name {
             name: local.name.clone(),
-        }];
+        });
     }
 
     check_id(local, peers, peer, &mut reasons);
     check_ca(local, peers, peer, &mut reasons);
     reasons.extend(family_conflict(local, peer));
-
-    // The peer's addresses must be unique in the mesh, so compare them with every other cluster.
-    check_addresses(&local.name, &local.addresses, peer, &mut reasons);
-    for (name, other) in peers.iter().filter(|(name, _)| **name != peer.name) {
-        let nodes = other.node_addresses.iter().copied().collect();
-        check_addresses(
-            name,
-            &Addresses {
-                nodes,
-                ..Addresses::of_peer(other)
-            },
-            peer,
-            &mut reasons,
-        );
-    }
-
     check_self_overlap(peer, &mut reasons);
     reasons
 }
@@ -282,7 +295,7 @@ pub fn network_conflict(clusters: [&DescribeClusterResponse; 2]) -> Option<Confl
 }
 
 /// Adds the conflicts that concern the cluster ID of `peer`: a different ID range, an ID that is
-/// out of range or already taken, or an ID that has changed since the peer was connected.
+/// out of range, or an ID that has changed since the peer was connected.
 fn check_id(
     local: &LocalCluster,
     peers: &BTreeMap<ClusterName, Peer>,
@@ -306,26 +319,13 @@ fn check_id(
         });
     }
 
-    let has_id = |id: u16| u32::from(id) == peer.id;
-    let duplicate_id = |other: &ClusterName| Conflict::Id {
-        peer: peer.name.clone(),
-        id: peer.id,
-        other: other.clone(),
-    };
-    for (name, other_peer) in peers {
-        if *name != peer.name && has_id(other_peer.id) {
-            reasons.push(duplicate_id(name));
-        }
-    }
-    if has_id(local.id.get()) {
-        reasons.push(duplicate_id(&local.name));
-    }
-
-    if let Some(known) = peers.get(&peer.name).filter(|known| !has_id(known.id)) {
+    if let Some(known) = peers.get(&peer.name)
+        && u32::from(known.real_id()) != peer.id
+    {
         reasons.push(Conflict::IdChanged {
             peer: peer.name.clone(),
             id: peer.id,
-            known: known.id,
+            known: known.real_id(),
         });
     }
 }
@@ -401,36 +401,6 @@ fn families(addresses: impl Iterator<Item = IpAddr>) -> BTreeSet<&'static str> {
             }
         })
         .collect()
-}
-
-/// Adds a conflict for each address of `peer` that the cluster `other` uses.
-fn check_addresses(
-    other: &ClusterName,
-    addresses: &Addresses,
-    peer: &ClusterDescription,
-    reasons: &mut Vec<Conflict>,
-) {
-    for cidr in &peer.addresses.pod_cidrs {
-        if let Some(used) = addresses.find_overlap(cidr) {
-            reasons.push(Conflict::PodCidr {
-                peer: peer.name.clone(),
-                cidr: *cidr,
-                used,
-                other: other.clone(),
-            });
-        }
-    }
-
-    for address in &peer.addresses.nodes {
-        if let Some(used) = addresses.find_overlap(&IpPrefix::host(*address)) {
-            reasons.push(Conflict::NodeAddress {
-                peer: peer.name.clone(),
-                address: *address,
-                used,
-                other: other.clone(),
-            });
-        }
-    }
 }
 
 #[cfg(test)]

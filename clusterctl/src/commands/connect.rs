@@ -77,6 +77,9 @@ const MAX_TIMEOUT: Duration = Duration::from_mins(30);
 /// Traffic between the nodes is encrypted with WireGuard on UDP port 51871, which also works
 /// through NAT.
 ///
+/// The clusters may have the same ID, pod CIDRs and node IPs. Each cluster then sees the other at
+/// alias addresses, which the command prints.
+///
 /// If the clusters are already connected, the command renews their certificates and updates the
 /// store addresses and pod CIDRs. To change the allowed node CIDRs, use `clusterctl node-cidrs`.
 ///
@@ -181,6 +184,7 @@ impl Connect {
                 Consent::Ask
             },
             progress: Progress::Steps,
+            use_tunnel_addresses: false,
         }
     }
 }
@@ -235,11 +239,17 @@ async fn run_pairs(pairs: &[ClusterPair<'_>], phase: Phase) -> usize {
 /// Connects pairs of clusters concurrently, once all pairs have passed the preflight. A pair that
 /// fails afterwards does not stop the other pairs.
 async fn connect_all(pairs: &[ClusterPair<'_>]) -> anyhow::Result<()> {
-    preflight::check_neighbours(
-        pairs
-            .iter()
-            .map(|pair| [&pair.near.description, &pair.far.description]),
-    )?;
+    let descriptions: Vec<_> = pairs
+        .iter()
+        .map(|pair| [&pair.near.description, &pair.far.description])
+        .collect();
+    let needs_tunnel_addresses = preflight::check_neighbours(&descriptions)?;
+
+    let mut pairs = pairs.to_vec();
+    for (pair, is_needed) in pairs.iter_mut().zip(needs_tunnel_addresses) {
+        pair.options.use_tunnel_addresses = is_needed;
+    }
+    let pairs = &pairs[..];
 
     let pair_count = pairs.len();
     let refused_count = run_pairs(pairs, Phase::Check).await;
@@ -319,6 +329,7 @@ pub(crate) async fn join(
             dry_run,
             consent: Consent::Impossible,
             progress: Progress::Steps,
+            use_tunnel_addresses: false,
         },
     )
     .await
@@ -345,6 +356,9 @@ struct Options {
     dry_run: bool,
     consent: Consent,
     progress: Progress,
+    /// Whether the tunnels of a new connection end at tunnel addresses instead of node IPs. The
+    /// preflight sets this if either cluster needs it.
+    use_tunnel_addresses: bool,
 }
 
 /// How much progress output is printed while two clusters are being connected.
@@ -381,11 +395,11 @@ impl Progress {
     }
 }
 
+/// What a cluster needs to add a peer, beyond what it needs for a dry run.
 #[derive(Default)]
 struct PeerChange {
     certificate: String,
     confirm_within: Duration,
-    encrypt: bool,
 }
 
 /// One of the two clusters of a connection.
@@ -448,24 +462,30 @@ async fn run_preflight(
         )?;
     }
 
-    // Adding the peer as a dry run lets each cluster validate the other, and reveals an outdated
-    // connection, such as one to a cluster that has been rebuilt.
-    let near_dry_run = near.add_peer(&far.description, None).await?;
-    let far_dry_run = far.add_peer(&near.description, None).await?;
+    let new_pair_options = Options {
+        encryption: options
+            .encryption
+            .or((!has_cilium).then_some(Encryption::On)),
+        ..*options
+    };
+    let (near_dry_run, far_dry_run) = dry_run_both(near, far, new_pair_options).await?;
+    options.use_tunnel_addresses = near_dry_run.uses_tunnel_addresses;
+
     let outdated_reason = outdated::reason(near, far, &near_dry_run)
         .or_else(|| outdated::reason(far, near, &far_dry_run));
     let is_connected = are_peers && outdated_reason.is_none();
 
-    if !is_connected && !has_cilium {
-        options.encryption.get_or_insert(Encryption::On);
+    if !is_connected {
+        options.encryption = new_pair_options.encryption;
     }
-    preflight::check_encryption([&near.description, &far.description], options.encryption)?;
-    preflight::check_flows([&near.description, &far.description], options.share_flows)?;
+    let descriptions = [&near.description, &far.description];
+    preflight::check_all([
+        preflight::check_encryption(descriptions, options.encryption),
+        preflight::check_translation([&near_dry_run, &far_dry_run], options.encryption),
+        preflight::check_flows(descriptions, options.share_flows),
+    ])?;
 
-    // Each cluster's dry run returns the CIDRs in which it would accept the other cluster's nodes.
-    let far_node_cidrs = near_dry_run.node_cidrs;
-    let near_node_cidrs = far_dry_run.node_cidrs;
-    print_preflight(near, far, &near_node_cidrs, &far_node_cidrs, progress)?;
+    print_preflight(near, far, &near_dry_run, &far_dry_run, *options)?;
 
     Ok(PreflightResult {
         is_connected,
@@ -473,24 +493,92 @@ async fn run_preflight(
     })
 }
 
-/// Prints the preflight checks that two clusters have passed, and the node CIDRs that each may use.
+/// Lets each cluster check the other as a peer, without changes. Returns the responses of `near`
+/// and `far`, which agree on whether the pair uses tunnel addresses.
+///
+/// # Errors
+/// The objections of both clusters.
+async fn dry_run_both(
+    near: &Side,
+    far: &Side,
+    mut options: Options,
+) -> anyhow::Result<(AddPeerResponse, AddPeerResponse)> {
+    let ask_both = async |options| {
+        let near_response = near.add_peer(&far.description, options, None).await;
+        let far_response = far.add_peer(&near.description, options, None).await;
+
+        match (near_response, far_response) {
+            (Ok(near_response), Ok(far_response)) => Ok((near_response, far_response)),
+            (near_response, far_response) => Err(preflight::joined(
+                near_response.err().into_iter().chain(far_response.err()),
+            )),
+        }
+    };
+
+    let (near_response, far_response) = ask_both(options).await?;
+    if near_response.uses_tunnel_addresses == far_response.uses_tunnel_addresses {
+        return Ok((near_response, far_response));
+    }
+
+    options.use_tunnel_addresses = true;
+    let (near_response, far_response) = ask_both(options).await?;
+    ensure!(
+        near_response.uses_tunnel_addresses == far_response.uses_tunnel_addresses,
+        "clusters {near} and {far} disagree on how their nodes reach each other: run `clusterctl disconnect`, and connect them again"
+    );
+    Ok((near_response, far_response))
+}
+
+/// Prints how the clusters resolve their conflicts, given their responses to `AddPeer`.
+fn print_resolutions(responses: [&AddPeerResponse; 2], progress: Progress) -> anyhow::Result<()> {
+    for resolution in responses.iter().flat_map(|response| &response.resolutions) {
+        progress.result(format_args!("  {} {}", Mark::Good, escaped(resolution)))?;
+    }
+
+    if responses
+        .iter()
+        .any(|response| !response.aliases.is_empty())
+    {
+        progress.result(format_args!(
+            "  {} addresses inside payloads are not translated: programs that announce their pod IP, such as Redis Cluster, \
+             Cassandra or Kafka, have to announce a DNS name",
+            Mark::Warning
+        ))?;
+    }
+    Ok(())
+}
+
+/// Prints the preflight checks that two clusters have passed, given their responses to a dry run.
 fn print_preflight(
     near: &Side,
     far: &Side,
-    near_node_cidrs: &[String],
-    far_node_cidrs: &[String],
-    progress: Progress,
+    near_dry_run: &AddPeerResponse,
+    far_dry_run: &AddPeerResponse,
+    options: Options,
 ) -> anyhow::Result<()> {
+    let progress = options.progress;
     progress.success(format_args!(
         "clusters {near} (ID {}) and {far} (ID {}), in a mesh of up to {} clusters",
         near.description.id, far.description.id, near.description.max_clusters
     ))?;
-    progress.success(format_args!(
-        "pod CIDRs do not overlap: {} and {}",
-        near.description.pod_cidrs.join(", "),
-        far.description.pod_cidrs.join(", ")
-    ))?;
 
+    if near_dry_run.aliases.is_empty() && far_dry_run.aliases.is_empty() {
+        progress.success(format_args!(
+            "pod CIDRs do not overlap: {} and {}",
+            near.description.pod_cidrs.join(", "),
+            far.description.pod_cidrs.join(", ")
+        ))?;
+    }
+
+    // Pairs that are connected at the same time compete for IDs and aliases, so `change_both`
+    // prints what they really get.
+    if progress == Progress::Steps || options.dry_run {
+        print_resolutions([near_dry_run, far_dry_run], progress)?;
+    }
+
+    // Each cluster's dry run returns the CIDRs in which it would accept the other cluster's nodes.
+    let far_node_cidrs = &near_dry_run.node_cidrs;
+    let near_node_cidrs = &far_dry_run.node_cidrs;
     if near.is_cilium() || far.is_cilium() {
         let (cilium_side, cidrs) = if far.is_cilium() {
             (far, far_node_cidrs)
@@ -620,15 +708,16 @@ fn agree_to_cilium(
 async fn change_both(
     near: &mut Side,
     far: &mut Side,
-    Options {
-        timeout,
-        share_flows,
-        encryption,
-        progress,
-        ..
-    }: Options,
+    options: Options,
     is_connected: bool,
 ) -> anyhow::Result<()> {
+    let Options {
+        timeout,
+        share_flows,
+        progress,
+        ..
+    } = options;
+
     progress.step("Certificates")?;
     let near_certificate = near.certificate_from(far).await?;
     let far_certificate = far.certificate_from(near).await?;
@@ -651,19 +740,22 @@ async fn change_both(
     let change = |certificate| PeerChange {
         certificate,
         confirm_within,
-        encrypt: encryption == Some(Encryption::On),
     };
     let near_response = near
-        .add_peer(&far.description, Some(change(near_certificate)))
+        .add_peer(&far.description, options, Some(change(near_certificate)))
         .await?;
     let far_response = far
-        .add_peer(&near.description, Some(change(far_certificate)))
+        .add_peer(&near.description, options, Some(change(far_certificate)))
         .await?;
     progress.success(format_args!(
         "{near} has the peer {far}{}, {far} has the peer {near}{}",
         revision_note(near_response.revision),
         revision_note(far_response.revision)
     ))?;
+
+    if progress == Progress::Result {
+        print_resolutions([&near_response, &far_response], progress)?;
+    }
 
     progress.step("Verify")?;
     let proof = wait_until_verified(near, far, Deadline::now() + timeout).await?;
@@ -897,13 +989,13 @@ impl Side {
     async fn add_peer(
         &self,
         peer: &DescribeClusterResponse,
+        options: Options,
         change: Option<PeerChange>,
     ) -> anyhow::Result<AddPeerResponse> {
         let dry_run = change.is_none();
         let PeerChange {
             certificate,
             confirm_within,
-            encrypt,
         } = change.unwrap_or_default();
         let request = AddPeerRequest {
             peer: Some(peer.clone()),
@@ -913,8 +1005,9 @@ impl Side {
                 .try_into()
                 .context("the timeout is too long")?,
             dry_run,
-            encrypt,
+            encrypt: options.encryption == Some(Encryption::On),
             may_replace: dry_run,
+            use_tunnel_addresses: options.use_tunnel_addresses,
         };
         let added = self.api.add_peer(request).await;
         added.map_err(|status| self.api.error(&status))

@@ -45,6 +45,7 @@ pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
             "SERVICES",
             "REFUSED RECORDS",
             "NODE CIDRS",
+            "ALIASES",
         ],
     );
     for cluster in &answers.clusters {
@@ -72,6 +73,19 @@ fn lag_cell(peer: &PeerStatus) -> String {
         1 => "1 revision behind".to_owned(),
         behind => format!("{behind} revisions behind"),
     }
+}
+
+/// Lists the peer's CIDRs that the cluster sees at other addresses, as `real=alias`.
+fn aliases_cell(peer: &PeerStatus) -> String {
+    if peer.aliases.is_empty() {
+        return "-".to_owned();
+    }
+
+    let aliases = peer.aliases.iter();
+    let aliases: Vec<_> = aliases
+        .map(|alias| format!("{}={}", alias.real, alias.local))
+        .collect();
+    escaped(&aliases.join(","))
 }
 
 /// Formats the table row of one peer, including the extra columns of `-o wide`.
@@ -113,6 +127,7 @@ fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
         } else {
             escaped(&peer.node_cidrs.join(","))
         },
+        aliases_cell(peer),
     ]
 }
 

@@ -213,21 +213,25 @@ fn if_one_cluster_is_down_the_other_is_unchanged() {
 }
 
 #[test]
-fn conflicting_clusters_are_refused_with_the_reason() {
+fn a_dry_run_lists_all_conflicts_with_their_resolutions() {
     let twins = Clusters::new()
         .start("a", 1, "10.1.0.0/16")
-        .start("b", 1, "10.2.0.0/16");
-    let error = twins.fail_to_connect(&[]);
-    assert!(error.contains("both have ID 1"), "{error}");
+        .start("b", 1, "10.1.128.0/17");
+    let before = ["a", "b"].map(|cluster| twins.state(cluster));
 
-    let overlapping = Clusters::new()
-        .start("a", 1, "10.1.0.0/16")
-        .start("b", 2, "10.1.128.0/17");
-    let error = overlapping.fail_to_connect(&[]);
-    assert!(
-        error.contains("10.1.0.0/16") && error.contains("10.1.128.0/17"),
-        "{error}"
-    );
+    let output = twins.clusterctl(&["connect", "a", "b", "--dry-run"]);
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{output:?}");
+    for expected in [
+        "b and a both have ID 1: a numbers b as 255",
+        "a and b both have ID 1: b numbers a as 255",
+        "pod CIDR 10.1.128.0/17 of b overlaps",
+        "pod CIDR 10.1.0.0/16 of a overlaps",
+        "payloads",
+    ] {
+        assert!(text.contains(expected), "{expected} is not in {text}");
+    }
+    assert_eq!(["a", "b"].map(|cluster| twins.state(cluster)), before);
 }
 
 #[test]
@@ -419,8 +423,8 @@ fn a_rebuilt_cluster_is_connected_in_one_step_after_a_confirmation() {
     connect_without_nodes(&clusters);
 
     // The old connection stays if the new cluster does not fit.
-    clusters = clusters.rebuild_last("b", 8, "10.1.0.0/16");
+    clusters = clusters.rebuild_last("b", 8, "fd10:8::/32");
     let error = clusters.fail(&["connect", "a", "b", "--yes"]);
-    assert!(error.contains("overlaps"), "{error}");
+    assert!(error.contains("use the same IP family"), "{error}");
     assert_eq!(clusters.state("a").0[0]["name"], "b");
 }

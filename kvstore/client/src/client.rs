@@ -352,6 +352,31 @@ impl KvClient {
             .await
     }
 
+    /// Sets a key, unless a key with `prefix` was created or changed after `revision`. Returns the
+    /// revision of the write, or `None` if nothing was written. Deletions are not noticed.
+    ///
+    /// # Errors
+    /// [`ClientError`] if the store does not respond in time, or refuses the request.
+    pub async fn put_if_unchanged(
+        &self,
+        key: &str,
+        value: impl Into<Vec<u8>>,
+        prefix: &str,
+        revision: i64,
+    ) -> Result<Option<i64>, ClientError> {
+        let KeyRange { start, end } = KeyRange::of_prefix(prefix);
+        let is_unchanged = Compare::mod_revision(start, CompareOp::Less, revision + 1);
+        let txn = Txn::new()
+            .when([is_unchanged.with_range(end)])
+            .and_then([TxnOp::put(key, value, None)]);
+
+        let parse_response = |response: PbTxnResponse| {
+            let written = self::revision(response.header.as_ref())?;
+            Ok(response.succeeded.then_some(written))
+        };
+        self.txn("put", key, txn, parse_response).await
+    }
+
     /// Deletes a key. Returns whether it existed.
     ///
     /// # Errors

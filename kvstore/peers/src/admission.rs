@@ -29,7 +29,7 @@ use landbridge_kvstore_schema::{
     Confirmations, Drains, EncryptionMode, ExportedService, Identity, InvalidClusterId,
     IpIdentityPair, IpPrefix, Keyspace, Kind, LandbridgeRecord, MaxClusters, Node, NodeAddress,
     Origin, Peer, Protocol, RecordError, RecordName, Rejection, SharedFacts, Translation,
-    TrustBundle, WantedLabels,
+    TrustBundle, WantedLabels, is_tunnel_address,
 };
 
 use super::node_cidrs::{allows, needed_addresses};
@@ -202,7 +202,7 @@ pub struct AdmissionRules {
     pub local_id: ClusterId,
     /// How the copies differ from the peer's records.
     pub translation: Translation,
-    /// Pod CIDRs that were agreed on when the peer was connected.
+    /// Pod CIDRs that were agreed on when the peer was connected, or their aliases.
     pub pod_cidrs: Vec<IpPrefix>,
     /// The CIDRs in which the peer cluster may have node IPs. `None` allows all addresses, see
     /// [`Peer::node_cidrs`](landbridge_kvstore_schema::Peer).
@@ -217,7 +217,7 @@ pub struct AdmissionRules {
 }
 
 /// Decides whether a record of the peer may be copied. `is_node` returns whether an address belongs
-/// to a known node of the peer.
+/// to a known node of the peer in this cluster's view.
 ///
 /// # Errors
 /// [`Refusal`] if the record must not be copied.
@@ -239,13 +239,18 @@ pub fn admit(
         RecordName::Ip(ip) => {
             let pair = IpIdentityPair::decode(&rules.origin, *ip, value)?;
             rules.check_pod_range("IP", &pair.ip.covered())?;
-            if let Some(host) = pair.host_ip {
-                rules.check_node_address("HostIP", host)?;
-                rules.check_owner(&BTreeSet::from([host]))?;
-                rules.check_node_cidrs(host)?;
+
+            let mut host = None;
+            if let Some(real_host) = pair.host_ip {
+                let local_host = rules.translation.to_local(real_host);
+                rules.check_node_address("HostIP", real_host)?;
+                rules.check_owner(&BTreeSet::from([local_host]))?;
+                rules.check_node_cidrs(real_host)?;
+                host = Some(local_host);
             }
+
             Admitted {
-                host: pair.host_ip,
+                host,
                 copy: rules.is_translated().then(|| rules.encode_ip(pair)),
                 ..Admitted::default()
             }
@@ -290,7 +295,8 @@ fn admit_service(
     let mut first_refusal = None;
     service.backends.retain(|ip, _| {
         // Accept a node IP as a backend, because the backend pod may use the host network.
-        if is_node(*ip) {
+        let local_ip = rules.local_range("backends", &IpPrefix::host(*ip));
+        if local_ip.is_ok_and(|local_ip| is_node(local_ip.network())) {
             depends_on_nodes = true;
             return true;
         }
@@ -312,7 +318,7 @@ fn admit_service(
         // A backend IP that was removed as not belonging to the peer may be the IP of a node whose
         // record has not arrived yet. So recheck the service when the peer's nodes change.
         depends_on_nodes: depends_on_nodes || refusal.is_some(),
-        copy: is_changed.then(|| rules.encode_service(&service)),
+        copy: is_changed.then(|| rules.encode_service(service)),
         refusal,
         ..Admitted::default()
     })
@@ -346,7 +352,9 @@ fn admit_node(rules: &AdmissionRules, mut node: Node) -> Result<Admitted, Refusa
             rules.check_node_address("IPAddresses", address.ip)?;
         }
     }
-    let node_addresses: BTreeSet<_> = underlay_addresses(&node).collect();
+    let node_addresses: BTreeSet<_> = underlay_addresses(&node)
+        .map(|address| rules.translation.to_local(address))
+        .collect();
     rules.check_owner(&node_addresses)?;
 
     let refusal = match refusal {
@@ -356,7 +364,7 @@ fn admit_node(rules: &AdmissionRules, mut node: Node) -> Result<Admitted, Refusa
     let is_changed = refusal.is_some() || rules.is_translated();
     Ok(Admitted {
         node_addresses,
-        copy: is_changed.then(|| rules.encode_node(&node)),
+        copy: is_changed.then(|| rules.encode_node(node)),
         refusal,
         ..Admitted::default()
     })
@@ -463,47 +471,51 @@ impl AdmissionRules {
                 .is_none()
     }
 
-    /// Checks that a peer's pod IP range is within its agreed pod CIDRs and that no other cluster
-    /// uses the range.
-    fn check_pod_range(&self, field: &'static str, range: &IpPrefix) -> Result<(), Refusal> {
+    /// Checks that a peer's real pod IP range is within its agreed pod CIDRs and that no other
+    /// cluster uses the range.
+    fn check_pod_range(&self, field: &'static str, real: &IpPrefix) -> Result<(), Refusal> {
+        let range = &self.local_range(field, real)?;
         if !self.pod_cidrs.iter().any(|agreed| contains(agreed, range)) {
-            let agreed = comma_separated(&self.pod_cidrs);
+            let real_cidr = |cidr: &IpPrefix| self.translation.prefix_to_real(*cidr);
             return Err(Refusal::OutsidePodCidrs {
                 field,
-                range: *range,
-                agreed,
+                range: *real,
+                agreed: comma_separated(self.pod_cidrs.iter().map(real_cidr)),
             });
         }
+
         // The peer's pod CIDRs were checked for overlaps with other clusters when it was connected.
         // Check this range again, because those clusters may have added nodes since.
         self.check_unused(field, range)
     }
 
-    /// Checks that a peer's node IP is a host address that conflicts neither with the peer's pod
-    /// CIDRs nor with the addresses of another cluster.
+    /// Checks that a peer's real node IP is a host address that conflicts neither with the peer's
+    /// pod CIDRs nor with the addresses of another cluster.
     fn check_node_address(&self, field: &'static str, address: IpAddr) -> Result<(), Refusal> {
-        let range = IpPrefix::host(address);
-        if !is_host_range(&range) {
+        let real = IpPrefix::host(address);
+        let local = self.local_range(field, &real)?;
+        if !is_host_range(&real) {
             return Err(Refusal::NotAHost { field, address });
         }
 
         // With CNI chaining, nodes and pods may share a subnet. So allow a node IP in a pod CIDR if
-        // it is also in an agreed node CIDR.
-        let is_shared = self
+        // it is also in an agreed node CIDR. Such a cluster has no tunnel, and thus no aliases.
+        let is_in_node_cidr = self
             .node_cidrs
             .as_ref()
             .is_some_and(|cidrs| allows(cidrs, address));
+        let is_shared = is_in_node_cidr && local == real;
         if !is_shared
-            && let Some(agreed) = self.pod_cidrs.iter().find(|cidr| cidr.contains(address))
+            && let Some(agreed) = self.pod_cidrs.iter().find(|cidr| contains(cidr, &local))
         {
             return Err(Refusal::NodeInPodCidr {
                 field,
                 address,
-                agreed: *agreed,
+                agreed: self.translation.prefix_to_real(*agreed),
             });
         }
 
-        self.check_unused(field, &range)
+        self.check_unused(field, &local)
     }
 
     /// Checks that the peer may have a node at `address`.
@@ -540,6 +552,12 @@ impl AdmissionRules {
 
     /// Checks that no other cluster uses an address of `range`.
     fn check_unused(&self, field: &'static str, range: &IpPrefix) -> Result<(), Refusal> {
+        // Any node of any cluster may have such an address.
+        let address = range.network();
+        if is_tunnel_address(address) {
+            return Err(Refusal::NotAHost { field, address });
+        }
+
         let overlap = self
             .clusters
             .find_overlap(range, &self.origin.keyspace.cluster);
@@ -558,9 +576,9 @@ impl AdmissionRules {
 /// on, and any parts that were removed from it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Admitted {
-    /// The node IPs that a node record claims. Empty for other kinds of records.
+    /// The node IPs that a node record claims, in this cluster's view. Empty for other kinds of records.
     pub node_addresses: BTreeSet<IpAddr>,
-    /// The IP of the pod's node, if the record is a pod IP.
+    /// The IP of the pod's node in this cluster's view, if the record is a pod IP.
     pub host: Option<IpAddr>,
     /// Whether the decision to admit this record depends on the peer cluster's current nodes.
     pub depends_on_nodes: bool,
@@ -591,6 +609,14 @@ pub enum Refusal {
         field: &'static str,
         range: IpPrefix,
         agreed: String,
+    },
+    #[error(
+        "{field} is {range}, which is this cluster's alias for {real}; a peer must publish its real addresses"
+    )]
+    Alias {
+        field: &'static str,
+        range: IpPrefix,
+        real: IpPrefix,
     },
     #[error(
         "node address {address} is not in the node CIDRs of {peer}; if it belongs to {peer}, allow it with clusterctl \
@@ -646,6 +672,7 @@ impl Refusal {
             Self::Record(error) => Rejection::reason(&error.rejection),
             Self::Kind { .. } => "kind",
             Self::OutsidePodCidrs { .. }
+            | Self::Alias { .. }
             | Self::OutsideNodeCidrs { .. }
             | Self::UnusedAddress { .. } => "outside_agreed_ranges",
             Self::AddressInUse { .. } | Self::NodeInUse { .. } => "address_taken",

@@ -534,7 +534,10 @@ impl Mirror {
         let services = self.records.get(&Kind::Services).into_iter().flatten();
         self.recheck(values_of(services, |record| match &record.result {
             Ok(admitted) => admitted.depends_on_nodes,
-            Err(refusal) => matches!(refusal, Refusal::OutsidePodCidrs { .. }),
+            Err(refusal) => matches!(
+                refusal,
+                Refusal::OutsidePodCidrs { .. } | Refusal::Alias { .. }
+            ),
         }))
     }
 

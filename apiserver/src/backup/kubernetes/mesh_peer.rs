@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use kube::CustomResource;
 use landbridge_kvstore_schema::{
-    ClusterName, EncryptionMode, Grantee, LandbridgeRecord, Peer, Translation,
+    Alias, ClusterName, EncryptionMode, Grantee, LandbridgeRecord, Peer, Translation,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -102,7 +102,7 @@ pub struct PeerConnection {
     pub endpoints: Vec<String>,
     /// CA certificate of the peer's store, in PEM format.
     pub ca_certificate: String,
-    /// The peer's pod CIDRs. Pod IPs outside them are rejected.
+    /// The peer's pod CIDRs, or their aliases. Pod IPs outside them are rejected.
     #[serde(rename = "podCIDRs")]
     #[schemars(extend("items" = { "type": "string", "format": "cidr" }))]
     pub pod_cidrs: Vec<String>,
@@ -129,6 +129,37 @@ pub struct PeerConnection {
     /// URLs of this cluster's store that were configured in a Cilium peer.
     #[serde(default, rename = "givenURLs", skip_serializing_if = "Vec::is_empty")]
     pub given_urls: Vec<String>,
+    /// CIDRs of the peer that this cluster sees at other addresses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<PeerAlias>,
+    /// Whether tunnels to the peer end at derived addresses instead of node IPs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub tunnel_addresses: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PeerAlias {
+    /// The CIDR that the peer uses.
+    #[schemars(extend("format" = "cidr"))]
+    pub real: String,
+    /// The CIDR that this cluster uses in its place.
+    #[schemars(extend("format" = "cidr"))]
+    pub local: String,
+}
+
+impl From<&Alias> for PeerAlias {
+    fn from(alias: &Alias) -> Self {
+        Self {
+            real: alias.real().to_string(),
+            local: alias.local().to_string(),
+        }
+    }
+}
+
+impl PeerAlias {
+    fn parse(&self) -> anyhow::Result<Alias> {
+        Ok(Alias::new(self.real.parse()?, self.local.parse()?)?)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -191,6 +222,13 @@ pub(super) fn specs(records: &Document) -> anyhow::Result<BTreeMap<ClusterName, 
             spec.connection = Some(PeerConnection {
                 cluster_id: peer.id,
                 real_cluster_id: peer.translation.real_id,
+                aliases: peer
+                    .translation
+                    .aliases
+                    .iter()
+                    .map(PeerAlias::from)
+                    .collect(),
+                tunnel_addresses: peer.translation.uses_tunnel_addresses,
                 endpoints: peer.endpoints,
                 ca_certificate: peer.ca_certificate,
                 pod_cidrs: peer.pod_cidrs.iter().map(ToString::to_string).collect(),
@@ -257,6 +295,12 @@ pub(super) fn records(name: &str, spec: MeshPeerSpec) -> anyhow::Result<Document
             given_urls: connection.given_urls,
             translation: Translation {
                 real_id: connection.real_cluster_id,
+                aliases: connection
+                    .aliases
+                    .iter()
+                    .map(PeerAlias::parse)
+                    .collect::<Result<_, _>>()?,
+                uses_tunnel_addresses: connection.tunnel_addresses,
             },
             encryption: (connection.encryption).map_or(EncryptionMode::Off, |name| {
                 EncryptionMode::from_name(&name).unwrap_or(EncryptionMode::On)
@@ -317,7 +361,11 @@ mod tests {
             is_cilium: false,
             given_urls: vec!["https://192.0.2.1:2379".to_owned()],
             encryption: EncryptionMode::On,
-            translation: Translation { real_id: Some(1) },
+            translation: Translation {
+                real_id: Some(1),
+                aliases: vec![Alias::new("10.1.0.0/16".parse().unwrap(), cidr).unwrap()],
+                uses_tunnel_addresses: true,
+            },
         };
         let text = |value| String::from_utf8(value).unwrap();
         let before = Document::from([

@@ -20,6 +20,10 @@ const MAX_QUOTED_CHARS: usize = 100;
 
 /// The validated description of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "these facts are independent of each other"
+)]
 pub struct ClusterDescription {
     pub name: ClusterName,
     pub id: u32,
@@ -34,6 +38,11 @@ pub struct ClusterDescription {
     pub node_cidrs: Vec<IpPrefix>,
     /// Whether the cluster uses CNI chaining, in which case its nodes and pods may share a subnet.
     pub is_chained: bool,
+    pub is_cilium: bool,
+    /// Whether the cluster can translate the IDs and addresses of its peers.
+    pub can_translate: bool,
+    /// Whether unencrypted traffic uses tunnels, as opposed to direct routing.
+    pub has_tunnels: bool,
 }
 
 impl ClusterDescription {
@@ -61,6 +70,9 @@ impl ClusterDescription {
             addresses,
             node_cidrs: merged(node_cidrs),
             is_chained: response.is_chained,
+            is_cilium: response.is_cilium,
+            can_translate: response.can_translate,
+            has_tunnels: response.tunnel_port != 0,
         })
     }
 }

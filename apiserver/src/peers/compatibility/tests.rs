@@ -1,3 +1,5 @@
+mod resolution;
+
 use std::time::{Duration, SystemTime};
 
 use landbridge_api::admin::DescribeClusterResponse;
@@ -8,6 +10,7 @@ use proptest::prelude::*;
 
 use super::description::MAX_ITEMS;
 use super::*;
+use crate::peers::alias_pool::DEFAULT_POOL;
 
 fn now() -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(1_790_000_000)
@@ -41,6 +44,8 @@ fn description(
         ca_fingerprint: ca.fingerprint(),
         pod_cidrs: ranges.iter().map(ToString::to_string).collect(),
         node_addresses: nodes.iter().map(ToString::to_string).collect(),
+        can_translate: true,
+        tunnel_port: 8472,
         ..DescribeClusterResponse::default()
     }
 }
@@ -60,6 +65,10 @@ fn paris(ca: &Certificate) -> LocalCluster {
         id: ClusterId::new(1, MaxClusters::Of255).unwrap(),
         ca_fingerprint: ca.fingerprint(),
         addresses: addresses(&["10.1.0.0/16"], &["10.96.0.0/16"], &["172.30.1.1"]),
+        node_cidrs: vec!["172.30.1.0/24".parse().unwrap()],
+        alias_pool: DEFAULT_POOL.parse().unwrap(),
+        can_translate: true,
+        has_tunnels: true,
     }
 }
 
@@ -138,14 +147,6 @@ fn each_conflict_is_reported() {
         "both clusters are named paris",
     );
     only(
-        description("lyon", 1, &lyons, &["10.2.0.0/16"], &[]),
-        "lyon and paris both have ID 1",
-    );
-    only(
-        description("lyon", 3, &lyons, &["10.2.0.0/16"], &[]),
-        "lyon and nice both have ID 3",
-    );
-    only(
         description("lyon", 256, &lyons, &["10.2.0.0/16"], &[]),
         "ID 256, which is not in 1..=255",
     );
@@ -167,34 +168,6 @@ fn each_conflict_is_reported() {
             ..lyon(&["10.2.0.0/16"], &[])
         },
         "lyon has --max-clusters 511, but paris has 255",
-    );
-    only(
-        lyon(&["10.1.128.0/17"], &[]),
-        "10.1.128.0/17 of cluster lyon overlaps 10.1.0.0/16 of paris",
-    );
-    only(
-        lyon(&["10.96.0.0/12"], &[]),
-        "10.96.0.0/12 of cluster lyon overlaps 10.96.0.0/16 of paris",
-    );
-    only(
-        lyon(&["172.30.1.0/24"], &[]),
-        "172.30.1.0/24 of cluster lyon overlaps 172.30.1.1/32 of paris",
-    );
-    only(
-        lyon(&["10.3.7.0/24"], &[]),
-        "10.3.7.0/24 of cluster lyon overlaps 10.3.0.0/16 of nice",
-    );
-    only(
-        lyon(&["10.2.0.0/16"], &["172.30.1.1"]),
-        "172.30.1.1 of cluster lyon is in 172.30.1.1/32 of paris",
-    );
-    only(
-        lyon(&["10.2.0.0/16"], &["10.1.0.9"]),
-        "10.1.0.9 of cluster lyon is in 10.1.0.0/16 of paris",
-    );
-    only(
-        lyon(&["10.2.0.0/16"], &["172.30.3.1"]),
-        "172.30.3.1 of cluster lyon is in 172.30.3.1/32 of nice",
     );
     only(
         lyon(&["10.2.0.0/16"], &["10.2.0.9"]),
@@ -228,17 +201,14 @@ fn each_conflict_is_reported() {
         .is_empty()
     );
     // All conflicts are reported at once.
-    assert_eq!(
-        found(description(
-            "lyon",
-            1,
-            &own,
-            &["10.1.0.0/16"],
-            &["172.30.1.1"]
-        ))
-        .len(),
-        4
-    );
+    let conflicts = found(description(
+        "paris",
+        256,
+        &own,
+        &["10.1.0.0/16"],
+        &["10.1.0.1"],
+    ));
+    assert_eq!(conflicts.len(), 4, "{conflicts:?}");
 }
 
 #[test]

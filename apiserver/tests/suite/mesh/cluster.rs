@@ -187,6 +187,7 @@ impl Cluster {
         let request = AddPeerRequest {
             encrypt: false,
             may_replace: false,
+            use_tunnel_addresses: false,
             certificate: self.certificate_from(peer).await,
             peer: Some(peer.describe().await),
             confirm_within_seconds: timeout_seconds,

@@ -150,6 +150,7 @@ async fn an_invited_cluster_connects_once() {
     let add = |peer, certificate| AddPeerRequest {
         encrypt: false,
         may_replace: false,
+        use_tunnel_addresses: false,
         peer: Some(peer),
         certificate,
         confirm_within_seconds: 60,

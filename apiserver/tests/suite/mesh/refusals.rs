@@ -25,6 +25,7 @@ async fn add(
     let request = AddPeerRequest {
         encrypt: false,
         may_replace: false,
+        use_tunnel_addresses: false,
         peer: Some(peer),
         certificate: certificate.to_owned(),
         confirm_within_seconds: 60,
@@ -63,7 +64,7 @@ async fn a_conflicting_peer_is_refused_with_the_reason_and_nothing_is_changed() 
         0
     );
 
-    let cases: [(&str, Change); 6] = [
+    let cases: [(&str, Change); 5] = [
         ("both clusters are named paris", |description| {
             description.name = "paris".to_owned();
         }),
@@ -73,27 +74,20 @@ async fn a_conflicting_peer_is_refused_with_the_reason_and_nothing_is_changed() 
         ("lyon has --max-clusters 511", |description| {
             description.max_clusters = 511;
         }),
-        (
-            "10.1.128.0/17 of cluster lyon overlaps 10.1.0.0/16",
-            |description| {
-                description.pod_cidrs = vec!["10.1.128.0/17".to_owned()];
-            },
-        ),
-        (
-            "10.96.7.0/24 of cluster lyon overlaps 10.96.0.0/16",
-            |description| {
-                description.pod_cidrs = vec!["10.96.7.0/24".to_owned()];
-            },
-        ),
-        (
-            "172.30.1.1 of cluster lyon is in 172.30.1.1/32 of paris",
-            |description| {
-                description.node_addresses = vec!["172.30.1.1".to_owned()];
-            },
-        ),
+        ("pod CIDR 10.1.128.0/17 of lyon overlaps", |description| {
+            description.pod_cidrs = vec!["10.1.128.0/17".to_owned()];
+        }),
+        ("node IP 172.30.1.1 of lyon overlaps", |description| {
+            description.node_addresses = vec!["172.30.1.1".to_owned()];
+            description.node_cidrs = vec!["172.30.1.0/24".to_owned()];
+        }),
     ];
     for (expected, change) in cases {
-        let mut description = good.clone();
+        // Conflicts of IDs and addresses are refused only if they cannot be translated.
+        let mut description = DescribeClusterResponse {
+            can_translate: false,
+            ..good.clone()
+        };
         change(&mut description);
         for dry_run in [true, false] {
             let status = add(&mut paris, description.clone(), &certificate, dry_run).await;

@@ -285,6 +285,7 @@ async fn another_replica_takes_over_and_a_lost_disk_is_replaced() {
     let request = AddPeerRequest {
         encrypt: false,
         may_replace: false,
+        use_tunnel_addresses: false,
         certificate: signed.certificate,
         peer: Some(lyon.describe().await),
         confirm_within_seconds: 60,
@@ -381,6 +382,7 @@ async fn another_replica_completes_the_renewal_of_a_killed_publisher() {
     let add = |certificate, peer| AddPeerRequest {
         encrypt: false,
         may_replace: false,
+        use_tunnel_addresses: false,
         certificate,
         peer,
         confirm_within_seconds: 600,

@@ -183,6 +183,7 @@ impl Apply {
             encryption: settings.encryption,
             dry_run: self.dry_run,
             consent,
+            use_tunnel_addresses: false,
             progress: if self.dry_run {
                 Progress::Nothing
             } else {

@@ -2,10 +2,10 @@
 //!
 //! Each cluster also checks the names, IDs and address ranges of the new peer against its other peers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{bail, ensure};
-use landbridge_api::admin::DescribeClusterResponse;
+use anyhow::{anyhow, bail, ensure};
+use landbridge_api::admin::{AddPeerResponse, DescribeClusterResponse};
 use landbridge_kvstore_schema::IpPrefix;
 
 use super::Encryption;
@@ -13,7 +13,7 @@ use super::Encryption;
 /// Returns whether the clusters are connected already, so that only certificates and addresses are renewed.
 ///
 /// # Errors
-/// The first reason why the clusters cannot be connected, and what to change.
+/// If both descriptions are of the same cluster.
 pub(super) fn check(
     near: &DescribeClusterResponse,
     far: &DescribeClusterResponse,
@@ -24,21 +24,57 @@ pub(super) fn check(
             near.name
         );
     }
-    if near.name == far.name {
-        bail!(
-            "both clusters are named {}: reinstall one of them with another name (chart value cluster.name, or --cluster of landbridge-apiserver)",
-            near.name
-        );
-    }
-    if near.id == far.id {
-        bail!(
-            "clusters {} and {} both have ID {}: reinstall one of them with another ID (chart value cluster.id, or --cluster-id of landbridge-apiserver)",
-            near.name,
-            far.name,
-            near.id
-        );
-    }
     Ok(near.peers.contains(&far.name) && far.peers.contains(&near.name))
+}
+
+/// Fails with the errors of all failed checks, so that the user can fix them at once.
+pub(super) fn check_all(
+    checks: impl IntoIterator<Item = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    let errors: Vec<_> = checks.into_iter().filter_map(Result::err).collect();
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(joined(errors))
+    }
+}
+
+/// Combines errors into one error with a line for each problem. Both clusters report some problems
+/// in the same words, and these are listed once.
+pub(super) fn joined(errors: impl IntoIterator<Item = anyhow::Error>) -> anyhow::Error {
+    let mut lines: Vec<String> = Vec::new();
+    for error in errors {
+        for line in format!("{error:#}").lines() {
+            let problem = without_cluster(line);
+            if !lines.iter().any(|known| without_cluster(known) == problem) {
+                lines.push(line.to_owned());
+            }
+        }
+    }
+    anyhow!(lines.join("\n"))
+}
+
+/// Removes the "cluster NAME: " with which an error says who has reported it.
+fn without_cluster(line: &str) -> &str {
+    line.strip_prefix("cluster ")
+        .and_then(|rest| rest.split_once(": "))
+        .filter(|(name, _)| !name.contains(' '))
+        .map_or(line, |(_, problem)| problem.trim_start())
+        .trim_start()
+}
+
+/// Checks that encryption is not turned off for a pair whose addresses are translated inside
+/// WireGuard. `dry_runs` are the responses of both clusters.
+pub(super) fn check_translation(
+    dry_runs: [&AddPeerResponse; 2],
+    encryption: Option<Encryption>,
+) -> anyhow::Result<()> {
+    let needs_encryption = dry_runs.iter().any(|dry_run| dry_run.needs_encryption);
+    ensure!(
+        !needs_encryption || encryption != Some(Encryption::Off),
+        "the addresses of these clusters overlap and are translated inside WireGuard: leave out --encryption off"
+    );
+    Ok(())
 }
 
 /// Checks that both clusters support encryption, if encryption is requested.
@@ -101,56 +137,57 @@ pub(super) fn check_cilium(
     Ok(())
 }
 
-/// Checks that the new peers of each cluster do not conflict with each other. The cluster itself
-/// would notice a conflict only after it has added the first peer.
-pub(super) fn check_neighbours<'a>(
-    pairs: impl Iterator<Item = [&'a DescribeClusterResponse; 2]>,
-) -> anyhow::Result<()> {
-    let mut peers: BTreeMap<&str, Vec<&DescribeClusterResponse>> = BTreeMap::new();
-    for (cluster, new_peer) in pairs.flat_map(|[near, far]| [(near, far), (far, near)]) {
-        let earlier_peers = peers.entry(&cluster.name).or_default();
-        for earlier_peer in earlier_peers
-            .iter()
-            .filter(|earlier_peer| earlier_peer.ca_fingerprint != new_peer.ca_fingerprint)
-        {
-            if let Some(shared) = conflict(new_peer, earlier_peer) {
-                bail!(
-                    "clusters {} and {} share {shared}, so cluster {} cannot have both as peers: leave one of them out",
-                    earlier_peer.name,
-                    new_peer.name,
+/// Compares the new peers of each cluster with each other. The cluster itself would notice a
+/// conflict only after it has added the first peer, which is too late if it needs the peer's help.
+///
+/// Returns for each pair whether it needs tunnel addresses because of another pair.
+pub(super) fn check_neighbours(
+    pairs: &[[&DescribeClusterResponse; 2]],
+) -> anyhow::Result<Vec<bool>> {
+    let mut needs_tunnel_addresses = vec![false; pairs.len()];
+    let mut peers_by_cluster: BTreeMap<&str, Vec<(usize, &DescribeClusterResponse)>> =
+        BTreeMap::new();
+
+    for (index, &[near, far]) in pairs.iter().enumerate() {
+        for (cluster, peer) in [(near, far), (far, near)] {
+            let other_peers = peers_by_cluster.entry(&cluster.ca_fingerprint).or_default();
+
+            for &(other_index, other) in &*other_peers {
+                if other.ca_fingerprint == peer.ca_fingerprint {
+                    continue;
+                }
+                ensure!(
+                    other.name != peer.name,
+                    "two clusters are named {}, so cluster {} cannot have both as peers: rename one of them with `clusterctl upgrade --set cluster.name=NAME`",
+                    peer.name,
                     cluster.name
                 );
+
+                // Either of the two peers may be added second.
+                if has_node_among(peer, other) || has_node_among(other, peer) {
+                    needs_tunnel_addresses[index] = true;
+                    needs_tunnel_addresses[other_index] = true;
+                }
             }
+            other_peers.push((index, peer));
         }
-        earlier_peers.push(new_peer);
     }
-    Ok(())
+    Ok(needs_tunnel_addresses)
 }
 
-/// Describes the ID, name or pod CIDR that two clusters share, if any.
-fn conflict(cluster: &DescribeClusterResponse, other: &DescribeClusterResponse) -> Option<String> {
-    if cluster.id == other.id {
-        return Some(format!("the ID {}", cluster.id));
-    }
-    if cluster.name == other.name {
-        return Some("their name".to_owned());
-    }
-
-    let overlaps = |cidr: &IpPrefix| {
-        pod_cidrs(other).any(|other_cidr| {
-            cidr.contains(other_cidr.network()) || other_cidr.contains(cidr.network())
-        })
-    };
-    pod_cidrs(cluster)
-        .find(overlaps)
-        .map(|cidr| format!("addresses in {cidr}"))
-}
-
-fn pod_cidrs(cluster: &DescribeClusterResponse) -> impl Iterator<Item = IpPrefix> {
-    cluster
+/// Whether a node IP of `cluster` is a node IP or a pod IP in the cluster `other`.
+fn has_node_among(cluster: &DescribeClusterResponse, other: &DescribeClusterResponse) -> bool {
+    let other_nodes: BTreeSet<_> = other.node_addresses.iter().collect();
+    let other_pod_cidrs: Vec<IpPrefix> = other
         .pod_cidrs
         .iter()
-        .filter_map(|cidr| cidr.parse::<IpPrefix>().ok())
+        .filter_map(|cidr| cidr.parse().ok())
+        .collect();
+
+    cluster.node_addresses.iter().any(|node| {
+        let is_pod_ip = |ip| other_pod_cidrs.iter().any(|cidr| cidr.contains(ip));
+        other_nodes.contains(node) || node.parse().is_ok_and(is_pod_ip)
+    })
 }
 
 #[cfg(test)]
@@ -176,27 +213,40 @@ mod tests {
     }
 
     #[test]
-    fn the_spokes_of_a_hub_have_to_differ() {
-        let spoke = |name, id, cidr: &str| DescribeClusterResponse {
-            pod_cidrs: vec![cidr.to_owned()],
-            ..cluster(name, id)
+    fn the_spokes_of_a_hub_use_tunnel_addresses_if_their_node_ips_collide() {
+        let spoke = |name, pods: &str, node: &str| DescribeClusterResponse {
+            pod_cidrs: vec![pods.to_owned()],
+            node_addresses: vec![node.to_owned()],
+            ..cluster(name, 1)
         };
-        let (hub, first) = (cluster("hub", 1), spoke("a", 2, "10.2.0.0/16"));
-        let with = |second| {
-            check_neighbours([[&hub, &first], [&second, &hub]].into_iter())
-                .map_err(|error| error.to_string())
-        };
-        assert_eq!(with(spoke("b", 3, "10.3.0.0/16")), Ok(()));
-        assert!(
-            with(spoke("b", 2, "10.3.0.0/16"))
-                .unwrap_err()
-                .contains("a and b share the ID 2")
-        );
-        assert!(
-            with(spoke("b", 3, "10.2.8.0/24"))
-                .unwrap_err()
-                .contains("share addresses in 10.2.8.0/24")
-        );
+        let hub = cluster("hub", 1);
+        let first = spoke("a", "10.2.0.0/16", "172.30.1.1");
+        let unrelated = spoke("c", "10.4.0.0/16", "172.30.4.1");
+
+        for (second, expected) in [
+            (spoke("b", "10.2.0.0/16", "172.30.1.2"), false),
+            (spoke("b", "10.3.0.0/16", "172.30.1.1"), true),
+            (spoke("b", "10.3.0.0/16", "10.2.0.9"), true),
+            (spoke("b", "172.30.1.0/24", "172.30.2.1"), true),
+        ] {
+            let pairs = [[&hub, &first], [&second, &hub], [&hub, &unrelated]];
+
+            assert_eq!(
+                check_neighbours(&pairs).unwrap(),
+                [expected, expected, false]
+            );
+        }
+    }
+
+    #[test]
+    fn the_spokes_of_a_hub_need_different_names() {
+        let hub = cluster("hub", 1);
+        let mut twin = cluster("a", 3);
+        twin.ca_fingerprint = "another".to_owned();
+
+        let error = check_neighbours(&[[&hub, &cluster("a", 2)], [&twin, &hub]]).unwrap_err();
+
+        assert!(error.to_string().contains("two clusters are named a"));
     }
 
     #[test]
@@ -208,11 +258,16 @@ mod tests {
     }
 
     #[test]
-    fn equal_names_and_ids_are_refused() {
-        let mut twin = cluster("a", 2);
-        twin.ca_fingerprint = "another".to_owned();
-        assert!(refusal(&cluster("a", 1), &twin).contains("both clusters are named a"));
-        assert!(refusal(&cluster("a", 7), &cluster("b", 7)).contains("both have ID 7"));
+    fn a_problem_that_both_clusters_report_is_listed_once() {
+        let error = joined([
+            anyhow!("cluster a: the ports differ\ncluster b is too old"),
+            anyhow!("cluster b: the pool is full\nthe ports differ"),
+        ]);
+
+        assert_eq!(
+            error.to_string(),
+            "cluster a: the ports differ\ncluster b is too old\ncluster b: the pool is full"
+        );
     }
 
     #[test]

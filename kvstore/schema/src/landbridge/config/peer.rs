@@ -26,18 +26,20 @@ pub struct Peer {
     pub endpoints: Vec<String>,
     /// The CA certificate in PEM format. The peer's store is verified against this CA only.
     pub ca_certificate: String,
-    /// The peer's pod CIDRs. Addresses outside these CIDRs are rejected.
+    /// The peer's pod CIDRs, or their aliases. Addresses outside these CIDRs are rejected.
     #[serde(rename = "podRanges")]
     pub pod_cidrs: Vec<IpPrefix>,
-    /// The peer's node CIDRs. Node IPs outside these CIDRs are rejected. In a record from an older
-    /// version, this is `None` until the publisher has derived the CIDRs from the nodes.
+    /// The peer's real node CIDRs, as an administrator has allowed them. Node IPs outside these
+    /// CIDRs are rejected. In a record from an older version, this is `None` until the publisher
+    /// has derived the CIDRs from the nodes.
     #[serde(
         default,
         rename = "nodeRanges",
         skip_serializing_if = "Option::is_none"
     )]
     pub node_cidrs: Option<Vec<IpPrefix>>,
-    /// The peer's node IPs when it was connected. Nodes added later are learned from its store.
+    /// The peer's node IPs when it was connected, or their aliases. Nodes added later are learned
+    /// from its store.
     #[serde(default)]
     pub node_addresses: Vec<IpAddr>,
     /// When the peer is removed unless `clusterctl connect` completes, in seconds since 1970. This
