@@ -480,6 +480,7 @@ impl Encryptor {
         self.is_clean = false;
         let is_route_reload_due = Instant::now() >= self.next_audit;
         self.discard_broken_device().await?;
+        self.opener.has_tunnel_address = plan.tunnel_address.is_some();
 
         // Re-read the routes periodically, in case another program has changed them.
         if is_route_reload_due || self.device.is_none() {
@@ -518,11 +519,23 @@ impl Encryptor {
         device.change(&peer_changes).await?;
         device.ensure_address(&self.netlink).await?;
 
-        let interface_index = self.device.insert(device).index();
-        self.routes
-            .lead_into(&self.netlink, plan, interface_index)
-            .await?;
-        self.opener.set_kernel_parameters()?;
+        // Some routes have the tunnel address as their source, so it comes first. If the kernel has
+        // no IPv6, the nodes of other peers still get their routes.
+        let device = self.device.insert(device);
+        let parameter_result = self.opener.set_kernel_parameters();
+        let address_result = device
+            .set_tunnel_address(&self.netlink, plan.tunnel_address)
+            .await;
+        let route_result = self
+            .routes
+            .lead_into(&self.netlink, plan, device.index())
+            .await;
+
+        parameter_result?;
+        address_result.context(
+            "a peer with overlapping node IPs needs an IPv6 address inside WireGuard: boot the node without ipv6.disable=1",
+        )?;
+        route_result?;
         self.checks
             .open()
             .context("cannot open the UDP port where agents confirm keys")?;

@@ -67,6 +67,11 @@ impl Range {
         self.first <= other.last && other.first <= self.last
     }
 
+    /// Whether all addresses of `inner` are in this range.
+    pub(crate) const fn covers(self, inner: Self) -> bool {
+        self.first <= inner.first && inner.last <= self.last
+    }
+
     /// Whether the range has special-purpose addresses, which cannot belong to a cluster.
     ///
     /// These are `0.0.0.0/8`, loopback, link-local, multicast, and all above multicast (RFC 6890).

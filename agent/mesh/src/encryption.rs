@@ -70,6 +70,9 @@ pub struct EncryptionPlan {
     pub clusters: BTreeMap<ClusterName, EncryptionMode>,
     /// The WireGuard peers: all other nodes of the clusters whose encryption mode is not "off".
     pub nodes: BTreeMap<NodeRef, EncryptedNode>,
+    /// The address at which the tunnels from peers with ambiguous node IPs end on this node. `None`
+    /// if there is no such peer.
+    pub tunnel_address: Option<IpAddr>,
     /// The public WireGuard keys that are published in this node's store record.
     pub published: Option<NodeKeys>,
     pub retired: RetiredKeys,

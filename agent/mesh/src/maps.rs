@@ -1,8 +1,8 @@
 //! The contents of a node's BPF maps, and the order of writes from one state to another.
 //!
 //! ```text
-//! upserts    encrypted ─► nodes ─► cidrs, routers ─► ipcache ─► policy, ip_blocks ─► endpoints ─► sources ─► services
-//! deletions  services ─► sources ─► endpoints ─► policy, ip_blocks ─► ipcache ─► cidrs, routers ─► nodes ─► encrypted
+//! upserts    encrypted ─► aliases ─► nodes ─► cidrs, routers ─► ipcache ─► policy, ip_blocks ─► endpoints ─► sources ─► services
+//! deletions  services ─► sources ─► endpoints ─► policy, ip_blocks ─► ipcache ─► cidrs, routers ─► nodes ─► aliases ─► encrypted
 //! ```
 //!
 //! - If one map entry refers to another, the referenced entry is written first and deleted last.
@@ -18,8 +18,8 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_bpf_maps::{
-    Address, Backend, BlockEntry, BlockKey, CidrKey, Endpoint, Exemption, IpcacheEntry, KeyForms,
-    NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet, ServiceKey,
+    Address, AliasKey, Backend, BlockEntry, BlockKey, CidrKey, Endpoint, Exemption, IpcacheEntry,
+    KeyForms, NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet, ServiceKey,
     ServiceSettings, SourceKey, identity,
 };
 
@@ -44,6 +44,10 @@ pub struct MapContents {
     /// The destinations that must not receive unencrypted packets. The value is the node's index in
     /// the `NODES` array for a node IP, and 0 for a pod CIDR.
     pub encrypted: BTreeMap<CidrKey, u32>,
+    /// The real CIDRs of peers and their aliases, each with the bits in which the two differ.
+    pub aliases: BTreeMap<AliasKey, Address>,
+    /// The underlay addresses of the nodes whose cluster has aliases, each with that cluster's ID.
+    pub aliased_nodes: BTreeMap<Address, u32>,
     /// The ports that the host firewall never blocks.
     pub exemptions: BTreeSet<Exemption>,
     /// The IPs of other nodes that have a host firewall policy. Pods reach these nodes through the
@@ -100,6 +104,10 @@ pub enum MapWrite {
     ClearNode(NodeNumber),
     UpsertEncrypted(CidrKey, u32),
     DeleteEncrypted(CidrKey),
+    UpsertAlias(AliasKey, Address),
+    DeleteAlias(AliasKey),
+    UpsertAliasedNode(Address, u32),
+    DeleteAliasedNode(Address),
     UpsertCidr(CidrKey, IpcacheEntry),
     DeleteCidr(CidrKey),
     UpsertIpBlock(BlockKey, BlockEntry),
@@ -152,6 +160,14 @@ impl MapContents {
         let mut writes: Vec<_> = encrypted
             .map(|(key, node)| MapWrite::UpsertEncrypted(*key, *node))
             .collect();
+        writes.extend(
+            changed(&self.aliases, &actual.aliases)
+                .map(|(key, bits)| MapWrite::UpsertAlias(*key, *bits)),
+        );
+        writes.extend(
+            changed(&self.aliased_nodes, &actual.aliased_nodes)
+                .map(|(key, cluster)| MapWrite::UpsertAliasedNode(*key, *cluster)),
+        );
         writes.extend(
             changed(&self.nodes, &actual.nodes).map(|(key, value)| MapWrite::SetNode(*key, *value)),
         );
@@ -295,6 +311,11 @@ impl MapContents {
             .extend(stale(&self.routers, &actual.routers).map(|key| MapWrite::DeleteRouter(*key)));
         writes.extend(stale(&self.nodes, &actual.nodes).map(|key| MapWrite::ClearNode(*key)));
         writes.extend(
+            stale(&self.aliased_nodes, &actual.aliased_nodes)
+                .map(|key| MapWrite::DeleteAliasedNode(*key)),
+        );
+        writes.extend(stale(&self.aliases, &actual.aliases).map(|key| MapWrite::DeleteAlias(*key)));
+        writes.extend(
             stale(&self.encrypted, &actual.encrypted).map(|key| MapWrite::DeleteEncrypted(*key)),
         );
     }
@@ -387,6 +408,12 @@ impl MapContents {
             MapWrite::ClearNode(key) => drop(self.nodes.remove(key)),
             MapWrite::UpsertEncrypted(key, value) => drop(self.encrypted.insert(*key, *value)),
             MapWrite::DeleteEncrypted(key) => drop(self.encrypted.remove(key)),
+            MapWrite::UpsertAlias(key, value) => drop(self.aliases.insert(*key, *value)),
+            MapWrite::DeleteAlias(key) => drop(self.aliases.remove(key)),
+            MapWrite::UpsertAliasedNode(key, value) => {
+                self.aliased_nodes.insert(*key, *value);
+            }
+            MapWrite::DeleteAliasedNode(key) => drop(self.aliased_nodes.remove(key)),
             MapWrite::UpsertCidr(key, value) => drop(self.cidrs.insert(*key, *value)),
             MapWrite::DeleteCidr(key) => drop(self.cidrs.remove(key)),
             MapWrite::UpsertIpBlock(key, value) => drop(self.ip_blocks.insert(*key, *value)),

@@ -796,6 +796,7 @@ impl Mesh {
         Topology::new(
             &self.local.cluster,
             prefers_ipv6,
+            self.translations(),
             self.service_addresses(),
             nodes,
         )

@@ -32,6 +32,7 @@
 
 mod address_rules;
 mod admission;
+mod aliased_blocks;
 mod authentication;
 mod budget;
 pub(crate) mod cidr_identities;
@@ -61,7 +62,7 @@ use landbridge_bpf_maps::{
     Address, Endpoint, KeyForms, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, identity,
 };
 use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, DnsPattern, Labels, LocalPod, NamedPort, NamespacedName,
+    Alias, ClusterId, ClusterName, DnsPattern, Labels, LocalPod, NamedPort, NamespacedName,
     NumericIdentity, Policy, RecordError, Selector,
 };
 
@@ -103,6 +104,11 @@ pub(crate) struct Policies {
     /// The original form of each policy whose peer pods must be matched by IP address instead of by
     /// identity. `records` holds a rewritten copy that lists the addresses.
     by_address: BTreeMap<NamespacedName, Policy>,
+    /// The aliases of all peers.
+    aliases: Vec<Alias>,
+    /// The original form of each policy whose CIDRs were adapted to `aliases`. `records` and
+    /// `by_address` hold the adapted form.
+    without_aliases: BTreeMap<NamespacedName, Policy>,
     /// The problems that the last [`Policies::rule_sets_of`] call encountered while resolving
     /// policy selectors to the IPs of pods in remote clusters.
     peer_problems: Vec<Problem>,
@@ -373,6 +379,7 @@ impl Policies {
         self.resolved.remove(&name);
         self.unreadable.remove(&name);
         self.with_mtls.remove(&name);
+        self.without_aliases.remove(&name);
         if self.by_address.remove(&name).is_some() {
             self.selectors_by_address = SelectorCache::default();
         }
@@ -392,9 +399,52 @@ impl Policies {
             self.with_mtls.insert(name.clone());
         }
         if peer_addresses::are_needed(policy) {
-            self.by_address.insert(name, policy.clone());
+            self.by_address.insert(name.clone(), policy.clone());
         }
+
+        self.adapt_to_aliases(name);
         Ok(())
+    }
+
+    /// Sets the aliases of all peers, on which the meaning of CIDRs in rules depends.
+    pub(crate) fn set_aliases(&mut self, aliases: Vec<Alias>) {
+        if aliases == self.aliases {
+            return;
+        }
+        self.aliases = aliases;
+
+        let names: Vec<_> = self.records.keys().cloned().collect();
+        for name in names {
+            self.adapt_to_aliases(name);
+        }
+    }
+
+    /// Replaces a policy with the form that suits the current aliases.
+    fn adapt_to_aliases(&mut self, name: NamespacedName) {
+        let saved = self.without_aliases.remove(&name);
+        let current = self
+            .by_address
+            .get(&name)
+            .or_else(|| self.records.get(&name));
+        let Some(original) = saved.as_ref().or(current) else {
+            return;
+        };
+
+        let policy = if let Some(adapted) = aliased_blocks::with_aliases(original, &self.aliases) {
+            self.without_aliases.insert(name.clone(), original.clone());
+            adapted
+        } else if let Some(original) = saved {
+            original
+        } else {
+            return;
+        };
+
+        if let Some(unresolved) = self.by_address.get_mut(&name) {
+            unresolved.clone_from(&policy);
+        }
+        self.records.insert(name.clone(), policy);
+        self.resolved.remove(&name);
+        self.changed.insert(name);
     }
 
     /// Clears all caches that are derived from cluster records.

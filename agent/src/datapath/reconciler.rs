@@ -842,7 +842,7 @@ impl Reconciler {
         let cidrs: BTreeSet<_> = nodes
             .iter()
             .flat_map(NodeChange::versions)
-            .flat_map(|node| &node.pod_cidrs)
+            .flat_map(MeshNode::tunneled_prefixes)
             .collect();
         let may_be_gone =
             |prefix: &IpPrefix, route: &Route| !route.is_to_node() || cidrs.contains(prefix);

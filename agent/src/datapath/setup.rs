@@ -139,13 +139,13 @@ impl OpenDatapath {
         heap::configure();
 
         let netlink = Arc::new(self.netlink);
-        let mut writer = DatapathWriter::new(
+        let mut writer = Box::pin(DatapathWriter::new(
             self.maps,
             Arc::clone(&netlink),
             node.network,
             node.uplinks.clone(),
             settings.has_pacing,
-        )
+        ))
         .await?;
         let took_over_maps = !writer.maps().nodes.is_empty() || !writer.maps().services.is_empty();
 

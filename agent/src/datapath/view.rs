@@ -148,6 +148,8 @@ pub(crate) struct Names {
     pub(crate) policies: BTreeMap<PolicyLookup, PolicyExplanation>,
     /// The addresses that pods of this node reach through WireGuard.
     pub(crate) encrypted: BTreeSet<IpAddr>,
+    /// The real address of each address that is an alias.
+    pub(crate) real_addresses: BTreeMap<IpAddr, IpAddr>,
 }
 
 /// A socket that is connected to a backend of a service.
@@ -573,6 +575,11 @@ impl NodeState<'_> {
 
         Names {
             addresses: self.mesh.address_names(&query.addresses),
+            real_addresses: query
+                .addresses
+                .iter()
+                .filter_map(|alias| Some((*alias, self.mesh.real_address(*alias)?)))
+                .collect(),
             encrypted: query
                 .addresses
                 .into_iter()

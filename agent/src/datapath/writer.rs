@@ -250,17 +250,19 @@ impl DatapathWriter {
     fn follow_optional_programs(&mut self) -> bool {
         let has_host_firewall = self.maps().endpoints.contains_key(&Endpoint::HOST_KEY);
         let has_guards = !self.maps().encrypted.is_empty();
+        let has_aliases = !self.maps().aliases.is_empty();
 
         let datapath = &mut self.maps.datapath;
         let attached = block_in_place(|| {
             datapath
                 .set_host_programs(has_host_firewall)
                 .and(datapath.set_guards(has_guards))
+                .and(datapath.set_alias_programs(has_aliases))
         });
         if let Err(error) = &attached {
             warn!(
                 error = chain(error),
-                "cannot update the BPF programs for the host firewall or encryption, retrying"
+                "cannot update the BPF programs for the host firewall, encryption or aliases, retrying"
             );
         }
         attached.is_ok()

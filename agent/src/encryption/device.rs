@@ -10,7 +10,7 @@ use anyhow::{Context as _, bail, ensure};
 use landbridge_agent_mesh::{DevicePeer, PeerChange};
 use landbridge_bpf_maps::{WIREGUARD_MARK, WIREGUARD_PORT};
 use landbridge_daemon::{CrashLog, Helper};
-use landbridge_kvstore_schema::WireGuardKind;
+use landbridge_kvstore_schema::{WireGuardKind, is_tunnel_address};
 use landbridge_wireguard::PrivateKey;
 use landbridge_wireguard::control::{Reply, Request};
 use rustix::io::Errno;
@@ -82,6 +82,29 @@ impl Device {
     /// address, reverse path filtering drops the packets that arrive on the interface.
     pub(super) async fn ensure_address(&self, netlink: &Netlink) -> Result<(), NetlinkError> {
         netlink.add_unused_address(self.index, UNUSED_ADDRESS).await
+    }
+
+    /// Makes `wanted` the only tunnel address of the WireGuard interface.
+    pub(super) async fn set_tunnel_address(
+        &self,
+        netlink: &Netlink,
+        wanted: Option<IpAddr>,
+    ) -> Result<(), NetlinkError> {
+        let mut missing = wanted;
+        for (address, prefix_len) in netlink.addresses(self.index).await? {
+            if Some(address) == wanted {
+                missing = None;
+            } else if is_tunnel_address(address) {
+                netlink
+                    .remove_address(self.index, address, prefix_len)
+                    .await?;
+            }
+        }
+
+        match missing {
+            Some(address) => netlink.add_address(self.index, address, 128).await,
+            None => Ok(()),
+        }
     }
 
     /// Sets the private key of the device. Returns whether the key changed.
@@ -180,12 +203,18 @@ pub(super) struct DeviceOpener {
     settings: DeviceSettings,
     /// The `landbridge-wireguard` processes that this agent has started.
     helper: Helper,
+    /// Whether the device has a tunnel address, for which it needs IPv6 even if nothing else does.
+    pub(super) has_tunnel_address: bool,
 }
 
 impl DeviceOpener {
     pub(super) fn new(settings: DeviceSettings) -> Self {
         let helper = Helper::new("landbridge-wireguard", settings.folder.clone());
-        Self { settings, helper }
+        Self {
+            settings,
+            helper,
+            has_tunnel_address: false,
+        }
     }
 
     /// Returns a WireGuard device that is up and uses `key`. A suitable existing interface is reused
@@ -235,10 +264,11 @@ impl DeviceOpener {
     }
 
     pub(super) fn set_kernel_parameters(&self) -> Result<(), sysctl::SysctlError> {
-        if self.settings.has_ipv6 {
+        let has_ipv6 = self.settings.has_ipv6 || self.has_tunnel_address;
+        if has_ipv6 {
             sysctl::disable_link_local_address(WIREGUARD_INTERFACE)?;
         }
-        sysctl::set_ipv6(WIREGUARD_INTERFACE, self.settings.has_ipv6)?;
+        sysctl::set_ipv6(WIREGUARD_INTERFACE, has_ipv6)?;
         // Relax reverse path filtering: packets from other nodes arrive through WireGuard, but only
         // tunnel packets are routed back through it.
         sysctl::accept_asymmetric_routes(WIREGUARD_INTERFACE)

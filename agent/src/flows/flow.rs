@@ -126,6 +126,9 @@ pub(crate) struct SocketDetails {
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub(crate) struct FlowEndpoint {
     pub(crate) address: IpAddr,
+    /// The address that the endpoint has in its own cluster, if `address` is an alias. It is behind
+    /// a pointer, so that flows without aliases stay small.
+    pub(crate) real_address: Option<Arc<IpAddr>>,
     /// The port number, or 0 for protocols without ports.
     pub(crate) port: u16,
     /// Security identity, 0 if unknown.
@@ -145,6 +148,7 @@ struct FlowNames {
     labels: BTreeMap<u32, Labels>,
     policies: BTreeMap<PolicyLookup, Arc<PolicyExplanation>>,
     encrypted: BTreeSet<IpAddr>,
+    real_addresses: BTreeMap<IpAddr, Arc<IpAddr>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -585,6 +589,7 @@ impl FlowEndpoint {
         let labels = names.labels.get(&identity);
         Self {
             address,
+            real_address: names.real_addresses.get(&address).cloned(),
             port,
             identity,
             name: name.cloned(),
@@ -660,6 +665,7 @@ pub(super) mod tests {
     pub(crate) fn sample_flow(kind: EventKind) -> Flow {
         let endpoint = |last, name| FlowEndpoint {
             address: Ipv4Addr::new(10, 1, 1, last).into(),
+            real_address: None,
             port: 443,
             identity: 65_800,
             name,

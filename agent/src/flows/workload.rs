@@ -165,6 +165,7 @@ mod tests {
         };
         let endpoint = FlowEndpoint {
             address: [10, 1, 1, 3].into(),
+            real_address: None,
             port: 0,
             identity: 65_800,
             name: Some(Arc::new(name)),

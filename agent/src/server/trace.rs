@@ -149,6 +149,7 @@ impl Trace for TraceService {
         let (packet, arrival) = wire::packet(request.packet)?;
 
         let Reception {
+            packet,
             steps,
             pod,
             blocked_connections,

@@ -71,7 +71,7 @@ impl FlowText {
     pub fn new(flow: &Flow) -> Self {
         let (source_port, destination_port) = ports(flow);
         let ip = flow.ip.as_ref();
-        let source = endpoint(
+        let mut source = endpoint(
             flow.source.as_ref(),
             flow.source_service.as_ref(),
             flow.source_names
@@ -80,7 +80,7 @@ impl FlowText {
                 .map_or("", String::as_str),
             source_port,
         );
-        let destination = endpoint(
+        let mut destination = endpoint(
             flow.destination.as_ref(),
             flow.destination_service.as_ref(),
             flow.destination_names
@@ -89,6 +89,11 @@ impl FlowText {
                 .map_or("", String::as_str),
             destination_port,
         );
+
+        if let Some(ip) = ip {
+            source += &alias_suffix(&ip.real_source, &ip.source);
+            destination += &alias_suffix(&ip.real_destination, &ip.destination);
+        }
 
         let is_reply = flow.is_reply == Some(true);
         let (source, destination) = if is_reply {
@@ -191,6 +196,16 @@ fn endpoint(endpoint: Option<&Endpoint>, service: Option<&Service>, ip: &str, po
         .map(|service| format!(" (service {service})"))
         .unwrap_or_default();
     format!("{name_and_port}{identity}{called_service}")
+}
+
+/// Formats both addresses of an endpoint that is seen at an alias, as ` (10.244.1.3 as 244.7.1.3)`.
+/// Returns an empty string if `real` is empty.
+fn alias_suffix(real: &str, alias: &str) -> String {
+    if real.is_empty() {
+        String::new()
+    } else {
+        format!(" ({real} as {alias})")
+    }
 }
 
 /// Formats a security identity as ` (world)` if it is reserved, and as ` (ID:1234)` otherwise.

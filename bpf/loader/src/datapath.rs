@@ -16,9 +16,9 @@ use crate::events::Events;
 use crate::gateway_addresses::GatewayAddressMap;
 use crate::growth;
 use crate::hooks::{
-    self, Attachment, DELAY_PROGRAMS, ENDPOINT_PROGRAMS, FAULT_PROGRAMS, GUARD_PROGRAMS,
-    HOST_PROGRAMS, InterfaceProgram, OVERLAY_PROGRAMS, PACING_PROGRAMS, RAW_IP_PROGRAMS,
-    UPLINK_PROGRAMS, WIREGUARD_PROGRAMS,
+    self, ALIAS_PROGRAMS, Attachment, DELAY_PROGRAMS, ENDPOINT_PROGRAMS, FAULT_PROGRAMS,
+    GUARD_PROGRAMS, HOST_PROGRAMS, InterfaceProgram, OVERLAY_PROGRAMS, PACING_PROGRAMS,
+    RAW_IP_PROGRAMS, UPLINK_PROGRAMS, WIREGUARD_PROGRAMS,
 };
 use crate::kernel_features::{Feature, Kernel};
 use crate::map_sizes::MapSizes;
@@ -41,6 +41,7 @@ const MASQUERADE_SLOTS: &str = "MASQUERADE_SLOTS";
 const FLOW_SLOTS: &str = "FLOW_SLOTS";
 // The names of the directories in which BPF links are pinned.
 const OVERLAY: &str = "overlay";
+const ALIASES: &str = "aliases";
 const UPLINK: &str = "uplink";
 const RAW_IP: &str = "raw_ip";
 const ENDPOINTS: &str = "endpoints";
@@ -55,11 +56,12 @@ const PROXY: &str = "proxy/namespace";
 
 /// Each directory of pinned links, with the tc programs whose links it holds. The order is the
 /// order in which the programs are attached.
-const CLASSIFIERS: [(&str, &[InterfaceProgram]); 10] = [
+const CLASSIFIERS: [(&str, &[InterfaceProgram]); 11] = [
     (RAW_IP, &RAW_IP_PROGRAMS),
     (GUARDS, &GUARD_PROGRAMS),
     (WIREGUARD, &WIREGUARD_PROGRAMS),
     (ENDPOINTS, &ENDPOINT_PROGRAMS),
+    (ALIASES, &ALIAS_PROGRAMS),
     (OVERLAY, &OVERLAY_PROGRAMS),
     (UPLINK, &UPLINK_PROGRAMS),
     (HOST, &HOST_PROGRAMS),
@@ -124,6 +126,8 @@ pub struct Datapath {
     has_host_programs: Option<bool>,
     /// Whether the programs that drop unencrypted packets are attached, or `None` if unknown.
     has_guards: Option<bool>,
+    /// Whether the programs that translate aliases are attached, or `None` if unknown.
+    has_alias_programs: Option<bool>,
     /// Whether the fault injection programs are attached.
     has_faults: bool,
     xdp: XdpInterfaces,
@@ -313,6 +317,7 @@ impl Datapath {
             growth: None,
             has_host_programs: None,
             has_guards: None,
+            has_alias_programs: None,
             has_faults: false,
             xdp: Vec::new(),
         };
@@ -497,6 +502,11 @@ impl Datapath {
         self.has_guards = None;
         let needs_guards = !self.maps.encrypted().entries()?.is_empty();
         self.set_guards(needs_guards)?;
+
+        // The same goes for the programs that translate aliases.
+        self.has_alias_programs = None;
+        let has_aliases = !self.maps.aliases().entries()?.is_empty();
+        self.set_alias_programs(has_aliases)?;
 
         let overlay = std::slice::from_ref(&options.overlay_interface);
         // When Landbridge is chained behind another CNI, the uplinks get no programs.
@@ -728,6 +738,26 @@ impl Datapath {
         // not just attached.
         hooks::remove_others(&links, &directories, &GUARD_PROGRAMS)?;
         self.has_guards = Some(are_needed);
+        Ok(())
+    }
+
+    /// Attaches or detaches the programs that translate the addresses in the `ALIASES` map. They
+    /// add a cost to every packet in the tunnel, so they should run only while there is an alias.
+    ///
+    /// # Errors
+    /// [`DatapathError`]. The call can be repeated.
+    pub fn set_alias_programs(&mut self, are_needed: bool) -> Result<(), DatapathError> {
+        if self.has_alias_programs == Some(are_needed) {
+            return Ok(());
+        }
+
+        // Start over in the next call if this call fails halfway.
+        self.has_alias_programs = None;
+
+        let overlay = are_needed.then(|| self.options.overlay_interface.clone());
+        self.attach_only_to(ALIASES, overlay.as_slice(), &ALIAS_PROGRAMS)?;
+
+        self.has_alias_programs = Some(are_needed);
         Ok(())
     }
 
@@ -1017,6 +1047,7 @@ impl Datapath {
         for version in hooks::directories(pins)? {
             for (links, programs) in [
                 (OVERLAY, &OVERLAY_PROGRAMS[..]),
+                (ALIASES, &ALIAS_PROGRAMS),
                 (UPLINK, &UPLINK_PROGRAMS),
                 (ENDPOINTS, &ENDPOINT_PROGRAMS),
                 (HOST, &HOST_PROGRAMS),

@@ -6,13 +6,13 @@ use std::fmt;
 use aya::Ebpf;
 use aya::maps::{Array, Map, MapData, PerCpuArray};
 use landbridge_bpf_maps::{
-    Address, BlockEntry, BlockKey, CidrKey, ConnectionEntry, ConnectionKey, DSR_SENDERS_LEN,
-    Direction, ENCRYPTED_LEN, EXEMPTIONS_LEN, EXTERNAL_RANGES_LEN, Endpoint, Exemption,
-    FAULT_TARGETS_LEN, FAULTS_LEN, FENCES_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts,
-    IpcacheEntry, METRICS_LEN, MasqueradeEntry, MasqueradeKey, NODE_ADDRESSES_LEN, NodeAddress,
-    NodeEntry, PACING_LEN, POD_NAMESPACES_LEN, Pacing, PolicyEntry, PolicyKey, ROUTE_CONSUMERS_LEN,
-    Reason, RouteConsumer, SOCKET_BYPASS_LEN, STALE_NODES_LEN, ServiceFlow, ServiceFlowKey,
-    SourceKey, TrafficCount, metrics_index,
+    ALIASED_NODES_LEN, ALIASES_LEN, Address, AliasKey, BlockEntry, BlockKey, CidrKey,
+    ConnectionEntry, ConnectionKey, DSR_SENDERS_LEN, Direction, ENCRYPTED_LEN, EXEMPTIONS_LEN,
+    EXTERNAL_RANGES_LEN, Endpoint, Exemption, FAULT_TARGETS_LEN, FAULTS_LEN, FENCES_LEN, Fault,
+    FaultTarget, FragmentKey, FragmentPorts, IpcacheEntry, METRICS_LEN, MasqueradeEntry,
+    MasqueradeKey, NODE_ADDRESSES_LEN, NodeAddress, NodeEntry, PACING_LEN, POD_NAMESPACES_LEN,
+    Pacing, PolicyEntry, PolicyKey, ROUTE_CONSUMERS_LEN, Reason, RouteConsumer, SOCKET_BYPASS_LEN,
+    STALE_NODES_LEN, ServiceFlow, ServiceFlowKey, SourceKey, TrafficCount, metrics_index,
 };
 
 use crate::cached_map::CachedMap;
@@ -22,10 +22,11 @@ use crate::generation::Generation;
 use crate::ipcache::Ipcache;
 use crate::map_sizes::MapSizes;
 use crate::map_specs::{
-    BACKENDS, CIDRS, DSR_SENDERS, ENCRYPTED, ENDPOINTS, EXEMPTIONS, EXTERNAL_RANGES, FAULT_TARGETS,
-    FAULTS, FENCES, FRAGMENTS, GENERATION, IP_BLOCKS, IPCACHE, IPCACHE_REST, MAGLEV, MASQUERADE,
-    METRICS, NODE_ADDRESSES, NODES, PACING, POD_NAMESPACES, POLICY, ROUTE_CONSUMERS, ROUTERS,
-    SERVICE_FLOWS, SERVICES, SOCKET_BYPASS, SOURCES, STALE_NODES, TUNNEL_SOURCES,
+    ALIASED_NODES, ALIASES, BACKENDS, CIDRS, DSR_SENDERS, ENCRYPTED, ENDPOINTS, EXEMPTIONS,
+    EXTERNAL_RANGES, FAULT_TARGETS, FAULTS, FENCES, FRAGMENTS, GENERATION, IP_BLOCKS, IPCACHE,
+    IPCACHE_REST, MAGLEV, MASQUERADE, METRICS, NODE_ADDRESSES, NODES, PACING, POD_NAMESPACES,
+    POLICY, ROUTE_CONSUMERS, ROUTERS, SERVICE_FLOWS, SERVICES, SOCKET_BYPASS, SOURCES, STALE_NODES,
+    TUNNEL_SOURCES,
 };
 use crate::mmap_array::MmapArray;
 use crate::nodes::Nodes;
@@ -43,6 +44,8 @@ pub struct DatapathMaps {
     exemptions: KernelMap<Exemption, u8>,
     pub(crate) node_addresses: KernelMap<Address, NodeAddress>,
     encrypted: KernelMap<CidrKey, u32>,
+    aliases: KernelMap<AliasKey, Address>,
+    aliased_nodes: KernelMap<Address, u32>,
     sources: KernelMap<SourceKey, u8>,
     pub(crate) connections: Connections,
     fragments: KernelMap<FragmentKey, FragmentPorts>,
@@ -101,6 +104,12 @@ impl DatapathMaps {
                 take(object, NODE_ADDRESSES)?,
             )?,
             encrypted: KernelMap::new(ENCRYPTED, ENCRYPTED_LEN, take(object, ENCRYPTED)?)?,
+            aliases: KernelMap::new(ALIASES, ALIASES_LEN, take(object, ALIASES)?)?,
+            aliased_nodes: KernelMap::new(
+                ALIASED_NODES,
+                ALIASED_NODES_LEN,
+                take(object, ALIASED_NODES)?,
+            )?,
             sources: KernelMap::new(SOURCES, sizes.sources, take(object, SOURCES)?)?,
             connections: Connections::of(object, sizes)?,
             fragments: KernelMap::new(FRAGMENTS, sizes.fragments, take(object, FRAGMENTS)?)?,
@@ -207,6 +216,16 @@ impl DatapathMaps {
     /// The nodes and pod CIDRs whose traffic must be encrypted. See [`ENCRYPTED_LEN`].
     pub fn encrypted(&mut self) -> TypedMap<'_, CidrKey, u32> {
         self.encrypted.borrow(&mut self.generation)
+    }
+
+    /// The real CIDRs of peers and their aliases. See [`ALIASES_LEN`].
+    pub fn aliases(&mut self) -> TypedMap<'_, AliasKey, Address> {
+        self.aliases.borrow(&mut self.generation)
+    }
+
+    /// The nodes of the peers that have aliases. See [`ALIASED_NODES_LEN`].
+    pub fn aliased_nodes(&mut self) -> TypedMap<'_, Address, u32> {
+        self.aliased_nodes.borrow(&mut self.generation)
     }
 
     /// The allowed client CIDRs of services that restrict their clients. The values are unused.

@@ -48,6 +48,12 @@ pub(crate) const OVERLAY_PROGRAMS: [InterfaceProgram; 2] = [
     InterfaceProgram::ingress("from_overlay"),
     InterfaceProgram::egress("to_overlay"),
 ];
+/// The programs that translate the addresses of peers. They are attached to the tunnel interface
+/// while any peer has an alias, and enclose all its other programs.
+pub(crate) const ALIAS_PROGRAMS: [InterfaceProgram; 2] = [
+    InterfaceProgram::ingress("alias_in"),
+    InterfaceProgram::egress("alias_out"),
+];
 /// The tc programs that are attached to the uplinks, which lead to other nodes and external hosts.
 pub(crate) const UPLINK_PROGRAMS: [InterfaceProgram; 2] = [
     InterfaceProgram::ingress("from_uplink"),
@@ -147,6 +153,7 @@ pub enum Attachment {
 pub(crate) fn load_programs(object: &mut Ebpf, config: &NodeConfig) -> Result<(), DatapathError> {
     let interface_programs = [
         OVERLAY_PROGRAMS,
+        ALIAS_PROGRAMS,
         UPLINK_PROGRAMS,
         ENDPOINT_PROGRAMS,
         HOST_PROGRAMS,
@@ -514,7 +521,10 @@ fn relative_places(
     let neighbours: &[&'static str] = match name {
         "fault_out" => &["from_host", "raw_ip_out"],
         "from_host" | "refuse_plain" => &["raw_ip_out"],
-        "fault_in" | "require_tunnel" => &["raw_ip_in"],
+        "fault_in" => &["raw_ip_in", "alias_in"],
+        "require_tunnel" => &["raw_ip_in"],
+        "require_decrypted" => &["alias_in"],
+        "to_overlay" => &["alias_out"],
         "to_uplink" => &["raw_ip_send"],
         _ => &[],
     };
@@ -539,13 +549,14 @@ fn relative_places(
 /// The range of the numbers that order the programs at a tc hook (see [`position`]). Give a new
 /// program a number outside this range, and extend the range. After a rollback, the older agent
 /// then finds the program's clsact filter outside its own range, and deletes it.
-pub(crate) const POSITIONS: std::ops::RangeInclusive<i16> = -5..=2;
+pub(crate) const POSITIONS: std::ops::RangeInclusive<i16> = -6..=3;
 
 /// Returns the position of a program at its hook. Programs with lower positions run first.
 ///
 /// An outgoing packet must pass the host firewall before fault injection delays the packet.
 pub(crate) fn position(program: InterfaceProgram) -> i16 {
     match program.name {
+        "alias_in" => -6,
         "raw_ip_in" | "raw_ip_out" => -5,
         "pace" => -4,
         "require_decrypted" | "require_tunnel" | "refuse_plain" | "stop_loop" => -3,
@@ -553,6 +564,7 @@ pub(crate) fn position(program: InterfaceProgram) -> i16 {
         "fault_in" | "fault_out" => -1,
         "to_host" => 1,
         "raw_ip_send" => 2,
+        "alias_out" => 3,
         _ => 0,
     }
 }

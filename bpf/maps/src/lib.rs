@@ -23,6 +23,7 @@
 //!
 //! EXEMPTIONS, NODE_ADDRESSES   ports exempt from the host firewall; nodes with a host policy
 //! ENCRYPTED                    nodes and pod CIDRs whose traffic must be encrypted
+//! ALIASES, ALIASED_NODES       address translation for peers whose addresses overlap others
 //! PREFILTER                    sources that are dropped at the uplinks
 //! DSR_SENDERS, TUNNEL_SOURCES  nodes that may request direct server return; XDP's tunnel source IPs
 //! EXTERNAL_RANGES              load balancer addresses, whose other ports are refused
@@ -47,6 +48,7 @@
 #![no_std]
 
 mod address;
+mod alias;
 mod connection;
 mod edge;
 mod encryption;
@@ -74,6 +76,7 @@ mod service_flow;
 mod step;
 
 pub use address::{Address, IPV4_PREFIX_BITS};
+pub use alias::{ALIASED_NODES_LEN, ALIASES_LEN, AliasKey};
 pub use connection::{
     CONNECTIONS_PER_GROUP, Connection, ConnectionEntry, ConnectionGroup, ConnectionKey,
     ConnectionState, Progress,
@@ -148,6 +151,7 @@ map_element! {
     Address => 16,
     AffinityEntry => 32,
     AffinityKey => 24,
+    AliasKey => 24,
     Allowance => 16,
     Backend => 24,
     BackendKey => 40,

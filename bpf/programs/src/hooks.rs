@@ -1,6 +1,7 @@
 //! The BPF programs, with one module for each kernel hook and for the tail calls that continue its
 //! work.
 
+pub mod aliases;
 pub mod binds;
 pub mod dsr;
 pub mod encryption;

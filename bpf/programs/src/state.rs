@@ -1,5 +1,6 @@
 //! The maps of addresses, endpoints, policies, connections and counters.
 
+pub mod aliases;
 pub mod backends;
 pub mod connections;
 pub mod edge;

@@ -29,7 +29,7 @@ use landbridge_kvstore_schema::{
     Confirmations, Drains, EncryptionMode, ExportedService, Identity, InvalidClusterId,
     IpIdentityPair, IpPrefix, Keyspace, Kind, LandbridgeRecord, MaxClusters, Node, NodeAddress,
     Origin, Peer, Protocol, RecordError, RecordName, Rejection, SharedFacts, Translation,
-    TrustBundle, WantedLabels, is_tunnel_address,
+    TrustBundle, WantedLabels, has_tunnel_addresses,
 };
 
 use super::node_cidrs::{allows, needed_addresses};
@@ -554,7 +554,7 @@ impl AdmissionRules {
     fn check_unused(&self, field: &'static str, range: &IpPrefix) -> Result<(), Refusal> {
         // Any node of any cluster may have such an address.
         let address = range.network();
-        if is_tunnel_address(address) {
+        if has_tunnel_addresses(*range) {
             return Err(Refusal::NotAHost { field, address });
         }
 

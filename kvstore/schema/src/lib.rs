@@ -78,4 +78,6 @@ pub use landbridge::{
 pub use name::{InvalidName, NamespacedName, ObjectName};
 pub use prefix::{Family, InvalidPrefix, IpOrPrefix, IpPrefix, Ipv4Prefix, Ipv6Prefix, Prefix};
 pub use rejection::{RecordError, Rejection};
-pub use translation::{Alias, InvalidAlias, Translation, is_tunnel_address, tunnel_address};
+pub use translation::{
+    Alias, InvalidAlias, Translation, has_tunnel_addresses, is_tunnel_address, tunnel_address,
+};

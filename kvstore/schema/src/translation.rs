@@ -61,14 +61,18 @@ impl Translation {
     /// Converts one of the peer's CIDRs like [`Translation::to_local`]. A CIDR that is not wholly
     /// inside the range of an alias stays as it is.
     pub fn prefix_to_local(&self, real: IpPrefix) -> IpPrefix {
-        let alias = self.aliases.iter().find(|alias| covers(alias.real, real));
-        alias.map_or(real, |alias| alias.flip(real))
+        let mut aliases = self.aliases.iter();
+        aliases
+            .find_map(|alias| alias.to_local(real))
+            .unwrap_or(real)
     }
 
     /// Reverses [`Translation::prefix_to_local`].
     pub fn prefix_to_real(&self, local: IpPrefix) -> IpPrefix {
-        let alias = self.aliases.iter().find(|alias| covers(alias.local, local));
-        alias.map_or(local, |alias| alias.flip(local))
+        let mut aliases = self.aliases.iter();
+        aliases
+            .find_map(|alias| alias.to_real(local))
+            .unwrap_or(local)
     }
 }
 
@@ -127,11 +131,20 @@ impl Alias {
         xor(self.real.network(), self.local.network())
     }
 
-    /// Converts a range inside one of the two CIDRs to the same range inside the other CIDR.
-    fn flip(&self, range: IpPrefix) -> IpPrefix {
+    /// Returns the part of the alias that corresponds to `real`, or `None` if that range is not
+    /// inside the real CIDR.
+    pub fn to_local(self, real: IpPrefix) -> Option<IpPrefix> {
+        covers(self.real, real).then(|| self.flip(real))?
+    }
+
+    /// Reverses [`Alias::to_local`].
+    pub fn to_real(self, local: IpPrefix) -> Option<IpPrefix> {
+        covers(self.local, local).then(|| self.flip(local))?
+    }
+
+    fn flip(&self, range: IpPrefix) -> Option<IpPrefix> {
         let network = xor(range.network(), self.differing_bits());
-        // Only an IPv6 range that would become an IPv4-mapped range has no counterpart.
-        IpPrefix::new(network, range.len()).unwrap_or(range)
+        IpPrefix::new(network, range.len()).ok()
     }
 }
 
@@ -180,6 +193,13 @@ pub fn tunnel_address(cluster: &ClusterName, node: &ObjectName) -> Ipv6Addr {
 /// Whether `address` is in the range that is reserved for [tunnel addresses](tunnel_address).
 pub fn is_tunnel_address(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if address.octets().starts_with(&TUNNEL_NETWORK))
+}
+
+/// Whether `range` has an address that is reserved for [tunnel addresses](tunnel_address).
+pub fn has_tunnel_addresses(range: IpPrefix) -> bool {
+    let mut first = [0; 16];
+    first[..TUNNEL_NETWORK.len()].copy_from_slice(&TUNNEL_NETWORK);
+    is_tunnel_address(range.network()) || range.contains(first.into())
 }
 
 #[cfg(test)]

@@ -216,6 +216,8 @@ impl Mesh {
         }
         if self.peer(&cluster).config.as_ref() != config {
             self.peer(&cluster).config = config.cloned();
+            self.caches.own_topology = None;
+            self.policies.set_aliases(self.aliases());
             self.recompute();
         }
         self.set_ids();
@@ -531,6 +533,7 @@ impl Mesh {
             Topology::new(
                 &self.local.cluster,
                 prefers_ipv6,
+                self.translations(),
                 self.service_addresses(),
                 nodes,
             )

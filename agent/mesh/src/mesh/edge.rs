@@ -193,7 +193,9 @@ impl Mesh {
                 .endpoints
                 .iter()
                 .map(|endpoint| IpPrefix::host(endpoint.ip()));
-            let cidrs = node.claims().map(|claim| claim.covered()).chain(endpoints);
+            let real_ip = self.real_address(node.node_ip).map(IpPrefix::host);
+            let claims = node.claims().map(|claim| claim.covered());
+            let cidrs = claims.chain(endpoints).chain(real_ip);
             cidrs.map(|cidr| (cidr, Needed::Node(node.name.clone())))
         });
 

@@ -63,6 +63,7 @@ impl Mesh {
         EncryptionPlan {
             nodes: nodes.collect(),
             clusters,
+            tunnel_address: self.own_tunnel_address(),
             published: this_node.and_then(|node| node.keys),
             retired: self.encryption.retired.clone(),
         }
@@ -86,7 +87,7 @@ impl Mesh {
         };
 
         // Try a node's advertised WireGuard endpoints only if the node is in another cluster.
-        // Always try its node IP.
+        // Then try its node IP.
         let is_remote = node.name.cluster != self.local.cluster;
         let mut endpoints: Vec<_> = node
             .endpoints
@@ -94,8 +95,15 @@ impl Mesh {
             .copied()
             .filter(|endpoint| is_remote && is_usable(endpoint))
             .collect();
-        let default_endpoint = SocketAddr::new(node.underlay, WIREGUARD_PORT);
-        if !endpoints.contains(&default_endpoint) {
+
+        // The real IP of an aliased node may belong to another node here. It is still the last
+        // resort, because the node may reach us although we cannot reach it.
+        let real_ip = topology
+            .translation(&node.name.cluster)
+            .to_real(node.node_ip);
+        let default_endpoint = SocketAddr::new(real_ip, WIREGUARD_PORT);
+        let is_worth_trying = endpoints.is_empty() || is_usable(&default_endpoint);
+        if is_worth_trying && !endpoints.contains(&default_endpoint) {
             endpoints.push(default_endpoint);
         }
 
@@ -111,14 +119,16 @@ impl Mesh {
             this_node
                 .is_some_and(|this_node| first_in_family(&this_node.routers, *router).is_some())
         };
+        let source = if node.has_tunnel_address() {
+            self.own_tunnel_address()
+        } else {
+            let own_ips: Vec<_> = this_node.into_iter().flat_map(MeshNode::node_ips).collect();
+            first_in_family(&own_ips, node.underlay)
+        };
+
         EncryptedNode {
             underlay: node.underlay,
-            source: this_node.and_then(|this_node| {
-                first_in_family(
-                    &this_node.underlay_addresses().collect::<Vec<_>>(),
-                    node.underlay,
-                )
-            }),
+            source,
             router: node.routers.iter().copied().find(is_family_shared),
             keys: node.keys,
             endpoints,
@@ -166,6 +176,7 @@ impl Mesh {
         let is_needed = |cidr: IpPrefix| {
             let mut node_ips = topology
                 .nodes_in(Range::prefix(cidr))
+                .filter(|node| !node.has_tunnel_address())
                 .flat_map(MeshNode::underlay_addresses);
             node_ips.any(|address| cidr.contains(address))
                 || self
@@ -202,11 +213,11 @@ impl Mesh {
     /// plaintext.
     pub(super) fn changes_guards(&self, node: &MeshNode) -> bool {
         let contains = |range, address| covers(range, cidr_key(IpPrefix::host(address)));
+        let needs_plaintext = |range| {
+            !node.has_tunnel_address() && node.node_ips().any(|address| contains(range, address))
+        };
         self.encryption.former().any(|range| overlaps(node, range))
-            || self.encryption.guarded().any(|range| {
-                node.underlay_addresses()
-                    .any(|address| contains(range, address))
-            })
+            || self.encryption.guarded().any(needs_plaintext)
     }
 
     /// Whether the node drops unencrypted packets to an address.

@@ -108,6 +108,7 @@ impl Mesh {
         let topology = self.topology();
         let nodes = self.number_nodes(&topology);
         let encrypted = self.all_encrypted(&topology);
+        let aliased_nodes = self.aliased_node_entries(topology.nodes()).collect();
         let (endpoints, rule_maps) = self.endpoints_and_policy(&topology);
         let ipcache = self.all_addresses(&topology, &endpoints);
         let (cidrs, routers) = self.cidrs_and_routers(self.other_nodes(&topology));
@@ -121,6 +122,8 @@ impl Mesh {
             routers,
             nodes,
             encrypted,
+            aliases: self.alias_entries(),
+            aliased_nodes,
             exemptions: self.hosts.exemptions.clone(),
             node_addresses: self.hosts.node_addresses.clone(),
             endpoints,

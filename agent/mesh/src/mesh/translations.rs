@@ -4,15 +4,96 @@
 //! what comes from the peer directly, such as packets and certificates.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
-use landbridge_kvstore_schema::{ClusterName, Translation};
+use landbridge_bpf_maps::{Address, AliasKey};
+use landbridge_kvstore_schema::{Alias, ClusterName, Translation, tunnel_address};
 
 use super::Mesh;
+use crate::MeshNode;
+use crate::address_ranges::cidr_key;
 
 impl Mesh {
     fn translation(&self, cluster: &ClusterName) -> Option<&Translation> {
         let config = self.records.peers.get(cluster)?.config.as_ref()?;
         Some(&config.capabilities.translation)
+    }
+
+    /// Returns the peers that this cluster does not see as they are.
+    fn translated_peers(&self) -> impl Iterator<Item = (&ClusterName, &Translation)> {
+        self.records.peers.keys().filter_map(|cluster| {
+            let translation = self.translation(cluster)?;
+            (!translation.is_empty()).then_some((cluster, translation))
+        })
+    }
+
+    pub(super) fn translations(&self) -> BTreeMap<ClusterName, Translation> {
+        let peers = self.translated_peers();
+        peers
+            .map(|(cluster, translation)| (cluster.clone(), translation.clone()))
+            .collect()
+    }
+
+    /// Returns the aliases of all peers.
+    pub(super) fn aliases(&self) -> Vec<Alias> {
+        let peers = self.translated_peers();
+        peers
+            .flat_map(|(_, translation)| &translation.aliases)
+            .copied()
+            .collect()
+    }
+
+    /// Returns the address that a peer itself uses for `alias`, or `None` if that is not an alias.
+    pub fn real_address(&self, alias: IpAddr) -> Option<IpAddr> {
+        let peers = self.translated_peers();
+        peers
+            .map(|(_, translation)| translation.to_real(alias))
+            .find(|real| *real != alias.to_canonical())
+    }
+
+    /// Returns the [tunnel address](tunnel_address) of this node, if any peer needs it.
+    pub(super) fn own_tunnel_address(&self) -> Option<IpAddr> {
+        let mut peers = self.translated_peers();
+        let is_needed = peers.any(|(_, translation)| translation.uses_tunnel_addresses);
+        is_needed.then(|| tunnel_address(&self.local.cluster, &self.local.node).into())
+    }
+
+    /// Computes the `ALIASES` map.
+    pub(super) fn alias_entries(&self) -> BTreeMap<AliasKey, Address> {
+        let mut entries = BTreeMap::new();
+        for (cluster, translation) in self.translated_peers() {
+            let Some(id) = self.records.peers[cluster].records.id() else {
+                continue;
+            };
+
+            for alias in &translation.aliases {
+                // An IPv4 address is stored behind a prefix, whose bits must not be flipped.
+                let differing_bits = match alias.differing_bits() {
+                    IpAddr::V4(bits) => Address(bits.to_ipv6_compatible().octets()),
+                    IpAddr::V6(bits) => Address(bits.octets()),
+                };
+
+                let incoming = AliasKey::new(id.get().into(), cidr_key(alias.real()));
+                let outgoing = AliasKey::new(AliasKey::LOCAL, cidr_key(alias.local()));
+                entries.insert(incoming, differing_bits);
+                entries.insert(outgoing, differing_bits);
+            }
+        }
+        entries
+    }
+
+    /// Returns the `ALIASED_NODES` map entries of those `nodes` whose cluster has aliases.
+    pub(super) fn aliased_node_entries<'a>(
+        &self,
+        nodes: impl Iterator<Item = &'a MeshNode>,
+    ) -> impl Iterator<Item = (Address, u32)> {
+        let has_aliases = |node: &&MeshNode| {
+            let translation = self.translation(&node.name.cluster);
+            translation.is_some_and(|translation| !translation.aliases.is_empty())
+        };
+        nodes
+            .filter(has_aliases)
+            .map(|node| (node.underlay.into(), node.cluster_id.get().into()))
     }
 
     /// Returns the real ID of a peer, or `None` unless this cluster has renumbered it.

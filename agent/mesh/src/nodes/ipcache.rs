@@ -27,7 +27,7 @@ use crate::records::{IpOwner, Records};
 use crate::{LocalNode, Problem};
 
 /// The ipcache entry for each of this node's own addresses.
-const HOST: IpcacheEntry = IpcacheEntry {
+pub(crate) const HOST: IpcacheEntry = IpcacheEntry {
     identity: identity::HOST,
     node: NodeNumber::NONE,
 };
@@ -114,15 +114,13 @@ impl<'a> Ipcache<'a> {
         };
         // A node's tunnel endpoint address is reached directly. All its other addresses are reached
         // through the tunnel, because only tunnel packets carry the sender's identity.
-        let internal = node.internal.iter().map(move |ip| {
-            (
-                *ip,
-                if *ip == node.underlay {
-                    NodeNumber::default()
-                } else {
-                    number.unwrap_or_default()
-                },
-            )
+        let is_listed = move |ip: &IpAddr| node.has_tunnel_address() || node.internal.contains(ip);
+        let internal = node.underlay_addresses().filter(is_listed).map(move |ip| {
+            if ip == node.underlay {
+                (ip, NodeNumber::NONE)
+            } else {
+                (ip, number.unwrap_or_default())
+            }
         });
         let overlay = node
             .overlay_addresses()

@@ -12,10 +12,11 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use landbridge_kvstore_schema::{
-    AddressType, ClusterId, ClusterName, IpOrPrefix, IpPrefix, Node, NodeKeys, ObjectName,
+    AddressType, Alias, ClusterId, ClusterName, IpOrPrefix, IpPrefix, Node, NodeKeys, ObjectName,
+    Translation, tunnel_address,
 };
 
 use crate::Problem;
@@ -32,8 +33,12 @@ const HEALTH_OFFSET: u128 = 2;
 pub struct MeshNode {
     pub name: NodeRef,
     pub cluster_id: ClusterId,
-    /// Where tunnels to the node end: its first internal IPv4 address, else an internal IPv6 address, else an
-    /// external one. If this node has no IPv4 address, internal IPv6 addresses come first.
+    /// The node's main address, or its alias: its first internal IPv4 address, else an internal IPv6
+    /// address, else an external one. If this node has no IPv4 address, internal IPv6 addresses come
+    /// first.
+    pub node_ip: IpAddr,
+    /// Where tunnels to the node end. This is `node_ip`, unless the node's cluster is reached at
+    /// [tunnel addresses](tunnel_address).
     pub underlay: IpAddr,
     /// The node's addresses of the Kubernetes type `InternalIP`.
     pub internal: Vec<IpAddr>,
@@ -63,11 +68,12 @@ impl MeshNode {
                 .filter(|ip| is_unicast(*ip))
         };
         let internal: Vec<_> = ips_of_type(AddressType::InternalIp).collect();
-        let underlay = internal
+        let node_ip = internal
             .iter()
             .find(|ip| ip.is_ipv4())
             .or(internal.first())
-            .copied();
+            .copied()
+            .or_else(|| ips_of_type(AddressType::ExternalIp).next())?;
         let pod_cidrs: Vec<_> = node.pod_cidrs().collect();
 
         let declared_routers: Vec<_> = ips_of_type(AddressType::CiliumInternalIp).collect();
@@ -100,7 +106,8 @@ impl MeshNode {
                 node: node.name.clone(),
             },
             cluster_id,
-            underlay: underlay.or_else(|| ips_of_type(AddressType::ExternalIp).next())?,
+            node_ip,
+            underlay: node_ip,
             routers,
             health,
             is_cilium,
@@ -126,13 +133,36 @@ impl MeshNode {
                 .internal
                 .iter()
                 .find(|node_ip| node_ip.is_ipv4() == router.is_ipv4());
-            (*router, node_ip.copied().unwrap_or(self.underlay))
+            (*router, node_ip.copied().unwrap_or(self.node_ip))
         })
     }
 
-    pub(crate) fn underlay_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let external = Some(self.underlay).filter(|underlay| !self.internal.contains(underlay));
+    /// Whether tunnels to the node end at its [tunnel address](tunnel_address). Its node IPs are
+    /// then aliases, which are only reachable through the tunnel.
+    pub(crate) fn has_tunnel_address(&self) -> bool {
+        self.underlay != self.node_ip
+    }
+
+    /// Returns the node's internal addresses, and its main address if that is an external one.
+    pub(crate) fn node_ips(&self) -> impl Iterator<Item = IpAddr> {
+        let external = Some(self.node_ip).filter(|node_ip| !self.internal.contains(node_ip));
         self.internal.iter().copied().chain(external)
+    }
+
+    /// Returns the node IPs, and the tunnel address if it is in use.
+    pub(crate) fn underlay_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let tunnel_address = self.has_tunnel_address().then_some(self.underlay);
+        self.node_ips().chain(tunnel_address)
+    }
+
+    /// Returns the destinations for which other nodes need a route into the tunnel: the pod CIDRs,
+    /// and the node IPs if they are aliases.
+    pub fn tunneled_prefixes(&self) -> impl Iterator<Item = IpPrefix> {
+        let aliases = self.node_ips().filter(|_| self.has_tunnel_address());
+        self.pod_cidrs
+            .iter()
+            .copied()
+            .chain(aliases.map(IpPrefix::host))
     }
 
     /// Returns the pod CIDRs and underlay addresses that the node [claims](Self::claims), as
@@ -199,6 +229,8 @@ pub(crate) struct Topology {
     services: Ranges<()>,
     /// Whether tunnels end at a node's IPv6 address if it has one. See [`Topology::new`].
     prefers_ipv6: bool,
+    /// The translations of the peers that have one.
+    translations: BTreeMap<ClusterName, Translation>,
     nodes: BTreeMap<ClusterName, BTreeMap<ObjectName, Arc<MeshNode>>>,
     /// Maps each pod CIDR and node IP to the node that owns it.
     ranges: Ranges<Arc<MeshNode>>,
@@ -225,6 +257,7 @@ impl Topology {
     pub(crate) fn new<'a>(
         local: &ClusterName,
         prefers_ipv6: bool,
+        translations: BTreeMap<ClusterName, Translation>,
         services: impl Iterator<Item = IpAddr>,
         nodes: impl Iterator<Item = (&'a ClusterName, ClusterId, &'a Node)>,
     ) -> Self {
@@ -232,6 +265,7 @@ impl Topology {
             local: local.clone(),
             services: services.map(Range::address).collect(),
             prefers_ipv6,
+            translations,
             nodes: BTreeMap::new(),
             ranges: Ranges::default(),
             ignored: BTreeSet::new(),
@@ -339,13 +373,19 @@ impl Topology {
 
     fn insert(&mut self, mut node: MeshNode) {
         if self.prefers_ipv6 {
-            node.underlay = node
-                .internal
-                .iter()
-                .copied()
-                .find(IpAddr::is_ipv6)
-                .unwrap_or(node.underlay);
+            let ipv6 = node.internal.iter().copied().find(IpAddr::is_ipv6);
+            node.node_ip = ipv6.unwrap_or(node.node_ip);
         }
+
+        let NodeRef {
+            cluster,
+            node: name,
+        } = &node.name;
+        node.underlay = if self.translation(cluster).uses_tunnel_addresses {
+            tunnel_address(cluster, name).into()
+        } else {
+            node.node_ip
+        };
 
         let node = Arc::new(node);
         // A node's address ranges may repeat or nest, and `insert_if_free` skips a range that
@@ -386,10 +426,18 @@ impl Topology {
         } else if self.services.overlaps(range) {
             Some(AddressOwner::Services(self.local.clone()))
         } else {
-            range
-                .has_special_purpose()
-                .then_some(AddressOwner::SpecialPurpose)
+            // The default pool for aliases is in a range that is reserved otherwise.
+            let is_inside = |alias: &Alias| Range::prefix(alias.local()).covers(range);
+            let is_alias = || self.translation(cluster).aliases.iter().any(is_inside);
+            (range.has_special_purpose() && !is_alias()).then_some(AddressOwner::SpecialPurpose)
         }
+    }
+
+    /// Returns how this cluster's view of `cluster` differs from what that cluster really has.
+    pub(crate) fn translation(&self, cluster: &ClusterName) -> &Translation {
+        static NONE: LazyLock<Translation> = LazyLock::new(Translation::default);
+
+        self.translations.get(cluster).unwrap_or(&NONE)
     }
 
     /// Returns all usable nodes: first the local cluster's nodes, then the others in name order.

@@ -71,7 +71,11 @@ impl Services<'_> {
             // if both addresses share those bytes.
             let first_half = |address: IpAddr| Address::from(address).halves()[0];
             self.topology.node_with(*address).is_some_and(|node| {
+                // The tunnel header would name the backend by its alias, which its node does not know.
+                let translation = self.topology.translation(&node.name.cluster);
+
                 settings.includes(self.local, node)
+                    && translation.aliases.is_empty()
                     && !node.has(*address)
                     && node
                         .routers

@@ -73,6 +73,7 @@ mod tests {
                 node: ObjectName::new("one").unwrap(),
             },
             cluster_id: ClusterId::new(1, MaxClusters::default()).unwrap(),
+            node_ip: underlay,
             underlay,
             internal: vec![underlay, IpAddr::V6("fd30:1::1".parse().unwrap())],
             pod_cidrs: Vec::new(),

@@ -75,6 +75,8 @@ fn any_desired(sets: Sets) -> impl Strategy<Value = MapContents> {
             };
             MapContents {
                 encrypted: [].into(),
+                aliases: [].into(),
+                aliased_nodes: [].into(),
                 exemptions: [].into(),
                 node_addresses: [].into(),
                 ipcache: entries

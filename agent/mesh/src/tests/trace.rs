@@ -271,7 +271,8 @@ proptest! {
         for peer in peers(&identities) {
             let expected = if naive_allows(&ingress, peer, 6, 80) { PolicyFinding::Allowed } else { PolicyFinding::Denied };
             prop_assert_eq!(&check(peer, "10.1.1.10:80", None), &expected, "{:?}", peer);
-            prop_assert_eq!(check(peer, "10.2.1.9:80", None), PolicyFinding::Elsewhere(node_ref("b", "b1")));
+            let elsewhere = PolicyFinding::Elsewhere { node: node_ref("b", "b1"), real_backend: ip("10.2.1.9") };
+            prop_assert_eq!(check(peer, "10.2.1.9:80", None), elsewhere);
 
             if matches!(peer, Peer::Pod("b", ..)) {
                 prop_assert_eq!(check(peer, "10.1.1.10:80", Some(node_ref("b", "b1"))), expected);

@@ -115,10 +115,10 @@ fn through_overlay(
             .into_iter()
             .flatten()
             .min();
-        for prefix in &node.pod_cidrs {
+        for prefix in node.tunneled_prefixes() {
             // Skip a pod CIDR of an IP family that this node lacks, because no local pod can send
             // to it.
-            let Some(source) = router(prefix) else {
+            let Some(source) = router(&prefix) else {
                 continue;
             };
 
@@ -136,7 +136,7 @@ fn through_overlay(
                 source: Some(source),
                 mtu: Some(mtu),
             };
-            routes.insert(*prefix, route);
+            routes.insert(prefix, route);
         }
     }
     routes
@@ -173,6 +173,7 @@ mod tests {
                 node: ObjectName::new("a2").unwrap(),
             },
             cluster_id: ClusterId::new(1, MaxClusters::Of255).unwrap(),
+            node_ip: [172, 30, 1, 2].into(),
             underlay: [172, 30, 1, 2].into(),
             internal: Vec::new(),
             pod_cidrs: vec![

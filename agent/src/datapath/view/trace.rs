@@ -16,6 +16,8 @@ use crate::host::node_network::Routing;
 /// The part of a connection trace that describes the receiving side.
 #[derive(Clone, Debug)]
 pub(crate) struct Reception {
+    /// The packet as this node sees it, with the alias of its source if it has one.
+    pub(crate) packet: FirstPacket,
     pub(crate) steps: Vec<Step>,
     /// The name and network namespace path of the pod that receives the traced connection, or
     /// `None` if the destination is not a pod on this node.
@@ -57,7 +59,8 @@ impl NodeState<'_> {
         request: Option<&Request>,
     ) -> Result<Reception, QueryError> {
         let maps = KernelMaps::new(self.datapath.live_maps());
-        let steps = self.mesh.arrive(&maps, packet, arrival, request);
+        let packet = self.mesh.received_packet(*packet, arrival);
+        let steps = self.mesh.arrive(&maps, &packet, arrival, request);
         maps.finish()?;
 
         let receiver = self
@@ -89,6 +92,7 @@ impl NodeState<'_> {
         };
 
         Ok(Reception {
+            packet,
             steps,
             pod,
             blocked_connections,

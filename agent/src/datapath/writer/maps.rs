@@ -90,6 +90,8 @@ impl Maps {
             routers: datapath.routers().entries()?,
             nodes: datapath.nodes().entries()?,
             encrypted: datapath.encrypted().entries()?,
+            aliases: datapath.aliases().entries()?,
+            aliased_nodes: datapath.aliased_nodes().entries()?,
             exemptions: datapath.exemptions().entries()?.into_keys().collect(),
             node_addresses: datapath.node_addresses().entries()?,
             endpoints: datapath.endpoints().entries()?,
@@ -117,7 +119,8 @@ impl Maps {
     }
 
     /// Executes only those `writes` that mark a destination as requiring encryption, and starts to
-    /// block plaintext to such destinations. This must happen before any other BPF map write.
+    /// block plaintext to such destinations. This must happen before any other BPF map write. So must
+    /// attaching the programs for aliases, without which packets to a new peer would be lost.
     pub(super) fn guard(&mut self, writes: &[MapWrite]) -> Result<(), DatapathError> {
         for write in writes
             .iter()
@@ -126,11 +129,15 @@ impl Maps {
             execute(&mut self.datapath, write)?;
             self.actual.apply(write);
         }
-        if self.actual.encrypted.is_empty() {
-            Ok(())
-        } else {
-            self.datapath.set_guards(true)
+        if !self.actual.encrypted.is_empty() {
+            self.datapath.set_guards(true)?;
         }
+
+        let adds_alias = |write: &MapWrite| matches!(write, MapWrite::UpsertAlias(..));
+        if !self.actual.aliases.is_empty() || writes.iter().any(adds_alias) {
+            self.datapath.set_alias_programs(true)?;
+        }
+        Ok(())
     }
 
     /// Executes BPF map writes in order, and starts to enlarge the maps if necessary.
@@ -533,6 +540,10 @@ fn write_batch(tables: &mut DatapathMaps, writes: &[MapWrite]) -> usize {
         InsertExemption(_)
         | MapWrite::UpsertEncrypted(..)
         | MapWrite::DeleteEncrypted(_)
+        | MapWrite::UpsertAlias(..)
+        | MapWrite::DeleteAlias(_)
+        | MapWrite::UpsertAliasedNode(..)
+        | MapWrite::DeleteAliasedNode(_)
         | DeleteExemption(_)
         | UpsertNodeAddress(..)
         | DeleteNodeAddress(_)
@@ -555,6 +566,10 @@ fn execute(tables: &mut DatapathMaps, write: &MapWrite) -> Result<(), MapError> 
         MapWrite::ClearNode(number) => tables.nodes().clear(*number),
         MapWrite::UpsertEncrypted(key, node) => tables.encrypted().upsert(key, node),
         MapWrite::DeleteEncrypted(key) => tables.encrypted().remove(key).map(drop),
+        MapWrite::UpsertAlias(key, bits) => tables.aliases().upsert(key, bits),
+        MapWrite::DeleteAlias(key) => tables.aliases().remove(key).map(drop),
+        MapWrite::UpsertAliasedNode(node, cluster) => tables.aliased_nodes().upsert(node, cluster),
+        MapWrite::DeleteAliasedNode(node) => tables.aliased_nodes().remove(node).map(drop),
         MapWrite::UpsertCidr(key, entry) => tables.cidrs().upsert(key, entry),
         MapWrite::DeleteCidr(key) => tables.cidrs().remove(key).map(drop),
         MapWrite::UpsertIpBlock(key, entry) => tables.ip_blocks().upsert(key, entry),

@@ -235,6 +235,7 @@ impl FlowResolver {
 
     fn share(&mut self, names: Names) -> FlowNames {
         let Names {
+            real_addresses,
             addresses,
             node_ports,
             identities,
@@ -252,7 +253,11 @@ impl FlowResolver {
         let policies = policies
             .into_iter()
             .map(|(lookup, answer)| (lookup, self.policies.share(answer)));
+        let real_addresses = real_addresses
+            .into_iter()
+            .map(|(alias, real)| (alias, real.into()));
         FlowNames {
+            real_addresses: real_addresses.collect(),
             addresses: addresses.collect(),
             node_ports,
             identities,

@@ -393,7 +393,14 @@ fn ip(flow: &Flow) -> Ip {
             .map(|endpoint| endpoint.address.to_string())
             .unwrap_or_default()
     };
+    let real_address = |endpoint: Option<&FlowEndpoint>| {
+        let real = endpoint.and_then(|endpoint| endpoint.real_address.as_deref());
+        real.map(ToString::to_string).unwrap_or_default()
+    };
+
     Ip {
+        real_source: real_address(flow.source.as_ref()),
+        real_destination: real_address(Side::Destination.of(flow)),
         source: address(flow.source.as_ref()),
         destination: address(Side::Destination.of(flow)),
         ip_version: ip_version(flow).into(),

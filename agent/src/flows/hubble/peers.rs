@@ -100,7 +100,7 @@ impl Subscription {
         let server_name = hubble_server_name(node.name.node.as_str(), node.name.cluster.as_str());
         ChangeNotification {
             name: node.name.to_string(),
-            address: SocketAddr::new(node.underlay, self.port).to_string(),
+            address: SocketAddr::new(node.node_ip, self.port).to_string(),
             r#type: ChangeNotificationType::PeerAdded.into(),
             tls: self.has_tls.then_some(Tls { server_name }),
         }

@@ -23,7 +23,7 @@ use rtnetlink::packet_route::link::{
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
 
 use super::egress_interfaces::{egress_interfaces, is_link_local, next_hops};
-use super::{OVERLAY_INTERFACE, host_prefix_len};
+use super::{OVERLAY_INTERFACE, WIREGUARD_INTERFACE, host_prefix_len};
 use crate::host::netlink::{HostAddress, Netlink, NetlinkError};
 
 /// The uplinks of the node, at least one.
@@ -432,7 +432,7 @@ fn with_external_traffic<'a>(
     let egress = egress_interfaces(links, routes);
 
     let is_external = |link: &&LinkMessage| {
-        if is_local(link) || name(link) == OVERLAY_INTERFACE {
+        if is_local(link) || [OVERLAY_INTERFACE, WIREGUARD_INTERFACE].contains(&name(link)) {
             return false;
         }
 

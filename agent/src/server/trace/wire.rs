@@ -193,7 +193,7 @@ fn way(way: &Way) -> api::Way {
         };
         Packet {
             source: text(source),
-            destination: text(destination),
+            destination: text(way.real_destination.map_or(destination, Address::from)),
             protocol: protocol.into(),
             port: port.into(),
             carrier: carrier.into(),
@@ -327,6 +327,7 @@ mod tests {
         for arrival in [Arrival::SameNode, Arrival::Underlay, tunnel] {
             let sent = Way {
                 packet: first,
+                real_destination: None,
                 receiver: None,
                 node: None,
                 steps: vec![],

@@ -27,11 +27,12 @@ pub(super) struct Inquirer {
     channel: InquiryChannel,
     view: NodeView,
     /// The pending queries about unresponsive backends that were sent in this outlier detection
-    /// interval, each with the node that was asked.
-    open: BTreeMap<Inquiry, NodeRef>,
+    /// interval. The key is the node that was asked and the query that it got, which has the
+    /// backend's real address. The value has the address by which this cluster knows the backend.
+    open: BTreeMap<(NodeRef, Inquiry), Inquiry>,
     /// The unanswered questions about backends from the previous outlier detection interval.
     /// Answers to them are still accepted.
-    previously_open: BTreeMap<Inquiry, NodeRef>,
+    previously_open: BTreeMap<(NodeRef, Inquiry), Inquiry>,
     /// How many queries about local backends were accepted from each node in the current outlier
     /// detection interval, for rate limiting.
     taken: BTreeMap<NodeRef, usize>,
@@ -57,9 +58,12 @@ impl Inquirer {
         let inquiries = outliers.inquiries(Instant::now());
         let local_inquiries = inquiries.iter().map(|inquiry| (*inquiry, None)).collect();
         for (inquiry, finding) in inquiries.iter().zip(self.check(local_inquiries).await) {
-            if let PolicyFinding::Elsewhere(node) = finding {
-                self.send(node.clone(), *inquiry, None);
-                self.open.insert(*inquiry, node);
+            if let PolicyFinding::Elsewhere { node, real_backend } = finding {
+                let mut sent = *inquiry;
+                sent.backend.set_ip(real_backend);
+
+                self.send(node.clone(), sent, None);
+                self.open.insert((node, sent), *inquiry);
             } else if let Some(answer) = answer(outliers, inquiry, &finding) {
                 outliers.apply_answer(Instant::now(), inquiry, &answer);
             }
@@ -93,11 +97,13 @@ impl Inquirer {
         let mut questions = Vec::new();
         for (node, InquiryMessage { inquiry, answer }) in messages {
             match answer {
-                Some(answer) if self.take_open(&inquiry, &node) => {
-                    outliers.apply_answer(Instant::now(), &inquiry, &answer);
+                Some(answer) => {
+                    if let Some(inquiry) = self.take_open(node, inquiry) {
+                        outliers.apply_answer(Instant::now(), &inquiry, &answer);
+                    }
                 }
                 None if self.take_from_budget(&node) => questions.push((inquiry, node)),
-                _ => {}
+                None => {}
             }
         }
 
@@ -113,13 +119,13 @@ impl Inquirer {
         }
     }
 
-    /// Marks a pending query about a backend as answered if it was sent to `node`, and returns
-    /// whether it was. This ensures that a node can only answer for its own backends.
-    fn take_open(&mut self, inquiry: &Inquiry, node: &NodeRef) -> bool {
-        [&mut self.open, &mut self.previously_open]
-            .into_iter()
-            .find(|open| open.get(inquiry) == Some(node))
-            .is_some_and(|open| open.remove(inquiry).is_some())
+    /// Marks a pending query about a backend as answered if it was `sent` to `node`, and returns
+    /// its local form. This ensures that a node can only answer for its own backends.
+    fn take_open(&mut self, node: NodeRef, sent: Inquiry) -> Option<Inquiry> {
+        let key = (node, sent);
+        self.open
+            .remove(&key)
+            .or_else(|| self.previously_open.remove(&key))
     }
 
     fn take_from_budget(&mut self, node: &NodeRef) -> bool {
@@ -160,7 +166,7 @@ fn answer(
     let is_denied = match finding {
         PolicyFinding::Denied => true,
         PolicyFinding::Allowed => false,
-        PolicyFinding::Elsewhere(_) | PolicyFinding::Unknown => return None,
+        PolicyFinding::Elsewhere { .. } | PolicyFinding::Unknown => return None,
     };
     Some(InquiryAnswer {
         is_denied,

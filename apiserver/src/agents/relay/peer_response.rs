@@ -124,11 +124,13 @@ fn texts(flow: &mut Flow) -> Vec<&mut String> {
     if let Some(Ip {
         source,
         destination,
+        real_source,
+        real_destination,
         ip_version: _,
         encrypted: _,
     }) = ip
     {
-        texts.extend([source, destination]);
+        texts.extend([source, destination, real_source, real_destination]);
     }
     if let Some(NetworkInterface { name, index: _ }) = interface {
         texts.push(name);

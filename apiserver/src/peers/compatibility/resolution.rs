@@ -4,7 +4,7 @@
 //! |---|---|
 //! | The peer's ID is taken. | This cluster gives the peer a free ID. |
 //! | A pod CIDR is in use. | This cluster sees the CIDR at an alias. |
-//! | A node IP is in use. | The pair uses tunnel addresses, and this cluster sees the node CIDR at an alias. |
+//! | A node IP is in use. | The pair uses tunnel addresses, and each cluster sees all the other's node CIDRs at aliases. |
 //!
 //! A cluster decides on IDs and aliases alone. Tunnel addresses need both clusters, so `clusterctl`
 //! asks both in a dry run, and then tells both. A connected peer keeps its ID and its aliases.
@@ -123,10 +123,6 @@ pub fn aliases_for_node_cidrs(
     let used = UsedRanges::new(local, peers, name);
 
     let aliased_pod_cidrs = pod_cidrs.iter().filter(|cidr| has_alias(translation, cidr));
-    let aliased_node_cidrs = node_cidrs
-        .iter()
-        .filter(|cidr| has_alias(translation, cidr) || used.find_any(cidr).is_some());
-
     let allocation = Allocation {
         peer: name,
         pool: &local.alias_pool,
@@ -134,7 +130,7 @@ pub fn aliases_for_node_cidrs(
         previous: translation,
         real_cidrs: [&pod_cidrs, node_cidrs].concat(),
     };
-    allocation.aliases_for(aliased_pod_cidrs.chain(aliased_node_cidrs).copied())
+    allocation.aliases_for(aliased_pod_cidrs.chain(node_cidrs).copied())
 }
 
 fn has_alias(translation: &Translation, real: &IpPrefix) -> bool {
@@ -281,6 +277,9 @@ impl Resolver<'_> {
                 used: self.used.find_assigned(cidr),
             });
         }
+        overlaps.retain(|overlap| overlap.used.is_some() || has_alias(previous, &overlap.cidr));
+
+        // A real node IP is then only a WireGuard endpoint, and never an address in the mesh.
         for cidr in self
             .terms
             .node_cidrs
@@ -293,7 +292,6 @@ impl Resolver<'_> {
                 used: self.used.find_any(cidr),
             });
         }
-        overlaps.retain(|overlap| overlap.used.is_some() || has_alias(previous, &overlap.cidr));
 
         let allocation = Allocation {
             peer: &self.peer.name,
@@ -352,6 +350,9 @@ impl Resolver<'_> {
             let subject = format!("{kind} {cidr} of {}", self.peer.name);
             let conflict = match used {
                 Some(used) => format!("{subject} overlaps {used}"),
+                None if *kind == RangeKind::NodeCidr => {
+                    format!("{subject} is translated because other node IPs overlap")
+                }
                 None => format!("{subject} was in use when it was connected"),
             };
             let alias = translation.prefix_to_local(*cidr);
@@ -430,7 +431,8 @@ pub enum Obstacle {
 struct Overlap<'a> {
     kind: RangeKind,
     cidr: IpPrefix,
-    /// What the CIDR overlaps. `None` if it only keeps an earlier alias.
+    /// What the CIDR overlaps. `None` if it keeps an earlier alias, or is a node CIDR that only
+    /// needs one because the pair uses tunnel addresses.
     used: Option<UsedRange<'a>>,
 }
 

@@ -170,8 +170,6 @@ fn is_ip(ctx: &TcContext) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
-    const FIRST_MULTICAST_OCTET: u8 = 224;
-
     let ctx = &TcContext::new(skb);
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
@@ -180,12 +178,12 @@ pub extern "C" fn sender_global(skb: *mut __sk_buff, flow: *const Flow) -> u64 {
 
     // The host firewall ignores forwarded packets. Recognize them with a route lookup, because only
     // the kernel knows all addresses that it accepts, such as broadcast and link-local addresses.
-    // Skip the lookup for 0.0.0.0/8 and 224.0.0.0/3, which match the default route but are never
-    // forwarded.
-    let is_never_forwarded = flow
-        .destination
-        .ipv4()
-        .is_some_and(|[first, ..]| first == 0 || first >= FIRST_MULTICAST_OCTET);
+    // Skip the lookup for 0.0.0.0/8, multicast and the broadcast address, which match the default
+    // route but are never forwarded. The rest of 240.0.0.0/4 holds the aliases of peers.
+    let is_never_forwarded = matches!(
+        flow.destination.ipv4(),
+        Some([0 | 224..=239, ..] | [255, 255, 255, 255])
+    );
     let receiver = identity_of(&black_box(flow.destination));
     if receiver != identity::HOST && !is_never_forwarded && is_forwarded(ctx, flow) {
         return 0;

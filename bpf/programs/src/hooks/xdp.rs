@@ -43,6 +43,7 @@ use crate::packet::frame::{LINK_LOCAL, Linear, read_xdp_packet};
 use crate::packet::routing::route_back;
 use crate::packet::tunnel::{node_underlay, tunnel_mtu};
 use crate::services::nat::{Client, find_external_backend, is_for_service, track_request};
+use crate::state::aliases::is_alias;
 use crate::state::edge::{is_prefiltered, tunnel_source};
 use crate::state::masquerade::{
     MasqueradeClient, Translation, masquerade_source, may_be_masquerade_reply,
@@ -216,8 +217,9 @@ pub extern "C" fn find_way(ctx: *mut xdp_md, passage: *mut Passage) -> u64 {
         tunnel.source = masquerade_client(ctx, backend_entry.node).address(flow.version);
     }
 
-    // XDP cannot encrypt, and can send only through the interface on which the packet arrived.
-    if encrypted(&route_destination).is_some() {
+    // XDP can neither encrypt nor translate aliases, and can send only through the interface on
+    // which the packet arrived.
+    if encrypted(&route_destination).is_some() || is_alias(&backend.address) {
         0
     } else {
         route_back(ctx, &tunnel.source, &route_destination, packet_len, macs)

@@ -121,13 +121,22 @@ pub fn rewrite_sender(
     address: &Address,
     port: [u8; 2],
 ) -> Result<(), Reason> {
-    if flow.is_error()
-        && flow.source != flow.origin
-        && rewrite_error_source_global(ctx.skb.skb, flow, address) != 0
-    {
-        return Err(Reason::WRITE_FAILED);
+    if flow.is_error() && flow.source != flow.origin {
+        rewrite_error_source(ctx, flow, address)?;
     }
     rewrite(ctx, flow, End::Source, address, port)
+}
+
+/// Replaces the outer source address of an ICMP error, but not the address in `flow`.
+///
+/// # Errors
+/// Returns the errors of [`rewrite`].
+#[inline(always)]
+pub fn rewrite_error_source(ctx: &TcContext, flow: &Flow, address: &Address) -> Result<(), Reason> {
+    match rewrite_error_source_global(ctx.skb.skb, flow, address) {
+        0 => Ok(()),
+        _ => Err(Reason::WRITE_FAILED),
+    }
 }
 
 /// Replaces the outer source address of an ICMP error. Returns 0 on success.

@@ -279,9 +279,18 @@ fn config_of(rules: &AdmissionRules) -> Vec<u8> {
 /// kinds of records that are copied there.
 pub fn mirrored_config(
     id: ClusterId,
-    encryption: Option<ClusterEncryption>,
+    mut encryption: Option<ClusterEncryption>,
     translation: Translation,
 ) -> ClusterConfig {
+    // The aliases of nodes are only reachable through the tunnel, like those of pods.
+    if let Some(encryption) = &mut encryption {
+        for alias in &translation.aliases {
+            if !encryption.pod_cidrs.contains(&alias.local()) {
+                encryption.pod_cidrs.push(alias.local());
+            }
+        }
+    }
+
     ClusterConfig {
         id,
         capabilities: Capabilities {

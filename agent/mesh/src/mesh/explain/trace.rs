@@ -95,6 +95,8 @@ pub struct Departure {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Way {
     pub packet: FirstPacket,
+    /// The destination with which the packet leaves this node, if its destination is an alias.
+    pub real_destination: Option<IpAddr>,
     pub receiver: Option<AddressName>,
     /// The node that hosts the receiver of the traced connection, if it is in the mesh.
     pub node: Option<NodeRef>,

@@ -166,8 +166,8 @@ impl Mesh {
         cluster_ips
     }
 
-    /// Collects the old and new map entries of the changed nodes: their entries in `NODES` and
-    /// `ENCRYPTED`, and the service entries that enable node ports at their addresses.
+    /// Collects the old and new map entries of the changed nodes: their entries in `NODES`,
+    /// `ENCRYPTED` and `ALIASED_NODES`, and the service entries that enable node ports at their addresses.
     ///
     /// Returns `None` if a full recomputation is needed, because the `NODES` map is full or the
     /// CIDRs that are blocked for unencrypted traffic may change.
@@ -194,6 +194,12 @@ impl Mesh {
         old_entries
             .encrypted
             .extend(self.encrypted_entries(old_nodes()));
+        old_entries
+            .aliased_nodes
+            .extend(self.aliased_node_entries(old_nodes()));
+        desired
+            .aliased_nodes
+            .extend(self.aliased_node_entries(new_nodes()));
         old_entries.nodes.extend(
             self.with_numbers(old_nodes())
                 .map(|(number, node)| (number, self.node_entry(node))),

@@ -71,6 +71,10 @@ impl Mesh {
     ) -> BTreeMap<Address, IpcacheEntry> {
         let mut ipcache = self.ipcache(topology);
         ipcache.add_nodes(&self.observed.node_addresses);
+        if let Some(address) = self.own_tunnel_address() {
+            ipcache.addresses.insert(address.into(), ipcache::HOST);
+        }
+
         let pods = endpoints
             .iter()
             .filter(|(address, _)| **address != Endpoint::HOST_KEY);

@@ -24,6 +24,7 @@ fn pod(cluster: &str, pod: &str, address: [u8; 4], port: u16) -> FlowEndpoint {
     };
     FlowEndpoint {
         address: address.into(),
+        real_address: None,
         port,
         identity: 65_800,
         name: Some(Arc::new(name)),
@@ -42,6 +43,7 @@ fn cart(port: u16) -> FlowEndpoint {
 fn world(address: [u8; 4], port: u16) -> FlowEndpoint {
     FlowEndpoint {
         address: address.into(),
+        real_address: None,
         port,
         identity: identity::WORLD,
         name: None,
@@ -55,6 +57,7 @@ fn service() -> FlowEndpoint {
     ));
     FlowEndpoint {
         address: [10, 96, 0, 20].into(),
+        real_address: None,
         port: 80,
         identity: 0,
         name: Some(name),

@@ -349,11 +349,11 @@ fn a_connected_peer_keeps_its_translation() {
 }
 
 #[test]
-fn a_new_node_cidr_gets_an_alias_if_it_is_in_use() {
+fn a_new_node_cidr_gets_an_alias_and_the_others_keep_theirs() {
     let mut case = Case::with(Case::twin);
     let before = case.connect().translation.aliases;
     let lyon = cluster("lyon");
-    let node_cidrs = ["172.30.1.0/24", "172.30.3.0/24", "172.30.9.0/24"];
+    let node_cidrs = ["172.30.1.0/24", "172.30.9.0/24"];
     let node_cidrs = node_cidrs.map(|cidr| cidr.parse().unwrap());
 
     let mut after = aliases_for_node_cidrs(

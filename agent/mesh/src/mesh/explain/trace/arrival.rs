@@ -9,8 +9,27 @@ use super::{Arrival, FirstPacket, LiveMaps, Named, Step, StepKind};
 use crate::{Mesh, Request};
 
 impl Mesh {
+    /// Returns a packet from another node as the BPF programs see it, that is, with the alias of its
+    /// source if it has one.
+    pub fn received_packet(&self, sent: FirstPacket, arrival: Arrival) -> FirstPacket {
+        let Arrival::Tunnel { source, .. } = arrival else {
+            return sent;
+        };
+        let topology = self.current_topology();
+        let Some(node) = topology.node_with(source.into()) else {
+            return sent;
+        };
+
+        let translation = topology.translation(&node.name.cluster);
+        FirstPacket {
+            source: translation.to_local(sent.source.into()).into(),
+            ..sent
+        }
+    }
+
     /// Traces a connection on the receiver's node: verifies that the source is not spoofed, and then
-    /// checks the receiver's ingress policies and its mTLS and L7 rules.
+    /// checks the receiver's ingress policies and its mTLS and L7 rules. `packet` is the result of
+    /// [`Mesh::received_packet`].
     pub fn arrive(
         &self,
         maps: &impl LiveMaps,
@@ -36,9 +55,15 @@ impl Mesh {
             }
         };
         if arrival != Arrival::SameNode {
+            let source = IpAddr::from(source);
+            let alias = self
+                .real_address(source)
+                .map(|real| format!("; this cluster sees its address {real} as {source}"))
+                .unwrap_or_default();
+
             steps.push(Step::passed(
                 StepKind::Arrival,
-                format!("the sender {client} is genuine: it has the identity {sender}"),
+                format!("the sender {client} is genuine: it has the identity {sender}{alias}"),
             ));
         }
 

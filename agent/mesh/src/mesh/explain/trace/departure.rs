@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use landbridge_bpf_maps::{Address, Direction, Endpoint, Reason, identity};
-use landbridge_kvstore_schema::NamespacedName;
+use landbridge_kvstore_schema::{NamespacedName, is_tunnel_address};
 
 use super::destination::Targets;
 use super::first_packet::{Route, identity_of};
@@ -109,6 +109,7 @@ impl Mesh {
                 protocol,
                 port,
             },
+            real_destination: self.real_address(address),
             receiver: self.address_names(&[address].into()).into_values().next(),
             node: self.node_of_address(address),
             steps: Vec::new(),
@@ -204,10 +205,17 @@ impl Mesh {
         way.arrival = match route {
             Route::SameNode => Some(Arrival::SameNode),
             Route::Direct => Some(Arrival::Underlay),
-            Route::Tunnel(_) => self.this_node().map(|node| Arrival::Tunnel {
-                source: Address::from(node.underlay),
-                identity: sender_identity,
-            }),
+            Route::Tunnel(underlay) => {
+                let source = if is_tunnel_address(underlay.into()) {
+                    self.own_tunnel_address()
+                } else {
+                    self.this_node().map(|node| node.underlay)
+                };
+                source.map(|source| Arrival::Tunnel {
+                    source: source.into(),
+                    identity: sender_identity,
+                })
+            }
             Route::Outside if matches!(way.receiver, Some(AddressName::Node(_))) => {
                 // In tunnel mode, packets to another node's IP are masqueraded, so the receiver sees
                 // this node's IP as the source.
@@ -379,10 +387,15 @@ impl Mesh {
             None => "encrypted with WireGuard".to_owned(),
         };
 
+        let alias = way
+            .real_destination
+            .map(|real| format!("; {address} is this cluster's alias for {real}"))
+            .unwrap_or_default();
+
         match route {
             Route::SameNode => format!("{receiver} is on the same node"),
             Route::Tunnel(underlay) => format!(
-                "tunnel to {node} at {} for {receiver}, {encryption}{limit}",
+                "tunnel to {node} at {} for {receiver}, {encryption}{limit}{alias}",
                 IpAddr::from(underlay)
             ),
             Route::Direct => {

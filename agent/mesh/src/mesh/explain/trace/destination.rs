@@ -67,7 +67,7 @@ impl Mesh {
                     .as_ref()
                     .and_then(|topology| topology.node(node))
                 {
-                    Some(mesh_node) => self.at_address(maps, question, mesh_node.underlay, None),
+                    Some(mesh_node) => self.at_address(maps, question, mesh_node.node_ip, None),
                     None if node.cluster != *local
                         && !self.records.peers.contains_key(&node.cluster) =>
                     {

@@ -17,7 +17,11 @@ pub enum PolicyFinding {
     Denied,
     Allowed,
     /// The backend runs on the given remote node, so only that node can check its policies.
-    Elsewhere(NodeRef),
+    Elsewhere {
+        node: NodeRef,
+        /// The backend's address as that node knows it, which differs if we know it by an alias.
+        real_backend: IpAddr,
+    },
     /// This node cannot say whether a policy blocks the client, because the backend is outside the
     /// mesh or the requesting node is not allowed to ask about this client.
     Unknown,
@@ -62,6 +66,8 @@ impl Mesh {
 
         match (inquiry.client, asker) {
             (InquiryClient::Direct(client), Some(asker)) => {
+                let client = topology.translation(&asker.cluster).to_local(client);
+
                 // Refuse to answer if the client is not in the requesting node's cluster. A cluster
                 // may learn only as much about this node's policies as its own pods could find out
                 // by connecting.
@@ -130,7 +136,11 @@ impl Mesh {
         } else {
             return match topology.node_with(inquiry.backend.ip()) {
                 Some(node) if !self.local.is_this_node(&node.name) => {
-                    PolicyFinding::Elsewhere(node.name.clone())
+                    let translation = topology.translation(&node.name.cluster);
+                    PolicyFinding::Elsewhere {
+                        node: node.name.clone(),
+                        real_backend: translation.to_real(inquiry.backend.ip()),
+                    }
                 }
                 _ => PolicyFinding::Unknown,
             };
