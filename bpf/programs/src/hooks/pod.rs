@@ -307,7 +307,7 @@ fn egress(ctx: &TcContext, is_translated: bool) -> Outcome {
     let (forward_to, trace_point) = if has_tunnel(node) {
         underlay = node_underlay(node).or_drop(OUT)?;
         mtu = tunnel_mtu(node, &flow);
-        if !is_translated && mtu != 0 && is_too_big(ctx, &flow, mtu) {
+        if !is_translated && mtu != 0 && is_too_big(ctx, &flow, mtu, node) {
             let error = IcmpError::PacketTooBig(mtu as u16);
             let origin_interface = if status.contains(ConntrackStatus::PROXIED) {
                 proxy_interface()

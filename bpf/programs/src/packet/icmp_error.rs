@@ -24,11 +24,11 @@ const DONT_FRAGMENT: u8 = 0x40;
 const GSO_BY_FRAGS: u32 = 0xffff;
 const UDP_LEN: u32 = 8;
 
-/// Whether a packet is larger than `mtu` and may not be fragmented. For a GSO packet, the size of its
-/// segments counts.
+/// Whether a packet is larger than `mtu` and cannot be fragmented on its way through the tunnel to
+/// `node`. For a GSO packet, the size of its segments counts.
 #[inline(always)]
-pub fn is_too_big(ctx: &TcContext, flow: &Flow, mtu: u32) -> bool {
-    ctx.len() > mtu + ETHERNET_LEN as u32 && is_too_big_global(ctx.skb.skb, flow, mtu) != 0
+pub fn is_too_big(ctx: &TcContext, flow: &Flow, mtu: u32, node: NodeNumber) -> bool {
+    ctx.len() > mtu + ETHERNET_LEN as u32 && is_too_big_global(ctx.skb.skb, flow, mtu, node.0) != 0
 }
 
 /// Returns the error for a packet that is too big for the tunnel to a node.
@@ -43,14 +43,20 @@ pub fn tunnel_mtu_error(
 ) -> Result<Option<IcmpError>, Reason> {
     node_underlay(node)?;
     let mtu = tunnel_mtu(node, flow);
-    Ok((mtu != 0 && is_too_big(ctx, flow, mtu)).then_some(IcmpError::PacketTooBig(mtu as u16)))
+    Ok((mtu != 0 && is_too_big(ctx, flow, mtu, node))
+        .then_some(IcmpError::PacketTooBig(mtu as u16)))
 }
 
 /// Returns 1 if a packet that is longer than `mtu` can be neither segmented nor fragmented to fit.
 /// [`is_too_big`] has already compared the total length.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn is_too_big_global(skb: *mut __sk_buff, flow: *const Flow, mtu: u32) -> u64 {
+pub extern "C" fn is_too_big_global(
+    skb: *mut __sk_buff,
+    flow: *const Flow,
+    mtu: u32,
+    node: u32,
+) -> u64 {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     let Some(flow) = (unsafe { flow.as_ref() }) else {
         return 0;
@@ -81,8 +87,10 @@ pub extern "C" fn is_too_big_global(skb: *mut __sk_buff, flow: *const Flow, mtu:
         }
     }
 
-    // Routers never fragment IPv6, and fragment IPv4 only if the sender allows it.
-    if flow.version != 4 {
+    // Routers never fragment IPv6, and fragment IPv4 only if the sender allows it. It is the tunnel
+    // packet that gets fragmented, which the kernel does not do for a tunnel over IPv6.
+    let is_ipv4_tunnel = node_underlay(NodeNumber(node)).is_ok_and(Address::is_ipv4);
+    if flow.version != 4 || !is_ipv4_tunnel {
         return 1;
     }
     match ctx.load::<u8>(DONT_FRAGMENT_OFFSET) {

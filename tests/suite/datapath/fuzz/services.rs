@@ -353,7 +353,8 @@ impl Model {
             self.config.overlay_mtu,
             flow.version,
         );
-        let is_whole = flow.version != 4 || out.frame[20] & 0x40 != 0;
+        let is_ipv4_tunnel = self.tables.nodes[&node].underlay.is_ipv4();
+        let is_whole = flow.version != 4 || !is_ipv4_tunnel || out.frame[20] & 0x40 != 0;
         let is_large = is_whole && out.frame.len() > 14 + mtu as usize;
         Ok(is_large
             .then(|| IcmpError::PacketTooBig(u16::try_from(mtu).expect("an MTU has 16 bits"))))
