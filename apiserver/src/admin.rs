@@ -80,6 +80,7 @@ use crate::backup::BackupState;
 use crate::cluster::{ClusterSettings, ObjectSource};
 use crate::peers::PeerStates;
 use crate::peers::shared_keys::SharedKeys;
+use crate::peers::tunnel::Tunnels;
 use crate::store::{LocalRecords, StoreMembers, StoreSpace};
 
 /// How long running calls may take to finish when the apiserver stops.
@@ -104,6 +105,7 @@ pub struct AdminContext {
     pub records: LocalRecords,
     pub objects: LatestObjects,
     pub keys: SharedKeys,
+    pub tunnels: Tunnels,
     pub agents: AgentConnections,
     pub peer_states: PeerStates,
     /// Whether this replica is the publisher, which is the elected leader of the apiserver replicas.

@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hyper_util::rt::TokioIo;
-use landbridge_pki::Credentials;
+use landbridge_pki::private_files::read_text;
+use landbridge_pki::{CertificateFiles, Credentials};
 use rustls::client::WantsClientCert;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -96,6 +97,15 @@ pub(crate) async fn connect(
         }
     }
     Err(last_error)
+}
+
+/// Reads the current content of certificate files.
+pub(crate) fn read_credentials(files: &CertificateFiles) -> io::Result<Credentials> {
+    Ok(Credentials {
+        ca: read_text(&files.ca).map_err(io::Error::other)?,
+        certificate: read_text(&files.certificate).map_err(io::Error::other)?,
+        key: read_text(&files.key).map_err(io::Error::other)?,
+    })
 }
 
 /// Creates the configuration of a client that trusts only the CAs in `credentials`.

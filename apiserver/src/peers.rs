@@ -9,6 +9,8 @@
 //! - A peer's record lists its store endpoints. The client key for that store is on the disk of
 //!   each replica (`key_files`).
 //! - The records of an unreachable peer stay. They are purged only after the peer's own record was deleted.
+//! - If this cluster cannot connect to a peer's store, it uses a connection that the peer opens
+//!   ([`tunnel`]).
 //! - Only the replica that holds the publisher lock writes to the store.
 //! - Each watcher reports the node IPs of its peer. `node_owners` decides which peer owns each IP.
 
@@ -25,6 +27,7 @@ pub mod shared_keys;
 mod shared_records;
 mod staleness;
 mod startup;
+pub mod tunnel;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -53,6 +56,7 @@ use self::renewal::Renewal;
 use self::shared_keys::SharedKeys;
 use self::shared_records::RecordCopier;
 use self::staleness::Staleness;
+use self::tunnel::{Fallback, Offering, Tunnels};
 use crate::store::{LocalRecords, Records, client_files, wait_for_records};
 use landbridge_kvstore_peers::addresses::AddressesByCluster;
 use landbridge_kvstore_peers::admission::AdmissionRules;
@@ -85,6 +89,7 @@ pub struct PeersContext {
     pub records: LocalRecords,
     /// Client keys for the stores of peers.
     pub keys: SharedKeys,
+    pub tunnels: Tunnels,
     /// Whether agents get the TLS client keys for the stores of peer clusters, so that they can
     /// read those stores directly.
     pub has_direct_peers: bool,
@@ -483,9 +488,19 @@ impl PeerWatchers {
                 let last_response = self.last_response_tracker(name, &state_sender);
                 let staleness = self.staleness_tracker(name, &state_sender);
 
+                let offering = self.offering(name, peer, &state);
+                let fallback = Fallback {
+                    tunnels: self.context.tunnels.clone(),
+                    peer: name.clone(),
+                    peer_store: client.clone(),
+                    endpoints: peer.endpoints.clone(),
+                    tls: tls.clone(),
+                    state: state_sender.clone(),
+                };
+
                 let watcher = PeerWatcher {
                     name: name.clone(),
-                    peer_store: client,
+                    peer_store: client.clone(),
                     destination: self.context.local_store.clone(),
                     rules: rules_receiver,
                     may_write: self.may_write.subscribe(),
@@ -497,6 +512,7 @@ impl PeerWatchers {
                     peer: name.clone(),
                     cluster: renewal.cluster.clone(),
                     local_store: self.context.local_store.clone(),
+                    peer_store: client,
                     peers: self.context.records.peers.clone(),
                     shared,
                     state: state.clone(),
@@ -516,7 +532,9 @@ impl PeerWatchers {
                         shared_watcher.run(),
                         copier.run(),
                         renewal.run(),
-                        endpoints.run()
+                        endpoints.run(),
+                        offering.run(),
+                        fallback.run()
                     );
                 })
             }
@@ -538,6 +556,21 @@ impl PeerWatchers {
             state,
             claimed_nodes,
             task,
+        }
+    }
+
+    fn offering(
+        &self,
+        name: &ClusterName,
+        peer: &Peer,
+        state: &watch::Receiver<PeerState>,
+    ) -> Offering {
+        Offering {
+            tunnels: self.context.tunnels.clone(),
+            peer: name.clone(),
+            endpoints: peer.endpoints.clone(),
+            certificate: self.context.keys.files.of(name),
+            state: state.clone(),
         }
     }
 

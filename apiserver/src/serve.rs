@@ -122,7 +122,13 @@ impl Apiserver {
         certificates::start(&cluster, &config.issuer, role, &mut record_tasks);
 
         let mut peer_tasks = Tasks::new();
-        let peers = peers::start(&cluster, &config.peers, role, &mut peer_tasks)?;
+        let peers = peers::start(
+            &cluster,
+            &config.peers,
+            config.admin.hubble_relay_listen,
+            role,
+            &mut peer_tasks,
+        )?;
         let peer_reports =
             backup_copies.report_peers(peers.states.clone(), role.is_publisher.clone());
         peer_tasks.spawn_cancellable("status of MeshPeers", peer_reports);

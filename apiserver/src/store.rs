@@ -43,8 +43,8 @@ use landbridge_kvstore_schema::{
 };
 use landbridge_kvstore_server::engine::{ClusterState, Engine, EngineOptions, has_running_cluster};
 use landbridge_kvstore_server::{
-    Access, AccessRules, EtcdOptions, ListenUrl, Proxy, ProxyOptions, Server, ServerOptions,
-    ServiceSettings, TlsFiles, WatchingUsers,
+    Access, AccessRules, EtcdOptions, Handover, ListenUrl, Proxy, ProxyOptions, Server,
+    ServerOptions, ServiceSettings, TlsFiles, WatchingUsers,
 };
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -118,6 +118,7 @@ pub struct LocalStore {
     client: KvClient,
     space: watch::Receiver<StoreSpace>,
     watching_users: WatchingUsers,
+    handover: Handover,
     may_be_old: bool,
     tasks: Tasks,
 }
@@ -162,6 +163,7 @@ impl LocalStore {
         let proxy = proxy.with_context(|| format!("cannot start the etcd proxy at {listen}"))?;
         let address = proxy.local_addr();
         let watching_users = proxy.watching_users().clone();
+        let handover = proxy.handover().clone();
 
         let client = admin_client(address, options.admin_certificate)?;
         external::wait_until_etcd_responds(proxy.health()).await;
@@ -182,6 +184,7 @@ impl LocalStore {
         Ok(Self {
             server: None,
             watching_users,
+            handover,
             members,
             address,
             access,
@@ -269,6 +272,7 @@ impl LocalStore {
         let members = StoreMembers::of(server.engine().clone());
         Ok(Self {
             watching_users: server.watch_counters().users().clone(),
+            handover: server.handover().clone(),
             server: Some(server),
             members,
             address,
@@ -292,6 +296,11 @@ impl LocalStore {
     /// Returns the users that watch the store through this replica.
     pub fn watching_users(&self) -> WatchingUsers {
         self.watching_users.clone()
+    }
+
+    /// The connections at the store's port that are for [tunnels](crate::peers::tunnel).
+    pub const fn handover(&self) -> &Handover {
+        &self.handover
     }
 
     pub fn members(&self) -> StoreMembers {
@@ -437,7 +446,7 @@ pub fn client_files(
 }
 
 /// Returns the address to connect to if a server listens at `listen`.
-fn loopback_if_unspecified(mut listen: SocketAddr) -> SocketAddr {
+pub(crate) fn loopback_if_unspecified(mut listen: SocketAddr) -> SocketAddr {
     match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => listen.set_ip(Ipv4Addr::LOCALHOST.into()),
         IpAddr::V6(ip) if ip.is_unspecified() => listen.set_ip(Ipv6Addr::LOCALHOST.into()),

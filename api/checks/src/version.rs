@@ -44,6 +44,11 @@ impl Version {
         (self.major, self.minor) >= (0, 2)
     }
 
+    /// Whether this version accepts the connections through which peers offer their stores.
+    pub fn accepts_tunnels(self) -> bool {
+        (self.major, self.minor) >= (0, 2)
+    }
+
     /// Parses `text`, and returns the version if it is not compatible with this one.
     pub fn find_skew(self, text: &str) -> Option<Self> {
         Self::parse(text).filter(|other| !self.is_compatible_with(*other))

@@ -100,6 +100,7 @@ impl AdminContext {
             records: cluster.records.clone(),
             objects: cluster.objects.clone(),
             keys: peers.keys,
+            tunnels: peers.tunnels,
             agents,
             peer_states: peers.states,
             is_publisher: publishing.role.is_publisher,
@@ -132,6 +133,7 @@ pub(crate) async fn start(
         context.agents.clone(),
         context.records.clone(),
         context.keys.files.clone(),
+        context.tunnels.clone(),
     );
     if let Some(address) = args.hubble_relay_listen {
         let hosts = context.config.store.hosts();

@@ -48,6 +48,7 @@ use self::peers::PeerRelays;
 use self::servers::Servers;
 use crate::agents::AgentConnections;
 use crate::peers::key_files::KeyFiles;
+use crate::peers::tunnel::Tunnels;
 use crate::store::LocalRecords;
 
 /// The service name that Hubble clients use in gRPC health checks.
@@ -80,8 +81,9 @@ impl Relay {
         agents: AgentConnections,
         records: LocalRecords,
         keys: KeyFiles,
+        tunnels: Tunnels,
     ) -> Self {
-        let peers = PeerRelays::new(records.peers.clone(), keys);
+        let peers = PeerRelays::new(records.peers.clone(), keys, tunnels);
         let servers = Servers {
             cluster: cluster.clone(),
             agents,

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::slice;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use futures_util::StreamExt as _;
@@ -42,6 +43,8 @@ pub(super) struct EndpointUpdater {
     /// The name of the local cluster.
     pub cluster: ClusterName,
     pub local_store: KvClient,
+    /// The client that reads the peer's store, directly or through a tunnel.
+    pub peer_store: KvClient,
     pub peers: RecordView<ClusterName, Peer>,
     pub shared: SharedView,
     pub state: watch::Receiver<PeerState>,
@@ -104,7 +107,9 @@ impl EndpointUpdater {
 
         // If the local store was rebuilt during the outage, these are the nodes that the peer had
         // when it was connected.
-        let nodes = self.rules.borrow().node_owners.of(&self.peer).collect();
+        let owners = Arc::clone(&self.rules.borrow().node_owners);
+        let to_real = |node_ip| known_peer.translation.to_real(node_ip);
+        let nodes = owners.of(&self.peer).map(to_real).collect();
         let node_cidrs = known_peer.node_cidrs.as_deref().unwrap_or_default();
         let candidates = urls_on_other_nodes(&known_peer.endpoints, node_cidrs, &nodes);
 
@@ -174,7 +179,8 @@ impl EndpointUpdater {
         let mut peer = known_peer.clone();
 
         if !ca_certificates.is_empty() {
-            self.update_cas(&ca_certificates, &peer.endpoints).await?;
+            self.update_cas(&ca_certificates, &self.peer_store.endpoints())
+                .await?;
         }
         // Update the CA in the peer cluster's record only once the peer has a single CA. While it
         // is replacing its CA, it has two, and connections may still rely on the old one.

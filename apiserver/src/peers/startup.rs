@@ -1,15 +1,19 @@
 //! Defines the command-line flags for connected clusters, and starts the tasks that watch them.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use landbridge_daemon::Tasks;
 use tokio::sync::watch;
 
 use super::key_files::KeyFiles;
 use super::shared_keys::SharedKeys;
+use super::tunnel::{TunnelSettings, Tunnels};
 use super::{PeerStates, PeersContext};
 use crate::cluster::{ClusterContext, PublisherRole};
+use crate::store::loopback_if_unspecified;
 
 /// The flags for connected clusters.
 #[derive(Clone, Debug, clap::Args)]
@@ -26,12 +30,15 @@ pub struct PeerArgs {
 pub(crate) struct RunningPeers {
     pub(crate) keys: SharedKeys,
     pub(crate) states: PeerStates,
+    pub(crate) tunnels: Tunnels,
 }
 
-/// Starts copying the records of all peers to the local store.
+/// Starts copying the records of all peers to the local store. `flow_relay` is the listen address of
+/// this replica's flow relay, if it has one.
 pub(crate) fn start(
     cluster: &ClusterContext<'_>,
     args: &PeerArgs,
+    flow_relay: Option<SocketAddr>,
     role: &PublisherRole,
     tasks: &mut Tasks,
 ) -> anyhow::Result<RunningPeers> {
@@ -40,7 +47,21 @@ pub(crate) fn start(
         store: cluster.store.client().clone(),
         pki: Arc::clone(&cluster.pki),
     };
+
+    let tunnels = Tunnels::new(TunnelSettings {
+        cluster: cluster.settings.cluster().clone(),
+        store: loopback_if_unspecified(cluster.store.local_addr()),
+        flow_relay: flow_relay.map(loopback_if_unspecified),
+        members: cluster.store.members(),
+        own_urls: cluster.settings.store.advertise.clone(),
+        admin_certificate: cluster.pki.admin(SystemTime::now())?,
+    });
+    let connections = cluster.store.handover().receive();
+    let rules = cluster.store.access().subscribe();
+    tasks.spawn_cancellable("tunnels", tunnels.clone().accept(connections, rules));
+
     let context = PeersContext {
+        tunnels: tunnels.clone(),
         local_store: role.store.clone(),
         origin: cluster.settings.origin.clone(),
         cidrs: cluster.settings.cidrs.clone(),
@@ -63,5 +84,9 @@ pub(crate) fn start(
     tasks.spawn_cancellable("epochs", super::epochs::run(context.clone()));
     tasks.spawn_cancellable("peer watchers", super::run(context, states_sender));
 
-    Ok(RunningPeers { keys, states })
+    Ok(RunningPeers {
+        keys,
+        states,
+        tunnels,
+    })
 }

@@ -778,6 +778,9 @@ fn revision_note(revision: i64) -> String {
 
 /// Prints the measurements that show that the connection works.
 fn print_proof(proof: &verify::Proof, progress: Progress) -> anyhow::Result<()> {
+    for tunnel in &proof.tunnels {
+        progress.success(format_args!("{tunnel}"))?;
+    }
     progress.success(format_args!(
         "all nodes have the records of the other cluster: {}",
         proof.records

@@ -46,6 +46,7 @@ pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
             "REFUSED RECORDS",
             "NODE CIDRS",
             "ALIASES",
+            "STORE CONNECTION",
         ],
     );
     for cluster in &answers.clusters {
@@ -128,6 +129,12 @@ fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
             escaped(&peer.node_cidrs.join(","))
         },
         aliases_cell(peer),
+        if peer.is_tunneled {
+            "opened by the peer"
+        } else {
+            "direct"
+        }
+        .to_owned(),
     ]
 }
 

@@ -37,6 +37,9 @@ pub struct PeerState {
     /// Whether the peer's store exceeds the limit on keys below `landbridge/shared/`. If so, this
     /// cluster cannot follow the peer's drains, addresses and certificates.
     pub shares_too_much: bool,
+    /// Whether the peer's store is read through a connection that the peer has opened, because
+    /// direct connections to it fail.
+    pub is_tunneled: bool,
 }
 
 /// How far the copying of a peer cluster's records has progressed.
@@ -79,6 +82,7 @@ impl PeerState {
             refused_drains: None,
             clients: None,
             shares_too_much: false,
+            is_tunneled: false,
         }
     }
 

@@ -73,12 +73,13 @@ pub(crate) enum AcceptedStream {
 }
 
 /// Accepts connections until `stop` is canceled. After its handshake, each connection goes through
-/// `admit` and is sent to `ready`. A connection that `admit` rejects is closed.
+/// `admit` and is sent to `ready`. A connection that `admit` rejects is closed. `admit` returns
+/// `None` if it has passed the connection on by itself.
 pub(crate) async fn accept_loop<C: Send + 'static>(
     listener: Listener,
     protocol: Protocol,
     options: AcceptOptions,
-    admit: impl Fn(AcceptedStream) -> io::Result<C> + Clone + Send + 'static,
+    admit: impl Fn(AcceptedStream) -> io::Result<Option<C>> + Clone + Send + 'static,
     ready: mpsc::Sender<io::Result<C>>,
     stop: CancellationToken,
 ) {
@@ -136,7 +137,8 @@ pub(crate) async fn accept_loop<C: Send + 'static>(
             let outcome = outcome.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
             match outcome.and_then(admit) {
                 // A send error is ignored, because it only means that the server is stopping.
-                Ok(connection) => drop(ready.send(Ok(connection)).await),
+                Ok(Some(connection)) => drop(ready.send(Ok(connection)).await),
+                Ok(None) => {}
                 Err(error) => rejections.report(endpoint, address, &error),
             }
             drop((permit, address_permit));

@@ -135,7 +135,7 @@ impl AccessRules {
         Ok(Permissions::from_rules(read, write))
     }
 
-    fn is_revoked(&self, user: &str, key: &KeyFingerprint) -> bool {
+    pub(crate) fn is_revoked(&self, user: &str, key: &KeyFingerprint) -> bool {
         let Self::ByUser(grants) = self else {
             return false;
         };

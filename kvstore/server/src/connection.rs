@@ -69,6 +69,18 @@ impl Connection {
         matches!(self.stream, AcceptedStream::Tls { .. })
     }
 
+    pub(crate) const fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
+
+    /// Returns the application protocol that was selected in the TLS handshake, if any.
+    pub(crate) fn protocol(&self) -> Option<&[u8]> {
+        match &self.stream {
+            AcceptedStream::Plain(_) => None,
+            AcceptedStream::Tls { stream, .. } => stream.get_ref().1.alpn_protocol(),
+        }
+    }
+
     fn check_open(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         if self.closed.as_mut().poll(context).is_ready() {
             return Err(io::Error::new(

@@ -29,6 +29,7 @@ use crate::connection::{Connection, User};
 use crate::engine::{Engine, EngineOptions, OpenError, ShutdownError};
 use crate::fair_semaphore::FairSemaphore;
 use crate::grpc::{Service, ServiceSettings, WatchCounters};
+use crate::handover::Handover;
 use crate::http::{Router, WebPages, serve};
 use crate::leader::watch_leader;
 use crate::listen::{ListenAddress, ListenUrl};
@@ -87,6 +88,7 @@ pub struct Server {
     listen_urls: Vec<ListenUrl>,
     metrics_urls: Vec<ListenUrl>,
     watch_counters: Arc<WatchCounters>,
+    handover: Handover,
     tasks: JoinSet<()>,
     stop: DropGuard,
     close: DropGuard,
@@ -160,7 +162,9 @@ impl Server {
         );
 
         let mut tasks = JoinSet::new();
+        let handover = Handover::default();
         let acceptor = Acceptor {
+            handover: &handover,
             permits: FairSemaphore::new(settings.max_connections),
             stop: &stop,
             close: &close,
@@ -199,6 +203,7 @@ impl Server {
             listen_urls: clients.urls,
             metrics_urls: metrics.urls,
             watch_counters,
+            handover,
             tasks,
             stop: stop.drop_guard(),
             close: close.drop_guard(),
@@ -225,6 +230,10 @@ impl Server {
 
     pub fn watch_counters(&self) -> &WatchCounters {
         &self.watch_counters
+    }
+
+    pub const fn handover(&self) -> &Handover {
+        &self.handover
     }
 
     pub fn engine(&self) -> &Engine {
@@ -273,6 +282,7 @@ impl Server {
 /// Starts accept loops that share one connection limit.
 struct Acceptor<'a> {
     permits: FairSemaphore<User>,
+    handover: &'a Handover,
     /// A token that stops the accept loops when it is cancelled.
     stop: &'a CancellationToken,
     /// A token that closes the accepted connections when it is cancelled.
@@ -305,7 +315,11 @@ impl Acceptor<'_> {
 
             let permits = self.permits.clone();
             let close = self.close.clone();
-            let admit = move |stream| Connection::admit(stream, &permits, close.clone());
+            let handover = self.handover.clone();
+            let admit = move |stream| {
+                let connection = Connection::admit(stream, &permits, close.clone())?;
+                Ok(handover.filter(connection))
+            };
             tasks.spawn(accept_loop(
                 socket.listener,
                 socket.protocol,

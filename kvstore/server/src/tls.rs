@@ -31,6 +31,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use self::names::NameVerifier;
 use self::self_signed::SelfSignedVerifier;
 use crate::access::KeyFingerprint;
+use crate::handover::TUNNEL_PROTOCOL;
 use crate::tls_settings::{AllowedNames, ClientCertificates, ServerTls};
 
 /// Why the certificate files cannot be used.
@@ -237,7 +238,11 @@ impl TlsSource {
             .with_single_cert(chain, private_key)
             .map_err(key_pair_error)?;
 
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        config.alpn_protocols = vec![
+            b"h2".to_vec(),
+            b"http/1.1".to_vec(),
+            TUNNEL_PROTOCOL.to_vec(),
+        ];
 
         // Disable TLS session resumption. A resumed session presents no client certificate, and
         // could outlive the certificate that it began with.

@@ -1,25 +1,25 @@
 //! Connections to the flow relays of connected clusters.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use landbridge_flows::FlowServer;
 use landbridge_kvstore_schema::{ClusterName, Peer};
 use landbridge_objects::addresses::{url_host, url_port};
-use landbridge_pki::private_files::read_text;
-use landbridge_pki::{Credentials, store_name};
+use landbridge_pki::store_name;
 use tonic::transport::Channel;
 
 use super::peer_response;
 use crate::mutual_tls;
 use crate::peers::key_files::KeyFiles;
+use crate::peers::tunnel::Tunnels;
 use crate::store::RecordView;
 
 pub(super) struct PeerRelays {
     peers: RecordView<ClusterName, Peer>,
     /// The client certificates for the peers' stores, which their relays also accept.
     keys: KeyFiles,
+    tunnels: Tunnels,
     channels: Mutex<BTreeMap<ClusterName, RelayChannel>>,
 }
 
@@ -30,10 +30,15 @@ struct RelayChannel {
 }
 
 impl PeerRelays {
-    pub(super) fn new(peers: RecordView<ClusterName, Peer>, keys: KeyFiles) -> Self {
+    pub(super) fn new(
+        peers: RecordView<ClusterName, Peer>,
+        keys: KeyFiles,
+        tunnels: Tunnels,
+    ) -> Self {
         Self {
             peers,
             keys,
+            tunnels,
             channels: Mutex::default(),
         }
     }
@@ -79,26 +84,22 @@ impl PeerRelays {
     fn open(&self, peer: &ClusterName, urls: &[String]) -> Channel {
         let address = |url: &String| Some((url_host(url)?.to_owned(), url_port(url)?));
         let addresses: Vec<_> = urls.iter().filter_map(address).collect();
-        let keys = self.keys.clone();
+        let files = self.keys.of(peer);
+        let tunnels = self.tunnels.clone();
         let peer = peer.clone();
 
         mutual_tls::channel(move || {
-            let addresses = addresses.clone();
-            let keys = keys.clone();
-            let peer = peer.clone();
+            let addresses = match tunnels.flow_relay_of(&peer) {
+                Some(port) => vec![(port.ip().to_string(), port.port())],
+                None => addresses.clone(),
+            };
+            let credentials = mutual_tls::read_credentials(&files);
+            let name = store_name(&peer);
+
             async move {
-                let config = mutual_tls::client_config(&credentials(&keys, &peer)?)?;
-                mutual_tls::connect(&addresses, &store_name(&peer), Arc::new(config)).await
+                let config = mutual_tls::client_config(&credentials?)?;
+                mutual_tls::connect(&addresses, &name, Arc::new(config)).await
             }
         })
     }
-}
-
-fn credentials(keys: &KeyFiles, peer: &ClusterName) -> io::Result<Credentials> {
-    let files = keys.of(peer);
-    Ok(Credentials {
-        ca: read_text(&files.ca).map_err(io::Error::other)?,
-        certificate: read_text(&files.certificate).map_err(io::Error::other)?,
-        key: read_text(&files.key).map_err(io::Error::other)?,
-    })
 }

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use landbridge_api::admin::SignCertificateRequest;
 use landbridge_apiserver::peers::key_files::KeyFiles;
 use landbridge_apiserver::peers::shared_keys::SharedKeys;
+use landbridge_apiserver::peers::tunnel::{TunnelSettings, Tunnels};
 use landbridge_apiserver::peers::{PeersContext, run};
 use landbridge_apiserver::store::users::Admission;
 use landbridge_apiserver::store::{LocalRecords, LocalStore, StoreOptions};
@@ -109,7 +110,16 @@ async fn only_the_publisher_writes() {
     let (is_publisher, is_publisher_receiver) = watch::channel(false);
     let (states_sender, states) = watch::channel(BTreeMap::new());
     let cidrs = ClusterCidrs::default();
+    let tunnels = Tunnels::new(TunnelSettings {
+        cluster: origin.keyspace.cluster.clone(),
+        store: store.local_addr(),
+        flow_relay: None,
+        members: store.members(),
+        own_urls: Vec::new(),
+        admin_certificate: keys.pki.admin(now).unwrap(),
+    });
     let context = PeersContext {
+        tunnels,
         objects: watch::channel(None).1,
         local_store: store_client.clone(),
         origin,

@@ -16,6 +16,8 @@ struct View<'a> {
 /// The evidence that two clusters are connected, which `clusterctl connect` shows to the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Proof {
+    /// One sentence for each store that is read through a tunnel.
+    pub(super) tunnels: Vec<String>,
     /// The number of store records of each kind that each cluster has copied from the other
     /// cluster.
     pub(super) records: String,
@@ -111,11 +113,30 @@ fn verify_views(
     let [near_nodes, far_nodes] = clusters.map(|status| reporting(status).count());
     Ok(Proof {
         records: records.join(", "),
+        tunnels: tunnels(clusters),
         paths: 2 * near_nodes * far_nodes,
         round_trips: format_round_trip_range(&round_trips),
         wireguard: wireguard_devices(clusters, mode),
         missing_nodes: missing_nodes.map(|node| node.name.clone()).collect(),
     })
+}
+
+/// Describes each direction in which a cluster cannot connect to the other's store.
+fn tunnels([near, far]: [&GetStatusResponse; 2]) -> Vec<String> {
+    let mut tunnels = Vec::new();
+    for (reader, other) in [(near, &far.cluster), (far, &near.cluster)] {
+        if reader
+            .peers
+            .iter()
+            .any(|peer| peer.name == *other && peer.is_tunneled)
+        {
+            tunnels.push(format!(
+                "{} cannot reach the store of {other}, and reads it through a connection that {other} opens",
+                reader.cluster
+            ));
+        }
+    }
+    tunnels
 }
 
 /// Formats the shortest and the longest of the given round-trip times in milliseconds.

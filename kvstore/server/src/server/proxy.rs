@@ -18,6 +18,7 @@ use crate::connection::Connection;
 use crate::fair_semaphore::FairSemaphore;
 use crate::grpc::proto::etcdserverpb as pb;
 use crate::grpc::proxy::{Etcd, EtcdOptions, Health, ProxyMembers, ProxyService};
+use crate::handover::Handover;
 use crate::listen::{ListenAddress, ListenUrl};
 use crate::open_files;
 use crate::tls::TlsSource;
@@ -48,6 +49,7 @@ pub struct Proxy {
     address: SocketAddr,
     etcd: Arc<Etcd>,
     watching_users: WatchingUsers,
+    handover: Handover,
     _tasks: JoinSet<()>,
     _stop: DropGuard,
 }
@@ -88,7 +90,12 @@ impl Proxy {
         // opens a connection to etcd for each user.
         let connection_permits = FairSemaphore::new(open_files::max_connections() / 2);
         let close = stop.clone();
-        let admit = move |stream| Connection::admit(stream, &connection_permits, close.clone());
+        let handover = Handover::default();
+        let tunnels = handover.clone();
+        let admit = move |stream| {
+            let connection = Connection::admit(stream, &connection_permits, close.clone())?;
+            Ok(tunnels.filter(connection))
+        };
         tasks.spawn(accept_loop(
             listener,
             protocol,
@@ -120,6 +127,7 @@ impl Proxy {
             address,
             etcd,
             watching_users,
+            handover,
             _tasks: tasks,
             _stop: stop.drop_guard(),
         })
@@ -132,6 +140,10 @@ impl Proxy {
     /// The users that have an open watch stream at this proxy.
     pub const fn watching_users(&self) -> &WatchingUsers {
         &self.watching_users
+    }
+
+    pub const fn handover(&self) -> &Handover {
+        &self.handover
     }
 
     /// The latest revision that etcd has reported.

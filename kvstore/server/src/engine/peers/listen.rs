@@ -120,10 +120,10 @@ async fn accept(
         }
         Socket::Real(listener) => {
             let admit = move |stream| {
-                Ok(match stream {
+                Ok(Some(match stream {
                     AcceptedStream::Plain(stream) => Link::new(stream, close.clone()),
                     AcceptedStream::Tls { stream, .. } => Link::new(stream, close.clone()),
-                })
+                }))
             };
             accept_loop(listener, protocol, PEER_ACCEPT_OPTIONS, admit, ready, stop).await;
         }
