@@ -1,6 +1,7 @@
 //! Finds clusters, and calls their admin API and their Kubernetes API.
 
 pub(crate) mod admin;
+pub(crate) mod aliases;
 pub(crate) mod contexts;
 pub(crate) mod kubernetes;
 pub(crate) mod mesh;

@@ -1,9 +1,10 @@
 //! Plans which addresses each test pod probes, and which results it expects.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use landbridge_api::admin::GetStatusResponse;
+use landbridge_kvstore_schema::Translation;
 use serde::Serialize;
 
 use super::probe::{GUARDED_PORT, OPEN_PORT, Probe};
@@ -12,7 +13,8 @@ use super::probe::{GUARDED_PORT, OPEN_PORT, Probe};
 #[derive(Clone, Debug, Default)]
 pub(super) struct TestCluster {
     pub(super) name: String,
-    pub(super) peers: Vec<String>,
+    /// The connected clusters, each with the aliases under which this cluster sees it.
+    pub(super) peers: BTreeMap<String, Translation>,
     pub(super) pods: Vec<TestPod>,
     /// The DNS name of the service that has backends in this cluster only.
     pub(super) local_service_name: String,
@@ -118,7 +120,7 @@ pub(super) fn checks(
     let reachable_clusters: Vec<_> = clusters
         .iter()
         .filter(|other| {
-            other.name == local_cluster.name || local_cluster.peers.contains(&other.name)
+            other.name == local_cluster.name || local_cluster.peers.contains_key(&other.name)
         })
         .collect();
 
@@ -146,6 +148,8 @@ impl PodPlan<'_> {
     /// Adds direct pod-to-pod checks against every other server pod in `cluster`.
     fn add_pod_checks(&mut self, cluster: &TestCluster) {
         let between_clusters = cluster.name != self.local_cluster.name;
+        let translation = self.local_cluster.peers.get(&cluster.name);
+
         for server in &cluster.pods {
             let is_client_itself = !between_clusters && server.name == self.pod.name;
             if server.is_stranger || is_client_itself {
@@ -154,6 +158,7 @@ impl PodPlan<'_> {
 
             let destination = format!("{}/{}", cluster.name, server.node);
             for address in self.usable_addresses(&server.addresses) {
+                let address = translation.map_or(address, |aliases| aliases.to_local(address));
                 for (kind, probe) in self.pod_probes(address, cluster) {
                     self.add(kind, between_clusters, &destination, probe);
                 }
@@ -334,7 +339,9 @@ mod tests {
             node_address: [192, 0, 2, 1].into(),
             is_stranger,
         };
-        let peers = peers.iter().map(|peer| (*peer).to_owned());
+        let peers = peers
+            .iter()
+            .map(|peer| ((*peer).to_owned(), Translation::default()));
         let pods = [("echo", false), ("stranger", true)].map(pod);
         TestCluster {
             name: name.to_owned(),
@@ -342,6 +349,25 @@ mod tests {
             pods: pods.into(),
             ..TestCluster::default()
         }
+    }
+
+    #[test]
+    fn pods_call_a_cluster_with_the_same_addresses_at_its_aliases() {
+        let mut all = [
+            cluster("a", &["b"], &["10.1.0.7"]),
+            cluster("b", &["a"], &["10.1.0.7"]),
+        ];
+        let real = "10.1.0.0/16".parse().unwrap();
+        let local = "244.0.0.0/16".parse().unwrap();
+        let alias = landbridge_kvstore_schema::Alias::new(real, local).unwrap();
+        all[0].peers.get_mut("b").unwrap().aliases.push(alias);
+
+        let checks = checks(&all, &all[0], &all[0].pods[0]);
+        let check = checks.iter().find(|check| check.kind == Kind::Pod).unwrap();
+        assert!(
+            matches!(&check.probe, Some(Probe::Answer { to, .. }) if to.ip().to_string() == "244.0.0.7"),
+            "{check:?}"
+        );
     }
 
     #[test]

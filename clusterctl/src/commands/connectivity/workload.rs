@@ -1,5 +1,6 @@
 //! Creates and deletes the Kubernetes objects of a connectivity test in one cluster.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -9,6 +10,8 @@ use k8s_openapi::api::core::v1::{Namespace, Pod, PodStatus, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{AttachParams, DeleteParams, ListParams, PostParams};
 use kube::{Api, Client, Resource, ResourceExt as _};
+use landbridge_api::admin::GetStatusRequest;
+use landbridge_kvstore_schema::Translation;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -17,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::plan::{TestCluster, TestPod};
 use super::probe::{GUARDED_PORT, OPEN_PORT, Probe};
+use crate::client::aliases;
 use crate::client::contexts::Access;
 use crate::client::kubernetes::is_pod_ready;
 use crate::client::kubernetes::{self, api_error};
@@ -42,7 +46,7 @@ struct TestNode {
 
 pub(super) struct Workload {
     pub(super) cluster: String,
-    peers: Vec<String>,
+    peers: BTreeMap<String, Translation>,
     client: Client,
     namespace: String,
 }
@@ -62,9 +66,19 @@ impl Workload {
             );
         };
         let client = kubernetes::client((**kubeconfig).clone(), context).await?;
+
+        let request = GetStatusRequest {
+            without_paths: true,
+            without_services: true,
+        };
+        let status = member.cluster.api.clone().get_status(request).await;
+        let status = status.map_err(|status| member.cluster.error(&status))?;
+        let with_aliases =
+            |peer: &String| (peer.clone(), aliases::translation(status.get_ref(), peer));
+
         Ok(Self {
             cluster: member.name.clone(),
-            peers: member.peers.clone(),
+            peers: member.peers.iter().map(with_aliases).collect(),
             client,
             namespace: namespace.to_owned(),
         })

@@ -14,6 +14,7 @@ use super::fault::{DrillFault, KnownCluster, Place, Where};
 use super::lease::Lease;
 use super::load::TargetNode;
 use crate::client::admin::CALL_TIMEOUT;
+use crate::client::aliases;
 use crate::client::contexts::Contexts;
 use crate::client::mesh::{Member, Mesh};
 
@@ -89,8 +90,8 @@ impl Plan {
         // yet.
         let lease = prepare_lease(&mesh, faults)?;
 
-        let target_node = target_node(&mesh, &fault).await?;
         let status = status(&mesh, &source).await?;
+        let target_node = target_node(&mesh, &fault, &status).await?;
         let service_status = find_service(&status, service)?;
         let calling_node = match from.and_then(|from| from.node.clone()) {
             Some(node) => node,
@@ -268,9 +269,13 @@ async fn status(mesh: &Mesh, cluster: &str) -> anyhow::Result<GetStatusResponse>
         .into_inner())
 }
 
-/// Looks up the addresses of the node whose failure the drill simulates. Returns `None` unless the
-/// drill targets a single node.
-async fn target_node(mesh: &Mesh, fault: &DrillFault) -> anyhow::Result<Option<TargetNode>> {
+/// Looks up the addresses at which the calling cluster sees the node whose failure the drill
+/// simulates. Returns `None` unless the drill targets a single node.
+async fn target_node(
+    mesh: &Mesh,
+    fault: &DrillFault,
+    source_status: &GetStatusResponse,
+) -> anyhow::Result<Option<TargetNode>> {
     let DrillFault::Packets {
         place: Where::Place(Place {
             cluster,
@@ -294,6 +299,9 @@ async fn target_node(mesh: &Mesh, fault: &DrillFault) -> anyhow::Result<Option<T
         .ok()
         .into_iter()
         .chain(node.address.parse().ok().map(IpPrefix::host));
+
+    let translation = aliases::translation(source_status, cluster);
+    let ranges = ranges.map(|range| translation.prefix_to_local(range));
     Ok(Some(TargetNode {
         name: format!("{cluster}/{name}"),
         ranges: ranges.collect(),
