@@ -158,7 +158,7 @@ impl TryFrom<Args> for Config {
             args.policies,
             args.places.state_dir,
         )?;
-        let store = StoreSettings::new(args.store, &node.state_dir);
+        let store = StoreSettings::new(args.store, &node.local.cluster, &node.state_dir);
         args.edge.check(node.other_cni)?;
 
         let mesh = MeshSettings {

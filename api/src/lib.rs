@@ -62,6 +62,10 @@ pub mod certificates {
     pub const AUDIENCE: &str = "landbridge.io";
     /// The ConfigMap with the certificates of the cluster's CA, under the key `ca.crt`.
     pub const CA_CONFIG_MAP: &str = "landbridge-ca-certificate";
+    /// The key in [`CA_CONFIG_MAP`] that holds the name of the cluster.
+    pub const CLUSTER_NAME_KEY: &str = "cluster";
+    /// The key in [`CA_CONFIG_MAP`] that holds the ID of the cluster, as a decimal number.
+    pub const CLUSTER_ID_KEY: &str = "cluster-id";
 
     /// Returns the server names that Hubble Relay expects in an agent's certificate: the node's own
     /// name, and the shared name of the peer service, which lists the nodes.

@@ -414,14 +414,22 @@ impl Copies {
     ///
     /// # Errors
     /// See [`KubernetesObjects::restore_files`].
-    pub async fn restore_files(&self, origin: &Origin) -> anyhow::Result<bool> {
+    pub async fn restore_files(
+        &self,
+        origin: &Origin,
+        previous_name: Option<&ClusterName>,
+    ) -> anyhow::Result<bool> {
         match self {
             Self::Files(_) => Ok(true),
             Self::Kubernetes {
                 objects,
                 data_dir,
                 has_replicas,
-            } => objects.restore_files(data_dir, origin, *has_replicas).await,
+            } => {
+                objects
+                    .restore_files(data_dir, origin, previous_name, *has_replicas)
+                    .await
+            }
         }
     }
 
@@ -439,6 +447,18 @@ impl Copies {
             objects.report_peers(states, is_publisher).await;
         }
         std::future::pending().await
+    }
+
+    /// Returns the clusters that this cluster is connected to in either direction, according to the
+    /// backup. Unlike the store, the backup can be read before anything has started.
+    ///
+    /// # Errors
+    /// If the backup cannot be read.
+    pub(crate) async fn connected_clusters(&self) -> anyhow::Result<BTreeSet<String>> {
+        let mut documents = self.read().await?;
+        let connections = documents.remove(documents::PEERS).unwrap_or_default();
+        let names = connections.keys().filter_map(|key| key.rsplit('/').next());
+        Ok(names.map(str::to_owned).collect())
     }
 
     /// Fills an empty store from the backup. For a new cluster, only checks that no backup exists.

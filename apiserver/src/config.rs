@@ -134,15 +134,15 @@ mod tests {
             assert!(error.contains(expected), "{error}");
         };
         refused(
-            |args| args.cluster.cluster = "Paris".to_owned(),
+            |args| args.cluster.cluster = Some("Paris".to_owned()),
             "--cluster: cluster name \"Paris\"",
         );
         refused(
-            |args| args.cluster.cluster_id = 0,
+            |args| args.cluster.cluster_id = Some(0),
             "--cluster-id: cluster id 0 is not in 1..=255",
         );
         refused(
-            |args| args.cluster.cluster_id = 256,
+            |args| args.cluster.cluster_id = Some(256),
             "--cluster-id: cluster id 256",
         );
         refused(

@@ -21,6 +21,7 @@ mod status_port;
 mod metrics;
 
 pub mod admin;
+mod naming;
 
 pub mod agents;
 pub mod backup;

@@ -150,10 +150,11 @@ fn main() -> ExitCode {
 }
 
 #[tokio::main]
-async fn serve(args: ServeArgs) -> anyhow::Result<()> {
+async fn serve(mut args: ServeArgs) -> anyhow::Result<()> {
     // Raise the open file limit first, because the store derives its connection limit from it.
     raise_open_files();
     let delay = *args.shutdown_delay;
+    args.cluster.complete(&args.store.data_dir).await?;
     let config = Config::try_from(args)?;
 
     let signal = shutdown_signal()?;

@@ -45,7 +45,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval_at};
 use tracing::warn;
 
-pub(crate) use self::purge::mirrored_clusters;
+pub(crate) use self::purge::{mirrored_clusters, purge};
 pub use self::startup::PeerArgs;
 pub(crate) use self::startup::{RunningPeers, start};
 
@@ -648,7 +648,7 @@ impl PeerWatchers {
                 .iter()
                 .filter(|name| is_former(name))
             {
-                purge::purge(store, name).await?;
+                purge(store, name).await?;
             }
             Ok::<_, landbridge_kvstore_client::ClientError>(())
         };

@@ -24,7 +24,7 @@ use crate::metrics::MetricSources;
 use crate::status_port::{StatusPort, follow_leader};
 use crate::store::LocalStore;
 use crate::store::data_dir::DataDir;
-use crate::{backup, controllers, peers, publish, store};
+use crate::{backup, controllers, naming, peers, publish, store};
 
 /// A running apiserver.
 pub struct Apiserver {
@@ -61,6 +61,7 @@ impl Apiserver {
         // Look up the replicas and the CA before starting the store, which needs both. They may
         // come from Kubernetes.
         let backup_copies = backup::locate_copies(settings, kubernetes.as_ref());
+        naming::check_rename(settings, &backup_copies).await?;
         let placement = store::place_replicas(
             &mut settings.store,
             kubernetes.as_ref(),
@@ -71,7 +72,11 @@ impl Apiserver {
         let settings = &config.cluster;
         backup::obtain_ca(settings, &backup_copies).await?;
         placement.check_members_are_known(&settings.store)?;
-        let data_dir = DataDir::open(&settings.store.data_dir, &settings.origin)?;
+        let data_dir = DataDir::open(
+            &settings.store.data_dir,
+            &settings.origin,
+            settings.previous_name.as_ref(),
+        )?;
         let pki = certificates::open_pki(settings.cluster(), &config.issuer, &data_dir)?;
 
         // Start the store and restore lost records from the backup. The store may wait for a quorum
@@ -92,6 +97,10 @@ impl Apiserver {
             started = store_start => started?,
             error = status.tasks.failed() => return Err(error),
         };
+
+        naming::rename_records(store.client(), &settings.origin, data_dir.former_names())
+            .await
+            .context("cannot move the records of the cluster to its new name")?;
 
         placement.running_store.send_replace(Some(store.members()));
         let leader_check = follow_leader(store.members(), status.has_leader);

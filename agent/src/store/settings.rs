@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
+use landbridge_kvstore_schema::{ClusterName, store_name};
 
 use super::apiservers;
 use super::certificate::CertificateSource;
@@ -96,8 +97,8 @@ pub(crate) struct StoreArgs {
 }
 
 impl StoreSettings {
-    pub(crate) fn new(args: StoreArgs, state_dir: &Path) -> Self {
-        let tls = args.tls_files(state_dir);
+    pub(crate) fn new(args: StoreArgs, cluster: &ClusterName, state_dir: &Path) -> Self {
+        let tls = args.tls_files(cluster, state_dir);
         let certificate_source =
             args.token
                 .zip(tls.clone())
@@ -143,8 +144,12 @@ impl StoreSettings {
 }
 
 impl StoreArgs {
-    fn tls_files(&self, state_dir: &Path) -> Option<TlsFiles> {
+    fn tls_files(&self, cluster: &ClusterName, state_dir: &Path) -> Option<TlsFiles> {
         let ca = self.tls_ca.clone()?;
+
+        // The store must prove that it belongs to a cluster of this name. After a rename, an agent
+        // with the old name would otherwise see all records of its cluster disappear.
+        let server_name = Some(store_name(cluster));
 
         // An agent with a service account token obtains its own client certificate from an
         // apiserver, and keeps the certificate and key in its state directory.
@@ -153,7 +158,7 @@ impl StoreArgs {
                 ca,
                 certificate: state_dir.join("client.crt"),
                 key: state_dir.join("client.key"),
-                server_name: None,
+                server_name,
             });
         }
 
@@ -161,7 +166,7 @@ impl StoreArgs {
             ca,
             certificate: self.tls_cert.clone()?,
             key: self.tls_key.clone()?,
-            server_name: None,
+            server_name,
         })
     }
 }

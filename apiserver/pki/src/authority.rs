@@ -119,7 +119,7 @@ impl Authority {
     /// used for the paths in errors.
     ///
     /// # Errors
-    /// [`PkiError`] if a file is invalid, the CA in use has no key or is not valid now, or belongs to another cluster.
+    /// [`PkiError`] if a file is invalid, the CA in use has no key or is not valid now.
     pub(super) fn parse(
         files: AuthorityFiles,
         pki: &Path,
@@ -149,18 +149,6 @@ impl Authority {
             .ok_or_else(|| invalid(CertificateError::Malformed))?;
         current_ca.check_ca(now).map_err(invalid)?;
 
-        let expected = issue::ca_name(cluster);
-        if let Some(other) = trusted
-            .iter()
-            .find(|ca| ca.common_name() != Some(&expected))
-        {
-            let found = other.common_name().unwrap_or_default().to_owned();
-            return Err(PkiError::OtherCluster {
-                path: certificates_path,
-                found,
-                expected,
-            });
-        }
         if !keys.iter().any(|key| current_ca.has_key(key)) {
             return Err(PkiError::Mismatch {
                 certificate: certificates_path,

@@ -109,17 +109,12 @@ pub(super) fn client(
 }
 
 /// Returns `hosts`, the loopback addresses, and the names that Cilium uses for the store and Hubble Relay.
+/// The store's name has no wildcard, because agents rely on it to notice that the cluster was renamed.
 ///
 /// The result is sorted and has no duplicates. Unspecified addresses such as `0.0.0.0` are omitted.
 pub(super) fn server_hosts(cluster: &ClusterName, hosts: &[String]) -> Vec<String> {
-    let default_hosts = [
-        "localhost",
-        "127.0.0.1",
-        "::1",
-        "*.mesh.cilium.io",
-        "*.hubble-relay.cilium.io",
-    ]
-    .map(str::to_owned);
+    let default_hosts =
+        ["localhost", "127.0.0.1", "::1", "*.hubble-relay.cilium.io"].map(str::to_owned);
     let all_hosts = hosts
         .iter()
         .cloned()

@@ -83,7 +83,7 @@ impl Pki {
     /// Opens the CA in `dir`, or creates it.
     ///
     /// # Errors
-    /// [`PkiError`] if files cannot be read or written, do not match, or belong to another cluster.
+    /// [`PkiError`] if files cannot be read or written, or do not match.
     pub fn open(dir: &Path, cluster: &ClusterName, now: SystemTime) -> Result<Self, PkiError> {
         create_private_dir(dir)?;
         let _lock = lock(dir)?;
@@ -115,6 +115,30 @@ impl Pki {
             authority: watch::Sender::new(Arc::new(authority)),
             max_validity: None,
         })
+    }
+
+    /// Checks that the CA was created for this cluster, under its current name or one of its
+    /// `former_names`. A cluster keeps its CA when it is renamed.
+    ///
+    /// # Errors
+    /// [`PkiError::OtherCluster`] if a trusted CA was created for another cluster.
+    pub fn check_owner(&self, former_names: &[ClusterName]) -> Result<(), PkiError> {
+        let is_own = |common_name: &str| {
+            let mut names = former_names.iter().chain([&self.cluster]);
+            names.any(|name| issue::ca_name(name) == common_name)
+        };
+
+        for ca in &self.current().trusted {
+            let common_name = ca.common_name().unwrap_or_default();
+            if !is_own(common_name) {
+                return Err(PkiError::OtherCluster {
+                    path: self.dir.join("ca.crt"),
+                    found: common_name.to_owned(),
+                    expected: issue::ca_name(&self.cluster),
+                });
+            }
+        }
+        Ok(())
     }
 
     /// Caps the validity period of all issued certificates. The CA certificate is not affected.
@@ -252,7 +276,8 @@ impl Pki {
     /// [`PkiError`] if the certificate cannot be issued, or its files cannot be read or written.
     pub fn server(&self, hosts: &[String], now: SystemTime) -> Result<CertificateFiles, PkiError> {
         let hosts = issue::server_hosts(&self.cluster, hosts);
-        self.ensure("server", self.current().for_servers(), &hosts, now, || {
+        let fits = |certificate: &Certificate| certificate.covers(&hosts);
+        self.ensure("server", self.current().for_servers(), fits, now, || {
             issue::server(&self.cluster, &hosts, now)
         })
     }
@@ -263,7 +288,8 @@ impl Pki {
     /// [`PkiError`] if the certificate cannot be issued, or its files cannot be read or written.
     pub fn replica(&self, hosts: &[String], now: SystemTime) -> Result<CertificateFiles, PkiError> {
         let hosts = issue::server_hosts(&self.cluster, hosts);
-        self.ensure("replica", self.current().for_servers(), &hosts, now, || {
+        let fits = |certificate: &Certificate| certificate.covers(&hosts);
+        self.ensure("replica", self.current().for_servers(), fits, now, || {
             issue::replica(&self.cluster, &hosts, now)
         })
     }
@@ -274,7 +300,8 @@ impl Pki {
     /// [`PkiError`] if the certificate cannot be issued, or its files cannot be read or written.
     pub fn admin(&self, now: SystemTime) -> Result<CertificateFiles, PkiError> {
         let user = User::Admin.common_name(&self.cluster);
-        self.ensure("admin", self.current().for_clients(), &[], now, || {
+        let fits = |certificate: &Certificate| certificate.common_name() == Some(&user);
+        self.ensure("admin", self.current().for_clients(), fits, now, || {
             issue::client(&user, ADMIN_VALIDITY, now)
         })
     }
@@ -408,12 +435,12 @@ impl Pki {
     }
 
     /// Returns the files of the certificate `name`. Creates its key if missing, and issues a new
-    /// certificate unless the current certificate matches and is not due for renewal.
+    /// certificate unless the current certificate `fits` and is not due for renewal.
     fn ensure(
         &self,
         name: &str,
         signer: &Signer,
-        hosts: &[String],
+        fits: impl Fn(&Certificate) -> bool,
         now: SystemTime,
         params: impl FnOnce() -> Result<CertificateParams, rcgen::Error>,
     ) -> Result<CertificateFiles, PkiError> {
@@ -436,7 +463,7 @@ impl Pki {
         let is_valid = certificate.is_some_and(|certificate| {
             certificate.has_key(&key)
                 && certificate.check_signed_by(&signer.ca, now).is_ok()
-                && certificate.covers(hosts)
+                && fits(&certificate)
                 && !certificate.is_due_for_renewal(now)
         });
         if !is_valid {

@@ -111,11 +111,44 @@ fn concurrent_processes_create_one_ca() {
 }
 
 #[test]
+fn a_renamed_cluster_keeps_its_ca_and_gets_certificates_for_the_new_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let common_names = |pki: &Pki| {
+        let files = [
+            pki.admin(now()),
+            pki.server(&[], now()),
+            pki.replica(&[], now()),
+        ];
+        files.map(|files| {
+            let pem = std::fs::read_to_string(files.unwrap().certificate).unwrap();
+            let certificate = Certificate::from_pem(&pem).unwrap();
+            certificate.common_name().unwrap().to_owned()
+        })
+    };
+
+    let paris = open(dir.path());
+    assert_eq!(
+        common_names(&paris),
+        ["admin-paris", "server-paris", "replica-paris"]
+    );
+
+    let rome = Pki::open(dir.path(), &cluster("rome"), now()).unwrap();
+    rome.check_owner(&[cluster("paris")]).unwrap();
+    assert_eq!(rome.trusted_cas(), paris.trusted_cas());
+    assert_eq!(
+        common_names(&rome),
+        ["admin-rome", "server-rome", "replica-rome"]
+    );
+}
+
+#[test]
 fn files_that_do_not_match_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path());
     assert!(matches!(
-        Pki::open(dir.path(), &cluster("lyon"), now()),
+        Pki::open(dir.path(), &cluster("lyon"), now())
+            .unwrap()
+            .check_owner(&[cluster("nice")]),
         Err(PkiError::OtherCluster { .. })
     ));
     assert!(matches!(

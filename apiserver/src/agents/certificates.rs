@@ -25,13 +25,13 @@ use k8s_openapi::api::authentication::v1::TokenReviewStatus;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
-use landbridge_api::certificates::CA_CONFIG_MAP;
 use landbridge_api::certificates::v1::certificates_server::{Certificates, CertificatesServer};
 use landbridge_api::certificates::v1::{SignAgentCertificateRequest, SignAgentCertificateResponse};
+use landbridge_api::certificates::{CA_CONFIG_MAP, CLUSTER_ID_KEY, CLUSTER_NAME_KEY};
 use landbridge_daemon::chain;
 use landbridge_daemon::mutual_tls::{ServerFiles, User, serve_anonymous};
 use landbridge_kvstore_client::Backoff;
-use landbridge_kvstore_schema::ObjectName;
+use landbridge_kvstore_schema::{ObjectName, Origin};
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -67,6 +67,8 @@ const MAX_REVIEWS: usize = 16;
 /// Signs certificates for the agents of one cluster.
 pub(crate) struct AgentCertificates {
     pub pki: Arc<Pki>,
+    /// The name and ID of the cluster, for agents whose manifest does not state them.
+    pub origin: Origin,
     /// The IP addresses and DNS names that the apiserver's server certificate must cover.
     pub hosts: Vec<String>,
     pub kubernetes: Client,
@@ -116,14 +118,18 @@ impl AgentCertificates {
         }
     }
 
-    /// Writes the trusted CA certificates to the `ConfigMap` that agents need in order to start.
-    /// Retries until the write succeeds.
+    /// Writes the trusted CA certificates and the cluster's name and ID to the `ConfigMap` that
+    /// agents need in order to start. Retries until the write succeeds.
     async fn publish_ca(&self) {
         let config_map = json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",
             "metadata": {"name": CA_CONFIG_MAP},
-            "data": {"ca.crt": self.pki.trusted_cas()},
+            "data": {
+                "ca.crt": self.pki.trusted_cas(),
+                CLUSTER_NAME_KEY: self.origin.keyspace.cluster.as_str(),
+                CLUSTER_ID_KEY: self.origin.cluster_id.to_string(),
+            },
         });
         let config_maps = Api::<ConfigMap>::namespaced(self.kubernetes.clone(), &self.namespace);
         let params = PatchParams::apply("landbridge-apiserver").force();

@@ -56,7 +56,9 @@ pub(crate) async fn obtain_ca(settings: &ClusterSettings, copies: &Copies) -> an
         ticks.tick().await;
         // The other replicas wait for the CA Secret even if they have local CA files, because those
         // files may belong to an earlier cluster.
-        let has_copy = copies.restore_files(&settings.origin).await?;
+        let has_copy = copies
+            .restore_files(&settings.origin, settings.previous_name.as_ref())
+            .await?;
         if has_copy || !must_wait {
             return check_ca(settings).await;
         }

@@ -22,12 +22,25 @@ use crate::store::{StoreArgs, StoreSettings};
 #[command(next_help_heading = "Cluster")]
 pub struct ClusterArgs {
     /// Name of the cluster, unique among connected clusters
+    ///
+    /// Required with --manifests. On Kubernetes, the cluster keeps the name that it has, and a new
+    /// cluster derives one from the UID of its kube-system namespace.
     #[arg(long, value_name = "NAME")]
-    pub cluster: String,
+    pub cluster: Option<String>,
 
-    /// ID of the cluster, from 1 to --max-clusters, unique among connected clusters
+    /// Name that the cluster had until now, to rename it to --cluster
+    ///
+    /// The cluster must have no peers. Stop all apiservers first, and restart the agents with the
+    /// new name afterwards. Pods keep their addresses, identities and connections.
+    #[arg(long, value_name = "NAME", requires = "cluster")]
+    pub previous_name: Option<ClusterName>,
+
+    /// ID of the cluster, from 1 to --max-clusters. Only Cilium peers need it to differ from theirs
+    ///
+    /// Required with --manifests. On Kubernetes, the cluster keeps the ID that it has, and a new
+    /// cluster derives one from its name. You cannot change it later.
     #[arg(long, value_name = "ID")]
-    pub cluster_id: u32,
+    pub cluster_id: Option<u32>,
 
     /// Maximum number of connected clusters: 255 or 511, the same in every cluster
     ///
@@ -39,7 +52,7 @@ pub struct ClusterArgs {
     ///
     /// The apiserver watches the directory and publishes changes at once. Without this flag, it reads the
     /// Kubernetes API.
-    #[arg(long, value_name = "DIR", conflicts_with = "kubeconfig")]
+    #[arg(long, value_name = "DIR", conflicts_with = "kubeconfig", requires_all = ["cluster", "cluster_id"])]
     pub manifests: Option<PathBuf>,
 
     /// Credentials for the Kubernetes API
@@ -73,7 +86,7 @@ pub struct ClusterArgs {
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Network")]
 pub struct NetworkArgs {
-    /// Pod CIDRs, unique among connected clusters (repeatable, or separated by commas)
+    /// Pod CIDRs (repeatable, or separated by commas)
     ///
     /// A Node without `spec.podCIDRs` gets a /24 of the first IPv4 range, or a /64 if all ranges are IPv6. On Kubernetes,
     /// it gets one of each family.
@@ -200,6 +213,8 @@ pub struct ClusterSettings {
     /// The name and ID of the cluster, and the part of the store's keyspace to which it writes its
     /// records.
     pub origin: Origin,
+    /// The name that the cluster gives up at this start, unless it has already done so.
+    pub previous_name: Option<ClusterName>,
     pub source: ObjectSource,
     pub cidrs: ClusterCidrs,
     pub identity_labels: LabelFilter,
@@ -222,9 +237,14 @@ impl ClusterSettings {
         store: StoreArgs,
         server_ports: BTreeSet<u16>,
     ) -> anyhow::Result<Self> {
-        let cluster = ClusterName::new(&args.cluster).context("--cluster")?;
+        let cluster = args.cluster.context("--cluster is missing")?;
+        let cluster = ClusterName::new(&cluster).context("--cluster")?;
         let cluster_limit = max_clusters(args.max_clusters)?;
-        let cluster_id = ClusterId::new(args.cluster_id, cluster_limit).context("--cluster-id")?;
+        let cluster_id = match args.cluster_id {
+            Some(id) => ClusterId::new(id, cluster_limit).context("--cluster-id")?,
+            None => ClusterId::derived_from(&cluster, cluster_limit),
+        };
+        let previous_name = args.previous_name.filter(|name| *name != cluster);
         let store = StoreSettings::new(store)?;
 
         let source = match args.manifests {
@@ -264,6 +284,7 @@ impl ClusterSettings {
                 keyspace: Keyspace::state(cluster),
                 cluster_id,
             },
+            previous_name,
             source,
             cidrs: ClusterCidrs {
                 node_ports: network.node_port_range,

@@ -44,7 +44,7 @@ pub(crate) async fn mirrored_clusters(
 /// Deletes all records of the former peer cluster `peer` from the local store. A marker key exists
 /// during the deletion, so that the next apiserver replica that publishes records can finish an
 /// interrupted deletion.
-pub(super) async fn purge(local_store: &KvClient, peer: &ClusterName) -> Result<(), ClientError> {
+pub(crate) async fn purge(local_store: &KvClient, peer: &ClusterName) -> Result<(), ClientError> {
     let marker_key = LandbridgeKey::new(Area::Config, &[MARK, peer.as_str()])
         .expect("a cluster name is a valid segment of a key");
     local_store

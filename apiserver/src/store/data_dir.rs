@@ -1,7 +1,7 @@
 //! The data directory of an apiserver. It belongs to one cluster, and to one process at a time.
 //!
 //! ```text
-//! <data>/cluster.json  name and ID of the cluster
+//! <data>/cluster.json  name, former names and ID of the cluster
 //!        .lock         locked while an apiserver runs
 //!        id            on Kubernetes: changes when the store continues without the data of other directories
 //!        generation    on Kubernetes: an ID that changes each time the store is rebuilt
@@ -10,6 +10,7 @@
 //!        pki/ peers/ store/ backup/
 //! ```
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -37,17 +38,22 @@ const FORCED: &str = "forced";
 pub struct DataDir {
     path: PathBuf,
     is_new: bool,
+    former_names: Vec<ClusterName>,
     _lock: File,
 }
 
-/// The cluster that a data directory belongs to. Its name, ID and maximum number of clusters must
-/// not change, because security identities and certificates depend on them.
+/// The cluster that a data directory belongs to, as stored in `cluster.json`. Its ID and maximum
+/// number of clusters must not change, because security identities depend on them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct ClusterIdentity {
-    name: String,
-    id: u16,
+pub(crate) struct ClusterIdentity {
+    pub(crate) name: String,
+    pub(crate) id: u16,
     max_clusters: u16,
+    /// The names that the cluster had before it was renamed. Its CA and its backup may still
+    /// contain them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) former_names: BTreeSet<String>,
 }
 
 impl ClusterIdentity {
@@ -56,23 +62,105 @@ impl ClusterIdentity {
             name: origin.keyspace.cluster.to_string(),
             id: origin.cluster_id.get(),
             max_clusters: origin.cluster_id.max_clusters().get(),
+            former_names: BTreeSet::new(),
         }
+    }
+
+    /// Reads `cluster.json` in the data directory `path`. Returns `None` if it does not exist.
+    ///
+    /// # Errors
+    /// If the file is unreadable or invalid.
+    pub(crate) fn read(path: &Path) -> anyhow::Result<Option<Self>> {
+        let file = path.join("cluster.json");
+        let shown = file.display();
+        match read_text(&file) {
+            Err(error) if error.is_not_found() => Ok(None),
+            text => serde_json::from_str(&text?)
+                .with_context(|| {
+                    format!("--data-dir: {shown} is invalid; restore it from a backup")
+                })
+                .map(Some),
+        }
+    }
+
+    /// Parses a backup of `cluster.json`. `shown` names the backup in the error.
+    ///
+    /// # Errors
+    /// If it is invalid.
+    pub(crate) fn from_copy(shown: &str, copy: &[u8]) -> anyhow::Result<Self> {
+        serde_json::from_slice(copy)
+            .with_context(|| format!("{shown} has no valid cluster.json; restore it from a backup"))
+    }
+
+    /// Checks that this is the cluster `origin`, which may be about to give up `previous_name`.
+    /// `shown` says in the error where this identity was found.
+    ///
+    /// # Errors
+    /// If it is another cluster.
+    pub(crate) fn check(
+        &self,
+        shown: &dyn Display,
+        origin: &Origin,
+        previous_name: Option<&ClusterName>,
+    ) -> anyhow::Result<()> {
+        let wanted = Self::new(origin);
+        let Self {
+            name,
+            id,
+            max_clusters,
+            ..
+        } = self;
+
+        let is_renamed = previous_name.is_some_and(|previous| previous.as_str() == name);
+        ensure!(
+            *name == wanted.name || is_renamed,
+            "--cluster: {shown} belongs to cluster {name}, not {}; restore the name, or set \
+             --previous-name to {name} to rename the cluster",
+            wanted.name
+        );
+
+        let advice = "identities depend on that value, so restore it, or install the cluster \
+                      again without its data";
+        ensure!(
+            *id == wanted.id,
+            "--cluster-id: {shown} belongs to a cluster with ID {id}, not {}; {advice}. Clusters \
+             with equal IDs can be connected",
+            wanted.id
+        );
+        ensure!(
+            *max_clusters == wanted.max_clusters,
+            "--max-clusters: {shown} belongs to a mesh of up to {max_clusters} clusters, not {}; {advice}",
+            wanted.max_clusters
+        );
+        Ok(())
     }
 }
 
 impl DataDir {
-    /// Opens or creates the data directory of a cluster, and locks it for this process.
+    /// Opens or creates the data directory of a cluster, and locks it for this process. A directory
+    /// that belongs to the cluster `previous_name` is given the name in `origin`.
     ///
     /// # Errors
     /// If it belongs to another cluster, is in use, or is not writable.
-    pub fn open(path: &Path, origin: &Origin) -> anyhow::Result<Self> {
-        let identity = ClusterIdentity::new(origin);
+    pub fn open(
+        path: &Path,
+        origin: &Origin,
+        previous_name: Option<&ClusterName>,
+    ) -> anyhow::Result<Self> {
         // Check that the directory belongs to this cluster before changing anything in it.
-        let stored_identity = read_identity(path)?;
+        let stored_identity = ClusterIdentity::read(path)?;
         let shown = path.display();
+        let mut identity = ClusterIdentity::new(origin);
         if let Some(stored_identity) = &stored_identity {
-            check(&path.display(), stored_identity, &identity)?;
+            stored_identity.check(&shown, origin, previous_name)?;
+            identity
+                .former_names
+                .clone_from(&stored_identity.former_names);
         }
+        identity
+            .former_names
+            .extend(previous_name.map(ToString::to_string));
+        identity.former_names.remove(&identity.name);
 
         let context = || format!("--data-dir: {shown} cannot be used");
         create_private_dir(path).with_context(context)?;
@@ -92,21 +180,28 @@ impl DataDir {
             Err(TryLockError::Error(error)) => return Err(error).with_context(context),
         }
 
-        if stored_identity.is_none() {
-            // Mark the cluster as new only if the directory has no CA. An existing CA was copied by
-            // the operator from a cluster that already exists.
-            if !path.join("pki/ca.crt").exists() {
-                write_private(&path.join(CREATING), &[]).with_context(context)?;
-            }
+        // Mark the cluster as new only if the directory has no CA. An existing CA was copied by the
+        // operator from a cluster that already exists.
+        if stored_identity.is_none() && !path.join("pki/ca.crt").exists() {
+            write_private(&path.join(CREATING), &[]).with_context(context)?;
+        }
+        if stored_identity.as_ref() != Some(&identity) {
             let text = serde_json::to_vec(&identity).context("cannot encode cluster.json")?;
             write_private(&path.join("cluster.json"), &text).with_context(context)?;
         }
 
+        let former_names = identity.former_names.iter();
         Ok(Self {
             path: path.to_owned(),
             is_new: stored_identity.is_none(),
+            former_names: former_names.filter_map(|name| name.parse().ok()).collect(),
             _lock: lock,
         })
+    }
+
+    /// Returns the names that the cluster had before it was renamed.
+    pub fn former_names(&self) -> &[ClusterName] {
+        &self.former_names
     }
 
     /// Returns whether no apiserver has used the directory before.
@@ -209,7 +304,7 @@ pub(crate) fn put_aside(data_dir: &Path, name: &str) -> anyhow::Result<()> {
 /// If `path` is not a data directory, or its `cluster.json` is invalid.
 pub fn cluster_of(path: &Path) -> anyhow::Result<(ClusterName, ClusterId)> {
     let shown = path.display();
-    let identity = read_identity(path)?.with_context(|| {
+    let identity = ClusterIdentity::read(path)?.with_context(|| {
         format!(
             "--data-dir: {shown} is not the data directory of a cluster; run landbridge-apiserver serve first"
         )
@@ -223,58 +318,6 @@ pub fn cluster_of(path: &Path) -> anyhow::Result<(ClusterName, ClusterId)> {
         ClusterName::new(&identity.name)?,
         ClusterId::new(identity.id.into(), max)?,
     ))
-}
-
-fn read_identity(path: &Path) -> anyhow::Result<Option<ClusterIdentity>> {
-    let file = path.join("cluster.json");
-    let shown = file.display();
-    match read_text(&file) {
-        Err(error) if error.is_not_found() => Ok(None),
-        text => serde_json::from_str(&text?)
-            .with_context(|| format!("--data-dir: {shown} is invalid; restore it from a backup"))
-            .map(Some),
-    }
-}
-
-/// Checks that a backup of `cluster.json` belongs to the cluster `origin`. `shown` names the backup
-/// in error messages.
-///
-/// # Errors
-/// If it is of another cluster, or invalid.
-pub(crate) fn check_copy(shown: &str, copy: &[u8], origin: &Origin) -> anyhow::Result<()> {
-    let existing = serde_json::from_slice(copy)
-        .with_context(|| format!("{shown} has no valid cluster.json; restore it from a backup"))?;
-    check(&shown, &existing, &ClusterIdentity::new(origin))
-}
-
-fn check(
-    shown: &dyn Display,
-    existing: &ClusterIdentity,
-    identity: &ClusterIdentity,
-) -> anyhow::Result<()> {
-    let advice = "identities and certificates depend on that value, so restore it, or install the \
-                  cluster again without its data";
-    let ClusterIdentity {
-        name,
-        id,
-        max_clusters,
-    } = existing;
-    ensure!(
-        *name == identity.name,
-        "--cluster: {shown} belongs to cluster {name}, not {}; {advice}",
-        identity.name
-    );
-    ensure!(
-        *id == identity.id,
-        "--cluster-id: {shown} belongs to a cluster with ID {id}, not {}; {advice}",
-        identity.id
-    );
-    ensure!(
-        *max_clusters == identity.max_clusters,
-        "--max-clusters: {shown} belongs to a mesh of up to {max_clusters} clusters, not {}; {advice}",
-        identity.max_clusters
-    );
-    Ok(())
 }
 
 #[cfg(test)]
@@ -302,30 +345,61 @@ mod tests {
                 .contains("not the data directory")
         );
         let paris = origin("paris", 7, MaxClusters::Of255);
-        let locked = DataDir::open(&path, &paris).unwrap();
+        let locked = DataDir::open(&path, &paris, None).unwrap();
         assert!(
-            DataDir::open(&path, &paris)
+            DataDir::open(&path, &paris, None)
                 .unwrap_err()
                 .to_string()
                 .contains("in use")
         );
         drop(locked);
-        DataDir::open(&path, &paris).unwrap();
+        DataDir::open(&path, &paris, None).unwrap();
         assert_eq!(
             cluster_of(&path).unwrap(),
             (paris.keyspace.cluster.clone(), paris.cluster_id)
         );
 
-        for (other, flag) in [
-            (origin("lyon", 7, MaxClusters::Of255), "--cluster: "),
-            (origin("paris", 8, MaxClusters::Of255), "--cluster-id: "),
-            (origin("paris", 7, MaxClusters::Of511), "--max-clusters: "),
+        for (other, flag, advice) in [
+            (
+                origin("lyon", 7, MaxClusters::Of255),
+                "--cluster: ",
+                "set --previous-name to paris",
+            ),
+            (
+                origin("paris", 8, MaxClusters::Of255),
+                "--cluster-id: ",
+                "Clusters with equal IDs can be connected",
+            ),
+            (
+                origin("paris", 7, MaxClusters::Of511),
+                "--max-clusters: ",
+                "install the cluster again",
+            ),
         ] {
-            let error = DataDir::open(&path, &other).unwrap_err().to_string();
-            assert!(
-                error.starts_with(flag) && error.contains("install the cluster again"),
-                "{error}"
-            );
+            let error = DataDir::open(&path, &other, None).unwrap_err().to_string();
+            assert!(error.starts_with(flag) && error.contains(advice), "{error}");
         }
+    }
+
+    #[test]
+    fn a_data_directory_is_renamed_only_from_the_name_that_it_has() {
+        let dir = tempfile::tempdir().unwrap();
+        let name = |name: &str| ClusterName::new(name).unwrap();
+        let open = |cluster: &str, previous_name: Option<&str>| {
+            let origin = origin(cluster, 7, MaxClusters::Of255);
+            let data_dir = DataDir::open(dir.path(), &origin, previous_name.map(name).as_ref())?;
+            anyhow::Ok(data_dir.former_names().to_vec())
+        };
+
+        assert_eq!(open("paris", None).unwrap(), []);
+        open("rome", Some("lyon")).unwrap_err();
+
+        // The flag may stay or go once the directory has the new name.
+        for previous_name in [Some("paris"), Some("paris"), None] {
+            assert_eq!(open("rome", previous_name).unwrap(), [name("paris")]);
+        }
+
+        open("paris", None).unwrap_err();
+        assert_eq!(open("paris", Some("rome")).unwrap(), [name("rome")]);
     }
 }

@@ -52,8 +52,11 @@ impl Apiserver {
     async fn start(api: &SimulatedKubernetesApi, volume: &Path) -> Self {
         let (origin, now) = (origin("paris"), SystemTime::now());
         let objects = objects(api);
-        objects.restore_files(volume, &origin, false).await.unwrap();
-        let data_dir = DataDir::open(volume, &origin).unwrap();
+        objects
+            .restore_files(volume, &origin, None, false)
+            .await
+            .unwrap();
+        let data_dir = DataDir::open(volume, &origin, None).unwrap();
         let pki = Pki::open(&data_dir.join("pki"), &origin.keyspace.cluster, now).unwrap();
         let options = StoreOptions {
             cluster: origin.keyspace.cluster.clone(),
@@ -208,7 +211,7 @@ async fn a_cluster_that_lost_its_volume_is_restored_from_kubernetes() {
     paris.stop().await;
 
     let other_cluster = objects(&api)
-        .restore_files(&volume.path().join("other"), &origin("lyon"), false)
+        .restore_files(&volume.path().join("other"), &origin("lyon"), None, false)
         .await;
     let error = format!("{:#}", other_cluster.unwrap_err());
     assert!(
@@ -285,7 +288,7 @@ async fn a_cluster_that_lost_its_volume_is_restored_from_kubernetes() {
     // A volume with another CA, for example of a cluster that was installed again.
     let other = tempfile::tempdir().unwrap();
     let data_dir = other.path().join("data");
-    drop(DataDir::open(&data_dir, &origin("paris")).unwrap());
+    drop(DataDir::open(&data_dir, &origin("paris"), None).unwrap());
     Pki::open(
         &data_dir.join("pki"),
         &ClusterName::new("paris").unwrap(),
@@ -316,6 +319,32 @@ async fn create_ca_secret(api: &SimulatedKubernetesApi, data_dir: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_rename_that_has_not_reached_the_secret_can_be_finished_or_given_up() {
+    let api = SimulatedKubernetesApi::start().unwrap();
+    let volume = tempfile::tempdir().unwrap();
+    let data_dir = volume.path().join("data");
+    create_ca_secret(&api, &data_dir).await;
+
+    let name = |name: &str| ClusterName::new(name).unwrap();
+    let start = async |cluster: &str, previous_name: Option<&str>| {
+        let origin = origin(cluster);
+        let previous_name = previous_name.map(name);
+        objects(&api)
+            .restore_files(&data_dir, &origin, previous_name.as_ref(), false)
+            .await?;
+
+        let opened = DataDir::open(&data_dir, &origin, previous_name.as_ref())?;
+        anyhow::Ok(opened.former_names().to_vec())
+    };
+
+    start("rome", None).await.unwrap_err();
+    assert_eq!(start("rome", Some("paris")).await.unwrap(), [name("paris")]);
+    assert_eq!(start("rome", None).await.unwrap(), [name("paris")]);
+    start("oslo", None).await.unwrap_err();
+    assert_eq!(start("paris", None).await.unwrap(), [name("rome")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_replica_with_old_data_gets_those_of_the_cluster() {
     let api = SimulatedKubernetesApi::start().unwrap();
     let first = tempfile::tempdir().unwrap();
@@ -323,7 +352,7 @@ async fn a_replica_with_old_data_gets_those_of_the_cluster() {
 
     // From an earlier installation, with another CA.
     let old = tempfile::tempdir().unwrap();
-    drop(DataDir::open(old.path(), &origin("paris")).unwrap());
+    drop(DataDir::open(old.path(), &origin("paris"), None).unwrap());
     Pki::open(
         &old.path().join("pki"),
         &origin("paris").keyspace.cluster,
@@ -333,7 +362,7 @@ async fn a_replica_with_old_data_gets_those_of_the_cluster() {
     fs::create_dir(old.path().join("store")).unwrap();
     let restored = async || {
         objects(&api)
-            .restore_files(old.path(), &origin("paris"), true)
+            .restore_files(old.path(), &origin("paris"), None, true)
             .await
             .unwrap();
         let read = |dir: &Path, name: &str| fs::read(dir.join(name)).unwrap();

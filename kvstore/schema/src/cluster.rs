@@ -6,6 +6,8 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use sha2::{Digest, Sha256};
+
 use crate::cilium::identity::{IDENTITY_BITS, NumericIdentity};
 use crate::cilium::key::Keyspace;
 use crate::excerpt::Excerpt;
@@ -44,6 +46,15 @@ impl ClusterName {
             return Err(InvalidClusterName::Default);
         }
         Ok(Self(name.into()))
+    }
+
+    /// Returns the name of a cluster whose administrator has not chosen one, such as
+    /// `cluster-3fa85f64`. `uid` is the UID of the cluster's `kube-system` namespace, which is random
+    /// and lasts as long as the cluster.
+    pub fn derived_from(uid: &str) -> Self {
+        let digest = Sha256::digest(uid);
+        let number = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]);
+        Self(format!("cluster-{number:08x}").into())
     }
 
     pub fn as_str(&self) -> &str {
@@ -135,6 +146,19 @@ impl ClusterId {
             .ok_or(InvalidClusterId { id, max: max.get() })
     }
 
+    /// Returns the ID of a cluster whose administrator has not chosen one.
+    ///
+    /// Any ID would do between Landbridge clusters. A hash of the name makes it likely that the ID
+    /// also differs from those in a Cilium mesh, which cannot translate IDs.
+    pub fn derived_from(name: &ClusterName, max: MaxClusters) -> Self {
+        let digest = Sha256::digest(name.as_str());
+        let number = u16::from_be_bytes([digest[0], digest[1]]);
+        Self {
+            id: NonZeroU16::MIN.saturating_add(number % max.get()),
+            max,
+        }
+    }
+
     pub const fn get(self) -> u16 {
         self.id.get()
     }
@@ -188,6 +212,22 @@ pub fn store_name(cluster: &ClusterName) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn derived_names_and_ids_are_valid_and_differ_between_clusters() {
+        let mut names = std::collections::BTreeSet::new();
+        for number in 0..1_000 {
+            let name = ClusterName::derived_from(&format!("uid-{number}"));
+            assert_eq!(ClusterName::new(name.as_str()).as_ref(), Ok(&name));
+
+            for max in [MaxClusters::Of255, MaxClusters::Of511] {
+                let id = ClusterId::derived_from(&name, max);
+                assert_eq!(ClusterId::new(id.get().into(), max), Ok(id));
+            }
+            names.insert(name);
+        }
+        assert_eq!(names.len(), 1_000);
+    }
 
     #[test]
     fn names_follow_cilium() {

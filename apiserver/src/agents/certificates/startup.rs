@@ -55,6 +55,7 @@ pub(crate) fn open_pki(
     data_dir: &DataDir,
 ) -> anyhow::Result<Arc<Pki>> {
     let pki = Pki::open(&data_dir.join("pki"), cluster, SystemTime::now())?;
+    pki.check_owner(data_dir.former_names())?;
     Ok(Arc::new(pki.limit_validity(args.certificate_validity)))
 }
 
@@ -98,6 +99,7 @@ pub(crate) fn start(
     if let Some((listen, kubernetes)) = args.certificate_listen.zip(cluster.kubernetes.clone()) {
         let certificates = AgentCertificates {
             pki: Arc::clone(pki),
+            origin: cluster.settings.origin.clone(),
             hosts: cluster.settings.store.hosts(),
             kubernetes,
             namespace: namespace.to_owned(),

@@ -29,7 +29,7 @@ use landbridge_pki::private_files::{create_private_dir, write_private};
 use tracing::{info, warn};
 
 use super::{KubernetesObjects, apply};
-use crate::store::data_dir::{ID, check_copy, put_aside, renew_id};
+use crate::store::data_dir::{ClusterIdentity, ID, put_aside, renew_id};
 
 const CA_SECRET: &str = "landbridge-ca";
 const KEYS_SECRET: &str = "landbridge-peer-keys";
@@ -54,6 +54,7 @@ impl KubernetesObjects {
         &self,
         data_dir: &Path,
         origin: &Origin,
+        previous_name: Option<&ClusterName>,
         has_replicas: bool,
     ) -> anyhow::Result<bool> {
         let secrets = async {
@@ -76,7 +77,7 @@ impl KubernetesObjects {
         };
 
         if let Some(ca) = &ca {
-            self.restore_ca(ca, data_dir, origin, has_replicas)?;
+            self.restore_ca(ca, data_dir, origin, previous_name, has_replicas)?;
         }
         restore_peer_keys(&keys.unwrap_or_default(), data_dir)?;
         Ok(ca.is_some())
@@ -90,14 +91,11 @@ impl KubernetesObjects {
         ca: &Entries,
         data_dir: &Path,
         origin: &Origin,
+        previous_name: Option<&ClusterName>,
         has_replicas: bool,
     ) -> anyhow::Result<()> {
         let cluster = ca.get(CLUSTER).map(Vec::as_slice).unwrap_or_default();
-        check_copy(
-            &format!("Secret {}/{CA_SECRET}", self.namespace),
-            cluster,
-            origin,
-        )?;
+        self.reconcile_names(ca, data_dir, origin, previous_name)?;
 
         // Adopt the CA in the Secret if it is the successor of the local CA.
         let backed_up_ca = authority_of(ca);
@@ -133,6 +131,59 @@ impl KubernetesObjects {
             write_private(&data_dir.join(ID), id)?;
         }
         Ok(())
+    }
+
+    /// Checks that the CA Secret belongs to this cluster. During a rename, the Secret and each data
+    /// directory get the new name at different times, so either may be ahead of the other.
+    fn reconcile_names(
+        &self,
+        ca: &Entries,
+        data_dir: &Path,
+        origin: &Origin,
+        previous_name: Option<&ClusterName>,
+    ) -> anyhow::Result<()> {
+        let mut backed_up = self.identity_in(ca)?;
+        let is_renamed = |local: &ClusterIdentity| {
+            local.name != backed_up.name
+                && (local.former_names.contains(&backed_up.name)
+                    || backed_up.former_names.contains(&local.name))
+        };
+        let Some(local) = ClusterIdentity::read(data_dir)?.filter(is_renamed) else {
+            return backed_up.check(&self.ca_secret_name(), origin, previous_name);
+        };
+
+        // The directory has been renamed, and the Secret will follow.
+        if local.name == origin.keyspace.cluster.as_str()
+            && local.former_names.contains(&backed_up.name)
+        {
+            return Ok(());
+        }
+
+        // This node ran no apiserver during a rename, or the rename was given up.
+        backed_up.check(&self.ca_secret_name(), origin, previous_name)?;
+        backed_up.former_names.insert(local.name);
+        Ok(write_private(
+            &data_dir.join(CLUSTER),
+            &serde_json::to_vec(&backed_up)?,
+        )?)
+    }
+
+    /// Returns the name and ID with which the cluster last ran, or `None` if it is new.
+    ///
+    /// # Errors
+    /// If the CA Secret cannot be read or is damaged.
+    pub(crate) async fn installed_identity(&self) -> anyhow::Result<Option<ClusterIdentity>> {
+        let ca = self.secret(CA_SECRET).await?;
+        ca.map(|ca| self.identity_in(&ca)).transpose()
+    }
+
+    fn identity_in(&self, ca: &Entries) -> anyhow::Result<ClusterIdentity> {
+        let copy = ca.get(CLUSTER).map(Vec::as_slice).unwrap_or_default();
+        ClusterIdentity::from_copy(&self.ca_secret_name(), copy)
+    }
+
+    fn ca_secret_name(&self) -> String {
+        format!("Secret {}/{CA_SECRET}", self.namespace)
     }
 
     /// Copies the CA and the client keys of a data directory to Secrets, if they have changed.
@@ -173,13 +224,16 @@ impl KubernetesObjects {
                 self.namespace,
                 data_dir.join("pki").display()
             ),
-            // The CA is already backed up. Only update the Secret's record of which data directory
-            // is in use.
+            // The CA is already backed up. Only update the Secret's record of the cluster's name,
+            // and of which data directory is in use.
             Some(copy) => {
-                let id = directory_id(data_dir)?;
-                if copy.get(DIRECTORY) != Some(&id) {
-                    self.patch_ca(Entries::from([(DIRECTORY.to_owned(), id)]))
-                        .await?;
+                let mut changes = Entries::from([
+                    (CLUSTER.to_owned(), read(&data_dir.join(CLUSTER))?),
+                    (DIRECTORY.to_owned(), directory_id(data_dir)?),
+                ]);
+                changes.retain(|entry, content| copy.get(entry) != Some(content));
+                if !changes.is_empty() {
+                    self.patch_ca(changes).await?;
                 }
             }
         }

@@ -205,7 +205,7 @@ fn later_pod(cluster: &Cluster) -> String {
         .replace("lyon1", &format!("{}1", cluster.name))
         .replace(
             "10.2.1.8",
-            &format!("10.{}.1.9", cluster.args.cluster.cluster_id),
+            &format!("10.{}.1.9", cluster.args.cluster.cluster_id.unwrap()),
         )
 }
 

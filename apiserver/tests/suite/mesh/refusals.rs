@@ -293,7 +293,8 @@ fn second_node(cluster: &Cluster) -> String {
     format!(
         "apiVersion: v1\nkind: Node\nmetadata: {{name: {0}2}}\nspec: {{podCIDR: 10.{1}.2.0/24}}\nstatus: \
          {{addresses: [{{type: InternalIP, address: 172.30.9.9}}]}}\n",
-        cluster.name, cluster.args.cluster.cluster_id
+        cluster.name,
+        cluster.args.cluster.cluster_id.unwrap()
     )
 }
 
