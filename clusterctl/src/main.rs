@@ -50,7 +50,7 @@ Examples:
   sudo clusterctl demo up
 
   # Install Landbridge on a Kubernetes cluster
-  clusterctl install --wait --set cluster.name=paris,cluster.id=1
+  clusterctl install --wait --set cluster.name=paris
 
   # Connect two clusters by their kubeconfig contexts, and check the result
   clusterctl connect paris rome

@@ -70,6 +70,7 @@ pub const APISERVER_SETTINGS: &[Setting] = &[
             "ipam.operator.clusterPoolIPv6PodCIDRList",
         ],
     ),
+    Setting::new("previous-name", &["cluster.previousName"]),
     Setting::new("public-url", &["clustermesh.apiserver.publicURLs"]),
     Setting::new(
         "sync-endpoint-slices",

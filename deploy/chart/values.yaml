@@ -2,14 +2,23 @@
 # Other common Cilium values are accepted and reported as having no effect; see without-effect.txt.
 
 cluster:
-  # Name of this cluster, unique among connected clusters. You cannot change it later.
+  # Name of this cluster, unique among connected clusters. Defaults to a name such as
+  # `cluster-3fa85f64`, which is derived from the UID of the namespace kube-system
   name: ""
-  # ID of this cluster, unique among connected clusters: 1 to 255. You cannot change it later.
+  # To rename a cluster that has no peers, set this to its old name for one upgrade.
+  # `clusterctl upgrade` does not need it
+  previousName: ""
+  # ID of this cluster: 1 to 255. Only Cilium peers need it to differ from theirs. Defaults to a hash
+  # of the name. You cannot change it later.
   id: 0
 
 clustermesh:
   # 255 or 511, the same in every connected cluster. You cannot change it later.
   maxConnectedClusters: 255
+  # CIDRs from which this cluster takes the aliases for peers whose addresses overlap with others.
+  # Nothing that its pods or nodes need to reach may use them. Defaults to the ranges in
+  # docs/any-network.md
+  aliasCIDRs: []
   mcsapi:
     # Export services with a `ServiceExport` and import services from connected clusters; see
     # docs/multi-cluster-services.md. Grants the apiserver write access to Services and

@@ -8,7 +8,7 @@ use landbridge_lab::{Distribution, Kubernetes, Programs, try_wait_until};
 
 use crate::helm::{NAMESPACE, clusterctl, import_image, kubectl, logs};
 
-const INSTALL: &str = "install --wait --set cluster.name=a,cluster.id=1";
+const INSTALL: &str = "install --wait --set cluster.name=a";
 
 /// A client, and a service on another node. They meet the `restricted` Pod Security Standard.
 const PODS: &str = r#"

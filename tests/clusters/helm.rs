@@ -60,7 +60,6 @@ pub(crate) fn the_identity_cannot_change(cluster: &Kubernetes) {
     install(cluster, values.clone());
 
     for (section, key, value) in [
-        ("cluster", "name", json!("b")),
         ("cluster", "id", json!(2)),
         ("clustermesh", "maxConnectedClusters", json!(511)),
     ] {
@@ -73,7 +72,17 @@ pub(crate) fn the_identity_cannot_change(cluster: &Kubernetes) {
     }
 
     // An upgrade with the same identity still works.
-    install(cluster, values);
+    install(cluster, values.clone());
+
+    // A rename has to state the old name.
+    let mut renamed = values;
+    renamed["cluster"] = json!({"name": "b"});
+    let error = String::from_utf8(run_helm(cluster, renamed.clone()).stderr).unwrap();
+    assert!(error.contains("also set cluster.previousName=a"), "{error}");
+
+    renamed["cluster"]["previousName"] = "a".into();
+    let output = run_helm(cluster, renamed);
+    assert!(output.status.success(), "{output:?}\n{}", logs(cluster));
 }
 
 fn run_helm(cluster: &Kubernetes, mut values: Value) -> Output {

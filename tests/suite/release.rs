@@ -13,7 +13,7 @@ mod full {
     use serde_json::Value;
 
     const VERSION: &str = env!("CARGO_PKG_VERSION");
-    const REQUIRED_VALUES: &str = "cluster.name=paris,cluster.id=7,k8sServiceHost=192.0.2.7,\
+    const REQUIRED_VALUES: &str = "cluster.name=paris,k8sServiceHost=192.0.2.7,\
                                    ipam.operator.clusterPoolIPv4PodCIDRList={10.7.0.0/16}";
 
     /// Debian's `docker-registry`, on loopback.
@@ -142,7 +142,7 @@ mod full {
 
     fn the_manifests_equal_those_of_clusterctl(release: &Path, team: &str) {
         let fill_in = format!(
-            "CLUSTER_NAME=paris CLUSTER_ID=7 POD_CIDR=10.7.0.0/16 KUBERNETES_API_HOST=192.0.2.7 \
+            "CLUSTER_NAME=paris POD_CIDR=10.7.0.0/16 KUBERNETES_API_HOST=192.0.2.7 \
              envsubst < landbridge_{VERSION}_manifests.yaml"
         );
         let print = format!(

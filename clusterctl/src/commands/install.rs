@@ -14,6 +14,7 @@ mod distribution;
 mod facts;
 pub(super) mod from_cilium;
 mod migrate;
+mod naming;
 mod node_checks;
 mod objects;
 mod pod_network;
@@ -167,12 +168,11 @@ pub(crate) struct Install {
 const INSTALL_EXAMPLES: &str = "\
 Examples:
   # Install Landbridge on the cluster of the current context
-  clusterctl install --wait --set cluster.name=paris,cluster.id=1
+  clusterctl install --wait --set cluster.name=paris
 
   # Print the manifests. The cluster is not contacted, so specify the Kubernetes API address
   # and the pod CIDR
-  clusterctl install --print --set cluster.name=paris,cluster.id=1 \\
-    --set k8sServiceHost=192.0.2.7 \\
+  clusterctl install --print --set k8sServiceHost=192.0.2.7 \\
     --set ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
 
 /// Upgrade or reconfigure Landbridge on a Kubernetes cluster
@@ -184,8 +184,11 @@ Examples:
 /// agent restarts.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Example:
-  clusterctl upgrade --wait --set policyAuditMode=true")]
+Examples:
+  clusterctl upgrade --wait --set policyAuditMode=true
+
+  # Rename a cluster that has no peers
+  clusterctl upgrade --wait --set cluster.name=rome")]
 pub(crate) struct Upgrade {
     #[command(flatten)]
     target: Target,
@@ -208,13 +211,17 @@ impl Install {
         } else {
             Mode::Install
         };
-        runtime()?.block_on(deploy(&self.target, &self.settings, mode))
+        runtime()?.block_on(deploy_and_finish(&self.target, &self.settings, mode))
     }
 }
 
 impl Upgrade {
     pub(crate) fn run(self) -> anyhow::Result<()> {
-        runtime()?.block_on(deploy(&self.target, &self.settings, Mode::Upgrade))
+        runtime()?.block_on(deploy_and_finish(
+            &self.target,
+            &self.settings,
+            Mode::Upgrade,
+        ))
     }
 }
 
@@ -226,9 +233,30 @@ enum Mode {
     Upgrade,
 }
 
+/// Whether [`deploy`] has changed the name of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Naming {
+    Unchanged,
+    Renamed,
+}
+
+/// Runs [`deploy`]. After a rename, runs it once more, so that later changes restart the apiservers
+/// one at a time again.
+async fn deploy_and_finish(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Result<()> {
+    if deploy(target, settings, mode).await? == Naming::Unchanged {
+        return Ok(());
+    }
+
+    if settings.wait {
+        deploy(target, settings, Mode::Upgrade).await.map(drop)
+    } else {
+        print_line("when all agents have restarted, finish the rename with `clusterctl upgrade`")
+    }
+}
+
 /// Installs or upgrades Landbridge: runs the preflight checks, renders the Helm chart, applies its
 /// objects, and then handles the pods that still use the previous CNI.
-async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Result<()> {
+async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Result<Naming> {
     let user_values = settings.user_values()?;
     let Connection { client, server, .. } = target.connect().await?;
     let namespace = &target.namespace;
@@ -257,7 +285,14 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
 
     let values = checked_values(&mut facts, user_values, settings, mode)?;
 
-    let chart_values = facts.with_replicas(values.clone());
+    let mut chart_values = facts.with_replicas(values.clone());
+    chart_values.cluster = naming::resolve(
+        &client,
+        namespace,
+        facts.installed.as_ref(),
+        &values.cluster,
+    )
+    .await?;
     let mut objects = all_objects(&values, &chart_values, namespace, &facts.old_pods)?;
     check_kinds(&client, &objects).await?;
 
@@ -295,7 +330,8 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
         .delete_obsolete(&objects, facts.installed.as_ref())
         .await?;
     if settings.dry_run {
-        return print_line("nothing was changed (--dry-run)");
+        print_line("nothing was changed (--dry-run)")?;
+        return Ok(Naming::Unchanged);
     }
 
     if settings.wait {
@@ -307,14 +343,17 @@ async fn deploy(target: &Target, settings: &Settings, mode: Mode) -> anyhow::Res
         print_node_readiness(&skipped_nodes)?;
     }
 
-    if facts.old_pods.is_empty() {
-        return Ok(());
-    }
     if mode == Mode::Replace {
-        restart_pods(&client, &facts.old_pods).await
-    } else {
-        print_restart_commands(&facts.old_pods)
+        restart_pods(&client, &facts.old_pods).await?;
+    } else if !facts.old_pods.is_empty() {
+        print_restart_commands(&facts.old_pods)?;
     }
+
+    Ok(if chart_values.cluster.previous_name.is_empty() {
+        Naming::Unchanged
+    } else {
+        Naming::Renamed
+    })
 }
 
 /// Merges the chart values detected in the cluster, the installed values and the user's values, and

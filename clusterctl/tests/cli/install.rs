@@ -48,7 +48,7 @@ fn print_writes_all_manifests() {
 #[test]
 fn errors_name_the_flag_to_set() {
     let error = |args: &[&str]| error_line(clusterctl(&[&["install", "--print"], args].concat()));
-    assert!(error(&[]).contains("add --set cluster.name=paris,cluster.id=1"));
+    assert!(error(&[]).contains("add --set ipam.operator.clusterPoolIPv4PodCIDRList"));
     assert!(
         error(&["--set", COMPLETE, "--set", "k8sServiceHost="])
             .contains("k8sServiceHost: set the address")

@@ -13,6 +13,9 @@
 {{- if and (ne .Values.loadBalancer.mode "snat") (or .Values.migration.enabled (eq (include "landbridge.isChained" .) "true")) }}
 {{- fail "loadBalancer.mode: beside another CNI, use snat" }}
 {{- end }}
+{{- if and .Values.cluster.previousName (not .Values.cluster.name) }}
+{{- fail "cluster.previousName: also set cluster.name to the new name" }}
+{{- end }}
 {{- if gt (int .Values.cluster.id) (int .Values.clustermesh.maxConnectedClusters) }}
 {{- fail "cluster.id: it is above clustermesh.maxConnectedClusters" }}
 {{- end }}
@@ -106,8 +109,16 @@ spec:
             - {name: LANDBRIDGE_AGENT_CHAINED, value: {{ include "landbridge.isChained" . | quote }}}
             - {name: LANDBRIDGE_AGENT_DIRECT_PEERS, value: {{ not .Values.clustermesh.apiserver.kvstoremesh.enabled | quote }}}
             - {name: LANDBRIDGE_AGENT_MIGRATION, value: {{ .Values.migration.enabled | quote }}}
+            {{- if .Values.cluster.name }}
             - {name: LANDBRIDGE_AGENT_CLUSTER, value: {{ toJson .Values.cluster.name }}}
+            {{- else }}
+            - {name: LANDBRIDGE_AGENT_CLUSTER, valueFrom: {configMapKeyRef: {name: landbridge-ca-certificate, key: cluster}}}
+            {{- end }}
+            {{- if .Values.cluster.id }}
             - {name: LANDBRIDGE_AGENT_CLUSTER_ID, value: {{ .Values.cluster.id | quote }}}
+            {{- else }}
+            - {name: LANDBRIDGE_AGENT_CLUSTER_ID, valueFrom: {configMapKeyRef: {name: landbridge-ca-certificate, key: cluster-id}}}
+            {{- end }}
             - {name: LANDBRIDGE_AGENT_MAX_CLUSTERS, value: {{ .Values.clustermesh.maxConnectedClusters | quote }}}
             - {name: LANDBRIDGE_AGENT_NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: LANDBRIDGE_AGENT_APISERVERS_FILE, value: /etc/landbridge/urls}

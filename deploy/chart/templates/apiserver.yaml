@@ -134,8 +134,13 @@ metadata:
   labels: {app.kubernetes.io/name: landbridge-apiserver, app.kubernetes.io/part-of: landbridge}
 spec:
   replicas: {{ if .Values.cleanup }}0{{ else }}{{ include "landbridge.replicas" . }}{{ end }}
+  {{- if .Values.cluster.previousName }}
+  # Replicas with different names for the cluster do not accept each other.
+  strategy: {type: Recreate}
+  {{- else }}
   # Each replica keeps its data on its node, and a quorum must stay available.
   strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}
+  {{- end }}
   selector: {matchLabels: {app.kubernetes.io/name: landbridge-apiserver}}
   template:
     metadata:
@@ -192,8 +197,18 @@ spec:
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             # Messages then name chart values instead of flags.
             - {name: LANDBRIDGE_INSTALLED_BY, value: chart}
-            - {name: LANDBRIDGE_APISERVER_CLUSTER, value: {{ required "cluster.name: set a name" .Values.cluster.name | quote }}}
-            - {name: LANDBRIDGE_APISERVER_CLUSTER_ID, value: {{ .Values.cluster.id | default "" | required "cluster.id: set an ID from 1 to 255" | quote }}}
+            {{- with .Values.cluster.name }}
+            - {name: LANDBRIDGE_APISERVER_CLUSTER, value: {{ quote . }}}
+            {{- end }}
+            {{- with .Values.cluster.previousName }}
+            - {name: LANDBRIDGE_APISERVER_PREVIOUS_NAME, value: {{ quote . }}}
+            {{- end }}
+            {{- with .Values.cluster.id }}
+            - {name: LANDBRIDGE_APISERVER_CLUSTER_ID, value: {{ quote . }}}
+            {{- end }}
+            {{- with .Values.clustermesh.aliasCIDRs }}
+            - {name: LANDBRIDGE_APISERVER_ALIAS_CIDRS, value: {{ join "," . | quote }}}
+            {{- end }}
             - {name: LANDBRIDGE_APISERVER_MAX_CLUSTERS, value: {{ .Values.clustermesh.maxConnectedClusters | quote }}}
             - {name: LANDBRIDGE_APISERVER_IPAM, value: {{ if eq (include "landbridge.isChained" .) "true" }}chained{{ else if .Values.migration.enabled }}migration{{ else }}{{ .Values.ipam.mode }}{{ end }}}
             - name: LANDBRIDGE_APISERVER_POD_CIDR

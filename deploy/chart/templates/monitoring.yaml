@@ -40,7 +40,9 @@ spec:
       interval: {{ toJson .Values.prometheus.serviceMonitor.interval }}
       honorLabels: true
       relabelings:
-        - {targetLabel: cluster, replacement: {{ toJson .Values.cluster.name }}}
+        {{- with .Values.cluster.name }}
+        - {targetLabel: cluster, replacement: {{ toJson . }}}
+        {{- end }}
         - {sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}
 {{- end }}
 {{- if .Values.prometheus.prometheusRule.enabled }}

@@ -1,6 +1,6 @@
 //! The plain manifests, for users who want neither `clusterctl install` nor Helm.
 //!
-//! Four values differ for every cluster, so the file is a template for `envsubst`.
+//! Three values differ for every cluster, so the file is a template for `envsubst`.
 
 use std::{path::Path, process::Command};
 
@@ -9,9 +9,9 @@ use anyhow::ensure;
 use crate::{process, registry::Registry};
 
 const HEADER: &str = "\
-# Landbridge with its default values, for a cluster with at least three nodes. Fill in four values:
+# Landbridge with its default values, for a cluster with at least three nodes. Fill in three values:
 #
-#   CLUSTER_NAME=paris CLUSTER_ID=1 POD_CIDR=10.1.0.0/16 KUBERNETES_API_HOST=192.0.2.7 \\
+#   CLUSTER_NAME=paris POD_CIDR=10.1.0.0/16 KUBERNETES_API_HOST=192.0.2.7 \\
 #     envsubst < THIS_FILE | kubectl apply --server-side --filename -
 #
 # The Kubernetes API must listen on port 6443. For other values, use `clusterctl install --print`.
@@ -34,17 +34,16 @@ pub(super) fn template(clusterctl: &Path, registry: &Registry) -> anyhow::Result
 fn render_with_variables(
     clusterctl: &Path,
     registry: &Registry,
-    cluster_id: u8,
+    sample: u8,
 ) -> anyhow::Result<String> {
-    let cluster_name = format!("sample-cluster-{cluster_id}");
-    let api_host = format!("sample-api-{cluster_id}.example");
-    let pod_cidr = format!("10.{cluster_id}.0.0/16");
+    let cluster_name = format!("sample-cluster-{sample}");
+    let api_host = format!("sample-api-{sample}.example");
+    let pod_cidr = format!("10.{sample}.0.0/16");
 
     let mut print = Command::new(clusterctl);
     print.args(["install", "--print"]);
     for value in [
         format!("cluster.name={cluster_name}"),
-        format!("cluster.id={cluster_id}"),
         format!("k8sServiceHost={api_host}"),
         format!("ipam.operator.clusterPoolIPv4PodCIDRList={{{pod_cidr}}}"),
         format!("image.repository={}", registry.image_repository()),
@@ -57,7 +56,5 @@ fn render_with_variables(
         .replace(&format!(": {cluster_name}\n"), ": \"${CLUSTER_NAME}\"\n")
         .replace(&cluster_name, "${CLUSTER_NAME}")
         .replace(&api_host, "${KUBERNETES_API_HOST}")
-        .replace(&pod_cidr, "${POD_CIDR}")
-        .replace(&format!("\"{cluster_id}\""), "\"${CLUSTER_ID}\"")
-        .replace(&format!("\"id\": {cluster_id}"), "\"id\": ${CLUSTER_ID}"))
+        .replace(&pod_cidr, "${POD_CIDR}"))
 }

@@ -11,6 +11,7 @@ use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Container, Node, Pod, PodSpec, Taint, Toleration};
 use kube::api::{DeleteParams, DynamicObject, ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client, ResourceExt};
+use landbridge_api::certificates::CA_CONFIG_MAP;
 use landbridge_output::print_line;
 use tokio::time::sleep;
 
@@ -238,6 +239,17 @@ fn pod_spec(objects: &[DynamicObject]) -> anyhow::Result<PodSpec> {
         .get_or_insert_default()
         .retain(|volume| VOLUMES.contains(&volume.name.as_str()));
 
+    // The apiserver has not yet published the name and ID of the cluster. The checks do not depend
+    // on them, and 1 is valid as either.
+    for variable in agent.env.iter_mut().flatten() {
+        let source = variable.value_from.as_ref();
+        let config_map = source.and_then(|source| source.config_map_key_ref.as_ref());
+        if config_map.is_some_and(|config_map| config_map.name == CA_CONFIG_MAP) {
+            variable.value_from = None;
+            variable.value = Some("1".to_owned());
+        }
+    }
+
     let container = Container {
         args: Some(vec!["--check".to_owned()]),
         resources: None,
@@ -364,6 +376,16 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+
+    #[test]
+    fn the_checks_need_nothing_that_the_apiserver_creates() {
+        use crate::commands::install::{chart, values::Values};
+
+        let values = Values::new(&[json!({"k8sServiceHost": "api"})]).unwrap();
+        let objects = chart::objects(&values, "landbridge-system").unwrap();
+        let spec = serde_json::to_string(&pod_spec(&objects).unwrap()).unwrap();
+        assert!(!spec.contains("configMap"), "{spec}");
+    }
 
     #[test]
     fn nodes_with_other_taints_are_not_checked() {

@@ -5,7 +5,7 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use landbridge_kvstore_schema::{AddressRange, ClusterName, IpPrefix, NodePortRange};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
@@ -223,10 +223,13 @@ enum DnsResponseCode {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Cluster {
     #[schemars(pattern(r"^([a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?)?$"))]
     pub(super) name: String,
+    #[schemars(pattern(r"^([a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?)?$"))]
+    #[serde(default)]
+    pub(super) previous_name: String,
     #[schemars(range(max = 511))]
     pub(super) id: u16,
 }
@@ -235,6 +238,8 @@ pub(super) struct Cluster {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct ClusterMesh {
     max_connected_clusters: u16,
+    #[serde(rename = "aliasCIDRs", default)]
+    alias_cidrs: Vec<String>,
     mcsapi: Switch,
     enable_endpoint_slice_synchronization: bool,
     apiserver: StoreAccess,
@@ -489,14 +494,10 @@ impl Values {
     /// # Errors
     /// If a chart value is invalid. The error names the first invalid value.
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        let Cluster { name, id } = &self.cluster;
-        if name.is_empty() || *id == 0 {
-            bail!(
-                "this cluster needs a name and an ID, which no connected cluster has, and which you cannot change later: \
-                 add --set cluster.name=paris,cluster.id=1"
-            );
+        let Cluster { name, id, .. } = &self.cluster;
+        if !name.is_empty() {
+            ClusterName::new(name).context("cluster.name")?;
         }
-        ClusterName::new(name).context("cluster.name")?;
         ensure!(
             !self.cleanup,
             "cleanup: `clusterctl uninstall` sets this value; add --set cleanup=false if it is set"
@@ -517,6 +518,10 @@ impl Values {
             drain_timeout <= MAX_DRAIN_TIMEOUT_SECONDS,
             "proxy.drainTimeoutSeconds: {drain_timeout} is not in 0 to {MAX_DRAIN_TIMEOUT_SECONDS} (a week)"
         );
+
+        for cidr in &self.clustermesh.alias_cidrs {
+            cidr.parse::<IpPrefix>().context("clustermesh.aliasCIDRs")?;
+        }
 
         self.check_pod_cidrs()?;
         self.check_service_settings()?;
@@ -587,15 +592,14 @@ impl Values {
         Ok(())
     }
 
-    /// Checks that an upgrade leaves the immutable chart values, such as the cluster ID, unchanged.
+    /// Checks that an upgrade leaves the immutable chart values, such as the IPAM mode, unchanged.
+    /// The module `naming` checks the name and ID of the cluster.
     ///
     /// # Errors
     /// If an immutable value differs from its `installed` value.
     pub(super) fn check_change(&self, installed: &Value) -> anyhow::Result<()> {
         let new_values = serde_json::to_value(self)?;
         for pointer in [
-            "/cluster/name",
-            "/cluster/id",
             "/clustermesh/maxConnectedClusters",
             "/ipam/mode",
             "/cni/chainingMode",
@@ -811,9 +815,13 @@ mod tests {
         };
         check("devices=eth0,image.tag=12,cluster.name=123").unwrap();
         check("k8sServiceHost=api.example.org").unwrap();
+        check("cluster.name=,cluster.id=0").unwrap();
         for (wrong, expected) in [
             ("cluster.nam=b", "unknown field `nam`"),
-            ("cluster.name=", "add --set cluster.name"),
+            (
+                "clustermesh.aliasCIDRs={10.0.0.0}",
+                "clustermesh.aliasCIDRs",
+            ),
             ("cluster.name=Paris", "cluster.name"),
             ("cluster.id=256", "256 is not in 1 to 255"),
             ("cluster.id=x", "cluster.id: invalid type"),

@@ -473,15 +473,10 @@ impl CiliumCluster {
             });
         }
 
-        let values = self.values();
-        if values["cluster"]["name"].is_null() || values["cluster"]["id"].is_null() {
-            let text = "each cluster needs a name and an ID: add cluster.name and cluster.id to the values";
-            findings.push(Finding {
-                outcome: Differs,
-                text: text.to_owned(),
-            });
+        Assessment {
+            findings,
+            values: self.values(),
         }
-        Assessment { findings, values }
     }
 
     fn setting(&self, key: &str) -> Option<&str> {
