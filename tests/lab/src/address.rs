@@ -8,9 +8,14 @@
 //! | `PodCIDR` of that node, pod range r of the cluster | `10.r.n.0/24` | `fd10:r:n::/64` |
 //! | its router address, health address | first, second of the `PodCIDR` | the same |
 //! | pod p of that node | `10.r.n.(9+p)` | `fd10:r:n::(9+p)` |
+//! | public address of that node, if its cluster is behind NAT | `198.18.c.n` | |
+//!
+//! Behind NAT, several clusters can have the node subnet of one number.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use crate::spec::ClusterSpec;
 
 /// Host number of the router in each cluster's underlay.
 const ROUTER: u8 = 254;
@@ -52,15 +57,22 @@ impl fmt::Display for Prefix {
 pub struct ClusterAddresses {
     number: u8,
     pod_cidr_number: u8,
+    subnet_behind_nat: Option<u8>,
 }
 
 impl ClusterAddresses {
-    /// Both numbers are 1 to 254.
-    pub(crate) fn new(number: u8, pod_cidr_number: u8) -> Self {
+    pub(crate) fn of(cluster: &ClusterSpec) -> Self {
         Self {
-            number,
-            pod_cidr_number,
+            number: cluster.number,
+            pod_cidr_number: cluster.pod_cidr_number,
+            subnet_behind_nat: cluster.subnet_behind_nat,
         }
+    }
+
+    /// The IPv4 subnet in which the router and other clusters see the nodes of this cluster.
+    pub fn outside_subnet(self) -> Prefix {
+        let network = self.node(0);
+        Prefix::new(network.public().unwrap_or(network.underlay()[0]), 24)
     }
 
     /// The addresses of node `number` of this cluster.
@@ -96,8 +108,9 @@ impl ClusterAddresses {
     }
 
     fn underlay(self, host: u8) -> [IpAddr; 2] {
-        let v4 = Ipv4Addr::new(172, 30, self.number, host);
-        let v6 = Ipv6Addr::new(0xfd30, self.number.into(), 0, 0, 0, 0, 0, host.into());
+        let subnet = self.subnet_behind_nat.unwrap_or(self.number);
+        let v4 = Ipv4Addr::new(172, 30, subnet, host);
+        let v6 = Ipv6Addr::new(0xfd30, subnet.into(), 0, 0, 0, 0, 0, host.into());
         [v4.into(), v6.into()]
     }
 }
@@ -113,6 +126,12 @@ impl NodeAddresses {
     /// The node's own addresses in the underlay, IPv4 first.
     pub fn underlay(self) -> [IpAddr; 2] {
         self.cluster.underlay(self.number)
+    }
+
+    /// The address at which other clusters reach the node, or `None` unless it is behind NAT.
+    pub fn public(self) -> Option<IpAddr> {
+        let address = Ipv4Addr::new(198, 18, self.cluster.number, self.number);
+        self.cluster.subnet_behind_nat.map(|_| address.into())
     }
 
     /// The pod CIDRs of the node, IPv4 first.
@@ -159,7 +178,12 @@ mod tests {
 
     #[test]
     fn addresses_follow_the_table() {
-        let node = ClusterAddresses::new(7, 2).node(3);
+        let cluster = ClusterAddresses {
+            number: 7,
+            pod_cidr_number: 2,
+            subnet_behind_nat: None,
+        };
+        let node = cluster.node(3);
         assert_eq!(
             node.underlay().map(|a| a.to_string()),
             ["172.30.7.3", "fd30:7::3"]
@@ -180,7 +204,7 @@ mod tests {
             node.pod(1).map(|a| a.to_string()),
             ["10.2.3.10", "fd10:2:3::a"]
         );
-        let router = ClusterAddresses::new(7, 2).router();
+        let router = cluster.router();
         assert_eq!(
             router.map(|a| a.to_string()),
             ["172.30.7.254", "fd30:7::fe"]

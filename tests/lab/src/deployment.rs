@@ -37,6 +37,7 @@ const START_TIMEOUT: Duration = Duration::from_mins(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Agents get the name of their node from the environment, which can be changed before a restart.
 const NODE_NAME_VARIABLE: &str = "LANDBRIDGE_AGENT_NODE";
+const CLUSTER_NAME_VARIABLE: &str = "LANDBRIDGE_AGENT_CLUSTER";
 
 /// A cluster of a lab that runs Landbridge. Dropping this ends all its programs, except after
 /// [`Deployment::leave_running`].
@@ -130,13 +131,11 @@ impl Deployment {
         let data = &apiservers[0].data;
         let start = |(node, number)| {
             let certificates = agent_certificate(node, programs, data)?;
-            let mut command = agent_command(node, cluster, spec.number, programs, &certificates)?;
+            let mut command = agent_command(node, cluster, spec.id(), programs, &certificates)?;
             command
                 .args(["--kvstore-endpoint", &stores])
                 .args(flags.agents);
-            let pod_cidrs = ClusterAddresses::new(spec.number, spec.pod_cidr_number)
-                .node(number)
-                .pod_cidrs();
+            let pod_cidrs = ClusterAddresses::of(spec).node(number).pod_cidrs();
             let chained_subnets = flags
                 .agents
                 .contains(&"--chained")
@@ -399,6 +398,32 @@ impl Deployment {
         self.restart_agent(0)
     }
 
+    /// Restarts all apiservers at once, and renames the cluster from `old_name` to `new_name`. Each
+    /// agent gets the new name and a new certificate at its next restart.
+    ///
+    /// # Errors
+    /// [`DeploymentError`] if an apiserver refuses the name, or a certificate cannot be issued.
+    pub fn rename(
+        &mut self,
+        programs: &Programs,
+        old_name: &str,
+        new_name: &str,
+    ) -> Result<(), DeploymentError> {
+        for replica in &mut self.apiservers {
+            let process = &mut replica.process;
+            process.kill()?;
+            process.set_env(apiserver::CLUSTER_NAME_VARIABLE, new_name);
+            process.set_env("LANDBRIDGE_APISERVER_PREVIOUS_NAME", old_name);
+        }
+        self.restart_apiserver()?;
+
+        for agent in &self.agents {
+            agent_certificate(&agent.node, programs, self.data())?;
+        }
+        self.set_agent_env(CLUSTER_NAME_VARIABLE, new_name);
+        Ok(())
+    }
+
     /// Changes a setting for the next restart of each agent.
     pub fn set_agent_env(&mut self, name: &str, value: &str) {
         for agent in &mut self.agents {
@@ -493,12 +518,8 @@ fn agent_command(
 ) -> Result<Command, DeploymentError> {
     let data = node.data_folder()?;
     let mut command = node.command(programs.agent())?;
-    command.args([
-        "--cluster",
-        cluster,
-        "--cluster-id",
-        &cluster_id.to_string(),
-    ]);
+    command.args(["--cluster-id", &cluster_id.to_string()]);
+    command.env(CLUSTER_NAME_VARIABLE, cluster);
     command.env(NODE_NAME_VARIABLE, node.name());
     command.arg("--tls-ca").arg(certificates.join("ca.crt"));
     command

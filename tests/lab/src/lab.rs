@@ -318,10 +318,7 @@ impl Lab {
             .clusters
             .iter()
             .find(|cluster| cluster.name == name)?;
-        Some(ClusterAddresses::new(
-            cluster.number,
-            cluster.pod_cidr_number,
-        ))
+        Some(ClusterAddresses::of(cluster))
     }
 
     /// All hosts: first the router, then for each cluster its switch and its nodes, each followed by its

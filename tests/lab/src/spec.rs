@@ -37,6 +37,13 @@ pub struct ClusterSpec {
     /// knows the way to the pods of the first only.
     #[serde(alias = "pod_range")]
     pub pod_cidr_number: u8,
+    /// The cluster's ID in Landbridge, if it is not `number`.
+    #[serde(default)]
+    pub id: Option<u8>,
+    /// Gives the nodes the subnet of the cluster with this number. The router translates each node
+    /// one to one to a public address, and other clusters can reach it only there.
+    #[serde(default)]
+    pub subnet_behind_nat: Option<u8>,
     /// 0 to 200.
     pub nodes: u8,
     /// 0 to 200.
@@ -44,6 +51,12 @@ pub struct ClusterSpec {
     /// Nodes and pods have no IPv4 addresses.
     #[serde(default)]
     pub is_ipv6_only: bool,
+}
+
+impl ClusterSpec {
+    pub(crate) fn id(&self) -> u8 {
+        self.id.unwrap_or(self.number)
+    }
 }
 
 /// Whether the lab connects the pods.
@@ -89,6 +102,8 @@ impl LabSpec {
             name: letters(number),
             number,
             pod_cidr_number: number,
+            id: None,
+            subnet_behind_nat: None,
             nodes,
             pods_per_node,
             is_ipv6_only: false,
@@ -100,6 +115,18 @@ impl LabSpec {
     #[must_use]
     pub fn with_pods(mut self, pods: PodWiring) -> Self {
         self.pods = pods;
+        self
+    }
+
+    /// Gives all clusters the ID, pod CIDRs and node subnets of the first, as if they had been
+    /// installed with the same commands at different sites.
+    #[must_use]
+    pub fn with_equal_addresses(mut self) -> Self {
+        for cluster in &mut self.clusters {
+            cluster.id = Some(1);
+            cluster.pod_cidr_number = 1;
+            cluster.subnet_behind_nat = Some(1);
+        }
         self
     }
 

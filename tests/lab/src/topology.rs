@@ -42,8 +42,18 @@ impl fmt::Display for Role {
 pub(crate) struct Topology {
     pub(crate) hosts: Vec<HostPlan>,
     pub(crate) cables: Vec<Cable>,
+    pub(crate) translations: Vec<AddressTranslation>,
     /// Of all interfaces.
     pub(crate) mtu: u32,
+}
+
+/// A node that the router translates one to one to a public address.
+#[derive(Clone, Debug)]
+pub(crate) struct AddressTranslation {
+    /// The router's interface to the node.
+    pub(crate) interface: String,
+    pub(crate) inside: std::net::IpAddr,
+    pub(crate) public: std::net::IpAddr,
 }
 
 /// The plan of a host, which is a network namespace.
@@ -107,6 +117,7 @@ impl Topology {
         let mut topology = Self {
             hosts: Vec::new(),
             cables: Vec::new(),
+            translations: Vec::new(),
             mtu: spec.mtu,
         };
         let router = topology.add_host(ROUTER_NAME.to_owned(), Role::Router, Place::Elsewhere);
@@ -140,14 +151,20 @@ impl Topology {
         pods: PodWiring,
         router_knows_pods: bool,
     ) {
-        let addresses = ClusterAddresses::new(cluster.number, cluster.pod_cidr_number);
+        let addresses = ClusterAddresses::of(cluster);
         let switch = self.add_host(cluster.name.clone(), Role::Switch, Place::Elsewhere);
         self.connect((switch, ROUTER_NAME), (router, &cluster.name));
-        self.assign(
-            router,
-            &cluster.name,
-            addresses.router().map(ClusterAddresses::in_underlay),
-        );
+
+        // If clusters share a subnet, the router itself is a neighbour of the first one only.
+        let subnet = addresses.router().map(ClusterAddresses::in_underlay);
+        let mut interfaces = self.hosts[router].interfaces.iter();
+        let is_shared = interfaces.any(|interface| interface.addresses == subnet);
+        let router_addresses = if is_shared {
+            addresses.router().map(Prefix::host)
+        } else {
+            subnet
+        };
+        self.assign(router, &cluster.name, router_addresses);
 
         for number in 1..=cluster.nodes {
             let name = format!("{}{number}", cluster.name);
@@ -165,6 +182,14 @@ impl Topology {
                 addresses.router(),
                 UPLINK,
             );
+            if let Some(public) = addresses.node(number).public() {
+                self.translations.push(AddressTranslation {
+                    interface: cluster.name.clone(),
+                    inside: underlay[0],
+                    public,
+                });
+            }
+
             let pod_cidrs = addresses.node(number).pod_cidrs();
             if router_knows_pods {
                 self.route(router, pod_cidrs, underlay, &cluster.name);

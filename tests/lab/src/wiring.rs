@@ -1,12 +1,15 @@
 //! Creates the namespaces, cables, addresses and routes of a planned lab.
 
+use std::fmt::Write as _;
 use std::fs;
+use std::io;
+use std::process::Command;
 
 use crate::LabName;
 use crate::error::{IoContext, LabError};
 use crate::namespace::{self, Namespace};
 use crate::netlink::{self, Netlink};
-use crate::topology::{BRIDGE, HostPlan, Role, Topology};
+use crate::topology::{AddressTranslation, BRIDGE, HostPlan, Role, Topology};
 
 /// Settings of every namespace. Duplicate address detection is off, because all addresses are unique.
 const COMMON_SETTINGS: [(&str, &str); 4] = [
@@ -77,7 +80,48 @@ pub(crate) fn wire(topology: &Topology, namespaces: &[Namespace]) -> Result<(), 
             Ok(())
         })?;
     }
+
+    if !topology.translations.is_empty() {
+        let router = &namespaces[0];
+        router
+            .run(|| set_up_nat(&topology.translations))
+            .context(|| "enter the namespace of the router".to_owned())?
+            .context(|| "set up NAT with ip and nft".to_owned())?;
+    }
     Ok(())
+}
+
+/// Makes the router in the namespace of the calling thread translate node addresses. The rules keep
+/// no state, because connection tracking cannot tell equal addresses on different interfaces apart.
+fn set_up_nat(translations: &[AddressTranslation]) -> io::Result<()> {
+    let mut script = "set -e
+        nft add table ip sites
+        nft 'add chain ip sites from { type filter hook prerouting priority raw; }'
+        nft 'add chain ip sites to { type filter hook postrouting priority 300; }'\n"
+        .to_owned();
+
+    for AddressTranslation {
+        interface,
+        inside,
+        public,
+    } in translations
+    {
+        let _ = writeln!(
+            script,
+            "ip route add {public} via {inside} dev {interface} onlink
+             nft add rule ip sites from iifname {interface} ip saddr {inside} ip daddr 198.18.0.0/16 ip saddr set {public}
+             nft add rule ip sites to oifname {interface} ip daddr {public} ip daddr set {inside}"
+        );
+    }
+
+    let output = Command::new("sh").args(["-c", &script]).output()?;
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(io::Error::other(
+            String::from_utf8_lossy(&output.stderr).into_owned(),
+        ))
+    }
 }
 
 async fn configure(host: &HostPlan, netlink: &Netlink) -> Result<(), LabError> {

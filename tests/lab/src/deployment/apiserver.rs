@@ -23,6 +23,9 @@ pub(super) struct Apiserver {
     pub(super) process: Process,
 }
 
+/// The cluster's name is in the environment, where it can be changed for a restart.
+pub(super) const CLUSTER_NAME_VARIABLE: &str = "LANDBRIDGE_APISERVER_CLUSTER";
+
 /// Starts all replicas, which read their manifests from one folder.
 pub(super) fn start_all(
     nodes: &[Host],
@@ -53,13 +56,8 @@ pub(super) fn start_all(
             copy_ca(&first.data.join("pki"), &data.join("pki"))?;
         }
         let mut command = node.command(programs.apiserver())?;
-        command.args([
-            "serve",
-            "--cluster",
-            &spec.name,
-            "--cluster-id",
-            &spec.number.to_string(),
-        ]);
+        command.args(["serve", "--cluster-id", &spec.id().to_string()]);
+        command.env(CLUSTER_NAME_VARIABLE, &spec.name);
         command
             .arg("--data-dir")
             .arg(&data)
@@ -89,7 +87,13 @@ pub(super) fn start_all(
         command
             .arg("--service-cidr")
             .arg(service_cidrs[first..].join(","));
-        let addresses = ClusterAddresses::new(spec.number, spec.pod_cidr_number);
+        let addresses = ClusterAddresses::of(spec);
+        for public in nodes
+            .iter()
+            .filter_map(|node| node.node_addresses()?.public())
+        {
+            command.args(["--public-url", &format!("https://{public}:2379")]);
+        }
         command.args(["--load-balancer-pool", &addresses.load_balancer_pool()]);
         // Earlier versions ignore the variable, and would refuse a flag.
         command.env("LANDBRIDGE_APISERVER_EXTERNAL_IP_CIDR", "198.51.100.0/28");
