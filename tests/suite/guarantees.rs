@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use landbridge_demo::matrix::{Client, Deadlines, Fault, Matrix, Settings};
+use landbridge_demo::matrix::{Addresses, Client, Deadlines, Fault, Matrix, Settings};
 use landbridge_lab::Programs;
 use landbridge_lab::requirement::{Requirement, met};
 
@@ -33,6 +33,15 @@ const SELECTION: [(Fault, &[&str]); 3] = [
 
 #[test]
 fn clients_and_status_agree_during_selected_faults() {
+    run(Addresses::Distinct, &SELECTION);
+}
+
+#[test]
+fn clients_and_status_agree_in_clusters_with_equal_addresses() {
+    run(Addresses::Equal, &SELECTION[..1]);
+}
+
+fn run(addresses: Addresses, selection: &[(Fault, &[&str])]) {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
@@ -41,6 +50,7 @@ fn clients_and_status_agree_during_selected_faults() {
     // proxies for good. The duration is long enough for a third of the requests to exceed what an ejection may cost.
     let mut matrix = Matrix::new(Settings {
         programs: Programs::beside_this().unwrap(),
+        addresses,
         rate: 6,
         timeout: Duration::from_secs(4),
         duration: Duration::from_secs(10),
@@ -48,7 +58,7 @@ fn clients_and_status_agree_during_selected_faults() {
         logs: None,
     });
 
-    for (fault, names) in SELECTION {
+    for &(fault, names) in selection {
         let clients: Vec<_> = names
             .iter()
             .map(|name| Client::named(name).unwrap())

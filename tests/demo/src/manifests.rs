@@ -4,6 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use landbridge_lab::{Lab, NodeAddresses};
+use serde_json::{Value, json};
 
 /// A file below `deploy/demo`, by its path there.
 macro_rules! file {
@@ -43,6 +45,48 @@ pub(crate) fn unpack(folder: &Path) -> anyhow::Result<PathBuf> {
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
     Ok(folder.to_owned())
+}
+
+/// Like [`unpack`], for a lab in which both clusters have the addresses of cluster a, and reach each
+/// other at the public addresses of their nodes.
+pub(crate) fn unpack_with_equal_addresses(lab: &Lab, folder: &Path) -> anyhow::Result<PathBuf> {
+    unpack(folder)?;
+
+    for cluster in &lab.spec().clusters {
+        let mut nodes = Vec::new();
+        for number in 1..=cluster.nodes {
+            let name = format!("{}{number}", cluster.name);
+            let addresses = lab.host(&name)?.node_addresses();
+            let addresses = addresses.context("a node has no addresses")?;
+
+            let pod_cidrs = addresses.pod_cidrs().map(|cidr| cidr.to_string());
+            nodes.push(node(&name, addresses, &pod_cidrs).to_string());
+        }
+
+        let path = folder.join(&cluster.name).join("nodes.yaml");
+        fs::write(&path, nodes.join("\n---\n"))
+            .with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(folder.to_owned())
+}
+
+/// Returns the Node object for a node of the lab.
+pub(crate) fn node(name: &str, addresses: NodeAddresses, pod_cidrs: &[String]) -> Value {
+    let internal = addresses
+        .underlay()
+        .map(|ip| json!({"type": "InternalIP", "address": ip}));
+    let external = addresses
+        .public()
+        .map(|ip| json!({"type": "ExternalIP", "address": ip}));
+    let addresses: Vec<_> = internal.into_iter().chain(external).collect();
+
+    json!({
+        "apiVersion": "v1",
+        "kind": "Node",
+        "metadata": {"name": name},
+        "spec": {"podCIDRs": pod_cidrs},
+        "status": {"addresses": addresses},
+    })
 }
 
 #[cfg(test)]

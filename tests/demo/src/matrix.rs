@@ -68,6 +68,7 @@ const REPORT_DELAY: Duration = Duration::from_secs(3);
 pub struct Settings {
     /// The build to test.
     pub programs: Programs,
+    pub addresses: Addresses,
     /// New connections per second for each kind of client. Half of them use IPv6.
     pub rate: u32,
     /// How long a client waits for a response.
@@ -77,6 +78,15 @@ pub struct Settings {
     pub deadlines: Deadlines,
     /// A folder that gets the logs of all programs after each fault.
     pub logs: Option<PathBuf>,
+}
+
+/// How the addresses of the three clusters relate to each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Addresses {
+    Distinct,
+    /// All clusters have the same ID, pod CIDRs and node subnet, and reach each other through NAT.
+    /// The client pod has the same addresses as the backends in clusters b and c.
+    Equal,
 }
 
 /// Whether clients have to recover in time.
@@ -124,9 +134,8 @@ impl Matrix {
         let reusable_scene = self.scene.take().filter(|scene| scene.setup == setup);
         let mut scene = match reusable_scene {
             Some(scene) => scene,
-            None => {
-                Scene::start(&self.settings.programs, setup).context("cannot start the clusters")?
-            }
+            None => Scene::start(&self.settings.programs, setup, self.settings.addresses)
+                .context("cannot start the clusters")?,
         };
         let outcome = self.observe(&mut scene, fault, &clients);
         if let Some(folder) = &self.settings.logs {
@@ -169,7 +178,7 @@ impl Matrix {
 
             let mut outcome = Outcome {
                 fault,
-                cells: judge_cells(fault, &traffic, &timeline),
+                cells: judge_cells(fault, settings.addresses, &traffic, &timeline),
                 comparison: Comparison::default(),
             };
             let is_last = settings.deadlines == Deadlines::Enforced || Instant::now() > give_up_at;
@@ -199,10 +208,16 @@ fn wait_until_healthy(scene: &Scene) -> Result<()> {
     })?)
 }
 
-fn judge_cells(fault: Fault, traffic: &Traffic, timeline: &Timeline) -> Vec<CellOutcome> {
+fn judge_cells(
+    fault: Fault,
+    addresses: Addresses,
+    traffic: &Traffic,
+    timeline: &Timeline,
+) -> Vec<CellOutcome> {
     let judge = |record: &traffic::Record| {
         let cell = record.cell;
-        let expectation = expectations::expectation(fault, cell.client, cell.lifetime);
+        let effect = expectations::effect(fault, addresses);
+        let expectation = expectations::expectation(effect, cell.client, cell.lifetime);
         let mut outcome = verdict::judge(cell, expectation, &record.samples, timeline);
 
         if (record.stranger_samples.iter()).any(|sample| sample.result.is_ok()) {

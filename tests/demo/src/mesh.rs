@@ -11,7 +11,7 @@
 
 use std::ffi::OsString;
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
+use landbridge_kvstore_schema::Translation;
 use landbridge_lab::{
     Condition, Deployment, Flags, Host, Lab, LabName, LabSpec, PodWiring, Process, Programs,
     WAIT_TIMEOUT, try_wait_until,
@@ -76,18 +77,32 @@ impl Mesh {
         flags: [Flags<'_>; 2],
         prepare: impl FnOnce(&Lab),
     ) -> anyhow::Result<Self> {
-        let mut spec = LabSpec::new(name)
-            .with_clusters(2, 2, PODS_PER_NODE)
-            .with_pods(PodWiring::Unwired);
-        // Its apiserver has three replicas.
-        spec.clusters[0].nodes = 3;
-        Self::start_with(spec, programs, flags, |lab, folder| {
+        Self::start_with(lab_spec(name), programs, flags, |lab, folder| {
             prepare(lab);
             manifests.map_or_else(
                 || manifests::unpack(folder),
                 |manifests| Ok(manifests.to_owned()),
             )
         })
+    }
+
+    /// Like [`Mesh::start`], but both clusters have the same ID, pod CIDRs and node IPs. Each node
+    /// is behind one-to-one NAT.
+    ///
+    /// # Errors
+    /// As [`Mesh::start`].
+    pub fn start_with_equal_addresses(
+        name: LabName,
+        programs: Programs,
+        flags: [Flags<'_>; 2],
+    ) -> anyhow::Result<Self> {
+        let spec = lab_spec(name).with_equal_addresses();
+        Self::start_with(
+            spec,
+            programs,
+            flags,
+            manifests::unpack_with_equal_addresses,
+        )
     }
 
     /// Starts both clusters in a lab. `unpack` returns the folder with their manifests, and may write them to a new folder.
@@ -249,6 +264,14 @@ impl Mesh {
         })
     }
 
+    /// Returns the address at which the pods of `cluster` reach the address `real` of its peer.
+    ///
+    /// # Errors
+    /// As [`Mesh::status`].
+    pub fn alias_in(&self, cluster: &str, real: IpAddr) -> anyhow::Result<IpAddr> {
+        alias_in(&self.status(cluster)?["peers"][0], real)
+    }
+
     /// The addresses and port of the service `shop/web` in a cluster, IPv4 first.
     ///
     /// # Errors
@@ -367,6 +390,23 @@ impl Mesh {
         drop((self.a, self.b));
         Ok(self.lab.remove()?)
     }
+}
+
+fn lab_spec(name: LabName) -> LabSpec {
+    let mut spec = LabSpec::new(name)
+        .with_clusters(2, 2, PODS_PER_NODE)
+        .with_pods(PodWiring::Unwired);
+    // Its apiserver has three replicas.
+    spec.clusters[0].nodes = 3;
+    spec
+}
+
+/// Returns the alias for an address of a peer, or the address itself if it has none. `peer` is an
+/// element of `peers` in a cluster's status.
+pub(crate) fn alias_in(peer: &Value, real: IpAddr) -> anyhow::Result<IpAddr> {
+    let aliases = peer["aliases"].as_array().cloned().unwrap_or_default();
+    let translation: Translation = serde_json::from_value(json!({"aliases": aliases}))?;
+    Ok(translation.to_local(real))
 }
 
 /// A client that sends requests at a steady rate. It ends when this is dropped.

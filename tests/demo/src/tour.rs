@@ -2,6 +2,7 @@
 //!
 //! Every number in its output is measured while it runs.
 
+mod equal_addresses;
 mod failover;
 mod kubernetes;
 mod names;
@@ -31,8 +32,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Start two clusters, show what Landbridge does, and clean up
 ///
 /// Connects the clusters, sends requests between their pods, and enforces a cross-cluster policy.
-/// Then each cluster fails under load, followed by the link between them. Takes about a minute.
-/// Ctrl-C cleans up at any time.
+/// Then each cluster fails under load, followed by the link between them. Finally, it connects two
+/// clusters that have the same addresses. Takes about a minute. Ctrl-C cleans up at any time.
 #[derive(Args)]
 pub(crate) struct Run {
     /// Folder with your own manifests, in the subfolders `a` and `b` [default: those of deploy/demo]
@@ -86,8 +87,12 @@ impl Run {
             return Err(error);
         }
 
-        heading("Cleanup")?;
         mesh.remove()?;
+        if self.manifests.is_none() {
+            equal_addresses::show()?;
+        }
+
+        heading("Cleanup")?;
         report(format_args!(
             "removed everything after {:.1} s",
             start.elapsed().as_secs_f64()

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use landbridge_demo::matrix::{CLIENTS, Client, Deadlines, Fault, Matrix, Settings};
+use landbridge_demo::matrix::{Addresses, CLIENTS, Client, Deadlines, Fault, Matrix, Settings};
 use landbridge_lab::{Programs, is_ending};
 
 /// Check what every kind of client gets during every fault, and that clusterctl agrees
@@ -31,6 +31,9 @@ pub(crate) struct Args {
     /// On a busy machine: let each fault last until all expectations hold for --seconds, instead of enforcing deadlines
     #[arg(long)]
     no_deadlines: bool,
+    /// Give all three clusters the same ID, pod CIDRs and node subnet
+    #[arg(long)]
+    equal_addresses: bool,
     /// Folder with the programs to test [default: the programs of this build]
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
@@ -97,8 +100,14 @@ impl Args {
         } else {
             Deadlines::Enforced
         };
+        let addresses = if self.equal_addresses {
+            Addresses::Equal
+        } else {
+            Addresses::Distinct
+        };
         Ok(Settings {
             programs,
+            addresses,
             rate: self.rate,
             timeout: Duration::from_secs(self.timeout),
             duration: Duration::from_secs(self.seconds),

@@ -18,6 +18,13 @@ use landbridge_soak::two_clusters::{
 /// The suite names these. Images with programs of this machine stand in.
 const IMAGES: [&str; 2] = ["alpine/socat:1.7.4.4", "nicolaka/netshoot:v0.15"];
 const SPECS: usize = 28;
+/// Matches the specs that expect a pod's own IP in the DNS answers of another cluster. With
+/// overlapping pod CIDRs, those answers have the pod's alias.
+const SPECS_WITH_POD_IPS: &str =
+    "headless service should return (the ready endpoint addresses|valid SRV records)";
+const SPECS_WITH_POD_IPS_COUNT: usize = 2;
+const IDENTICAL_VALUES: &str = "--set ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16} \
+                                --set ipam.operator.clusterPoolIPv6PodCIDRList={fd10:1::/32}";
 /// As in `docs/multi-cluster-services.md`.
 const ZONES: [&str; 2] = [
     "kubernetes cluster.local in-addr.arpa ip6.arpa",
@@ -40,6 +47,9 @@ pub(crate) struct Args {
     /// Run only the specs with matching names
     #[arg(long, value_name = "REGEX")]
     focus: Option<String>,
+    /// Install both clusters with the same command: with the same pod CIDRs, and without a name or an ID
+    #[arg(long)]
+    identical: bool,
     /// After a failure, keep the clusters until you press Enter
     #[arg(long)]
     hold: bool,
@@ -49,14 +59,26 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let suite = programs_of("mcs")
         .context("the suite is not built: use `cargo xtask soak mcs`")?
         .join("mcs");
-    TwoClusters::run("mcs", 1, args.hold, |clusters| {
-        set_up(clusters)?;
+    let mut spec = TwoClusters::lab_spec("mcs", 1)?;
+    if args.identical {
+        spec.clusters[1].pod_cidr_number = 1;
+    }
+
+    TwoClusters::run_in(spec, args.hold, |clusters| {
+        set_up(clusters, args.identical)?;
         let mut command = clusters.command(&suite)?;
         command.args([
             "-contexts=a,b",
             "-ginkgo.no-color",
             "-ginkgo.json-report=report.json",
         ]);
+
+        let mut expected = SPECS;
+        if args.identical {
+            command.arg(format!("-ginkgo.skip={SPECS_WITH_POD_IPS}"));
+            expected -= SPECS_WITH_POD_IPS_COUNT;
+        }
+
         let status = command
             .args(
                 args.focus
@@ -72,16 +94,21 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             .filter(|spec| spec["LeafNodeType"] == "It" && spec["State"] == "passed")
             .count();
         ensure!(
-            status.success() && (passed == SPECS || args.focus.is_some()),
+            status.success() && (passed == expected || args.focus.is_some()),
             "{passed} of {SPECS} specs have passed"
         );
+        if args.identical {
+            println!("{passed} of {SPECS} specs have passed");
+            return Ok(());
+        }
+
         imports_follow_drains_and_failures(clusters)?;
         println!("{passed} of {SPECS} specs have passed, and imports follow drains and failures");
         Ok(())
     })
 }
 
-fn set_up(clusters: &TwoClusters) -> Result<()> {
+fn set_up(clusters: &TwoClusters, is_identical: bool) -> Result<()> {
     let (root, archive) = (clusters.file("root"), clusters.file("images.tar"));
     install_busybox(&root)?;
     for name in ["nc", "nslookup", "socat"] {
@@ -115,15 +142,32 @@ fn set_up(clusters: &TwoClusters) -> Result<()> {
 
         let features = "--set clustermesh.mcsapi.enabled=true \
                         --set clustermesh.enableEndpointSliceSynchronization=true";
-        clusters.install(cluster, &format!("{} {features}", cluster_values(cluster)))?;
+        let values = if is_identical {
+            IDENTICAL_VALUES.to_owned()
+        } else {
+            cluster_values(cluster)
+        };
+        clusters.install(cluster, &format!("{values} {features}"))?;
         kubectl(
             cluster,
             "rollout status deployment/coredns --namespace=kube-system --timeout=5m",
         )?;
     }
-    clusters
-        .clusterctl("connect a b --timeout 2m", 0, "connected")
-        .map(drop)
+
+    let rename = "upgrade --context b --wait --set cluster.name=";
+    if is_identical {
+        clusters.clusterctl(&format!("{rename}rome"), 0, "renaming cluster cluster-")?;
+    }
+    clusters.clusterctl("connect a b --timeout 2m", 0, "connected")?;
+    if is_identical {
+        clusters.clusterctl(
+            &format!("{rename}oslo"),
+            1,
+            "while it is connected to cluster-",
+        )?;
+        clusters.clusterctl("connectivity test", 0, "")?;
+    }
+    Ok(())
 }
 
 /// Waits until both names of the headless service have the pods of exactly these clusters, by their IDs.

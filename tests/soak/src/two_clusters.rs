@@ -43,6 +43,21 @@ impl TwoClusters {
         holds: bool,
         scenario: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
+        Self::run_in(Self::lab_spec(stem, nodes)?, holds, scenario)
+    }
+
+    /// Describes a lab in which each cluster has a control plane and `nodes` workers.
+    pub fn lab_spec(stem: &str, nodes: u8) -> Result<LabSpec> {
+        let spec = LabSpec::new(LabName::unique(stem)?).with_clusters(2, nodes + 1, 0);
+        Ok(spec.with_pods(PodWiring::Unwired))
+    }
+
+    /// Like [`Self::run`], in a lab that the caller has adapted.
+    pub fn run_in(
+        spec: LabSpec,
+        holds: bool,
+        scenario: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<()> {
         for requirement in [
             Requirement::Namespaces,
             Requirement::Ebpf,
@@ -57,8 +72,7 @@ impl TwoClusters {
             Programs::beside_this()?,
             KubernetesPrograms::find().context("Kubernetes is not built")?,
         );
-        let spec = LabSpec::new(LabName::unique(stem)?).with_clusters(2, nodes + 1, 0);
-        let lab = Lab::start(spec.with_pods(PodWiring::Unwired))?;
+        let lab = Lab::start(spec)?;
         let start = |name| Kubernetes::start(&lab, name, &programs, &kubernetes, PodNetwork::None);
         let (a, b) = thread::scope(|scope| {
             let a = scope.spawn(|| start("a"));

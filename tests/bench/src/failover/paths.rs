@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use landbridge_demo::matrix::{
-    CLIENTS, CellOutcome, Client, Deadlines, Fault, Lifetime, Matrix, Settings,
+    Addresses, CLIENTS, CellOutcome, Client, Deadlines, Fault, Lifetime, Matrix, Settings,
 };
 use landbridge_lab::Programs;
 
@@ -28,6 +28,7 @@ pub(super) fn measure(programs: &Programs, options: &Options) -> Result<Vec<Row>
     let seconds = if options.quick { 15 } else { 60 };
     let mut matrix = Matrix::new(Settings {
         programs: programs.clone(),
+        addresses: Addresses::Distinct,
         rate: RATE,
         timeout: TIMEOUT,
         duration: Duration::from_secs(seconds),

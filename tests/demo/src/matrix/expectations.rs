@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use super::Addresses;
 use super::clients::Backend::{self, A, B, C};
 use super::clients::{Client, Frontend, Lifetime, Policy};
 use super::faults::Fault;
@@ -84,6 +85,15 @@ pub(super) struct Diagnosis {
     pub(super) unreachable: Option<Backend>,
     /// Whether the clients' node cannot report, so that nothing is known about its services.
     pub(super) is_blind: bool,
+}
+
+/// Returns the fault whose expectations apply to `fault` in clusters with these addresses.
+pub(super) fn effect(fault: Fault, addresses: Addresses) -> Fault {
+    match (fault, addresses) {
+        // Backends with aliases reply through the client's node, even with direct server return.
+        (Fault::OneWayPartition, Addresses::Equal) => Fault::Partition,
+        _ => fault,
+    }
 }
 
 /// Returns what the clients of one kind get during a fault.

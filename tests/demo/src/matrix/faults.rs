@@ -409,8 +409,10 @@ impl Fault {
 
     /// Adds or deletes the router's rules that drop packets between the nodes of clusters a and b.
     fn change_blackholes(self, scene: &Scene, verb: &str) -> Result<()> {
+        let subnet_a = scene.addresses(Backend::A)?.outside_subnet().to_string();
+        let subnet_b = scene.addresses(Backend::B)?.outside_subnet().to_string();
         let networks = [
-            ("-4", "172.30.1.0/24", "172.30.2.0/24"),
+            ("-4", subnet_a.as_str(), subnet_b.as_str()),
             ("-6", "fd30:1::/64", "fd30:2::/64"),
         ];
         for (family, network_a, network_b) in networks {
@@ -480,7 +482,8 @@ fn remove_routes(scene: &Scene) -> Result<()> {
 
 /// Waits until the agent of the clients' node has its own connection to the store of cluster b.
 fn wait_for_direct_reads(scene: &Scene) -> Result<()> {
-    const LIST_SOCKETS: &str = "ss -Htnp state established dst 172.30.2.0/24 dport = :2379";
+    let subnet = scene.addresses(Backend::B)?.outside_subnet();
+    let list_sockets = format!("ss -Htnp state established dst {subnet} dport = :2379");
 
     let node = scene.lab.host(CLIENT_NODE)?;
     let agent = node.find_process(AGENT).context("the node has no agent")?;
@@ -488,7 +491,7 @@ fn wait_for_direct_reads(scene: &Scene) -> Result<()> {
 
     let what = "the agent to connect to the store of cluster b";
     Ok(try_wait_until(what, WAIT_TIMEOUT, || -> Result<()> {
-        let sockets = node.shell(LIST_SOCKETS)?;
+        let sockets = node.shell(&list_sockets)?;
         ensure!(sockets.contains(&owner), "the connections are: {sockets}");
         Ok(())
     })?)

@@ -14,7 +14,8 @@ use super::scene::Scene;
 const DOWNTIME: Duration = Duration::from_secs(8);
 
 const NEW_NODE: &str = "b1-new";
-const NEW_POD_CIDRS: [&str; 2] = ["10.2.9.0/24", "fd10:2:9::/64"];
+/// The number of the lab node whose pod CIDRs the new node gets.
+const NEW_NODE_NUMBER: u8 = 9;
 const NEW_POD: &str = "backend-new";
 
 pub(super) fn reboot(scene: &mut Scene) -> Result<()> {
@@ -30,8 +31,11 @@ pub(super) fn replace_node(scene: &mut Scene) -> Result<()> {
         fs::remove_dir_all(machine.data_folder()?.join(state))?;
     }
 
-    let addresses = machine.addresses().context("a node has no addresses")?;
-    let node = manifests::node(NEW_NODE, addresses, &NEW_POD_CIDRS.map(str::to_owned));
+    let addresses = machine
+        .node_addresses()
+        .context("a node has no addresses")?;
+    let pod_cidrs = scene.addresses(B)?.node(NEW_NODE_NUMBER).pod_cidrs();
+    let node = manifests::node(NEW_NODE, addresses, &pod_cidrs.map(|cidr| cidr.to_string()));
     let programs = scene.programs.clone();
     scene.cluster(B).apply(NEW_NODE, &node.to_string())?;
     scene

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use landbridge_lab::NodeAddresses;
 use serde_json::{Value, json};
 
 use super::clients::{Backend, Balancing, CLIENTS, Client, Frontend, Origin, Policy, Protocol};
@@ -44,22 +45,15 @@ pub(super) fn namespace() -> Value {
     json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}})
 }
 
-pub(super) fn node(name: &str, addresses: [IpAddr; 2], pod_cidrs: &[String]) -> Value {
-    let addresses = addresses.map(|address| json!({"type": "InternalIP", "address": address}));
+pub(super) fn node(name: &str, addresses: NodeAddresses, pod_cidrs: &[String]) -> Value {
+    let mut node = crate::manifests::node(name, addresses, pod_cidrs);
 
     // An excluded node announces an address only if no other node can.
-    let labels = if name == CLIENT_NODE {
-        json!({})
-    } else {
-        json!({"node.kubernetes.io/exclude-from-external-load-balancers": ""})
-    };
-    json!({
-        "apiVersion": "v1",
-        "kind": "Node",
-        "metadata": {"name": name, "labels": labels},
-        "spec": {"podCIDRs": pod_cidrs},
-        "status": {"addresses": addresses},
-    })
+    if name != CLIENT_NODE {
+        node["metadata"]["labels"] =
+            json!({"node.kubernetes.io/exclude-from-external-load-balancers": ""});
+    }
+    node
 }
 
 /// A pod without a program. It is block YAML, because its status is appended as text.

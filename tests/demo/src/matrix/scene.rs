@@ -9,17 +9,18 @@ use std::{fs, thread};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use landbridge_lab::{
-    Deployment, Flags, Host, Lab, LabName, LabSpec, PodWiring, Process, Programs, WAIT_TIMEOUT,
-    try_wait_until,
+    ClusterAddresses, Deployment, Flags, Host, Lab, LabName, LabSpec, PodWiring, Process, Programs,
+    WAIT_TIMEOUT, try_wait_until,
 };
 use rustix::process::Pid;
 use serde_json::{Value, json};
 
+use super::Addresses;
 use super::clients::{Backend, Cell, Client, Family, Frontend, Origin};
 use super::manifests::{self, EXTERNAL_IP_CIDRS, EXTERNAL_IPS, GATEWAY_IPS};
 use super::probe::{Certificate, LISTENING, Role};
 use super::spillover::Flows;
-use crate::mesh::{config_in, write_config};
+use crate::mesh::{alias_in, config_in, write_config};
 
 /// The node of the clients, at which external traffic enters.
 pub(super) const CLIENT_NODE: &str = "a1";
@@ -69,11 +70,14 @@ pub(super) struct Scene {
 
 impl Scene {
     /// Starts and connects the clusters. They have no services yet.
-    pub(super) fn start(programs: &Programs, setup: Setup) -> Result<Self> {
+    pub(super) fn start(programs: &Programs, setup: Setup, addresses: Addresses) -> Result<Self> {
         let mut spec = LabSpec::new(LabName::unique("matrix")?)
             .with_clusters(3, 1, 3)
             .with_pods(PodWiring::Unwired);
         spec.clusters[0].nodes = 2;
+        if addresses == Addresses::Equal {
+            spec = spec.with_equal_addresses();
+        }
         let lab = Lab::start(spec)?;
         let certificate = Certificate::generate()?;
 
@@ -207,7 +211,10 @@ impl Scene {
     /// Waits until the external host sends the Gateway's traffic to the clients' node, so that a fault of that node affects it.
     pub(super) fn wait_until_gateway_is_on_client_node(&self) -> Result<()> {
         let mac_address_of = |ip: IpAddr| {
-            let neighbors = self.ip(ROUTER, &format!("-json neighbor show {ip}")).ok()?;
+            // Other clusters may have the same addresses, on other interfaces of the router.
+            let neighbors = self
+                .ip(ROUTER, &format!("-json neighbor show {ip} dev a"))
+                .ok()?;
             let neighbors: Value = serde_json::from_str(&neighbors).ok()?;
             neighbors[0]["lladdr"].as_str().map(str::to_owned)
         };
@@ -224,6 +231,19 @@ impl Scene {
     pub(super) fn client_node_ips(&self) -> Result<[IpAddr; 2]> {
         let node = self.lab.host(CLIENT_NODE)?;
         node.addresses().context("a node has no addresses")
+    }
+
+    pub(super) fn addresses(&self, backend: Backend) -> Result<ClusterAddresses> {
+        let addresses = self.lab.cluster(backend.cluster());
+        addresses.with_context(|| format!("the lab has no cluster {backend}"))
+    }
+
+    /// Returns the address at which the pods of cluster a reach `address` in the cluster of `backend`.
+    pub(super) fn seen_from_a(&self, backend: Backend, address: IpAddr) -> Result<IpAddr> {
+        let status = self.status()?;
+        let peers = items(&status["clusters"][0]["peers"]);
+        let peer = peers.iter().find(|peer| peer["name"] == backend.cluster());
+        alias_in(peer.context("cluster a has no such peer")?, address)
     }
 
     pub(super) fn cluster(&self, backend: Backend) -> &Deployment {
@@ -398,7 +418,7 @@ fn start_cluster(
             // A few pods are enough to make this node reuse an address.
             pod_cidrs[0] = pod_cidrs[0].replace("/24", "/29");
         }
-        objects.push(manifests::node(node, addresses.underlay(), &pod_cidrs));
+        objects.push(manifests::node(node, addresses, &pod_cidrs));
     }
     fs::write(folder.join("cluster.yaml"), manifests::file(&objects))?;
 

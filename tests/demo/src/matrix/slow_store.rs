@@ -164,14 +164,16 @@ fn etcdctl(scene: &Scene, cluster: Backend, arguments: &str) -> Result<String> {
 /// Slows down what the store of cluster b sends to cluster a. The `htb` qdisc only directs those packets to the `tbf` qdisc,
 /// which enforces the bandwidth and keeps the queue short.
 fn limit_store_bandwidth(scene: &Scene) -> Result<()> {
+    tenant::block_store_tunnel(scene)?;
     let interface = interface_to_cluster_a(scene)?;
+    let subnet = scene.addresses(Backend::B)?.outside_subnet();
 
     scene.lab.host(ROUTER)?.shell(&format!(
         "tc qdisc add dev {interface} root handle 1: htb
          tc class add dev {interface} parent 1: classid 1:1 htb rate 1mbit
          tc qdisc add dev {interface} parent 1:1 tbf rate {STORE_BANDWIDTH} burst 4k latency 300ms
          tc filter add dev {interface} parent 1: protocol ip u32 \
-            match ip src 172.30.2.0/24 match ip sport 2379 0xffff flowid 1:1"
+            match ip src {subnet} match ip sport 2379 0xffff flowid 1:1"
     ))?;
     Ok(())
 }

@@ -79,12 +79,13 @@ fn create_service(scene: &Scene) -> Result<()> {
         "metadata": {"namespace": "shop", "name": SERVICE, "annotations": annotations},
         "spec": {"selector": {"app": "backend"}, "ports": ports},
     });
+    let [unready_address, _] = scene.addresses(Backend::C)?.node(1).pod(200);
     let unready_backend = json!({
         "apiVersion": "discovery.k8s.io/v1",
         "kind": "EndpointSlice",
         "metadata": {"namespace": "shop", "name": "unready", "labels": {"kubernetes.io/service-name": SERVICE}},
         "addressType": "IPv4",
-        "endpoints": [{"addresses": ["10.3.1.250"], "conditions": {"ready": false}}],
+        "endpoints": [{"addresses": [unready_address], "conditions": {"ready": false}}],
         "ports": ports,
     });
 

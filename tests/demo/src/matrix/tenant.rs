@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::clients::Backend;
 use super::manifests;
-use super::scene::{BACKEND_POD, ROUTER, STRANGER_POD, Scene};
+use super::scene::{BACKEND_POD, CLIENT_NODE, ROUTER, STRANGER_POD, Scene};
 
 pub(super) const NAMESPACE: &str = "aaa";
 /// The spare hosts on the clients' node, and on the node in cluster b.
@@ -207,7 +207,8 @@ pub(super) fn check_spy_and_restore_store(scene: &Scene) -> Result<()> {
 
     change_store_blackhole(scene, "delete")?;
     let client = scene.cluster(Backend::A).pod(STRANGER_POD)?.host();
-    let closed_port = SocketAddr::new(scene.cluster(Backend::B).pod(BACKEND_POD)?.address(), 1);
+    let address = scene.cluster(Backend::B).pod(BACKEND_POD)?.address();
+    let closed_port = SocketAddr::new(scene.seen_from_a(Backend::B, address)?, 1);
     let is_refused = || {
         TcpStream::connect_timeout(&closed_port, Duration::from_secs(1))
             .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
@@ -221,9 +222,19 @@ pub(super) fn check_spy_and_restore_store(scene: &Scene) -> Result<()> {
 
 /// Adds or deletes the router's rule that drops what the store of cluster b sends to cluster a.
 pub(super) fn change_store_blackhole(scene: &Scene, verb: &str) -> Result<()> {
-    let rule =
-        format!("rule {verb} from 172.30.2.0/24 to 172.30.1.0/24 ipproto tcp sport 2379 blackhole");
+    block_store_tunnel(scene)?;
+
+    let from = scene.addresses(Backend::B)?.outside_subnet();
+    let to = scene.addresses(Backend::A)?.outside_subnet();
+    let rule = format!("rule {verb} from {from} to {to} ipproto tcp sport 2379 blackhole");
     scene.ip(ROUTER, &rule).map(drop)
+}
+
+/// Keeps cluster a from reading the store of cluster b over the connection that b has opened, with
+/// which it would get around a fault of its own connection. This lasts as long as the lab.
+pub(super) fn block_store_tunnel(scene: &Scene) -> Result<()> {
+    let route = "route replace blackhole 127.76.0.1 table local";
+    scene.ip(CLIENT_NODE, route).map(drop)
 }
 
 /// Counts the TCP and UDP packets that this network namespace has received. It has no sockets.
