@@ -1,5 +1,5 @@
 # The nodes of cluster a. A node assigns addresses from its podCIDRs to its pods. The podCIDRs of all nodes in
-# both clusters must be distinct. The first address of each podCIDR is the gateway of the pods, the second one
+# a cluster must be distinct. The first address of each podCIDR is the gateway of the pods, the second one
 # answers health probes.
 ---
 apiVersion: v1
