@@ -35,8 +35,8 @@ use crate::store::data_dir::ClusterIdentity;
 const KUBERNETES_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ClusterArgs {
-    /// Fills in a missing `--cluster` and `--cluster-id` with those of the existing cluster. A new
-    /// cluster gets a name that is derived from its `kube-system` namespace.
+    /// Fills in a missing `--cluster` and `--cluster-id` with the name and ID of the existing
+    /// cluster. A new cluster gets a name that is derived from its `kube-system` namespace.
     ///
     /// # Errors
     /// If Kubernetes does not respond, and `data_dir` has not been used before.
@@ -135,8 +135,8 @@ pub(crate) async fn rename_records(
         relabel_identities(store, origin).await?;
     }
 
-    // Agents would take the config under the former name for that of a peer. By now, a real peer
-    // may have that name, which is the usual reason for a rename.
+    // Agents would mistake the cluster config under the former name for a peer's config, so delete
+    // it. Keep it if a real peer has that name by now, which is the usual reason for a rename.
     for name in former_names {
         let config = store.get(&cluster_config_key(name)).await?;
         let peer = store.get(&Peer::key(name).to_string()).await?;

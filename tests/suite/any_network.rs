@@ -159,8 +159,8 @@ impl AnyNetworkScene {
         socket
     }
 
-    /// The vault admits only the clients of cluster a. Those of cluster b have the same addresses,
-    /// the same labels, and identities from the same range.
+    /// The vault admits only the clients of cluster a. The clients of cluster b have the same
+    /// addresses, the same labels, and identities from the same range.
     fn assert_policy_tells_clusters_apart(&self) {
         for alias in self.aliases_in("a", "vault") {
             assert_eq!(self.count_answers("client-a1", alias), 3);

@@ -1,7 +1,7 @@
 //! Hands connections for a protocol that is not etcd's to the program that embeds the store.
 //!
 //! A client selects [`TUNNEL_PROTOCOL`] in its TLS handshake (ALPN, RFC 7301). Its certificate is
-//! verified, and its connection counts towards the limits, like those of any other client. So the
+//! verified, and its connection counts towards the limits, as for any other client. So the
 //! embedding program needs no port of its own.
 
 use std::sync::{Arc, Mutex, PoisonError};

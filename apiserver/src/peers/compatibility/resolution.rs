@@ -33,7 +33,7 @@ pub struct Terms<'a> {
     pub node_cidrs: &'a [IpPrefix],
     pub is_encrypted: bool,
     pub tunnel_addresses: TunnelAddresses,
-    /// Whether the peer joins with an invite, so that nobody reviews how many addresses it takes.
+    /// Whether the peer joins with an invite. No administrator then reviews the size of its CIDRs.
     pub is_invited: bool,
 }
 
@@ -246,8 +246,8 @@ impl Resolver<'_> {
     /// we know. Their IPs would collide sooner or later, and our nodes would look for them on their
     /// own link.
     ///
-    /// Clusters that really share a network, such as those of kind, advertise their store at
-    /// addresses of that network.
+    /// Clusters that really share a network, such as kind clusters on one host, advertise their
+    /// store at addresses of that network.
     fn has_separate_network_with_used_subnet(&self) -> bool {
         let node_cidrs = self.terms.node_cidrs;
         let is_in_node_cidrs = |url: &String| {
@@ -261,7 +261,7 @@ impl Resolver<'_> {
         has_used_subnet && !self.peer.endpoints.iter().any(is_in_node_cidrs)
     }
 
-    /// Returns the aliases for those of the peer's CIDRs that are in use, or already have an alias.
+    /// Returns an alias for each CIDR of the peer that is in use or already has an alias.
     fn choose_aliases(&mut self, uses_tunnel_addresses: bool) -> Vec<Alias> {
         let no_translation = Translation::default();
         let previous = self

@@ -282,7 +282,7 @@ pub fn mirrored_config(
     mut encryption: Option<ClusterEncryption>,
     translation: Translation,
 ) -> ClusterConfig {
-    // The aliases of nodes are only reachable through the tunnel, like those of pods.
+    // Node aliases, like pod aliases, are only reachable through the tunnel.
     if let Some(encryption) = &mut encryption {
         for alias in &translation.aliases {
             if !encryption.pod_cidrs.contains(&alias.local()) {

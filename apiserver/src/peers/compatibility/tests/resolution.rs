@@ -87,7 +87,7 @@ type Change = fn(&mut Case);
 fn a_peer_without_conflicts_is_seen_as_it_is() {
     let cases: [Change; 4] = [
         |_| {},
-        // The clusters share one network, as those of kind do.
+        // The clusters share one network, as kind clusters on one host do.
         |case| {
             case.node("172.30.1.2");
             case.lyon.store_endpoints = vec!["https://172.30.1.2:2379".to_owned()];
