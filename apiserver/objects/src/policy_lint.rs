@@ -212,12 +212,7 @@ impl Linter<'_> {
                 } => Some(range),
                 _ => None,
             })
-            .filter(|range| {
-                self.facts
-                    .pod_cidrs
-                    .iter()
-                    .any(|cidr| coverage::contains(cidr, range))
-            })
+            .filter(|range| self.facts.pod_cidrs.iter().any(|cidr| cidr.covers(range)))
             .map(ToString::to_string)
             .collect();
         for range in pod_ranges {

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use landbridge_kvstore_schema::{ClusterName, Family as _, IpPrefix};
-use landbridge_objects::addresses::{comma_separated, contains, is_host_range, overlap};
+use landbridge_objects::addresses::{comma_separated, is_host_range, overlap};
 use ring::digest::{SHA256, digest};
 
 /// The default pool. Networks rarely use these ranges, so an alias is unlikely to hide another
@@ -66,7 +66,7 @@ fn first_free(range: IpPrefix, mut start: u128, len: u8, used: &[IpPrefix]) -> O
             IpPrefix::V6(_) => IpAddr::V6(Ipv6Addr::from_number(start)?),
         };
         let candidate = IpPrefix::new(network, len).ok()?;
-        if !contains(&range, &candidate) {
+        if !range.covers(&candidate) {
             return None;
         }
 
@@ -117,8 +117,7 @@ impl FromStr for AliasPool {
             let cidr: IpPrefix = item.trim().parse().map_err(|error| format!("{error}"))?;
 
             // Hosts do not use the reserved IPv4 range, but Linux routes it.
-            let is_reserved =
-                contains(&class_e, &cidr) && !cidr.contains(Ipv4Addr::BROADCAST.into());
+            let is_reserved = class_e.covers(&cidr) && !cidr.contains(Ipv4Addr::BROADCAST.into());
             if !(is_reserved || is_host_range(&cidr)) || overlap(&cidr, &tunnel_addresses) {
                 return Err(format!(
                     "{cidr} contains addresses with a special purpose; use a private range that none of your networks uses"

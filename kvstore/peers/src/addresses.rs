@@ -13,11 +13,6 @@ pub fn overlap(left: &IpPrefix, right: &IpPrefix) -> bool {
     left.contains(right.network()) || right.contains(left.network())
 }
 
-/// Whether all addresses of `inner` are in `outer`.
-pub fn contains(outer: &IpPrefix, inner: &IpPrefix) -> bool {
-    outer.len() <= inner.len() && outer.contains(inner.network())
-}
-
 /// The IP ranges that cannot be assigned to hosts: special-purpose ranges such as loopback and
 /// multicast (RFC 6890), and IPv4 addresses embedded in IPv6.
 static SPECIAL_RANGES: LazyLock<Vec<IpPrefix>> = LazyLock::new(|| {

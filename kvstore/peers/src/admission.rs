@@ -34,7 +34,7 @@ use landbridge_kvstore_schema::{
 
 use super::node_cidrs::{allows, needed_addresses};
 use super::node_owners::NodeOwners;
-use crate::addresses::{AddressesByCluster, comma_separated, contains, is_host_range};
+use crate::addresses::{AddressesByCluster, comma_separated, is_host_range};
 
 /// The kinds of store records that every cluster publishes.
 pub const KINDS: [Kind; 4] = [Kind::Nodes, Kind::Identities, Kind::Ips, Kind::Services];
@@ -475,7 +475,7 @@ impl AdmissionRules {
     /// cluster uses the range.
     fn check_pod_range(&self, field: &'static str, real: &IpPrefix) -> Result<(), Refusal> {
         let range = &self.local_range(field, real)?;
-        if !self.pod_cidrs.iter().any(|agreed| contains(agreed, range)) {
+        if !self.pod_cidrs.iter().any(|agreed| agreed.covers(range)) {
             let real_cidr = |cidr: &IpPrefix| self.translation.prefix_to_real(*cidr);
             return Err(Refusal::OutsidePodCidrs {
                 field,
@@ -505,9 +505,7 @@ impl AdmissionRules {
             .as_ref()
             .is_some_and(|cidrs| allows(cidrs, address));
         let is_shared = is_in_node_cidr && local == real;
-        if !is_shared
-            && let Some(agreed) = self.pod_cidrs.iter().find(|cidr| contains(cidr, &local))
-        {
+        if !is_shared && let Some(agreed) = self.pod_cidrs.iter().find(|cidr| cidr.covers(&local)) {
             return Err(Refusal::NodeInPodCidr {
                 field,
                 address,

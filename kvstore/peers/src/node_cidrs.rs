@@ -18,7 +18,6 @@ use std::sync::LazyLock;
 use landbridge_kvstore_schema::{AddressType, IpPrefix, Node};
 
 use super::admission::underlay_addresses;
-use crate::addresses::contains;
 
 /// Maximum number of node CIDRs that a cluster may declare when it joins through an invitation.
 pub const MAX_INVITED_CIDRS: usize = 64;
@@ -38,7 +37,7 @@ static PRIVATE: LazyLock<[IpPrefix; 6]> = LazyLock::new(|| {
 
 /// Whether all addresses of `cidr` are for private networks.
 pub fn is_private(cidr: &IpPrefix) -> bool {
-    PRIVATE.iter().any(|private| contains(private, cidr))
+    PRIVATE.iter().any(|private| private.covers(cidr))
 }
 
 /// Returns the prefix length of the widest CIDR around the node IP `address` in which a peer
@@ -85,7 +84,7 @@ pub fn needed_addresses(node: &Node) -> Vec<IpAddr> {
 /// Sorts `cidrs` and removes each CIDR that is contained in another.
 pub fn merged(cidrs: impl IntoIterator<Item = IpPrefix>) -> Vec<IpPrefix> {
     let mut cidrs = Vec::from_iter(BTreeSet::from_iter(cidrs));
-    cidrs.dedup_by(|later, earlier| contains(earlier, later));
+    cidrs.dedup_by(|later, earlier| earlier.covers(later));
     cidrs
 }
 

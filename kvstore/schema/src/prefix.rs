@@ -272,6 +272,11 @@ impl IpPrefix {
             _ => false,
         }
     }
+
+    /// Whether the CIDR contains all addresses of `inner`.
+    pub fn covers(&self, inner: &Self) -> bool {
+        self.len() <= inner.len() && self.contains(inner.network())
+    }
 }
 
 impl fmt::Display for IpPrefix {

@@ -76,10 +76,6 @@ impl Translation {
     }
 }
 
-fn covers(outer: IpPrefix, inner: IpPrefix) -> bool {
-    outer.len() <= inner.len() && outer.contains(inner.network())
-}
-
 /// A CIDR of a peer, and the CIDR of the same size at which this cluster sees it. An address keeps
 /// its host bits, so the translation is one to one and needs no state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -134,12 +130,12 @@ impl Alias {
     /// Returns the part of the alias that corresponds to `real`, or `None` if that range is not
     /// inside the real CIDR.
     pub fn to_local(self, real: IpPrefix) -> Option<IpPrefix> {
-        covers(self.real, real).then(|| self.flip(real))?
+        self.real.covers(&real).then(|| self.flip(real))?
     }
 
     /// Reverses [`Alias::to_local`].
     pub fn to_real(self, local: IpPrefix) -> Option<IpPrefix> {
-        covers(self.local, local).then(|| self.flip(local))?
+        self.local.covers(&local).then(|| self.flip(local))?
     }
 
     fn flip(&self, range: IpPrefix) -> Option<IpPrefix> {

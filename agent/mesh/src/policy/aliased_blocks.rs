@@ -45,7 +45,7 @@ pub(super) fn with_aliases(policy: &Policy, aliases: &[Alias]) -> Option<Policy>
             for alias in aliases {
                 if is_wider(*range, alias.local()) {
                     // A deny rule for the pool of aliases means the aliases.
-                    if rule.deny && !covers(*range, alias.real()) {
+                    if rule.deny && !range.covers(&alias.real()) {
                         continue;
                     }
                     new_exceptions.extend(unselected_parts(*range, except, alias));
@@ -68,7 +68,7 @@ pub(super) fn with_aliases(policy: &Policy, aliases: &[Alias]) -> Option<Policy>
 /// Returns the parts of `alias` whose real addresses are not in `range`, or are in `except`.
 fn unselected_parts(range: IpPrefix, except: &[IpPrefix], alias: &Alias) -> Vec<IpPrefix> {
     let real = alias.real();
-    let covers_real = |cidr: &IpPrefix| covers(*cidr, real);
+    let covers_real = |cidr: &IpPrefix| cidr.covers(&real);
     if !covers_real(&range) || except.iter().any(covers_real) {
         return vec![alias.local()];
     }
@@ -79,13 +79,9 @@ fn unselected_parts(range: IpPrefix, except: &[IpPrefix], alias: &Alias) -> Vec<
         .collect()
 }
 
-fn covers(outer: IpPrefix, inner: IpPrefix) -> bool {
-    outer == inner || is_wider(outer, inner)
-}
-
 /// Whether `outer` contains `inner` and further addresses.
 fn is_wider(outer: IpPrefix, inner: IpPrefix) -> bool {
-    outer.len() < inner.len() && outer.contains(inner.network())
+    outer != inner && outer.covers(&inner)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 pub use landbridge_kvstore_peers::addresses::{
-    comma_separated, contains, is_host_address_range, is_host_range, overlap,
+    comma_separated, is_host_address_range, is_host_range, overlap,
 };
 use landbridge_kvstore_schema::{
     AddressType, Addresses, IpPrefix, Ipv4Prefix, Ipv6Prefix, Node, NodeAddress, NodePortRange,
@@ -88,7 +88,7 @@ pub fn local_addresses<'a>(
 
         let extra_cidrs = node
             .pod_cidrs()
-            .filter(|cidr| !cidrs.pods.iter().any(|pods| contains(pods, cidr)));
+            .filter(|cidr| !cidrs.pods.iter().any(|pods| pods.covers(cidr)));
         addresses.pod_cidrs.extend(extra_cidrs);
     }
     addresses

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use landbridge_checks as checks;
 use landbridge_kvstore_schema::{
-    DnsPattern, DnsRule, Entity, IpPrefix, LabelExpression, LabelOperator, PolicyPeer, PolicyPort,
+    DnsPattern, DnsRule, Entity, LabelExpression, LabelOperator, PolicyPeer, PolicyPort,
     PolicyRule, Protocol, Selector,
 };
 
@@ -384,14 +384,9 @@ fn peer_covers(wide: &PolicyPeer, narrow: &PolicyPeer) -> bool {
                 mesh: inner_mesh,
                 ..
             },
-        ) => except.is_empty() && (*mesh || !inner_mesh) && contains(range, inner),
+        ) => except.is_empty() && (*mesh || !inner_mesh) && range.covers(inner),
         _ => false,
     }
-}
-
-/// Whether `range` contains every address of `inner`.
-pub(super) fn contains(range: &IpPrefix, inner: &IpPrefix) -> bool {
-    range.len() <= inner.len() && range.contains(inner.network())
 }
 
 /// Whether the rule `wide` matches every port and ICMP type of the rule `narrow`, so that removing

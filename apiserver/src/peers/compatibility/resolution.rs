@@ -15,7 +15,7 @@ use std::net::IpAddr;
 
 use landbridge_kvstore_peers::node_cidrs::{allows, merged};
 use landbridge_kvstore_schema::{Alias, ClusterName, IpPrefix, Peer, Translation};
-use landbridge_objects::addresses::{contains, overlap, url_host};
+use landbridge_objects::addresses::{overlap, url_host};
 
 use super::{ClusterDescription, Conflict, LocalCluster};
 use crate::peers::alias_pool::{AliasPool, last_offset};
@@ -316,7 +316,7 @@ impl Resolver<'_> {
     /// Keeps an invited cluster from taking the addresses that other peers need.
     fn check_share_of_pool(&self, aliases: Vec<Alias>) -> Result<Vec<Alias>, Conflict> {
         // A pod CIDR inside the pool takes addresses from it too, although it needs no alias.
-        let has_no_alias = |cidr: &IpPrefix| !aliases.iter().any(|it| contains(&it.real(), cidr));
+        let has_no_alias = |cidr: &IpPrefix| !aliases.iter().any(|it| it.real().covers(cidr));
         let mut cidrs_in_pool = self.peer.addresses.pod_cidrs.clone();
         cidrs_in_pool.retain(|cidr| has_no_alias(cidr) && self.local.alias_pool.overlaps(cidr));
         cidrs_in_pool.extend(aliases.iter().map(Alias::local));
@@ -486,7 +486,7 @@ impl Allocation<'_> {
     /// Refuses a CIDR that contains an aliased one, whose addresses would move to a new alias.
     fn check_keeps_aliases(&self, real: IpPrefix) -> Result<(), Conflict> {
         let mut aliased_cidrs = self.previous.aliases.iter().map(Alias::real);
-        let contained = aliased_cidrs.find(|cidr| *cidr != real && contains(&real, cidr));
+        let contained = aliased_cidrs.find(|cidr| *cidr != real && real.covers(cidr));
 
         contained.map_or(Ok(()), |aliased| {
             Err(Conflict::WiderThanAlias {

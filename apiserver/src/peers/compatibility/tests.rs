@@ -4,7 +4,6 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_api::admin::DescribeClusterResponse;
 use landbridge_kvstore_schema::{EncryptionMode, MaxClusters, Translation};
-use landbridge_objects::addresses::contains;
 use landbridge_pki::Pki;
 use proptest::prelude::*;
 
@@ -296,7 +295,7 @@ proptest! {
         prop_assert_eq!(overlap(&a, &b), overlap(&b, &a));
         let shorter = if a.len() < b.len() { a } else { b };
         let longer = if a.len() < b.len() { b } else { a };
-        prop_assert_eq!(overlap(&a, &b), contains(&shorter, &longer));
+        prop_assert_eq!(overlap(&a, &b), shorter.covers(&longer));
     }
 }
 

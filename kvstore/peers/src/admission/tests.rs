@@ -476,7 +476,7 @@ proptest! {
         if admit_pod(&pair).is_ok() {
             let rules = lyon();
             let covered = pair.ip.covered();
-            prop_assert!(rules.pod_cidrs.iter().any(|range| contains(range, &covered)));
+            prop_assert!(rules.pod_cidrs.iter().any(|range| range.covers(&covered)));
             prop_assert!(rules.origin.cluster_id.owns(pair.identity) && !pair.identity.is_reserved());
             for other in ["paris", "nice"].map(|name| &rules.clusters[&cluster(name)]) {
                 prop_assert_eq!(other.find_overlap(&covered), None);
