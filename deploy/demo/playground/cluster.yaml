@@ -1,27 +1,5 @@
 # A cluster of `clusterctl demo up`: a shop whose web server calls the service cart, which calls the service db.
-# $CLUSTER and $NUMBER are replaced: by a and 1 for the first cluster, and by b and 2 for the second.
----
-apiVersion: v1
-kind: Node
-metadata:
-  name: $CLUSTER1
-spec:
-  podCIDRs: ["10.$NUMBER.1.0/24", "fd10:$NUMBER:1::/64"]
-status:
-  addresses:
-    - {type: InternalIP, address: 172.30.$NUMBER.1}
-    - {type: InternalIP, address: "fd30:$NUMBER::1"}
----
-apiVersion: v1
-kind: Node
-metadata:
-  name: $CLUSTER2
-spec:
-  podCIDRs: ["10.$NUMBER.2.0/24", "fd10:$NUMBER:2::/64"]
-status:
-  addresses:
-    - {type: InternalIP, address: 172.30.$NUMBER.2}
-    - {type: InternalIP, address: "fd30:$NUMBER::2"}
+# $CLUSTER is replaced by the name of the cluster, and $NUMBER by the number of its node subnet. The Node objects are generated.
 ---
 apiVersion: v1
 kind: Namespace

@@ -47,11 +47,15 @@ pub(crate) fn unpack(folder: &Path) -> anyhow::Result<PathBuf> {
     Ok(folder.to_owned())
 }
 
-/// Like [`unpack`], for a lab in which both clusters have the addresses of cluster a, and reach each
-/// other at the public addresses of their nodes.
-pub(crate) fn unpack_with_equal_addresses(lab: &Lab, folder: &Path) -> anyhow::Result<PathBuf> {
+/// Like [`unpack`], but the Node objects have the addresses of the nodes in `lab`.
+pub(crate) fn unpack_with_nodes_of_lab(lab: &Lab, folder: &Path) -> anyhow::Result<PathBuf> {
     unpack(folder)?;
+    write_nodes(lab, folder)?;
+    Ok(folder.to_owned())
+}
 
+/// Writes the Node objects of each cluster in `lab` to the cluster's subfolder of `folder`.
+pub(crate) fn write_nodes(lab: &Lab, folder: &Path) -> anyhow::Result<()> {
     for cluster in &lab.spec().clusters {
         let mut nodes = Vec::new();
         for number in 1..=cluster.nodes {
@@ -67,7 +71,7 @@ pub(crate) fn unpack_with_equal_addresses(lab: &Lab, folder: &Path) -> anyhow::R
         fs::write(&path, nodes.join("\n---\n"))
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
-    Ok(folder.to_owned())
+    Ok(())
 }
 
 /// Returns the Node object for a node of the lab.

@@ -96,13 +96,21 @@ impl Mesh {
         programs: Programs,
         flags: [Flags<'_>; 2],
     ) -> anyhow::Result<Self> {
-        let spec = lab_spec(name).with_equal_addresses();
-        Self::start_with(
-            spec,
-            programs,
-            flags,
-            manifests::unpack_with_equal_addresses,
-        )
+        Self::start_with_addresses(name, programs, flags, LabSpec::with_equal_addresses)
+    }
+
+    /// Like [`Mesh::start`], but `change` chooses the addresses of the clusters.
+    ///
+    /// # Errors
+    /// As [`Mesh::start`].
+    pub fn start_with_addresses(
+        name: LabName,
+        programs: Programs,
+        flags: [Flags<'_>; 2],
+        change: impl FnOnce(LabSpec) -> LabSpec,
+    ) -> anyhow::Result<Self> {
+        let spec = change(lab_spec(name));
+        Self::start_with(spec, programs, flags, manifests::unpack_with_nodes_of_lab)
     }
 
     /// Starts both clusters in a lab. `unpack` returns the folder with their manifests, and may write them to a new folder.

@@ -19,12 +19,13 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use landbridge_lab::requirement::Requirement;
 use landbridge_lab::{
-    Deployment, LabError, LabName, LabSpec, PodWiring, Programs, RunningPod, data_of_kept,
+    Deployment, Lab, LabError, LabName, LabSpec, PodWiring, Programs, RunningPod, data_of_kept,
 };
 use landbridge_output::{Mark, print_line, print_table};
 use serde::{Deserialize, Serialize};
 
 use crate::lab::{DEFAULT_LAB, LAB_VARIABLE, LabChoice, relay_command};
+use crate::manifests::write_nodes;
 use crate::mesh::{Mesh, PODS_PER_NODE, config_in, run_client};
 use crate::program_name;
 
@@ -42,6 +43,9 @@ const CART: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 96, 0, 20)
 pub(crate) struct Up {
     #[command(flatten)]
     lab: LabChoice,
+    /// Give both clusters the same ID, pod CIDRs and node IPs, as two default installations have
+    #[arg(long)]
+    equal_addresses: bool,
     /// Treat the clusters as unused once this process has exited, so that `clean` removes them
     #[arg(long, value_name = "PID")]
     until_exit: Option<u32>,
@@ -76,15 +80,14 @@ impl Up {
         print_line(
             "Starting clusters a and b: every node and pod is a network namespace of this machine",
         )?;
-        let spec = LabSpec::new(name.clone())
+        let mut spec = LabSpec::new(name.clone())
             .with_clusters(2, 2, PODS_PER_NODE)
             .with_pods(PodWiring::Unwired);
-        let mesh = Mesh::start_with(
-            spec,
-            Programs::beside_this()?,
-            Default::default(),
-            |_, folder| unpack(folder),
-        )?;
+        if self.equal_addresses {
+            spec = spec.with_equal_addresses();
+        }
+
+        let mesh = Mesh::start_with(spec, Programs::beside_this()?, Default::default(), unpack)?;
         mesh.wait_until_healthy()
             .with_context(|| mesh.log_tails())?;
         let lines = [describe(&mesh.a), describe(&mesh.b)];
@@ -209,16 +212,19 @@ fn print_next_steps(lab: &LabName) -> anyhow::Result<()> {
 }
 
 /// Writes the manifests of both clusters.
-fn unpack(folder: &Path) -> anyhow::Result<PathBuf> {
-    for (cluster, number) in [("a", "1"), ("b", "2")] {
-        let folder = folder.join(cluster);
+fn unpack(lab: &Lab, folder: &Path) -> anyhow::Result<PathBuf> {
+    for cluster in &lab.spec().clusters {
+        let folder = folder.join(&cluster.name);
+        let subnet = cluster.subnet_behind_nat.unwrap_or(cluster.number);
         let manifest = MANIFEST
-            .replace("$CLUSTER", cluster)
-            .replace("$NUMBER", number);
+            .replace("$CLUSTER", &cluster.name)
+            .replace("$NUMBER", &subnet.to_string());
         fs::create_dir_all(&folder)
             .and_then(|()| fs::write(folder.join("cluster.yaml"), manifest))
             .with_context(|| format!("cannot write to {}", folder.display()))?;
     }
+
+    write_nodes(lab, folder)?;
     Ok(folder.to_owned())
 }
 

@@ -118,16 +118,24 @@ impl LabSpec {
         self
     }
 
+    /// Gives all clusters the ID and pod CIDRs of the first. Their nodes keep distinct addresses.
+    #[must_use]
+    pub fn with_equal_pod_cidrs(mut self) -> Self {
+        for cluster in &mut self.clusters {
+            cluster.id = Some(1);
+            cluster.pod_cidr_number = 1;
+        }
+        self
+    }
+
     /// Gives all clusters the ID, pod CIDRs and node subnets of the first, as if they had been
     /// installed with the same commands at different sites.
     #[must_use]
     pub fn with_equal_addresses(mut self) -> Self {
         for cluster in &mut self.clusters {
-            cluster.id = Some(1);
-            cluster.pod_cidr_number = 1;
             cluster.subnet_behind_nat = Some(1);
         }
-        self
+        self.with_equal_pod_cidrs()
     }
 
     /// Removes the IPv4 addresses from all clusters, except for those of loopback interfaces.
