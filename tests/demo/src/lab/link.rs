@@ -129,7 +129,11 @@ impl LinkArgs {
             (false, ..) => link.counters()?,
             (true, true, _) => link.set(Direction::Outbound, impairment)?,
             (true, _, true) => link.set(Direction::Inbound, impairment)?,
-            (true, ..) if self.clear => link.clear()?,
+            (true, ..) if self.clear => RelayCounters {
+                outbound: Impairment::NONE,
+                inbound: Impairment::NONE,
+                ..link.clear()?
+            },
             (true, ..) => link.set_both(impairment)?,
         };
         Ok(counters)
