@@ -70,6 +70,9 @@ spec:
                 description: How this cluster reads the peer. Missing if it does not.
                 nullable: true
                 properties:
+                  aliasedByPeer:
+                    description: Whether the peer sees this cluster's pods at aliases.
+                    type: boolean
                   aliases:
                     description: CIDRs of the peer that this cluster sees at other addresses.
                     items:

@@ -18,9 +18,9 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_bpf_maps::{
-    Address, AliasKey, Backend, BlockEntry, BlockKey, CidrKey, Endpoint, Exemption, IpcacheEntry,
-    KeyForms, NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet, ServiceKey,
-    ServiceSettings, SourceKey, identity,
+    Address, AliasKey, AliasedNode, Backend, BlockEntry, BlockKey, CidrKey, Endpoint, Exemption,
+    IpcacheEntry, KeyForms, NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet,
+    ServiceKey, ServiceSettings, SourceKey, identity,
 };
 
 use landbridge_bpf_verdict::packet::protocol::{SCTP, TCP, UDP};
@@ -47,7 +47,7 @@ pub struct MapContents {
     /// The real CIDRs of peers and their aliases, each with the bits in which the two differ.
     pub aliases: BTreeMap<AliasKey, Address>,
     /// The underlay addresses of the nodes whose cluster has aliases, each with that cluster's ID.
-    pub aliased_nodes: BTreeMap<Address, u32>,
+    pub aliased_nodes: BTreeMap<Address, AliasedNode>,
     /// The ports that the host firewall never blocks.
     pub exemptions: BTreeSet<Exemption>,
     /// The IPs of other nodes that have a host firewall policy. Pods reach these nodes through the
@@ -106,7 +106,7 @@ pub enum MapWrite {
     DeleteEncrypted(CidrKey),
     UpsertAlias(AliasKey, Address),
     DeleteAlias(AliasKey),
-    UpsertAliasedNode(Address, u32),
+    UpsertAliasedNode(Address, AliasedNode),
     DeleteAliasedNode(Address),
     UpsertCidr(CidrKey, IpcacheEntry),
     DeleteCidr(CidrKey),
@@ -166,7 +166,7 @@ impl MapContents {
         );
         writes.extend(
             changed(&self.aliased_nodes, &actual.aliased_nodes)
-                .map(|(key, cluster)| MapWrite::UpsertAliasedNode(*key, *cluster)),
+                .map(|(key, node)| MapWrite::UpsertAliasedNode(*key, *node)),
         );
         writes.extend(
             changed(&self.nodes, &actual.nodes).map(|(key, value)| MapWrite::SetNode(*key, *value)),

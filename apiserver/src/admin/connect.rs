@@ -330,6 +330,7 @@ impl AdminContext {
             node_cidrs: &node_cidrs,
             is_encrypted: encryption == EncryptionMode::On,
             tunnel_addresses: tunnel_addresses(request),
+            is_aliased_by_peer: request.is_aliased_by_peer,
             is_invited: matches!(trust, Trust::Invite(_)),
         };
         let resolution = match resolve(&local, &known_peers, peer, terms) {

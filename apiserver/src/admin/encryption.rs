@@ -48,7 +48,7 @@ impl AdminContext {
         };
 
         let translation = &peer.translation;
-        if translation.aliases.is_empty() || translation.uses_tunnel_addresses {
+        if !translation.needs_tunnel() || translation.uses_tunnel_addresses {
             return Ok(translation.uses_tunnel_addresses);
         }
         Ok(!self.local_cluster().await?.has_tunnels)

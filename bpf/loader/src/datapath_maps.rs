@@ -6,7 +6,7 @@ use std::fmt;
 use aya::Ebpf;
 use aya::maps::{Array, Map, MapData, PerCpuArray};
 use landbridge_bpf_maps::{
-    ALIASED_NODES_LEN, ALIASES_LEN, Address, AliasKey, BlockEntry, BlockKey, CidrKey,
+    ALIASED_NODES_LEN, ALIASES_LEN, Address, AliasKey, AliasedNode, BlockEntry, BlockKey, CidrKey,
     ConnectionEntry, ConnectionKey, DSR_SENDERS_LEN, Direction, ENCRYPTED_LEN, EXEMPTIONS_LEN,
     EXTERNAL_RANGES_LEN, Endpoint, Exemption, FAULT_TARGETS_LEN, FAULTS_LEN, FENCES_LEN, Fault,
     FaultTarget, FragmentKey, FragmentPorts, IpcacheEntry, METRICS_LEN, MasqueradeEntry,
@@ -45,7 +45,7 @@ pub struct DatapathMaps {
     pub(crate) node_addresses: KernelMap<Address, NodeAddress>,
     encrypted: KernelMap<CidrKey, u32>,
     aliases: KernelMap<AliasKey, Address>,
-    aliased_nodes: KernelMap<Address, u32>,
+    aliased_nodes: KernelMap<Address, AliasedNode>,
     sources: KernelMap<SourceKey, u8>,
     pub(crate) connections: Connections,
     fragments: KernelMap<FragmentKey, FragmentPorts>,
@@ -224,7 +224,7 @@ impl DatapathMaps {
     }
 
     /// The nodes of the peers that have aliases. See [`ALIASED_NODES_LEN`].
-    pub fn aliased_nodes(&mut self) -> TypedMap<'_, Address, u32> {
+    pub fn aliased_nodes(&mut self) -> TypedMap<'_, Address, AliasedNode> {
         self.aliased_nodes.borrow(&mut self.generation)
     }
 

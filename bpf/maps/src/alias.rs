@@ -1,6 +1,6 @@
 //! The maps with which packets are translated for peers whose addresses overlap others.
 
-use crate::{Address, CidrKey};
+use crate::{Address, CidrKey, NodeNumber};
 
 /// Size of the `ALIASES` map, a `BPF_MAP_TYPE_LPM_TRIE` with an [`AliasKey`].
 ///
@@ -10,9 +10,20 @@ pub const ALIASES_LEN: u32 = 1 << 16;
 
 /// Size of the `ALIASED_NODES` map, a `BPF_MAP_TYPE_HASH`.
 ///
-/// The key is the underlay [`Address`] of a node whose cluster has aliases, and the value is the
-/// local ID of that cluster.
+/// The key is the underlay [`Address`] of a node whose cluster has aliases, or has aliases for this
+/// cluster. The value is an [`AliasedNode`].
 pub const ALIASED_NODES_LEN: u32 = crate::NODES_LEN;
+
+/// Value of the `ALIASED_NODES` map.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AliasedNode {
+    /// The local ID of the node's cluster.
+    pub cluster: u32,
+    /// The node's number if it sees this cluster's pods at aliases, and otherwise
+    /// [`NodeNumber::NONE`]. Pods reach such a node through the tunnel, where it translates them.
+    pub translating_node: NodeNumber,
+}
 
 /// Key of the `ALIASES` map.
 #[repr(C)]

@@ -76,7 +76,7 @@ mod service_flow;
 mod step;
 
 pub use address::{Address, IPV4_PREFIX_BITS};
-pub use alias::{ALIASED_NODES_LEN, ALIASES_LEN, AliasKey};
+pub use alias::{ALIASED_NODES_LEN, ALIASES_LEN, AliasKey, AliasedNode};
 pub use connection::{
     CONNECTIONS_PER_GROUP, Connection, ConnectionEntry, ConnectionGroup, ConnectionKey,
     ConnectionState, Progress,
@@ -151,6 +151,7 @@ map_element! {
     Address => 16,
     AffinityEntry => 32,
     AffinityKey => 24,
+    AliasedNode => 8,
     AliasKey => 24,
     Allowance => 16,
     Backend => 24,

@@ -400,6 +400,8 @@ impl Progress {
 struct PeerChange {
     certificate: String,
     confirm_within: Duration,
+    /// Whether the peer has aliases for the cluster that adds it.
+    is_aliased_by_peer: bool,
 }
 
 /// One of the two clusters of a connection.
@@ -440,6 +442,8 @@ struct PreflightResult {
     is_connected: bool,
     /// Why an existing connection must be removed before the clusters can be connected again.
     outdated_reason: Option<String>,
+    /// Whether the second cluster is going to see the first at aliases.
+    is_near_aliased: bool,
 }
 
 /// Checks that two clusters can be connected, and prints the findings. Neither cluster is changed.
@@ -490,6 +494,7 @@ async fn run_preflight(
     Ok(PreflightResult {
         is_connected,
         outdated_reason,
+        is_near_aliased: !far_dry_run.aliases.is_empty(),
     })
 }
 
@@ -609,6 +614,7 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
     let PreflightResult {
         is_connected,
         outdated_reason,
+        is_near_aliased,
     } = run_preflight(&near, &far, &mut options).await?;
 
     // Get the user's consent to unencrypted Cilium traffic and to replacing an old connection.
@@ -639,7 +645,7 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
     // Treat a signal like a failed step, so that an interrupted new connection is rolled back.
     let mut signals = Signals::new()?;
     let outcome = tokio::select! {
-        outcome = change_both(&mut near, &mut far, options, is_connected) => outcome,
+        outcome = change_both(&mut near, &mut far, options, is_connected, is_near_aliased) => outcome,
         () = signals.next() => Err(anyhow!("interrupted")),
     };
     if let Err(error) = outcome {
@@ -710,6 +716,7 @@ async fn change_both(
     far: &mut Side,
     options: Options,
     is_connected: bool,
+    is_near_aliased: bool,
 ) -> anyhow::Result<()> {
     let Options {
         timeout,
@@ -737,16 +744,28 @@ async fn change_both(
 
     progress.step("Peers")?;
     let confirm_within = timeout + CONFIRM_MARGIN;
-    let change = |certificate| PeerChange {
-        certificate,
-        confirm_within,
+    let change = |certificate, is_aliased_by_peer| {
+        Some(PeerChange {
+            certificate,
+            confirm_within,
+            is_aliased_by_peer,
+        })
     };
+
+    let near_change = change(near_certificate, is_near_aliased);
     let near_response = near
-        .add_peer(&far.description, options, Some(change(near_certificate)))
+        .add_peer(&far.description, options, near_change)
         .await?;
-    let far_response = far
-        .add_peer(&near.description, options, Some(change(far_certificate)))
-        .await?;
+    let far_change = change(far_certificate, !near_response.aliases.is_empty());
+    let far_response = far.add_peer(&near.description, options, far_change).await?;
+
+    // Another pair can have taken addresses that were free in the preflight.
+    if !is_near_aliased && !far_response.aliases.is_empty() {
+        let near_change = change(near.certificate_from(far).await?, true);
+        near.add_peer(&far.description, options, near_change)
+            .await?;
+    }
+
     progress.success(format_args!(
         "{near} has the peer {far}{}, {far} has the peer {near}{}",
         revision_note(near_response.revision),
@@ -999,6 +1018,7 @@ impl Side {
         let PeerChange {
             certificate,
             confirm_within,
+            is_aliased_by_peer,
         } = change.unwrap_or_default();
         let request = AddPeerRequest {
             peer: Some(peer.clone()),
@@ -1011,6 +1031,7 @@ impl Side {
             encrypt: options.encryption == Some(Encryption::On),
             may_replace: dry_run,
             use_tunnel_addresses: options.use_tunnel_addresses,
+            is_aliased_by_peer,
         };
         let added = self.api.add_peer(request).await;
         added.map_err(|status| self.api.error(&status))

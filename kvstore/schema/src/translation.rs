@@ -33,9 +33,13 @@ pub struct Translation {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<Alias>,
     /// Whether the tunnels between the two clusters end at [tunnel addresses](tunnel_address)
-    /// instead of node IPs. Unlike the other fields, this one is the same in both clusters.
+    /// instead of node IPs. Both clusters have the same value.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub uses_tunnel_addresses: bool,
+    /// Whether the peer sees this cluster's pods at aliases. Only the tunnel translates them, so
+    /// pods must use it even for the peer's node IPs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_aliased_by_peer: bool,
 }
 
 impl Translation {
@@ -46,6 +50,11 @@ impl Translation {
     /// Whether this cluster sees the peer as it is.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Whether either cluster translates addresses, which direct routing cannot do.
+    pub const fn needs_tunnel(&self) -> bool {
+        !self.aliases.is_empty() || self.is_aliased_by_peer
     }
 
     /// Returns the address at which this cluster sees the peer's address `real`.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use landbridge_bpf_maps::{Address, AliasKey};
+use landbridge_bpf_maps::{Address, AliasKey, AliasedNode, NodeNumber};
 use landbridge_kvstore_schema::{Alias, ClusterName, Translation, tunnel_address};
 
 use super::Mesh;
@@ -82,18 +82,34 @@ impl Mesh {
         entries
     }
 
-    /// Returns the `ALIASED_NODES` map entries of those `nodes` whose cluster has aliases.
+    /// Returns the `ALIASED_NODES` map entries of `nodes`. Call this only after the nodes have been
+    /// assigned their numbers.
     pub(super) fn aliased_node_entries<'a>(
         &self,
         nodes: impl Iterator<Item = &'a MeshNode>,
-    ) -> impl Iterator<Item = (Address, u32)> {
-        let has_aliases = |node: &&MeshNode| {
-            let translation = self.translation(&node.name.cluster);
-            translation.is_some_and(|translation| !translation.aliases.is_empty())
-        };
-        nodes
-            .filter(has_aliases)
-            .map(|node| (node.underlay.into(), node.cluster_id.get().into()))
+    ) -> impl Iterator<Item = (Address, AliasedNode)> {
+        self.with_numbers(nodes).filter_map(|(number, node)| {
+            let translation = self.translation(&node.name.cluster)?;
+            let entry = AliasedNode {
+                cluster: node.cluster_id.get().into(),
+                translating_node: if translation.is_aliased_by_peer {
+                    number
+                } else {
+                    NodeNumber::NONE
+                },
+            };
+            translation
+                .needs_tunnel()
+                .then_some((node.underlay.into(), entry))
+        })
+    }
+
+    /// Whether `address` is the underlay address of a node that sees this cluster's pods at aliases.
+    pub(super) fn is_translating_node(&self, address: IpAddr) -> bool {
+        let topology = self.current_topology();
+        topology.node_with(address).is_some_and(|node| {
+            node.underlay == address && topology.translation(&node.name.cluster).is_aliased_by_peer
+        })
     }
 
     /// Returns the real ID of a peer, or `None` unless this cluster has renumbered it.

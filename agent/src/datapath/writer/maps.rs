@@ -568,7 +568,7 @@ fn execute(tables: &mut DatapathMaps, write: &MapWrite) -> Result<(), MapError> 
         MapWrite::DeleteEncrypted(key) => tables.encrypted().remove(key).map(drop),
         MapWrite::UpsertAlias(key, bits) => tables.aliases().upsert(key, bits),
         MapWrite::DeleteAlias(key) => tables.aliases().remove(key).map(drop),
-        MapWrite::UpsertAliasedNode(node, cluster) => tables.aliased_nodes().upsert(node, cluster),
+        MapWrite::UpsertAliasedNode(address, node) => tables.aliased_nodes().upsert(address, node),
         MapWrite::DeleteAliasedNode(node) => tables.aliased_nodes().remove(node).map(drop),
         MapWrite::UpsertCidr(key, entry) => tables.cidrs().upsert(key, entry),
         MapWrite::DeleteCidr(key) => tables.cidrs().remove(key).map(drop),

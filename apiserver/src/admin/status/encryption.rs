@@ -72,6 +72,7 @@ pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
     agent_problems(snapshot, problems);
     session_problems(snapshot, problems);
     incomplete_switch_problems(snapshot, problems);
+    missing_tunnel_problems(snapshot, problems);
 }
 
 /// Reports the agents' encryption problems and blocked key rotations, grouping identical problems.
@@ -140,6 +141,30 @@ fn incomplete_switch_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Prob
             let text = format!(
                 "the traffic with cluster {name} is not encrypted, because a switch is not complete; finish it with clusterctl connect {} \
                  {name} --encryption on, or off",
+                snapshot.cluster
+            );
+            problems.push(Problem::new(&checks::ENCRYPTION, text));
+        }
+    }
+}
+
+/// Reports the peers whose aliases cannot work, because nodes have changed to direct routing since
+/// the peer was connected without encryption.
+fn missing_tunnel_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
+    let reports = snapshot.reports.iter();
+    let direct_nodes: BTreeSet<_> = reports
+        .filter(|(_, report)| report.network.tunnel_port.is_none())
+        .map(|(node, _)| node)
+        .collect();
+    let Some(direct_nodes) = nodes(&direct_nodes) else {
+        return;
+    };
+
+    for (name, peer) in &snapshot.peers {
+        if peer.record.translation.needs_tunnel() && peer.record.encryption == EncryptionMode::Off {
+            let text = format!(
+                "{direct_nodes}: direct routing cannot carry the traffic with cluster {name}, whose addresses are translated \
+                 in a tunnel; run clusterctl connect {} {name} --encryption on, or set routingMode=tunnel",
                 snapshot.cluster
             );
             problems.push(Problem::new(&checks::ENCRYPTION, text));

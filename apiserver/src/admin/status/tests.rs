@@ -164,6 +164,27 @@ fn agents_with_an_unsupported_version_are_reported_together() {
 }
 
 #[test]
+fn direct_routing_is_reported_if_a_peer_needs_a_tunnel_for_aliases() {
+    for (is_aliased, encryption, tunnel_port, is_reported) in [
+        (true, EncryptionMode::Off, None, true),
+        (true, EncryptionMode::Off, Some(8472), false),
+        (true, EncryptionMode::On, None, false),
+        (false, EncryptionMode::Off, None, false),
+    ] {
+        let mut snapshot = snapshot();
+        let peer = &mut snapshot.peers.get_mut(&cluster("lyon")).unwrap().record;
+        peer.translation.is_aliased_by_peer = is_aliased;
+        peer.encryption = encryption;
+        let report = snapshot.reports.get_mut(&name("n1")).unwrap();
+        report.network.tunnel_port = tunnel_port;
+
+        let problems = response(&snapshot, FULL).problems;
+        let mentions_routing = problems.iter().any(|text| text.contains("direct routing"));
+        assert_eq!(mentions_routing, is_reported, "{problems:?}");
+    }
+}
+
+#[test]
 fn a_node_without_a_cni_configuration_is_reported_only_if_its_agent_runs() {
     let mut snapshot = snapshot();
     snapshot.nodes_without_plugin = vec![name("n1")];

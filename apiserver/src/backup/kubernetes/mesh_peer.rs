@@ -135,6 +135,9 @@ pub struct PeerConnection {
     /// Whether tunnels to the peer end at derived addresses instead of node IPs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub tunnel_addresses: bool,
+    /// Whether the peer sees this cluster's pods at aliases.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub aliased_by_peer: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -229,6 +232,7 @@ pub(super) fn specs(records: &Document) -> anyhow::Result<BTreeMap<ClusterName, 
                     .map(PeerAlias::from)
                     .collect(),
                 tunnel_addresses: peer.translation.uses_tunnel_addresses,
+                aliased_by_peer: peer.translation.is_aliased_by_peer,
                 endpoints: peer.endpoints,
                 ca_certificate: peer.ca_certificate,
                 pod_cidrs: peer.pod_cidrs.iter().map(ToString::to_string).collect(),
@@ -301,6 +305,7 @@ pub(super) fn records(name: &str, spec: MeshPeerSpec) -> anyhow::Result<Document
                     .map(PeerAlias::parse)
                     .collect::<Result<_, _>>()?,
                 uses_tunnel_addresses: connection.tunnel_addresses,
+                is_aliased_by_peer: connection.aliased_by_peer,
             },
             encryption: (connection.encryption).map_or(EncryptionMode::Off, |name| {
                 EncryptionMode::from_name(&name).unwrap_or(EncryptionMode::On)
@@ -365,6 +370,7 @@ mod tests {
                 real_id: Some(1),
                 aliases: vec![Alias::new("10.1.0.0/16".parse().unwrap(), cidr).unwrap()],
                 uses_tunnel_addresses: true,
+                is_aliased_by_peer: true,
             },
         };
         let text = |value| String::from_utf8(value).unwrap();

@@ -88,15 +88,21 @@ pub fn resolve(
     }
 
     let real_id = u16::try_from(peer.id).ok().filter(|id| *id != local_id);
-    let needs_tunnel = !aliases.is_empty() && !resolver.both_have_tunnels();
+    let was_aliased = resolver
+        .known
+        .is_some_and(|known| known.translation.is_aliased_by_peer);
+    let translation = Translation {
+        real_id,
+        aliases,
+        uses_tunnel_addresses,
+        is_aliased_by_peer: terms.is_aliased_by_peer || was_aliased,
+    };
+
+    let lacks_tunnel = translation.needs_tunnel() && !resolver.both_have_tunnels();
     Ok(Resolution {
         local_id,
-        translation: Translation {
-            real_id,
-            aliases,
-            uses_tunnel_addresses,
-        },
-        needs_encryption: uses_tunnel_addresses || needs_tunnel,
+        translation,
+        needs_encryption: uses_tunnel_addresses || lacks_tunnel,
         explanations: resolver.explanations,
     })
 }
@@ -280,17 +286,14 @@ impl Resolver<'_> {
         overlaps.retain(|overlap| overlap.used.is_some() || has_alias(previous, &overlap.cidr));
 
         // A real node IP is then only a WireGuard endpoint, and never an address in the mesh.
-        for cidr in self
-            .terms
-            .node_cidrs
-            .iter()
-            .filter(|_| uses_tunnel_addresses)
-        {
-            overlaps.push(Overlap {
-                kind: RangeKind::NodeCidr,
-                cidr: *cidr,
-                used: self.used.find_any(cidr),
-            });
+        if uses_tunnel_addresses {
+            for cidr in self.terms.node_cidrs {
+                overlaps.push(Overlap {
+                    kind: RangeKind::NodeCidr,
+                    cidr: *cidr,
+                    used: self.used.find_any(cidr),
+                });
+            }
         }
 
         let allocation = Allocation {

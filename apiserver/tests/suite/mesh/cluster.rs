@@ -188,6 +188,7 @@ impl Cluster {
             encrypt: false,
             may_replace: false,
             use_tunnel_addresses: false,
+            is_aliased_by_peer: false,
             certificate: self.certificate_from(peer).await,
             peer: Some(peer.describe().await),
             confirm_within_seconds: timeout_seconds,

@@ -151,6 +151,7 @@ async fn an_invited_cluster_connects_once() {
         encrypt: false,
         may_replace: false,
         use_tunnel_addresses: false,
+        is_aliased_by_peer: false,
         peer: Some(peer),
         certificate,
         confirm_within_seconds: 60,

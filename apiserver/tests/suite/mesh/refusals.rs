@@ -26,6 +26,7 @@ async fn add(
         encrypt: false,
         may_replace: false,
         use_tunnel_addresses: false,
+        is_aliased_by_peer: false,
         peer: Some(peer),
         certificate: certificate.to_owned(),
         confirm_within_seconds: 60,

@@ -36,6 +36,7 @@ use crate::packet::frame::{
 use crate::packet::policy::check_host;
 use crate::packet::routing::is_forwarded;
 use crate::packet::tunnel::tunnel_identity;
+use crate::state::aliases::translating_node;
 use crate::state::tables::{
     Maps, encrypted, endpoint, has_tunnel, identity_of, local_identity, sender_entry,
 };
@@ -364,7 +365,7 @@ pub extern "C" fn has_socket_global(
 
 /// Returns the destination node if a pod's packet to that node's [underlay address](takes_tunnel)
 /// must be tunnelled instead of masqueraded. This is needed if the node has a host firewall policy,
-/// or if traffic to the node is encrypted.
+/// if traffic to the node is encrypted, or if the node translates the pod's address to an alias.
 #[inline(always)]
 pub fn protected_node(flow: &Flow, sender: &Endpoint, status: ConntrackStatus) -> NodeNumber {
     NodeNumber(protected_node_global(flow, sender, status.0.into()) as u32)
@@ -384,16 +385,17 @@ pub extern "C" fn protected_node_global(
         return 0;
     };
 
-    let encrypted = encrypted(&flow.destination);
+    let tunnel_only_node =
+        encrypted(&flow.destination).or_else(|| translating_node(&flow.destination));
     if ConntrackStatus(status as u8).contains(ConntrackStatus::REPLY) {
-        // Tunnel a pod's reply only if it must be encrypted. Replies keep the pod's source address,
-        // so the destination node's firewall can identify the pod without a tunnel header.
-        return encrypted.unwrap_or_default().0.into();
+        // A host firewall does not need a tunnel for replies. They keep the pod's source address,
+        // so the firewall can identify the pod without a tunnel header.
+        return tunnel_only_node.unwrap_or_default().0.into();
     }
 
-    // Encryption requires tunnelling the same packets as a host firewall policy does. To share that
-    // check, treat a destination node that requires encryption as if it had such a policy.
-    let node = match encrypted {
+    // Encryption and aliases require tunnelling the same packets as a host firewall policy does. To
+    // share that check, treat their destination node as if it had such a policy.
+    let node = match tunnel_only_node {
         Some(node) => Some(NodeAddress {
             node,
             has_policy: 1,

@@ -1,11 +1,15 @@
 //! The maps that convert between a peer's real addresses and their aliases in this cluster.
 
+use core::hint::black_box;
+
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
     btf_maps::{HashMap, LpmTrie, lpm_trie::Key},
     macros::btf_map,
 };
-use landbridge_bpf_maps::{ALIASED_NODES_LEN, ALIASES_LEN, Address, AliasKey};
+use landbridge_bpf_maps::{
+    ALIASED_NODES_LEN, ALIASES_LEN, Address, AliasKey, AliasedNode, NodeNumber,
+};
 
 /// An [`AliasKey`] without its prefix length.
 #[repr(C)]
@@ -19,16 +23,27 @@ static ALIASES: LpmTrie<ClusterAddress, Address, { ALIASES_LEN as usize }> = Lpm
 #[btf_map]
 static ALIASED_NODES: HashMap<
     Address,
-    u32,
+    AliasedNode,
     { ALIASED_NODES_LEN as usize },
     { BPF_F_NO_PREALLOC as usize },
 > = HashMap::new();
 
-/// Returns the local ID of the cluster of the node at `underlay`, if that cluster has aliases.
+/// Returns the local ID of the cluster of the node at `underlay`, if that cluster may have aliases.
 #[inline(always)]
 pub fn aliased_cluster(underlay: &Address) -> Option<u32> {
-    // SAFETY: the map value is a single integer, which is copied immediately.
-    unsafe { ALIASED_NODES.get(underlay) }.copied()
+    // SAFETY: the field is a single integer, which is copied immediately.
+    unsafe { ALIASED_NODES.get(underlay) }.map(|node| node.cluster)
+}
+
+/// Returns the node at `underlay`, if it sees this cluster's pods at aliases.
+#[inline(always)]
+pub fn translating_node(underlay: &Address) -> Option<NodeNumber> {
+    // Linux 6.1 accepts no key that is in the argument of a global function, so copy it to the stack.
+    let underlay = black_box(*underlay);
+
+    // SAFETY: the field is a single integer, which is copied immediately.
+    let node = unsafe { ALIASED_NODES.get(&underlay) }?.translating_node;
+    (node != NodeNumber::NONE).then_some(node)
 }
 
 /// Whether an address is an alias.

@@ -197,9 +197,6 @@ impl Mesh {
         old_entries
             .aliased_nodes
             .extend(self.aliased_node_entries(old_nodes()));
-        desired
-            .aliased_nodes
-            .extend(self.aliased_node_entries(new_nodes()));
         old_entries.nodes.extend(
             self.with_numbers(old_nodes())
                 .map(|(number, node)| (number, self.node_entry(node))),
@@ -217,6 +214,9 @@ impl Mesh {
         desired
             .encrypted
             .extend(self.encrypted_entries(new_nodes()));
+        desired
+            .aliased_nodes
+            .extend(self.aliased_node_entries(new_nodes()));
 
         // Free the `NODES` map indexes of removed nodes last, so that a node added in the same
         // update does not get one of them.

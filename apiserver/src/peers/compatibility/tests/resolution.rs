@@ -51,6 +51,7 @@ impl Case {
             node_cidrs: &lyon.node_cidrs,
             is_encrypted: self.is_encrypted,
             tunnel_addresses: self.tunnel_addresses,
+            is_aliased_by_peer: false,
             is_invited: self.is_invited,
         };
 

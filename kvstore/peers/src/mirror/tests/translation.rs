@@ -115,6 +115,7 @@ fn aliased() -> AdmissionRules {
                 alias("fd10:1::/32", "fd4d:7::/32"),
             ],
             uses_tunnel_addresses: true,
+            is_aliased_by_peer: true,
         },
         ..lyon()
     }

@@ -159,7 +159,9 @@ impl Mesh {
         let is_encrypted = self.is_encrypted(address);
 
         match packet.route(maps, is_direct && !is_encrypted, is_from_pod) {
-            Ok(Route::Outside) if is_encrypted && is_from_pod => {
+            Ok(Route::Outside)
+                if is_from_pod && (is_encrypted || self.is_translating_node(address)) =>
+            {
                 Ok(Route::Tunnel(packet.destination))
             }
             Ok(Route::Outside) if self.is_guarded(address) => Err(Reason::UNENCRYPTED),
