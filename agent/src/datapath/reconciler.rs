@@ -868,12 +868,15 @@ impl Reconciler {
         let pods = self.endpoints.iter();
         let pods =
             pods.filter_map(|record| Some((record.address, *interfaces.get(&record.attachment)?)));
+        let unroutable = self.mesh.unroutable_ranges();
+
         desired_routes(
             self.datapath.network(),
             cidr,
             pods,
             remote_nodes.map(|nodes| RemoteNodes {
                 nodes,
+                unroutable: &unroutable,
                 mtus: self.mesh.path_mtus(),
                 encryption: self.mesh.encryption(),
             }),

@@ -72,6 +72,14 @@ impl Address {
         a | b == 0 && c == prefix
     }
 
+    /// Whether the address is in `fd4c:4200::/32`, where tunnels end inside WireGuard if node IPs
+    /// overlap.
+    #[inline]
+    pub const fn is_tunnel_address(self) -> bool {
+        let [network, ..] = self.words();
+        network == u32::from_ne_bytes([0xfd, 0x4c, 0x42, 0x00])
+    }
+
     /// The bytes of an IPv4 address; `None` for an IPv6 address.
     #[inline]
     pub const fn ipv4(self) -> Option<[u8; 4]> {

@@ -80,4 +80,5 @@ pub use prefix::{Family, InvalidPrefix, IpOrPrefix, IpPrefix, Ipv4Prefix, Ipv6Pr
 pub use rejection::{RecordError, Rejection};
 pub use translation::{
     Alias, InvalidAlias, Translation, has_tunnel_addresses, is_tunnel_address, tunnel_address,
+    tunnel_network,
 };

@@ -200,11 +200,17 @@ pub fn is_tunnel_address(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if address.octets().starts_with(&TUNNEL_NETWORK))
 }
 
+/// Returns the range that is reserved for [tunnel addresses](tunnel_address).
+///
+/// # Panics
+/// Never, because the text is a valid CIDR.
+pub fn tunnel_network() -> IpPrefix {
+    "fd4c:4200::/32".parse().expect("the CIDR is valid")
+}
+
 /// Whether `range` has an address that is reserved for [tunnel addresses](tunnel_address).
 pub fn has_tunnel_addresses(range: IpPrefix) -> bool {
-    let mut first = [0; 16];
-    first[..TUNNEL_NETWORK.len()].copy_from_slice(&TUNNEL_NETWORK);
-    is_tunnel_address(range.network()) || range.contains(first.into())
+    is_tunnel_address(range.network()) || range.covers(&tunnel_network())
 }
 
 #[cfg(test)]

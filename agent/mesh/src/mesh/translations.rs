@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use landbridge_bpf_maps::{Address, AliasKey, AliasedNode, NodeNumber};
-use landbridge_kvstore_schema::{Alias, ClusterName, Translation, tunnel_address};
+use landbridge_kvstore_schema::{
+    Alias, ClusterName, IpPrefix, Translation, tunnel_address, tunnel_network,
+};
 
 use super::Mesh;
 use crate::MeshNode;
@@ -41,6 +43,25 @@ impl Mesh {
             .flat_map(|(_, translation)| &translation.aliases)
             .copied()
             .collect()
+    }
+
+    /// Returns the ranges that need an `unreachable` route, so that packets to them do not follow
+    /// the default route: the aliases, and the tunnel addresses, which only tunnel packets may use.
+    ///
+    /// The routes to nodes are more specific. An alias that belongs to a single node is left out,
+    /// because its route would replace the route to that node.
+    pub fn unroutable_ranges(&self) -> Vec<IpPrefix> {
+        let topology = self.current_topology();
+        let mut ranges: Vec<_> = self.aliases().iter().map(Alias::local).collect();
+
+        ranges.retain(|alias| {
+            let node = topology.node_with(alias.network());
+            node.is_none_or(|node| !node.tunneled_prefixes().contains(alias))
+        });
+        if self.own_tunnel_address().is_some() {
+            ranges.push(tunnel_network());
+        }
+        ranges
     }
 
     /// Returns the address that a peer itself uses for `alias`, or `None` if that is not an alias.

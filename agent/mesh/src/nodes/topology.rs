@@ -157,12 +157,12 @@ impl MeshNode {
 
     /// Returns the destinations for which other nodes need a route into the tunnel: the pod CIDRs,
     /// and the node IPs if they are aliases.
-    pub fn tunneled_prefixes(&self) -> impl Iterator<Item = IpPrefix> {
-        let aliases = self.node_ips().filter(|_| self.has_tunnel_address());
-        self.pod_cidrs
-            .iter()
-            .copied()
-            .chain(aliases.map(IpPrefix::host))
+    pub fn tunneled_prefixes(&self) -> Vec<IpPrefix> {
+        let mut prefixes = self.pod_cidrs.clone();
+        if self.has_tunnel_address() {
+            prefixes.extend(self.node_ips().map(IpPrefix::host));
+        }
+        prefixes
     }
 
     /// Returns the pod CIDRs and underlay addresses that the node [claims](Self::claims), as

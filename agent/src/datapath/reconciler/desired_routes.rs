@@ -18,6 +18,8 @@ const MIN_IPV6_MTU: u32 = 1280;
 #[derive(Clone, Copy)]
 pub(super) struct RemoteNodes<'a> {
     pub(super) nodes: &'a [MeshNode],
+    /// The ranges whose addresses are unreachable, unless they have a route to a node.
+    pub(super) unroutable: &'a [IpPrefix],
     pub(super) mtus: &'a PathMtus,
     pub(super) encryption: &'a Encryption,
 }
@@ -74,6 +76,18 @@ pub(super) fn desired_routes(
     };
     routes.extend(cidr.prefixes().map(|prefix| (prefix, unreachable_route)));
 
+    if let Some(nodes) = remote_nodes {
+        let ranges = nodes.unroutable.iter();
+        let ranges = ranges.filter(|range| cidr.has_family_of(range.network()));
+        routes.extend(ranges.map(|range| (*range, unreachable_route)));
+    } else {
+        routes.extend(
+            current
+                .iter()
+                .filter(|(_, route)| route.interface.is_none()),
+        );
+    }
+
     for (address, interface) in pods {
         let route = Route {
             interface: Some(interface),
@@ -97,6 +111,7 @@ fn through_overlay(
         nodes,
         mtus,
         encryption,
+        ..
     }: RemoteNodes<'_>,
 ) -> RouteTable {
     let router = |prefix: &IpPrefix| {
@@ -195,6 +210,41 @@ mod tests {
     }
 
     #[test]
+    fn aliases_stay_unreachable_while_the_nodes_are_unknown() {
+        let nodes = [remote_node()];
+        let aliases = ["244.2.0.0/16", "fd4d:2::/32"].map(|alias| alias.parse().unwrap());
+        let remote_nodes = RemoteNodes {
+            nodes: &nodes,
+            unroutable: &aliases,
+            mtus: &PathMtus::default(),
+            encryption: &Encryption::new(nodes[0].name.cluster.clone(), 1500, &[].into()),
+        };
+        let routes = |remote_nodes, current: &RouteTable| {
+            let network = network(Routing::Overlay);
+            let pods = std::iter::empty();
+            desired_routes(
+                network,
+                cidr("10.1.1.0/24"),
+                pods,
+                remote_nodes,
+                None,
+                current,
+            )
+        };
+
+        let before_restart = routes(Some(remote_nodes), &RouteTable::new());
+        assert_eq!(
+            shown(&before_restart),
+            [
+                "unreachable 10.1.1.0/24",
+                "10.1.2.0/24 dev 7",
+                "unreachable 244.2.0.0/16"
+            ]
+        );
+        assert_eq!(routes(None, &before_restart), before_restart);
+    }
+
+    #[test]
     fn routes_lead_to_local_pods_and_through_the_overlay_to_other_nodes() {
         let (nodes, mtus) = ([remote_node()], PathMtus::default());
         let [v4, v6, both] =
@@ -234,6 +284,7 @@ mod tests {
         );
         let of_node = Some(RemoteNodes {
             nodes: &nodes,
+            unroutable: &[],
             mtus: &mtus,
             encryption: &plain,
         });

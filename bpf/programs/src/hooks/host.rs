@@ -385,6 +385,12 @@ pub extern "C" fn protected_node_global(
         return 0;
     };
 
+    // Pods must not reach a node at its tunnel address, which their policies do not name. The
+    // network stack answers such a packet with an ICMP error.
+    if flow.destination.is_tunnel_address() {
+        return 0;
+    }
+
     let tunnel_only_node =
         encrypted(&flow.destination).or_else(|| translating_node(&flow.destination));
     if ConntrackStatus(status as u8).contains(ConntrackStatus::REPLY) {
