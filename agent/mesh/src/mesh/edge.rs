@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use landbridge_bpf_maps::{Address, CidrKey, DSR_SENDERS_LEN, EXTERNAL_RANGES_LEN};
 use landbridge_kvstore_schema::{
     ForwardingMode, IpPrefix, LandbridgeRecord, LocalService, ObjectName, PrefilterRecord,
+    is_tunnel_address,
 };
 
 use super::hosts::KUBERNETES_API;
@@ -194,7 +195,12 @@ impl Mesh {
                 .iter()
                 .map(|endpoint| IpPrefix::host(endpoint.ip()));
             let real_ip = self.real_address(node.node_ip).map(IpPrefix::host);
-            let claims = node.claims().map(|claim| claim.covered());
+
+            // Aliases and tunnel addresses never pass an uplink. They are in ranges that common
+            // lists of bogons contain.
+            let claims = node.claims().map(|claim| claim.covered()).filter(|cidr| {
+                self.real_address(cidr.network()).is_none() && !is_tunnel_address(cidr.network())
+            });
             let cidrs = claims.chain(endpoints).chain(real_ip);
             cidrs.map(|cidr| (cidr, Needed::Node(node.name.clone())))
         });
