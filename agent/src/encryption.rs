@@ -44,6 +44,7 @@ use crate::health::Health;
 use crate::host::netlink::{Netlink, NetlinkError, NetworkChange, Notifications};
 use crate::host::node_network::WIREGUARD_INTERFACE;
 use crate::host::repair_schedule::RepairSchedule;
+use crate::host::sysctl;
 use crate::node::NodeContext;
 
 /// How often the WireGuard device is compared with its desired state while no input changes.
@@ -60,6 +61,8 @@ const PAUSE_FACTOR: u32 = 3;
 /// The maximum number of nodes that are reported as holding up a key rotation
 /// ([`EncryptionReport::key_waits_for`]).
 const MAX_REPORTED_NODES: usize = 5;
+
+const NO_IPV6: &str = "a peer with overlapping node IPs needs an IPv6 address inside WireGuard: boot the node without ipv6.disable=1";
 
 /// The flags for WireGuard. Whether traffic is encrypted is a setting of the cluster and of its connections.
 #[derive(Clone, Debug, clap::Args)]
@@ -150,6 +153,8 @@ pub(crate) struct Encryptor {
     /// When the routes into the WireGuard device are next re-read from the kernel.
     next_audit: Instant,
     failure: Option<Failure>,
+    /// Whether a peer needs a tunnel address, which this kernel cannot have.
+    lacks_ipv6: bool,
     /// Whether the WireGuard device and its routes are known to be gone, so that they need not be
     /// removed again.
     is_clean: bool,
@@ -190,6 +195,7 @@ impl Encryptor {
             fast_polling_until: now,
             next_audit: now,
             failure: None,
+            lacks_ipv6: false,
             is_clean: false,
             report,
         };
@@ -212,6 +218,9 @@ impl Encryptor {
 
                 let plan = match plan {
                     Some(plan) => {
+                        self.lacks_ipv6 =
+                            plan.tunnel_address.is_some() && !sysctl::kernel_has_ipv6();
+                        let plan = self.without_unreachable_nodes(plan);
                         self.step(&plan).await;
                         plan
                     }
@@ -229,6 +238,16 @@ impl Encryptor {
         tokio::select! {
             () = publishing => Ok(()),
             () = stepping => Ok(()),
+        }
+    }
+
+    /// Leaves out the nodes that this kernel cannot reach. They would make every update fail, which
+    /// delays handshakes and key rotations with all other nodes.
+    fn without_unreachable_nodes(&self, plan: Arc<EncryptionPlan>) -> Arc<EncryptionPlan> {
+        if self.lacks_ipv6 {
+            Arc::new(plan.without_tunnel_addresses())
+        } else {
+            plan
         }
     }
 
@@ -404,6 +423,7 @@ impl Encryptor {
                 .failure
                 .iter()
                 .map(|failure| failure.last_error.clone())
+                .chain(self.lacks_ipv6.then(|| NO_IPV6.to_owned()))
                 .chain(self.peers.problems())
                 .map(|text| Problem::new(&checks::ENCRYPTION, text))
                 .collect(),
@@ -519,8 +539,8 @@ impl Encryptor {
         device.change(&peer_changes).await?;
         device.ensure_address(&self.netlink).await?;
 
-        // Some routes have the tunnel address as their source, so it comes first. If the kernel has
-        // no IPv6, the nodes of other peers still get their routes.
+        // Some routes have the tunnel address as their source, so it comes first. If that fails,
+        // the nodes of other peers still get their routes.
         let device = self.device.insert(device);
         let parameter_result = self.opener.set_kernel_parameters();
         let address_result = device
@@ -532,9 +552,7 @@ impl Encryptor {
             .await;
 
         parameter_result?;
-        address_result.context(
-            "a peer with overlapping node IPs needs an IPv6 address inside WireGuard: boot the node without ipv6.disable=1",
-        )?;
+        address_result.context("cannot set the tunnel address")?;
         route_result?;
         self.checks
             .open()

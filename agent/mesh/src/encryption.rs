@@ -96,6 +96,17 @@ pub struct EncryptedNode {
 }
 
 impl EncryptionPlan {
+    /// Returns the plan for a kernel without IPv6, which cannot reach nodes at tunnel addresses.
+    #[must_use]
+    pub fn without_tunnel_addresses(&self) -> Self {
+        let mut plan = self.clone();
+        if let Some(own_address) = plan.tunnel_address.take() {
+            plan.nodes
+                .retain(|_, node| node.source != Some(own_address));
+        }
+        plan
+    }
+
     /// Returns the nodes to which all traffic must be encrypted.
     pub fn required(&self) -> impl Iterator<Item = (&NodeRef, &EncryptedNode)> {
         self.nodes

@@ -170,6 +170,11 @@ pub(crate) fn forget_path_mtus() -> Result<(), SysctlError> {
     write(&setting("route/flush"), "1")
 }
 
+/// Whether the kernel has IPv6 at all. It has none if it was booted with `ipv6.disable=1`.
+pub(crate) fn kernel_has_ipv6() -> bool {
+    setting6("all", "disable_ipv6").exists()
+}
+
 fn setting6(interface: &str, name: &str) -> PathBuf {
     Path::new("/proc/sys/net/ipv6/conf")
         .join(interface)
