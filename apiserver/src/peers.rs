@@ -571,6 +571,7 @@ impl PeerWatchers {
             endpoints: peer.endpoints.clone(),
             certificate: self.context.keys.files.of(name),
             state: state.clone(),
+            readers: self.context.records.readers.clone(),
         }
     }
 

@@ -4,8 +4,9 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use landbridge_checks::Version;
+use landbridge_kvstore_client::Backoff;
 use landbridge_kvstore_peers::state::PeerState;
-use landbridge_kvstore_schema::ClusterName;
+use landbridge_kvstore_schema::{ClusterName, Grantee};
 use landbridge_pki::CertificateFiles;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -13,10 +14,10 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::{Service, Target, Tunnels, dial, http2};
+use crate::store::RecordView;
 
-/// The pause after an offer has ended. It doubles while offers end early.
-const MIN_PAUSE: Duration = Duration::from_millis(250);
-const MAX_PAUSE: Duration = Duration::from_secs(10);
+/// An offer that has lasted this long counts as a success, which resets the backoff.
+const STABLE_TIME: Duration = Duration::from_secs(10);
 
 /// Keeps one offer open to a peer.
 pub(in crate::peers) struct Offering {
@@ -27,12 +28,14 @@ pub(in crate::peers) struct Offering {
     /// The certificate with which this cluster reads the peer's store.
     pub certificate: CertificateFiles,
     pub state: watch::Receiver<PeerState>,
+    /// The clusters that may read this cluster's store, and possibly its flows.
+    pub readers: RecordView<ClusterName, Grantee>,
 }
 
 impl Offering {
     /// Runs until the future is dropped, or returns at once if the peer has no URL.
     pub(in crate::peers) async fn run(mut self) {
-        let mut pause = MIN_PAUSE;
+        let mut backoff = Backoff::default();
         for url in self.endpoints.iter().cycle() {
             // An offer needs what a direct connection needs, so wait until one works. Cilium and
             // Landbridge 0.1 would only log the attempt.
@@ -48,11 +51,9 @@ impl Offering {
                 debug!(cluster = %self.peer, url, %error, "a tunnel to a peer has ended");
             }
 
-            if start.elapsed() > MAX_PAUSE {
-                pause = MIN_PAUSE;
+            if let Some(pause) = backoff.after(start.elapsed() > STABLE_TIME) {
+                sleep(pause).await;
             }
-            sleep(pause).await;
-            pause = MAX_PAUSE.min(pause * 2);
         }
     }
 
@@ -60,13 +61,13 @@ impl Offering {
     async fn offer(&self, url: &str) -> io::Result<()> {
         let connection = dial(url, &self.peer, &self.certificate).await?;
 
-        let tunnels = self.tunnels.clone();
         let connect = move |target: Target| {
-            let settings = &tunnels.0.settings;
+            let settings = &self.tunnels.0.settings;
             let address = match target.service {
                 _ if target.cluster != settings.cluster => None,
                 Service::Store => Some(settings.store),
-                Service::FlowRelay => settings.flow_relay,
+                Service::FlowRelay if self.may_read_flows() => settings.flow_relay,
+                Service::FlowRelay => None,
             };
 
             async move {
@@ -76,6 +77,16 @@ impl Offering {
             }
         };
         http2::serve(connection, connect).await
+    }
+
+    /// The flow relay checks this too. But streams reach it from loopback, where its limit for
+    /// unfinished handshakes from one address does not apply.
+    fn may_read_flows(&self) -> bool {
+        let readers = self.readers.borrow();
+        let reader = readers
+            .as_ref()
+            .and_then(|readers| readers.records.get(&self.peer));
+        reader.is_some_and(|reader| reader.reads_flows)
     }
 }
 
