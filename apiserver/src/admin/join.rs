@@ -294,10 +294,7 @@ impl Join for InvitedJoin {
 
         request.confirm_within_seconds = request.confirm_within_seconds.min(MAX_CONFIRM_SECONDS);
         let trust = Trust::Invite(&guest.node_cidrs);
-        let mut response = self.0.add_peer(request, trust, SystemTime::now()).await?;
-
-        // The explanations name this cluster's other peers, which a guest must not learn.
-        response.resolutions.clear();
+        let response = self.0.add_peer(request, trust, SystemTime::now()).await?;
         Ok(Response::new(response))
     }
 

@@ -33,7 +33,10 @@ pub struct Terms<'a> {
     pub node_cidrs: &'a [IpPrefix],
     pub is_encrypted: bool,
     pub tunnel_addresses: TunnelAddresses,
-    /// Whether the peer joins with an invite. No administrator then reviews the size of its CIDRs.
+    /// Whether the peer has chosen aliases for this cluster.
+    pub is_aliased_by_peer: bool,
+    /// Whether the peer joins with an invite. No administrator then reviews the size of its CIDRs,
+    /// and the peer must not learn about this cluster's other peers.
     pub is_invited: bool,
 }
 
@@ -188,6 +191,9 @@ impl Resolver<'_> {
 
         if local_id != real_id {
             let conflict = match owners.get(&real_id) {
+                Some(owner) if self.is_hidden(owner) => {
+                    format!("ID {real_id} of {} is in use in {}", peer.name, local.name)
+                }
                 Some(owner) => format!("{} and {owner} both have ID {real_id}", peer.name),
                 None => format!("ID {real_id} was taken when {} was connected", peer.name),
             };
@@ -240,7 +246,7 @@ impl Resolver<'_> {
 
         let mut addresses = self.peer.addresses.nodes.iter().filter(is_allowed);
         addresses.find_map(|address| {
-            let used = self.used.find_assigned(&IpPrefix::host(*address))?;
+            let used = self.describe(&self.used.find_assigned(&IpPrefix::host(*address))?);
             Some(format!(
                 "node IP {address} of {} overlaps {used}",
                 self.peer.name
@@ -352,7 +358,7 @@ impl Resolver<'_> {
         for Overlap { kind, cidr, used } in overlaps {
             let subject = format!("{kind} {cidr} of {}", self.peer.name);
             let conflict = match used {
-                Some(used) => format!("{subject} overlaps {used}"),
+                Some(used) => format!("{subject} overlaps {}", self.describe(used)),
                 None if *kind == RangeKind::NodeCidr => {
                     format!("{subject} is translated because other node IPs overlap")
                 }
@@ -387,6 +393,19 @@ impl Resolver<'_> {
             return Some(Obstacle::Outdated(peer.name.clone()));
         }
         (!self.local.can_translate).then(|| Obstacle::Outdated(self.local.name.clone()))
+    }
+
+    /// Whether the new peer must not learn anything about `cluster`.
+    fn is_hidden(&self, cluster: &ClusterName) -> bool {
+        self.terms.is_invited && *cluster != self.local.name
+    }
+
+    fn describe(&self, used: &UsedRange<'_>) -> String {
+        if self.is_hidden(used.cluster) {
+            format!("addresses that are in use in {}", self.local.name)
+        } else {
+            used.to_string()
+        }
     }
 
     const fn both_have_tunnels(&self) -> bool {

@@ -185,6 +185,34 @@ fn each_conflict_is_resolved_and_explained() {
 }
 
 #[test]
+fn an_invited_cluster_learns_nothing_about_other_peers() {
+    let conflicts: [Change; 3] = [
+        |case| case.lyon.id = 3,
+        |case| case.pods("10.3.7.0/24"),
+        |case| case.node("172.30.3.1"),
+    ];
+
+    for conflict in conflicts {
+        // The conflict is explained if paris can translate, and is an error otherwise.
+        for can_translate in [true, false] {
+            let mut case = Case::with(conflict);
+            case.is_invited = true;
+            case.local.can_translate = can_translate;
+
+            let outcome = case.resolve().map(|resolution| resolution.explanations);
+            let (Ok(sentences) | Err(sentences)) = outcome;
+            let text = sentences.join("\n");
+
+            assert!(text.contains("in use in paris"), "{text}");
+            assert!(
+                !text.contains("nice") && !text.contains("10.3.0.0"),
+                "{text}"
+            );
+        }
+    }
+}
+
+#[test]
 fn each_impossible_pair_is_refused_with_the_reason() {
     let cases: [(Change, usize, &str); 10] = [
         (
