@@ -486,6 +486,11 @@ async fn run_preflight(
     preflight::check_all([
         preflight::check_encryption(descriptions, options.encryption),
         preflight::check_translation([&near_dry_run, &far_dry_run], options.encryption),
+        if is_connected {
+            Ok(())
+        } else {
+            preflight::check_stores(descriptions)
+        },
         preflight::check_flows(descriptions, options.share_flows),
     ])?;
 

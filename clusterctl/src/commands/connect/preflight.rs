@@ -3,6 +3,7 @@
 //! Each cluster also checks the names, IDs and address ranges of the new peer against its other peers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{anyhow, bail, ensure};
 use landbridge_api::admin::{AddPeerResponse, DescribeClusterResponse};
@@ -75,6 +76,45 @@ pub(super) fn check_translation(
         "the addresses of these clusters overlap and are translated inside WireGuard: leave out --encryption off"
     );
     Ok(())
+}
+
+/// Refuses two clusters in separate networks with the same subnet, if both advertise their store
+/// only in that subnet. Each would look for the other's store among its own hosts.
+pub(super) fn check_stores([near, far]: [&DescribeClusterResponse; 2]) -> anyhow::Result<()> {
+    let is_in_both_subnets =
+        |address: IpAddr| is_in_node_cidrs(near, address) && is_in_node_cidrs(far, address);
+
+    let shared_node_ip = near
+        .node_addresses
+        .iter()
+        .filter(|address| far.node_addresses.contains(address))
+        .find(|address| address.parse().is_ok_and(is_in_both_subnets));
+    let Some(shared_node_ip) = shared_node_ip else {
+        return Ok(());
+    };
+
+    let is_ambiguous = |url: &String| {
+        let address = url.trim_start_matches("https://").parse::<SocketAddr>();
+        address.is_ok_and(|address| is_in_both_subnets(address.ip()))
+    };
+    let mut urls = near.store_endpoints.iter().chain(&far.store_endpoints);
+    ensure!(
+        !urls.all(is_ambiguous),
+        "clusters {} and {} both have the node IP {shared_node_ip}, and advertise their stores only in that subnet, so neither \
+         can reach the other; give one of them a URL that the other can reach, with the chart value \
+         clustermesh.apiserver.publicURLs or a Service of the type LoadBalancer",
+        near.name,
+        far.name
+    );
+    Ok(())
+}
+
+fn is_in_node_cidrs(cluster: &DescribeClusterResponse, address: IpAddr) -> bool {
+    let mut cidrs = cluster.node_cidrs.iter();
+    cidrs.any(|cidr| {
+        cidr.parse::<IpPrefix>()
+            .is_ok_and(|cidr| cidr.contains(address))
+    })
 }
 
 /// Checks that both clusters support encryption, if encryption is requested.
@@ -210,6 +250,29 @@ mod tests {
     #[test]
     fn different_clusters_can_be_connected() {
         assert!(!check(&cluster("a", 1), &cluster("b", 2)).unwrap());
+    }
+
+    #[test]
+    fn clusters_with_the_same_node_ip_need_one_store_outside_their_subnet() {
+        let site = |name, node: &str, store: &str| DescribeClusterResponse {
+            node_addresses: vec![node.to_owned(), "203.0.113.1".to_owned()],
+            node_cidrs: vec!["172.18.0.0/16".to_owned()],
+            store_endpoints: vec![format!("https://{store}:2479")],
+            ..cluster(name, 1)
+        };
+        let near = site("a", "172.18.0.2", "172.18.0.2");
+
+        for (node, store, is_accepted) in [
+            ("172.18.0.2", "172.18.0.2", false),
+            ("172.18.0.2", "172.18.0.3", false),
+            ("172.18.0.2", "203.0.113.7", true),
+            ("172.18.0.2", "store.example", true),
+            // The clusters share one network, and its public IP.
+            ("172.18.0.3", "172.18.0.3", true),
+        ] {
+            let outcome = check_stores([&near, &site("b", node, store)]);
+            assert_eq!(outcome.is_ok(), is_accepted, "{node}, {store}: {outcome:?}");
+        }
     }
 
     #[test]
