@@ -40,6 +40,12 @@ pub enum AdminError {
     Attempts { name: ClusterName },
     #[error(transparent)]
     Cidr(#[from] InvalidPrefix),
+    #[error("{cidr} is {what} of cluster {name}; add the real subnet of its nodes instead")]
+    NotNodeCidr {
+        name: ClusterName,
+        cidr: IpPrefix,
+        what: &'static str,
+    },
     #[error("{cidr} is not one of the node CIDRs of cluster {name}, which are: {cidrs}")]
     NoNodeCidr {
         name: ClusterName,
@@ -173,6 +179,7 @@ impl AdminError {
             | Self::Duration
             | Self::InviteValidity
             | Self::Weights { .. }
+            | Self::NotNodeCidr { .. }
             | Self::Description(_)
             | Self::Request(
                 RequestError::Malformed | RequestError::KeyType | RequestError::Signature,

@@ -66,6 +66,26 @@ pub(super) fn parse(cidrs: &[String]) -> Result<Vec<IpPrefix>, AdminError> {
         .collect::<Result<_, _>>()?)
 }
 
+/// Refuses a new node CIDR that a user may have copied from the aliases of `peer`.
+fn check_is_real_subnet(name: &ClusterName, peer: &Peer, cidr: IpPrefix) -> Result<(), AdminError> {
+    let translation = &peer.translation;
+    let local_cidr = translation.prefix_to_local(cidr);
+    let is_in_pod_cidr = peer.pod_cidrs.iter().any(|pods| pods.covers(&local_cidr));
+
+    let what = if translation.prefix_to_real(cidr) != cidr {
+        "an alias for addresses"
+    } else if local_cidr != cidr && is_in_pod_cidr {
+        "in a pod CIDR"
+    } else {
+        return Ok(());
+    };
+    Err(AdminError::NotNodeCidr {
+        name: name.clone(),
+        cidr,
+        what,
+    })
+}
+
 impl AdminContext {
     /// Returns the subnets of this cluster's nodes.
     pub(super) fn own_node_cidrs(
@@ -99,6 +119,10 @@ impl AdminContext {
         let Some(peer) = peers.get(&name) else {
             return Err(AdminError::NoPeer { name });
         };
+
+        for cidr in &added {
+            check_is_real_subnet(&name, peer, *cidr)?;
+        }
 
         let to_real = |node_ip: &IpAddr| peer.translation.to_real(*node_ip);
         let nodes = self.copied_nodes(&name, peer).await?;

@@ -45,6 +45,7 @@ pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
             "SERVICES",
             "REFUSED RECORDS",
             "NODE CIDRS",
+            "ID",
             "ALIASES",
             "STORE CONNECTION",
         ],
@@ -73,6 +74,15 @@ fn lag_cell(peer: &PeerStatus) -> String {
         ..=0 => "up to date".to_owned(),
         1 => "1 revision behind".to_owned(),
         behind => format!("{behind} revisions behind"),
+    }
+}
+
+/// Shows the ID that the peer has in this cluster, and its own ID if that differs.
+fn id_cell(peer: &PeerStatus) -> String {
+    if peer.real_id == 0 || peer.real_id == peer.id {
+        peer.id.to_string()
+    } else {
+        format!("{} (its own is {})", peer.id, peer.real_id)
     }
 }
 
@@ -128,6 +138,7 @@ fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
         } else {
             escaped(&peer.node_cidrs.join(","))
         },
+        id_cell(peer),
         aliases_cell(peer),
         if peer.is_tunneled {
             "opened by the peer"

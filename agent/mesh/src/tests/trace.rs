@@ -691,3 +691,34 @@ fn the_only_port_of_a_service_must_have_the_traced_protocol() {
         );
     }
 }
+
+#[test]
+fn a_headless_import_leads_to_the_pods_of_other_clusters() {
+    let port = ("http", Protocol::Tcp, 80);
+    let name = named("shop/db.clusterset");
+    let import = LocalService {
+        global: true,
+        ports: vec![local_port(port)],
+        ..LocalService::default()
+    };
+
+    let mut mesh = mesh_of(&identities(&[PodLabels::default(); 2]), &[]);
+    let shared_name = name.shared_name().to_string();
+    for record in [
+        local_service("shop/db.clusterset", &import),
+        service_record("b", &shared_name, &[("10.2.1.7", vec![port])]),
+    ] {
+        put(&mut mesh, &record).unwrap();
+    }
+
+    let destination = Destination::Service {
+        service: name,
+        cluster: None,
+    };
+    let desired = mesh.desired();
+    let departure = mesh.depart(&desired, false, &question("shop/p0", destination, 80));
+
+    let ways = departure.ways.iter();
+    let targets: Vec<_> = ways.map(|way| way.packet.destination).collect();
+    assert_eq!(targets, [address("10.2.1.7")], "{:#?}", departure.steps);
+}

@@ -61,7 +61,11 @@ impl EndpointFilter<'_> {
 
         if let Some(ranges) = parse(self.ips, range)? {
             let is_in_range = move |endpoint: &FlowEndpoint| {
-                ranges.iter().any(|range| range.contains(endpoint.address))
+                let real_address = endpoint.real_address.as_deref();
+                ranges.iter().any(|range| {
+                    range.contains(endpoint.address)
+                        || real_address.is_some_and(|real| range.contains(*real))
+                })
             };
             conditions.push(Box::new(move |flow| {
                 side.of(flow).is_some_and(&is_in_range)

@@ -433,6 +433,13 @@ impl Mesh {
                     advice,
                 )
             }
+            Reason::UNENCRYPTED if let Some(real) = self.real_address(address) => {
+                let text = format!(
+                    "{address} is the alias of {real} in a connected cluster, but no node has it"
+                );
+                let advice = format!("clusterctl peers {} -o wide", self.local.cluster);
+                Step::failed(StepKind::Route, Some(Reason::UNENCRYPTED), text, advice)
+            }
             Reason::UNENCRYPTED => {
                 let text = format!(
                     "no node has {address}, and unencrypted packets to its pod CIDR are dropped: the CIDR belongs or belonged to an encrypted cluster"

@@ -10,6 +10,7 @@ use super::{Destination, LiveMaps, Question, Sender, Step, StepKind};
 use crate::maps::protocol_numbers;
 use crate::nodes::ipcache::node_of;
 use crate::policy::port_text;
+use crate::records::RemoteService;
 use crate::{AddressName, Mesh, NodeRef};
 
 /// The addresses and ports that a connection may go to.
@@ -222,7 +223,7 @@ impl Mesh {
             ..question.clone()
         };
         let Some(address) = service.addresses.iter().min() else {
-            return headless(name, service, port);
+            return headless(name, service, port, self.imported_pods(name, port));
         };
         let (steps, targets) = self.at_address(maps, &question, *address, cluster);
         if steps.is_empty() {
@@ -231,6 +232,24 @@ impl Mesh {
             return self.missing_from_maps(name);
         }
         (steps, targets)
+    }
+
+    /// Returns the pods of other clusters that DNS lists for the headless import `name`.
+    fn imported_pods(&self, name: &NamespacedName, port: &LocalPort) -> Targets {
+        let mut targets = Targets::new();
+        if name.exported_name().is_none() {
+            return targets;
+        }
+
+        let peers = self.records.peers.values();
+        let services = peers.filter_map(|peer| peer.records.service(name));
+        for (address, backend) in services.flat_map(RemoteService::backends) {
+            let mut ports = backend.ports.iter();
+            if let Some((_, backend_port)) = ports.find(|(name, _)| *name == port.name) {
+                targets.push((Address::from(*address), backend_port.port.get()));
+            }
+        }
+        targets
     }
 
     /// Returns a failed trace if a service cannot use the backends of the remote cluster `other`,
@@ -378,13 +397,18 @@ fn undeclared_port(name: &NamespacedName, service: &LocalService, asked: &str) -
 }
 
 /// Resolves a headless service to its ready pods, which clients connect to directly.
-fn headless(name: &NamespacedName, service: &LocalService, port: &LocalPort) -> Resolved {
+fn headless(
+    name: &NamespacedName,
+    service: &LocalService,
+    port: &LocalPort,
+    imported_pods: Targets,
+) -> Resolved {
     let ready = service.all_backends().filter(|(_, backend)| backend.ready);
     let targets = ready.filter_map(|(address, backend)| {
         let port = backend.ports.get(&port.name)?;
         Some((Address::from(address.to_canonical()), port.port.get()))
     });
-    let targets: Targets = targets.collect();
+    let targets: Targets = targets.chain(imported_pods).collect();
     if targets.is_empty() {
         let text = format!("service {name} has no ready pod and no cluster IP");
         return fail(None, text, format!("look at the pods of Service {name}"));
