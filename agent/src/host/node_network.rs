@@ -219,7 +219,8 @@ async fn warn_about_other_interfaces(
 ) -> Result<(), NetlinkError> {
     let mut other_interfaces = egress_interfaces(&netlink.links().await?, &netlink.routes().await?);
     let is_uplink = |interface: &String| uplinks.iter().any(|uplink| uplink.name == *interface);
-    other_interfaces.retain(|interface, _| !is_uplink(interface) && interface != OVERLAY_INTERFACE);
+    let is_own = |interface: &str| [OVERLAY_INTERFACE, WIREGUARD_INTERFACE].contains(&interface);
+    other_interfaces.retain(|interface, _| !is_uplink(interface) && !is_own(interface));
 
     for (interface, destinations) in other_interfaces {
         let rule = |range: IpPrefix| {
