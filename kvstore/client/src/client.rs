@@ -506,7 +506,8 @@ impl KvClient {
         self.requests.connections.endpoints()
     }
 
-    /// Replaces the endpoint URLs of this client and its clones. An open connection is kept.
+    /// Replaces the endpoint URLs of this client and its clones. An open connection is kept. If it
+    /// has failed or fails later, its watches move to the new endpoints at once.
     ///
     /// # Errors
     /// [`OptionsError`] if `endpoints` is empty or has an invalid URL. The old endpoints then stay.

@@ -8,11 +8,11 @@
 //!
 //! A connection has one endpoint. Requests that still use a dropped connection continue with it until it
 //! fails. The underlying transport would reconnect by itself, but with the old certificates. So a failure
-//! always drops the connection.
+//! always drops the connection. Its watches end early if its endpoint is also removed.
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use etcd_client::{
@@ -20,6 +20,7 @@ use etcd_client::{
     WatchClient,
 };
 use fastrand::Rng;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::Uri;
 
 use crate::backoff::Rotation;
@@ -41,6 +42,9 @@ pub(crate) struct Connection {
     pub(crate) watch: WatchClient,
     pub(crate) lease: LeaseClient,
     pub(crate) cluster: ClusterClient,
+    /// Cancelled once the connection has failed and its endpoint is no longer one of the client's.
+    /// A failure alone does not end watches, because a large update can delay other requests.
+    pub(crate) abandoned: CancellationToken,
     /// The contents of the client certificate file, or empty without TLS.
     certificate: Vec<u8>,
 }
@@ -58,6 +62,8 @@ struct State {
     /// The endpoint URLs, in the order in which they are tried.
     endpoints: Vec<String>,
     current: Option<Arc<Connection>>,
+    /// The connections that have failed, but may still have watches.
+    failed: Vec<Weak<Connection>>,
     opened: u64,
     rotation: Rotation,
     last_failure: Option<ClientError>,
@@ -78,6 +84,7 @@ impl Connections {
         let state = Mutex::new(State {
             endpoints,
             current: None,
+            failed: Vec::new(),
             opened: 0,
             rotation,
             last_failure: None,
@@ -102,6 +109,7 @@ impl Connections {
             state.endpoints = endpoints.iter().cloned().collect();
             state.rng.shuffle(&mut state.endpoints);
             state.rotation = Rotation::new(endpoints.len());
+            state.abandon_removed_endpoints();
         }
         Ok(())
     }
@@ -178,7 +186,9 @@ impl Connections {
     pub(crate) fn failed(&self, connection: &Connection, error: &ClientError) {
         let mut state = self.lock();
         if state.is_current(connection) {
-            state.current = None;
+            let failed = state.current.take();
+            state.failed.extend(failed.as_ref().map(Arc::downgrade));
+            state.abandon_removed_endpoints();
             state.note_failure(error);
         }
     }
@@ -249,6 +259,7 @@ impl Connections {
                 .max_decoding_message_size(self.max_message_bytes),
             cluster: client.cluster_client(),
             lease: client.lease_client(),
+            abandoned: CancellationToken::new(),
             certificate,
         })
     }
@@ -267,6 +278,17 @@ impl State {
         self.current
             .as_ref()
             .is_some_and(|current| current.number == connection.number)
+    }
+
+    fn abandon_removed_endpoints(&mut self) {
+        self.failed
+            .retain(|connection| connection.strong_count() > 0);
+
+        for connection in self.failed.iter().filter_map(Weak::upgrade) {
+            if !self.endpoints.contains(&connection.endpoint) {
+                connection.abandoned.cancel();
+            }
+        }
     }
 
     fn note_failure(&mut self, error: &ClientError) {

@@ -121,9 +121,17 @@ impl Watch {
             key: self.prefix.clone(),
             endpoint: self.connection.endpoint.clone(),
         };
-        let input = match self.response(&call, catch_up_timeout.0).await {
-            Ok(response) => wire::decode(response.0, &self.range, &call),
-            Err(error) => Err(error),
+        let abandoned = self.connection.abandoned.clone();
+        let response = self.response(&call, catch_up_timeout.0);
+        let input = match abandoned.run_until_cancelled(response).await {
+            Some(Ok(response)) => wire::decode(response.0, &self.range, &call),
+            Some(Err(error)) => Err(error),
+            None => Err(ClientError::Disconnected {
+                call,
+                source: Arc::new(Status::unavailable(
+                    "the client has changed to other endpoints",
+                )),
+            }),
         };
 
         match input {

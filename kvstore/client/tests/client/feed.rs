@@ -20,6 +20,7 @@ scenarios! {
     emptied_store_of_the_same_cluster_replaces_all_keys,
     feed_continues_over_another_endpoint,
     silent_connection_is_replaced,
+    watch_leaves_a_failed_endpoint_as_soon_as_it_is_removed,
     listing_over_a_slow_link_uses_smaller_pages,
     watch_over_a_slow_link_waits_for_a_large_change,
     slow_receiver_misses_nothing,
@@ -258,6 +259,36 @@ async fn silent_connection_is_replaced(kind: Kind) {
     view.until("the write", |view| view.keys.contains_key("k/a"))
         .await;
     assert_eq!(view.synced, 1);
+}
+
+async fn watch_leaves_a_failed_endpoint_as_soon_as_it_is_removed(kind: Kind) {
+    let store = Store::start(kind).await;
+    until_serving(&store.client()).await;
+    let proxy = Proxy::start(store.address()).await;
+    let client = KvClient::new(ClientOptions {
+        endpoints: vec![proxy.endpoint()],
+        tls: None,
+        request_timeout: Duration::from_secs(2),
+    })
+    .unwrap();
+
+    // Progress shows that the list is complete and the watch is open.
+    let mut feed = client.feed("k/");
+    while !matches!(feed.next().await, Some(FeedEvent::Progress { .. })) {}
+
+    proxy.silence();
+    client.probe().await.unwrap_err();
+    client
+        .set_endpoints(&[store.endpoint().to_owned()].into())
+        .unwrap();
+
+    // A watch that had to notice the silence by itself would report a timeout.
+    let interruption = loop {
+        if let Some(event @ FeedEvent::Interrupted { .. }) = feed.next().await {
+            break format!("{event:?}");
+        }
+    };
+    assert!(interruption.contains("other endpoints"), "{interruption}");
 }
 
 async fn listing_over_a_slow_link_uses_smaller_pages(kind: Kind) {
