@@ -59,6 +59,39 @@ pub fn rewrite(
     }
 }
 
+/// Replaces an address in an unfragmented TCP or UDP packet whose IPv4 header has no options, such
+/// as one that has a flow cache key. This needs much less code than [`rewrite`].
+///
+/// # Errors
+/// Returns the errors of [`rewrite`].
+#[inline(always)]
+pub fn rewrite_plain_ipv4(
+    ctx: &TcContext,
+    transport_protocol: u8,
+    end: End,
+    old_address: &Address,
+    new_address: &Address,
+) -> Result<(), Reason> {
+    const TRANSPORT_OFFSET: usize = ETHERNET_LEN + 20;
+
+    let packet = Rewriting {
+        ctx: TcContext::new(ctx.skb.skb),
+        version: 4,
+    };
+    let checksum = checksum(transport_protocol, TRANSPORT_OFFSET);
+    let flags = BPF_F_PSEUDO_HDR | zero_checksum_flag(transport_protocol);
+
+    ctx.l3_csum_replace(
+        CHECKSUM_OFFSET,
+        last_word(old_address),
+        last_word(new_address),
+        4,
+    )
+    .and_then(|()| packet.address_in_checksum(checksum, old_address, new_address, flags))
+    .and_then(|()| packet.store_address(ETHERNET_LEN, end == End::Source, new_address))
+    .map_err(|_| Reason::WRITE_FAILED)
+}
+
 /// Replaces the source (if `is_source` is nonzero) or destination address and port, both in the
 /// packet and in `flow`. Returns 0 on success.
 #[unsafe(no_mangle)]
@@ -214,7 +247,7 @@ impl Rewriting {
                     checksum,
                     &old_address,
                     new_address,
-                    BPF_F_PSEUDO_HDR | zero_checksum_flag(flow),
+                    BPF_F_PSEUDO_HDR | zero_checksum_flag(flow.policy_protocol),
                 )?;
             }
             self.store_address(ETHERNET_LEN, is_source, new_address)?;
@@ -241,7 +274,7 @@ impl Rewriting {
             checksum,
             port_position,
             [old_port, port],
-            zero_checksum_flag(flow),
+            zero_checksum_flag(flow.policy_protocol),
         )
     }
 
@@ -404,8 +437,8 @@ fn checksum(protocol: u8, transport: usize) -> usize {
 /// For UDP, returns the `bpf_l4_csum_replace` flag that leaves a zero ("no checksum") value
 /// unchanged. Returns 0 for other protocols.
 #[inline(always)]
-fn zero_checksum_flag(flow: &Flow) -> u64 {
-    if flow.policy_protocol == protocol::UDP {
+fn zero_checksum_flag(transport_protocol: u8) -> u64 {
+    if transport_protocol == protocol::UDP {
         BPF_F_MARK_MANGLED_0
     } else {
         0
