@@ -7,7 +7,7 @@
 //! The interface `cable` becomes an uplink too, so that host policies see the outer packets.
 
 use anyhow::{Context as _, Result};
-use landbridge_lab::{Deployment, Host, Lab, Process};
+use landbridge_lab::{Deployment, Host, Lab, NodeAddresses, Process};
 
 /// The addresses of the two ends of `cable`.
 const NODE_END: &str = "192.0.2.1";
@@ -58,10 +58,19 @@ pub fn move_node_to_vpn(lab: &Lab, cluster: &Deployment, kind: VpnKind) -> Resul
         .context("the lab lacks the cluster")?
         .router();
     let [ipv4, ipv6] = node.addresses().context("a node has no addresses")?;
-    for (address, gateway) in [ipv4, ipv6].into_iter().zip(gateways) {
-        router.shell(&format!("ip route add {address} dev vpn0 src {gateway}"))?;
-        for neighbour in cluster.nodes().skip(1) {
-            neighbour.shell(&format!("ip route add {address} via {gateway}"))?;
+    if let Some(public) = node.node_addresses().and_then(NodeAddresses::public) {
+        // Other clusters may have the node's own addresses, so the router only knows its public one.
+        router.shell(&format!(
+            "ip route replace {public} dev vpn0
+             nft add rule ip sites from iifname vpn0 ip saddr {ipv4} ip daddr 198.18.0.0/16 ip saddr set {public}
+             nft add rule ip sites to oifname vpn0 ip daddr {public} ip daddr set {ipv4}"
+        ))?;
+    } else {
+        for (address, gateway) in [ipv4, ipv6].into_iter().zip(gateways) {
+            router.shell(&format!("ip route add {address} dev vpn0 src {gateway}"))?;
+            for neighbour in cluster.nodes().skip(1) {
+                neighbour.shell(&format!("ip route add {address} via {gateway}"))?;
+            }
         }
     }
 
