@@ -6,8 +6,9 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, SystemTime};
 
 use landbridge_demo::{Load, Mesh, WEB_PORT};
+use landbridge_kvstore_schema::{ClusterName, ObjectName, tunnel_address};
 use landbridge_lab::requirement::{Requirement, met};
-use landbridge_lab::{Flags, LabName, Programs, WAIT_TIMEOUT, wait_until};
+use landbridge_lab::{Flags, LabName, LabSpec, Programs, WAIT_TIMEOUT, wait_until};
 use serde_json::{Value, json};
 
 use crate::scene::Scene;
@@ -37,6 +38,13 @@ impl AnyNetworkScene {
     fn start_with_equal_addresses(flags: Flags<'_>) -> Option<Self> {
         Self::start(|name, programs| {
             Mesh::start_with_equal_addresses(name, programs, [flags; 2]).unwrap()
+        })
+    }
+
+    fn start_with_equal_pod_cidrs(flags: Flags<'_>) -> Option<Self> {
+        Self::start(|name, programs| {
+            Mesh::start_with_addresses(name, programs, [flags; 2], LabSpec::with_equal_pod_cidrs)
+                .unwrap()
         })
     }
 
@@ -159,6 +167,64 @@ impl AnyNetworkScene {
         socket
     }
 
+    /// Checks that node a1 and a pod of cluster b can open connections to each other, if the node
+    /// uses its node IP instead of the address that its routes would choose.
+    fn assert_node_ip_and_pod_talk(&self) {
+        let node_ips = self.host("a1").addresses().unwrap();
+        let pod_addresses = self.pod("client-b1").addresses().to_vec();
+        let pod_aliases = self.aliases_in("a", "client-b1");
+
+        for (index, node_ip) in node_ips.into_iter().enumerate() {
+            let node = self.udp_socket("a1", SocketAddr::new(node_ip, TEST_PORT));
+            let pod = SocketAddr::new(pod_addresses[index], TEST_PORT);
+            let pod = self.udp_socket("client-b1", pod);
+            node.connect((pod_aliases[index], TEST_PORT)).unwrap();
+
+            wait_until("the pod's reply to the node IP", || {
+                node.send(b"ping")?;
+                let (_, source) = pod.recv_from(&mut [0; 8])?;
+                pod.send_to(b"pong", source)?;
+                node.recv(&mut [0; 8])
+            });
+
+            let listener = self.host("a1").inside(|| TcpListener::bind((node_ip, 0)));
+            let listener = listener.unwrap().unwrap();
+            let node_alias = self.mesh.alias_in("b", node_ip).unwrap();
+            let target = SocketAddr::new(node_alias, listener.local_addr().unwrap().port());
+            wait_until("the pod's connection to the node IP", || {
+                let connect = || TcpStream::connect_timeout(&target, ATTEMPT_TIMEOUT);
+                self.host("client-b1").inside(connect).unwrap()
+            });
+            assert_eq!(listener.accept().unwrap().1.ip(), pod_aliases[index]);
+        }
+    }
+
+    /// Neither an alias that no node has nor a tunnel address may follow the default route, where
+    /// it could reach any host.
+    fn assert_reserved_addresses_are_unreachable(&self) {
+        let alias = self.mesh.alias_in("a", [10, 1, 99, 1].into()).unwrap();
+        let cluster = ClusterName::new("b").unwrap();
+        let tunnel_address = tunnel_address(&cluster, &ObjectName::new("b1").unwrap());
+
+        for address in [alias, tunnel_address.into()] {
+            self.assert_is_unreachable(SocketAddr::new(address, TEST_PORT));
+        }
+    }
+
+    fn assert_is_unreachable(&self, target: SocketAddr) {
+        for client in ["a1", "client-a1"] {
+            wait_until(&format!("{client} to get an error about {target}"), || {
+                // An error that arrives during the system call only counts for the second SYN.
+                let connect = || TcpStream::connect_timeout(&target, 3 * ATTEMPT_TIMEOUT);
+                let outcome = self.host(client).inside(connect).unwrap();
+                outcome.is_err_and(|error| {
+                    [ErrorKind::HostUnreachable, ErrorKind::NetworkUnreachable]
+                        .contains(&error.kind())
+                })
+            });
+        }
+    }
+
     /// The vault admits only the clients of cluster a. The clients of cluster b have the same
     /// addresses, the same labels, and identities from the same range.
     fn assert_policy_tells_clusters_apart(&self) {
@@ -239,6 +305,8 @@ fn clusters_with_equal_addresses_connect_without_a_flag() {
     scene.expect_exit("status", 0, "synced");
 
     scene.assert_twins_talk();
+    scene.assert_node_ip_and_pod_talk();
+    scene.assert_reserved_addresses_are_unreachable();
     scene.assert_policy_tells_clusters_apart();
     wait_for_both_clusters(&scene.start_load("b", "client-b2"));
 
@@ -248,13 +316,43 @@ fn clusters_with_equal_addresses_connect_without_a_flag() {
         "why a/shop/client-a1 b/shop/vault:8080".to_owned(),
         format!("why a/shop/client-a1 {alias}:8080"),
         "observe a --last 100 --to-pod shop/vault".to_owned(),
+        format!("observe a --last 100 --from-pod shop/client-a1 --to-ip {real}"),
     ] {
         let output = scene.expect_exit(&command, 0, &alias);
         assert!(output.contains(&real), "{command}: {output}");
     }
 
+    scene.expect_exit(
+        "why a/shop/client-a1 244.62.99.1:80",
+        3,
+        "alias of 10.1.99.1",
+    );
+    scene.expect_exit("peers a -o wide", 0, "255 (its own is 1)");
+    for mistake in ["244.0.62.0/24", "10.1.0.0/16"] {
+        scene.assert_exit(&format!("node-cidrs a b --add {mistake}"), 1, "real subnet");
+    }
+
     scene.assert_internet_rule_does_not_admit_aliases();
     scene.assert_exit("connect a b --encryption off", 1, "encryption");
+}
+
+#[test]
+fn equal_pod_cidrs_work_with_and_without_encryption() {
+    let Some(scene) = AnyNetworkScene::start_with_equal_pod_cidrs(Flags::default()) else {
+        return;
+    };
+
+    for (mode, result) in [("off", "not encrypted"), ("on", "encrypted with WireGuard")] {
+        scene.assert_exit(
+            &format!("connect a b --timeout 2m --encryption {mode}"),
+            0,
+            result,
+        );
+        scene.assert_twins_talk();
+        scene.assert_node_ip_and_pod_talk();
+        scene.assert_policy_tells_clusters_apart();
+        scene.expect_exit("status", 0, "synced");
+    }
 }
 
 #[test]
@@ -412,4 +510,23 @@ fn a_cluster_without_peers_is_renamed_while_its_pods_talk() {
             .contains("cannot be renamed while it is connected to b"),
         "{error}"
     );
+}
+
+/// The tests that `kernels.rs` runs in a virtual machine, where the kernel has WireGuard.
+mod guest {
+    use super::*;
+
+    #[test]
+    fn packets_pass_between_equal_addresses() {
+        let Some(scene) = AnyNetworkScene::start_with_equal_addresses(Flags::default()) else {
+            return;
+        };
+
+        let output = scene.assert_exit("connect a b --timeout 5m", 0, "WireGuard");
+        println!("{output}");
+        scene.assert_twins_talk();
+        scene.assert_node_ip_and_pod_talk();
+        scene.assert_policy_tells_clusters_apart();
+        wait_for_both_clusters(&scene.start_load("b", "client-b2"));
+    }
 }

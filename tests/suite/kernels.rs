@@ -11,6 +11,7 @@ use landbridge_lab::{GuestKernel, Programs};
 const LOAD: &str = "datapath::settings::guest::the_verifier_accepts_all_programs";
 const PACKETS: &str = "kernels::guest::connected_clusters_pass_packets";
 const EDGE: &str = "edge::guest::virtio_net_has_xdp_and_pods_are_paced";
+const ALIASES: &str = "any_network::guest::packets_pass_between_equal_addresses";
 const GENEVE: &str = "encryption::guest::geneve_replaces_vxlan_with_and_without_encryption";
 
 /// Runs a shell script in a virtual machine, with `$0` set to `program`. Fails unless it succeeds.
@@ -91,6 +92,16 @@ mod full {
     #[test]
     fn packets_pass_on_6_12() {
         assert_passes("6.12", PACKETS);
+    }
+
+    #[test]
+    fn aliases_work_on_6_1() {
+        assert_passes("6.1", ALIASES);
+    }
+
+    #[test]
+    fn aliases_work_on_6_12() {
+        assert_passes("6.12", ALIASES);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Tests of the whole crate through its public interface: records in, map contents out.
 
 mod address_names;
+mod aliases;
 mod announced_addresses;
 mod authentication;
 mod changes;

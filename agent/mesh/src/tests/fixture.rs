@@ -18,7 +18,7 @@ use landbridge_kvstore_schema::{
     Identity, IpIdentityPair, IpOrPrefix, Keyspace, Kind, Label, Labels, LandbridgeRecord,
     LocalBackend, LocalBackendPort, LocalPod, LocalPort, LocalService, MaxClusters, NamespacedName,
     Node, NodeAddress, NumericIdentity, ObjectName, Origin, Policy, Protocol, RateLimits,
-    ServicePort, cluster_config_key,
+    ServicePort, Translation, cluster_config_key,
 };
 
 use crate::{LocalEndpoint, LocalNode, MapContents, Mesh, MeshSettings, NodeRef, Reachability};
@@ -187,6 +187,21 @@ pub(crate) fn config_with_id(name: &str, id: ClusterId) -> Record {
         cluster_config_key(&cluster(name)),
         ClusterConfig { id, capabilities }.encode(),
     )
+}
+
+/// The configuration of a peer that this cluster does not see as it is.
+pub(crate) fn translated_config(name: &str, translation: Translation) -> Record {
+    let capabilities = Capabilities {
+        synced_canaries: true,
+        cached: true,
+        translation,
+        ..Capabilities::default()
+    };
+    let config = ClusterConfig {
+        id: id(name),
+        capabilities,
+    };
+    (cluster_config_key(&cluster(name)), config.encode())
 }
 
 pub(crate) fn canary(cluster: &str, kind: Kind) -> Record {

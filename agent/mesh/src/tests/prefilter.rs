@@ -4,7 +4,7 @@ use landbridge_kvstore_schema::{LandbridgeRecord, LocalService, PrefilterRecord,
 
 use super::fixture::*;
 
-fn prefilter(cidrs: &[&str]) -> Record {
+pub(super) fn prefilter(cidrs: &[&str]) -> Record {
     let record = PrefilterRecord {
         cidrs: cidrs.iter().map(|cidr| cidr.parse().unwrap()).collect(),
     };
