@@ -102,8 +102,10 @@ pub(super) fn expectation(fault: Fault, client: Client, lifetime: Lifetime) -> E
         Lifetime::Pinned => of_pinned_connections(fault, client),
         // Open UDP sessions stay with a backend that new connections avoid.
         Lifetime::Pooled
-            if matches!(fault, Fault::Drain | Fault::LongRelist | Fault::Backlog)
-                && client.protocol.is_udp() =>
+            if matches!(
+                fault,
+                Fault::Drain | Fault::TunneledStore | Fault::LongRelist | Fault::Backlog
+            ) && client.protocol.is_udp() =>
         {
             Expectation::Unaffected
         }
@@ -208,7 +210,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             EJECTION_DEADLINE,
             "The agent has to load its programs for the new interface, and restart its services.",
         ),
-        Fault::Drain => Expectation::Avoids {
+        Fault::Drain | Fault::TunneledStore => Expectation::Avoids {
             backend: B,
             reason: "That is the purpose of a drain.",
         },
@@ -409,6 +411,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::LongRelist
         | Fault::Backlog
         | Fault::Drain
+        | Fault::TunneledStore
         | Fault::LabelChange
         | Fault::AgentUpgrade
         | Fault::ProxyUpgrade
@@ -445,6 +448,7 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
         | Fault::RemovedAddresses
         | Fault::DeletedBackend
         | Fault::Drain
+        | Fault::TunneledStore
         | Fault::LabelChange
         | Fault::AgentUpgrade
         | Fault::ProxyUpgrade

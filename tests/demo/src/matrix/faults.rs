@@ -100,6 +100,8 @@ pub enum Fault {
     RemovedQdiscs,
     /// Cluster b is drained
     Drain,
+    /// A firewall starts to block cluster a's connections to the store of cluster b, and then cluster b is drained. Cluster a learns that through the connection that b opens
+    TunneledStore,
     /// The client pod loses its label `role: admin`, and so gets a new identity
     LabelChange,
     /// The agents of the clients' node and of the node in cluster b are replaced
@@ -281,6 +283,10 @@ impl Fault {
             Self::FifthUplink => interfaces::add_four_uplinks(scene)?,
             Self::UnnumberedInterface => interfaces::add_unnumbered(scene)?,
             Self::Drain => scene.operate(&["drain", "b", "--wait"])?,
+            Self::TunneledStore => {
+                block_direct_store_connections(scene)?;
+                Self::Drain.inject(scene)?;
+            }
             Self::LabelChange => scene.label_client(CLIENT_LABELS)?,
             Self::AgentUpgrade => {
                 scene.cluster_mut(Backend::A).restart_agent(0)?;
@@ -402,6 +408,7 @@ impl Fault {
             | Self::ReplacedNode
             | Self::RebuiltCluster
             | Self::FifthUplink
+            | Self::TunneledStore
             | Self::VpnUplink => return Ok(Aftermath::NeedsNewLab),
         }
         Ok(Aftermath::Repaired)
@@ -493,6 +500,22 @@ fn wait_for_direct_reads(scene: &Scene) -> Result<()> {
     Ok(try_wait_until(what, WAIT_TIMEOUT, || -> Result<()> {
         let sockets = node.shell(&list_sockets)?;
         ensure!(sockets.contains(&owner), "the connections are: {sockets}");
+        Ok(())
+    })?)
+}
+
+/// Drops what the store of cluster b sends to cluster a, and waits until a reads it through a tunnel.
+fn block_direct_store_connections(scene: &Scene) -> Result<()> {
+    tenant::change_direct_store_blackhole(scene, "add")?;
+
+    let what = "cluster a to read the store of cluster b through a tunnel";
+    Ok(try_wait_until(what, WAIT_TIMEOUT, || -> Result<()> {
+        let status = scene.status()?;
+        let peer = &status["clusters"][0]["peers"][0];
+        ensure!(
+            peer["isTunneled"] == true && peer["state"] == "synced",
+            "the peer is {peer}"
+        );
         Ok(())
     })?)
 }

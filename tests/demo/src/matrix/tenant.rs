@@ -220,10 +220,14 @@ pub(super) fn check_spy_and_restore_store(scene: &Scene) -> Result<()> {
     )?)
 }
 
-/// Adds or deletes the router's rule that drops what the store of cluster b sends to cluster a.
+/// Adds or deletes what keeps cluster a from reading the store of cluster b in any way.
 pub(super) fn change_store_blackhole(scene: &Scene, verb: &str) -> Result<()> {
     block_store_tunnel(scene)?;
+    change_direct_store_blackhole(scene, verb)
+}
 
+/// Adds or deletes the router's rule that drops what the store of cluster b sends to cluster a.
+pub(super) fn change_direct_store_blackhole(scene: &Scene, verb: &str) -> Result<()> {
     let from = scene.addresses(Backend::B)?.outside_subnet();
     let to = scene.addresses(Backend::A)?.outside_subnet();
     let rule = format!("rule {verb} from {from} to {to} ipproto tcp sport 2379 blackhole");
