@@ -24,6 +24,7 @@ jobs:
           - soak kubernetes
           - soak cilium
           - soak mcs
+          - soak any-network
           - soak gateway
           - soak upgrade
           - soak etcd

@@ -19,7 +19,7 @@ pub(crate) struct Args {
     /// Duration of the random scenarios
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), required_unless_present = "rest")]
     minutes: Option<u32>,
-    /// `matrix`, `upgrade`, `kubernetes`, `mcs`, `gateway`, `cilium`, `release` or `etcd` with its options, or more options of the scenarios, such as --seed 7
+    /// `matrix`, `upgrade`, `kubernetes`, `mcs`, `any-network`, `gateway`, `cilium`, `release` or `etcd` with its options, or more options of the scenarios, such as --seed 7
     #[arg(
         value_name = "ARGS",
         trailing_var_arg = true,
@@ -44,6 +44,9 @@ Examples:
 
   # Run the conformance suite of the MCS API on two real clusters
   cargo xtask soak mcs
+
+  # Connect three real clusters that have the same addresses
+  cargo xtask soak any-network
 
   # Run the conformance suite of the Gateway API
   cargo xtask soak gateway
@@ -76,14 +79,14 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
         Some("mcs") => &[Extra::Kubernetes, Extra::Programs(&setup::MCS_TESTS)],
         Some("gateway") => &[Extra::Kubernetes, Extra::Programs(&setup::GATEWAY_TESTS)],
         Some("cilium") => &setup::CILIUM_CLUSTER,
-        Some("release") => &[Extra::Kubernetes],
+        Some("any-network" | "release") => &[Extra::Kubernetes],
         _ => &[],
     };
     let is_named_suite = suite == Some("matrix") || !extras.is_empty();
     if is_named_suite {
         setup::install(extras)?;
         cargo::build_programs(&[&cargo::PROGRAMS[..], &["landbridge-soak"]].concat())?;
-        let needs_image = matches!(suite, Some("mcs" | "gateway" | "cilium"));
+        let needs_image = matches!(suite, Some("any-network" | "mcs" | "gateway" | "cilium"));
         if needs_image {
             images::write_debug()?;
         }

@@ -1,5 +1,6 @@
 //! Repeats random scenarios for a given time. Ends at the first failure or leak.
 
+mod any_network;
 mod cilium;
 mod control_plane;
 mod flow_clients;
@@ -43,6 +44,7 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
+    AnyNetwork(any_network::Args),
     Kubernetes(kubernetes::Args),
     Matrix(matrix::Args),
     Mcs(mcs::Args),
@@ -70,6 +72,7 @@ const SCENARIOS: [(&str, Scenario); 9] = [
 fn main() -> ExitCode {
     let args = Args::parse();
     let outcome = match &args.command {
+        Some(Command::AnyNetwork(args)) => any_network::run(args),
         Some(Command::Kubernetes(args)) => kubernetes::run(args),
         Some(Command::Matrix(args)) => matrix::run(args),
         Some(Command::Mcs(args)) => mcs::run(args),
