@@ -19,7 +19,7 @@ const EARLIER_BUILD: &str = "d205b9f1f4089dbfa52ee83573423876e9047581";
 const BEFORE_CONNECTION_RETRIES: &str = "ff54ab1a530d0e07edcd8cf230530702d3401c91";
 const BENCH_PROGRAM: &str = "landbridge-bench";
 
-/// Run a benchmark: apply, cilium, kvstore, datapath, datapath-programs, dns, edge, encryption, failover, flows, kubernetes, proxy, source, mesh or lab
+/// Run a benchmark: any-network, apply, cilium, kvstore, datapath, datapath-programs, dns, edge, encryption, failover, flows, kubernetes, proxy, source, mesh or lab
 ///
 /// Compares Landbridge with other software in the same run. `cargo xtask setup --full` installs that
 /// software.
@@ -106,8 +106,8 @@ fn needed_programs(args: &Args) -> &'static [&'static str] {
         "kvstore" => &["landbridge-kvstore"],
         "source" => &["landbridge-apiserver"],
         "datapath" if has_case(&args.rest, "policies") => &["landbridge-agent", "landbridge-cni"],
-        "apply" | "cilium" | "dns" | "encryption" | "failover" | "flows" | "kubernetes"
-        | "mesh" | "proxy" => &cargo::PROGRAMS,
+        "any-network" | "apply" | "cilium" | "dns" | "encryption" | "failover" | "flows"
+        | "kubernetes" | "mesh" | "proxy" => &cargo::PROGRAMS,
         _ => &[],
     }
 }

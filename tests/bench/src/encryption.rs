@@ -15,7 +15,7 @@ use crate::datapath::load::{self, Mode};
 use crate::datapath::median;
 use crate::report::{Goal, Report, Row, write_section};
 
-const PORT: u16 = 9000;
+pub(crate) const PORT: u16 = 9000;
 /// Length of one measurement of a plain path.
 const BURST: Duration = Duration::from_millis(100);
 /// `USER_HZ`, the unit of `/proc/stat`.
@@ -204,7 +204,8 @@ fn plain_path(meshes: &[Sample; 2], bursts: usize) -> Result<[Figures; 3]> {
     Ok([noise, exchanges, bulk])
 }
 
-fn serve(host: &Host) -> Result<Process> {
+/// Starts the server of the load at [`PORT`].
+pub(crate) fn serve(host: &Host) -> Result<Process> {
     let mut server = host.command(std::env::current_exe()?)?;
     server.args(["load", "server", &format!("0.0.0.0:{PORT}")]);
     Ok(host.spawn("echo", server)?)

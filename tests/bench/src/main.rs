@@ -4,6 +4,7 @@
 //! To add a benchmark, write a module with clap arguments and a function `measure` that returns a [`Report`],
 //! and add it to the enum `Bench`.
 
+mod any_network;
 mod apply;
 mod cilium;
 mod datapath;
@@ -54,6 +55,7 @@ Examples:
 
 #[derive(Subcommand)]
 enum Bench {
+    AnyNetwork(any_network::Args),
     Apply(apply::Args),
     Cilium(cilium::Args),
     Datapath(datapath::Args),
@@ -100,6 +102,7 @@ fn main() -> ExitCode {
 
 fn run(args: Args) -> Result<()> {
     let report: Report = match args.bench {
+        Bench::AnyNetwork(any_network) => any_network.measure()?,
         Bench::Apply(apply) => apply.measure()?,
         Bench::Cilium(cilium) => cilium.measure()?,
         Bench::Datapath(datapath) => datapath.measure()?,

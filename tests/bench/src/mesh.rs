@@ -7,7 +7,7 @@
 //! ```
 
 pub(crate) mod agent;
-mod apiserver;
+pub(crate) mod apiserver;
 mod latency;
 mod peers;
 pub(crate) mod records;

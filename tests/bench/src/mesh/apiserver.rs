@@ -89,6 +89,38 @@ pub(super) fn change_times(
     Ok((ours, earlier.transpose()?))
 }
 
+/// Returns the CPU seconds that a new apiserver needs to copy the records of all peers, once for
+/// each element of `runs`. An element says whether the peers are translated.
+pub(crate) fn sync_times(programs: &Programs, size: Size, runs: &[bool]) -> Result<Vec<f64>> {
+    const OWN: OwnSize = OwnSize {
+        nodes: 1,
+        namespaces: 1,
+        services: 1,
+        pods: 10,
+    };
+
+    let runtime = Runtime::new()?;
+    let peers = runtime.block_on(Peers::start(&programs.kvstore(), size))?;
+
+    let mut times = Vec::new();
+    for &is_translated in runs {
+        let mut access = peers.access();
+        for peer in &mut access {
+            peer.is_translated = is_translated;
+        }
+
+        let source = Source::kubernetes(OWN)?;
+        let mut apiserver =
+            runtime.block_on(Apiserver::start(&programs.apiserver(), source, OWN))?;
+        let data_dir = apiserver.data_dir();
+
+        let before = usage::cpu_seconds(apiserver.id())?;
+        runtime.block_on(peers::connect(&mut apiserver.client, &data_dir, &access))?;
+        times.push(usage::cpu_seconds(apiserver.id())? - before);
+    }
+    Ok(times)
+}
+
 fn start(
     runtime: &Runtime,
     program: &Path,

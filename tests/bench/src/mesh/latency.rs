@@ -191,6 +191,7 @@ fn write_node(node: &Host, folder: &Path) -> Result<()> {
 fn access(publisher: &Apiserver, own: OwnSize) -> Result<Access> {
     let read = |file: &str| fs::read_to_string(publisher.credentials().join(file));
     Ok(Access {
+        is_translated: false,
         name: ClusterName::new(CLUSTER)?,
         id: CLUSTER_ID,
         url: publisher.url.clone(),

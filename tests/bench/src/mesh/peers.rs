@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use etcd_client::{Certificate, Client, ConnectOptions, GetOptions, TlsOptions};
 use landbridge_kvstore_schema::{
-    ClusterName, EncryptionMode, LandbridgeRecord, Layout, Peer, StoreEndpoints, Translation,
-    used_ca_key,
+    Alias, ClusterName, EncryptionMode, LandbridgeRecord, Layout, Peer, StoreEndpoints,
+    Translation, used_ca_key,
 };
 use landbridge_lab::{Etcd, EtcdMember};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
@@ -43,6 +43,8 @@ pub(super) struct Access {
     pub(super) url: String,
     pub(super) pod_cidr: String,
     pub(super) endpoints: usize,
+    /// Whether the apiserver sees the peer with another ID and at an alias.
+    pub(super) is_translated: bool,
     pub(super) credentials: Credentials,
 }
 
@@ -122,6 +124,7 @@ impl Peers {
             url: store.endpoint.clone(),
             pod_cidr: format!("10.{number}.0.0/16"),
             endpoints: self.size.endpoints,
+            is_translated: false,
             credentials: self.credentials.clone(),
         };
         self.stores.iter().map(access).collect()
@@ -196,11 +199,12 @@ pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access
         url,
         pod_cidr,
         credentials,
+        is_translated,
         ..
     } in peers
     {
         credentials.write(&data_dir.join("peers").join(name.as_str()))?;
-        let peer = Peer {
+        let mut peer = Peer {
             encryption: EncryptionMode::Off,
             id: (*id).into(),
             endpoints: vec![url.clone()],
@@ -214,6 +218,9 @@ pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access
             is_cilium: false,
             given_urls: Vec::new(),
         };
+        if *is_translated {
+            translate(&mut peer)?;
+        }
         records.push((Peer::key(name).to_string(), peer.encode()));
     }
     write(store, records).await?;
@@ -242,5 +249,20 @@ pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access
         }
     }
     eprintln!("{} peers copied in {:.1?}", peers.len(), start.elapsed());
+    Ok(())
+}
+
+/// Changes a peer's record as if its ID and its pod CIDR were in use.
+fn translate(peer: &mut Peer) -> Result<()> {
+    const ID_OFFSET: u16 = 100;
+
+    let alias = format!("244.{}.0.0/16", peer.id).parse()?;
+    peer.translation = Translation {
+        real_id: Some(peer.id),
+        aliases: vec![Alias::new(peer.pod_cidrs[0], alias)?],
+        ..Translation::default()
+    };
+    peer.id += ID_OFFSET;
+    peer.pod_cidrs = vec![alias];
     Ok(())
 }
