@@ -67,6 +67,7 @@ mod authentication;
 mod config;
 mod encryption;
 mod epochs;
+mod forwarding;
 mod health;
 mod json_text;
 mod key;
@@ -90,6 +91,9 @@ pub use encryption::{
     WIREGUARD_PORT,
 };
 pub use epochs::{Confirmations, Epoch, NodeEpochs, StalePeer};
+pub use forwarding::{
+    BORDER_LABEL, BORDER_PORT, BadLink, ForwardedPaths, Forwarding, LinkFault, MAX_BORDER_NODES,
+};
 pub use health::{
     AppliedDrains, AuditReport, ConnectErrors, CredentialsReport, DatapathReport,
     DrainedConnections, DropCount, EdgeReport, Ejection, EjectionCause, EncryptedPaths,
