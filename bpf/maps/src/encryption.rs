@@ -12,6 +12,8 @@ pub const WIREGUARD_PORT: u16 = 51_871;
 /// The UDP port on which an agent confirms that it knows another node's next WireGuard key. The port
 /// is used only inside WireGuard tunnels.
 pub const KEY_CHECK_PORT: u16 = 51_872;
+/// The UDP port of the forwarder, which carries WireGuard's datagrams through border nodes.
+pub const BORDER_PORT: u16 = 51_873;
 
 /// The firewall mark (`skb->mark`) of the encrypted packets that WireGuard sends.
 pub const WIREGUARD_MARK: u32 = 0x4c42_0006;

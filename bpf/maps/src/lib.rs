@@ -85,7 +85,7 @@ pub use edge::{
     DSR_SENDERS_LEN, EXTERNAL_RANGES_LEN, PACING_LEN, PREFILTER_LEN, Pacing, PrefilterKey,
     TUNNEL_SOURCES_LEN, VersionedAddress,
 };
-pub use encryption::{ENCRYPTED_LEN, KEY_CHECK_PORT, WIREGUARD_MARK, WIREGUARD_PORT};
+pub use encryption::{BORDER_PORT, ENCRYPTED_LEN, KEY_CHECK_PORT, WIREGUARD_MARK, WIREGUARD_PORT};
 pub use endpoint::{Endpoint, POD_NAMESPACES_LEN, SOCKET_BYPASS_LEN};
 pub use event::{
     Event, EventBudget, EventControl, EventKind, SocketEvent, SocketPoint, TracePoint,

@@ -3,7 +3,7 @@
 //! Without the exempt traffic, a node could not learn that a faulty policy was deleted.
 
 use landbridge_bpf_maps::{
-    Direction, Exemption, KEY_CHECK_PORT, NodeAddress, WIREGUARD_PORT, identity,
+    BORDER_PORT, Direction, Exemption, KEY_CHECK_PORT, NodeAddress, WIREGUARD_PORT, identity,
 };
 
 use crate::conntrack::is_syn;
@@ -18,7 +18,7 @@ const IGMP: u8 = 2;
 ///
 /// - ICMP errors, which path MTU discovery needs. The kernel validates them against its sockets.
 /// - Tunnel packets, ICMP health probes and encryption key checks between nodes.
-/// - WireGuard, with any address because of NAT. WireGuard answers only known peers.
+/// - WireGuard and the forwarder, with any address because of NAT. Both answer only known peers.
 /// - DHCP (RFC 2131, RFC 8415) and IGMP, or the node would lose its address.
 #[inline(always)]
 pub fn always_passes(flow: &Flow, direction: Direction, peer: u32, tunnel_port: u32) -> bool {
@@ -32,9 +32,15 @@ pub fn always_passes(flow: &Flow, direction: Direction, peer: u32, tunnel_port: 
             true
         }
         protocol::UDP if matches!(direction, Direction::Ingress) => {
-            matches!(ports, [67, 68] | [547, 546] | [_, WIREGUARD_PORT])
+            matches!(
+                ports,
+                [67, 68] | [547, 546] | [_, WIREGUARD_PORT | BORDER_PORT]
+            )
         }
-        protocol::UDP => matches!(ports, [68, 67] | [546, 547] | [WIREGUARD_PORT, _]),
+        protocol::UDP => matches!(
+            ports,
+            [68, 67] | [546, 547] | [WIREGUARD_PORT | BORDER_PORT, _]
+        ),
         other => other == IGMP,
     }
 }
@@ -121,6 +127,19 @@ mod tests {
                 true,
             ),
             (flow(protocol::UDP, 50_000, 8472), Egress, WORLD, false),
+            (
+                flow(protocol::UDP, 40_001, BORDER_PORT),
+                Ingress,
+                WORLD,
+                true,
+            ),
+            (
+                flow(protocol::UDP, BORDER_PORT, 40_001),
+                Egress,
+                WORLD,
+                true,
+            ),
+            (flow(protocol::UDP, BORDER_PORT, 53), Ingress, WORLD, false),
             (
                 flow(protocol::TCP, 50_000, 8472),
                 Ingress,

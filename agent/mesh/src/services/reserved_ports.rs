@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use landbridge_bpf_maps::{KEY_CHECK_PORT, ServiceKey, WIREGUARD_PORT};
+use landbridge_bpf_maps::{BORDER_PORT, KEY_CHECK_PORT, ServiceKey, WIREGUARD_PORT};
 use landbridge_kvstore_schema::{LocalService, NodePortRange, TunnelProtocol};
 
 use crate::nodes::topology::Topology;
@@ -89,7 +89,13 @@ impl ReservedPorts<'_> {
         let port = u16::from_be_bytes(frontend.port);
         let is_needed = match frontend.protocol {
             TCP => TCP_PORTS.contains(&port),
-            UDP => [self.ports.tunnel, WIREGUARD_PORT, KEY_CHECK_PORT].contains(&port),
+            UDP => [
+                self.ports.tunnel,
+                WIREGUARD_PORT,
+                KEY_CHECK_PORT,
+                BORDER_PORT,
+            ]
+            .contains(&port),
             _ => false,
         };
         is_needed && self.is_node(address)
