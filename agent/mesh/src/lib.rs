@@ -32,6 +32,7 @@ mod services;
 
 mod encryption;
 
+mod forwarding;
 mod health;
 mod policy;
 mod prefilter;
@@ -51,6 +52,11 @@ pub use announcement::address_claims::{AddressClaims, ClaimAction, ClaimKind, Ma
 pub use encryption::{
     DevicePeer, EncryptedNode, Encryption, EncryptionPlan, KEEPALIVE_SECONDS, NextAttempt,
     PeerChange, Peers, Rotation, RotationStep, wireguard_mtu,
+};
+pub use forwarding::{
+    ClusterRoutes, FORWARDING_OVERHEAD, ForwardedCluster, ForwardedNode, ForwardedRoutes,
+    ForwarderStatus, ForwardingPlan, LinkCut, LinkHealth, LinkStatus, PairTraffic, PathCost,
+    PlannedLink,
 };
 pub use health::{
     HealthOptions, NodePath, Notice, PathMtus, PathQuality, Probe, Prober, Reachability,

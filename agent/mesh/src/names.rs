@@ -3,9 +3,10 @@
 use std::fmt;
 
 use landbridge_kvstore_schema::{ClusterId, ClusterName, NamespacedName, ObjectName};
+use serde::{Deserialize, Serialize};
 
 /// Cluster and name of a node.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeRef {
     pub cluster: ClusterName,
     pub node: ObjectName,
