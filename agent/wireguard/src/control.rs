@@ -1,7 +1,8 @@
 //! The protocol by which the agent controls the userspace WireGuard process. Each connection to a
 //! root-only Unix socket carries one JSON request.
 //!
-//! File descriptors are attached to a single byte that precedes the request. The agent and the
+//! File descriptors are attached to a single byte that precedes the request, and to the first byte of
+//! the reply. The agent and the
 //! WireGuard process may run different versions.
 
 use std::io::{self, BufReader, Write as _};
@@ -11,12 +12,13 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use landbridge_agent_mesh::{DevicePeer, PeerChange};
+use landbridge_agent_mesh::{DevicePeer, ForwarderStatus, LinkCut, PeerChange};
 use landbridge_daemon::fd_passing;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt as _, Interest};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 
 use crate::PrivateKey;
+use crate::forwarder::{ForwarderConfig, Handover};
 
 /// Timeout for the control socket. It lets the agent replace a hung process before other nodes give
 /// up on this node's connections, which they do after 5 s.
@@ -37,6 +39,16 @@ pub enum Request {
     Change(Vec<PeerChange>),
     /// Lists the WireGuard device's peers. Replies to other requests do not include the peers.
     Read,
+    /// Configures the forwarder. To start it, the request carries a non-blocking UDP socket.
+    Forward(Box<ForwarderConfig>),
+    /// Replaces the links that a drill has cut.
+    CutLinks(Vec<LinkCut>),
+    /// Returns the state of the forwarder, as the two requests above also do.
+    ReadForwarder,
+    StopForwarder,
+    /// Stops the forwarder, and returns its state and its socket. A new process sends this request to
+    /// the old one, so that an upgrade needs neither the agent nor a free port.
+    HandOver,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -48,6 +60,9 @@ pub struct Reply {
     /// The index of the TUN interface, or `None` if no WireGuard device is running.
     pub interface: Option<u32>,
     pub peers: Vec<DevicePeer>,
+    /// The state of the forwarder, if the request concerns it and it is running.
+    pub forwarder: Option<ForwarderStatus>,
+    pub handover: Option<Handover>,
     /// The error message if the WireGuard process could not carry out the request.
     pub error: Option<String>,
 }
@@ -64,6 +79,15 @@ impl Request {
     /// # Errors
     /// If no process answers, or it reports an error.
     pub fn send(&self, folder: &Path, fds: &[BorrowedFd<'_>]) -> io::Result<Reply> {
+        self.exchange(folder, fds).map(|(reply, _)| reply)
+    }
+
+    /// Like [`Request::send`], but also returns the file descriptors of the reply.
+    pub(crate) fn exchange(
+        &self,
+        folder: &Path,
+        fds: &[BorrowedFd<'_>],
+    ) -> io::Result<(Reply, Vec<OwnedFd>)> {
         let mut stream = UnixStream::connect(socket(folder))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
@@ -72,11 +96,15 @@ impl Request {
         stream.write_all(&serde_json::to_vec(self)?)?;
         stream.shutdown(Shutdown::Write)?;
 
-        let mut reply: Reply = serde_json::from_reader(BufReader::new(stream))?;
-        reply
-            .error
-            .take()
-            .map_or(Ok(reply), |error| Err(io::Error::other(error)))
+        let mut first_byte = [0];
+        let start = fd_passing::receive(&stream, &mut first_byte)?;
+        let text = BufReader::new(io::Read::chain(start.payload, stream));
+
+        let mut reply: Reply = serde_json::from_reader(text)?;
+        match reply.error.take() {
+            Some(error) => Err(io::Error::other(error)),
+            None => Ok((reply, start.fds)),
+        }
     }
 
     pub(crate) async fn receive(
@@ -96,5 +124,20 @@ impl Request {
         let request = serde_json::from_slice(&text)
             .map_err(|_| io::Error::other("unknown request: use one version for all programs"))?;
         Ok((request, fds))
+    }
+}
+
+impl Reply {
+    pub(crate) async fn send(
+        &self,
+        stream: &mut tokio::net::UnixStream,
+        fds: &[BorrowedFd<'_>],
+    ) -> io::Result<()> {
+        let text = serde_json::to_vec(self)?;
+        let (first_byte, rest) = text.split_at(1);
+
+        let send_fds = || fd_passing::send(&*stream, first_byte, fds);
+        stream.async_io(Interest::WRITABLE, send_fds).await?;
+        stream.write_all(rest).await
     }
 }

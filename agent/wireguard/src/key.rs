@@ -32,6 +32,12 @@ impl PrivateKey {
         PublicKey(x25519::PublicKey::from(&StaticSecret::from(self.0)).to_bytes())
     }
 
+    /// Returns the X25519 secret that this key shares with `other`, or `None` if that is all zeros.
+    pub(crate) fn shared_secret(&self, other: PublicKey) -> Option<[u8; 32]> {
+        let secret = StaticSecret::from(self.0).diffie_hellman(&other.0.into());
+        secret.was_contributory().then(|| secret.to_bytes())
+    }
+
     pub const fn expose(&self) -> [u8; 32] {
         self.0
     }

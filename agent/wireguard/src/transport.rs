@@ -1,29 +1,20 @@
 //! Packet I/O on the WireGuard device's TUN interface and UDP socket, which the agent has opened.
-//!
-//! Datagrams of the same size pass through the kernel's network stack as one batch (`UDP_SEGMENT`,
-//! `UDP_GRO`), which halves the kernel's work.
 
-use std::io::{self, IoSlice, IoSliceMut};
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use gotatun::packet::{Ip, Packet, PacketBufPool};
 use gotatun::tun::{IpRecv, IpSend, MtuWatcher};
 use gotatun::udp::{UdpRecv, UdpSend, UdpTransportFactory, UdpTransportFactoryParams};
+use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::UdpGroSegment;
-use nix::sys::socket::{
-    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
-};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::UdpSocket;
 
-/// The maximum number of packets that are read or sent in one batch. Linux accepts 64 segments
-/// (`UDP_MAX_SEGMENTS`).
-const BATCH_LEN: usize = 64;
-/// Maximum size of a batch of segments, which leaves room for headers within the IP size limit.
-const MAX_BYTES: usize = 65_400;
+use crate::udp::{self, MAX_BATCH_BYTES, MAX_SEGMENTS, RECEIVE_BUFFER_BYTES};
 
 #[derive(Clone)]
 pub(crate) struct Tun {
@@ -61,7 +52,7 @@ impl IpRecv for Tun {
             .ready(Interest::READABLE | Interest::ERROR)
             .await?;
 
-        while packets.len() < BATCH_LEN {
+        while packets.len() < MAX_SEGMENTS {
             let mut packet = pool.get();
             packet.buf_mut().resize(self.mtu.into(), 0);
             let Ok(len) = ready.try_io(|file| Ok(rustix::io::read(file, &mut packet[..])?)) else {
@@ -98,19 +89,10 @@ impl Udp {
             .map(|(packet, _)| IoSlice::new(packet))
             .collect();
         let size = u16::try_from(parts[0].len()).map_err(io::Error::other)?;
-        let destination = SockaddrStorage::from(packets[0].1);
+        let destination = packets[0].1;
 
-        let send = || {
-            let control = [ControlMessage::UdpGsoSegments(&size)];
-            Ok(sendmsg(
-                self.0.as_raw_fd(),
-                &parts,
-                &control,
-                MsgFlags::empty(),
-                Some(&destination),
-            )?)
-        };
-        self.0.async_io(Interest::WRITABLE, send).await.map(drop)
+        let send = || udp::send(&*self.0, &parts, Some(size), None, destination);
+        self.0.async_io(Interest::WRITABLE, send).await
     }
 }
 
@@ -131,7 +113,7 @@ impl UdpSend for Udp {
     }
 
     fn max_number_of_packets_to_send(&self) -> usize {
-        BATCH_LEN
+        MAX_SEGMENTS
     }
 
     /// Ignores send errors, so that an unreachable peer does not block packets to other peers.
@@ -175,7 +157,7 @@ fn segments(mut packets: impl Iterator<Item = (usize, SocketAddr)>) -> usize {
             && std::mem::replace(&mut previous_size, *len) == size
     };
     1 + packets
-        .take((MAX_BYTES / size.max(1)).saturating_sub(1))
+        .take((MAX_BATCH_BYTES / size.max(1)).saturating_sub(1))
         .take_while(fits)
         .count()
 }
@@ -188,68 +170,27 @@ impl UdpRecv for Udp {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Receives one datagram, and appends its packets to `packets`. With `UDP_GRO`, the kernel may
-    /// have merged several packets from one sender, and reports their size in a control message.
+    /// Receives one batch of datagrams, and appends them to `packets`.
     async fn recv_many_from(
         &mut self,
         buffer: &mut Vec<u8>,
         pool: &mut PacketBufPool,
         packets: &mut Vec<(Packet, SocketAddr)>,
     ) -> io::Result<()> {
-        const DATAGRAM_BUFFER_BYTES: usize = 1 << 16;
-        const CONTROL_BUFFER_BYTES: usize = 64;
-
-        buffer.resize(DATAGRAM_BUFFER_BYTES, 0);
-        let mut control = [0; CONTROL_BUFFER_BYTES];
+        buffer.resize(RECEIVE_BUFFER_BYTES, 0);
 
         let receive = || {
-            let mut parts = [IoSliceMut::new(buffer)];
-            let message = recvmsg::<SockaddrStorage>(
-                self.0.as_raw_fd(),
-                &mut parts,
-                Some(&mut control),
-                MsgFlags::empty(),
-            )?;
-            let segment_size = message.cmsgs()?.find_map(|part| match part {
-                ControlMessageOwned::UdpGroSegments(segment_size) => {
-                    usize::try_from(segment_size).ok()
-                }
-                _ => None,
-            });
-
-            // Without a segment size, the datagram is a single packet. The size must be at least 1,
-            // because `chunks` panics on 0.
-            let segment_size = segment_size.unwrap_or(message.bytes).max(1);
-            let source = message.address.and_then(address_of);
-            Ok((message.bytes, segment_size, source))
+            let batch = udp::receive(&*self.0, buffer)?;
+            packets.extend(batch.datagrams().map(|datagram| {
+                let mut packet = pool.get();
+                packet.buf_mut().clear();
+                packet.buf_mut().extend_from_slice(datagram);
+                (packet, batch.source)
+            }));
+            Ok(())
         };
-        let (len, segment_size, Some(source)) =
-            self.0.async_io(Interest::READABLE, receive).await?
-        else {
-            return Ok(());
-        };
-
-        packets.extend(buffer[..len].chunks(segment_size).map(|segment| {
-            let mut packet = pool.get();
-            packet.buf_mut().clear();
-            packet.buf_mut().extend_from_slice(segment);
-            (packet, source)
-        }));
-        Ok(())
+        self.0.async_io(Interest::READABLE, receive).await
     }
-}
-
-fn address_of(address: SockaddrStorage) -> Option<SocketAddr> {
-    let v4 = address
-        .as_sockaddr_in()
-        .map(|address| SocketAddr::from(*address));
-    let mut socket_address = v4.or_else(|| {
-        address
-            .as_sockaddr_in6()
-            .map(|address| SocketAddr::from(*address))
-    })?;
-    socket_address.set_ip(socket_address.ip().to_canonical());
-    Some(socket_address)
 }
 
 #[cfg(test)]
