@@ -4,6 +4,7 @@
 //! reconciler ─ EncryptionPlan ─► Encryptor ─┬─► keys ──────► state directory, store
 //!                                           ├─► routes ────► tunnel packets go into the device
 //!                                           ├─► device ────► kernel, or landbridge-wireguard
+//!                                           ├─► forwarder ─► landbridge-wireguard
 //!                                           └─► key_checks ◄─► other agents
 //! ```
 //!
@@ -13,20 +14,24 @@
 //!   that drop unencrypted packets.
 
 mod device;
+mod forwarder;
 mod key_checks;
 mod keys;
+mod metrics;
+mod process;
 mod routes;
 
 use std::net::IpAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use landbridge_agent_mesh::{
-    EncryptionPlan, NodeRef, Peers, Reachability, Rotation, RotationStep, wireguard_mtu,
+    EncryptionPlan, ForwardedRoutes, ForwardingPlan, LinkCut, NodeRef, Peers, Reachability,
+    Rotation, RotationStep, wireguard_mtu,
 };
 use landbridge_checks::{self as checks, Problem};
+use landbridge_daemon::latest;
 use landbridge_kvstore_client::KvClient;
 use landbridge_kvstore_schema::{EncryptionReport, WireGuardKind};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -35,8 +40,11 @@ use tokio::time::sleep_until;
 use tracing::{info, warn};
 
 use self::device::{Device, DeviceOpener, DeviceSettings, WireGuardMode};
+use self::forwarder::Forwarder;
 use self::key_checks::{KeyChecks, Message};
 use self::keys::KeyFiles;
+use self::metrics::ForwarderMetrics;
+use self::process::WireGuardProcess;
 use self::routes::TunnelRoutes;
 use crate::datapath::OpenDatapath;
 use crate::datapath::reconciler::NewWireGuard;
@@ -45,7 +53,7 @@ use crate::host::netlink::{Netlink, NetlinkError, NetworkChange, Notifications};
 use crate::host::node_network::WIREGUARD_INTERFACE;
 use crate::host::repair_schedule::RepairSchedule;
 use crate::host::sysctl;
-use crate::node::NodeContext;
+use crate::node::{NodeContext, NodeSettings};
 
 /// How often the WireGuard device is compared with its desired state while no input changes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -93,7 +101,6 @@ pub(crate) fn start(
     let device = DeviceSettings {
         mode: args.wireguard,
         tunnel_port: settings.ports.tunnel,
-        folder: settings.wireguard_folder(),
         mtu: wireguard_mtu(node.network.link_mtu()),
         has_ipv6: node.pods.has_ipv6() || has_ipv6_uplink,
     };
@@ -101,16 +108,14 @@ pub(crate) fn start(
     let inputs = Inputs {
         plans: node.plan.encryption.subscribe(),
         health,
+        link_cuts: node.plan.link_cuts.subscribe(),
         reconciler: datapath.new_wireguard.clone(),
     };
-    let (encryptor, state) = Encryptor::new(
-        settings.node_ref(),
-        &settings.state_dir,
-        *args.key_lifetime,
-        device,
-        inputs,
-    )?;
+    let routes = datapath.forwarded_routes.clone();
+    let (encryptor, state) = Encryptor::new(settings, *args.key_lifetime, device, inputs, routes)?;
 
+    let metrics = ForwarderMetrics(encryptor.forwarder.subscribe());
+    node.metrics.register_collector(Box::new(metrics));
     node.report
         .follow(state, |report, state| report.encryption = state);
     node.tasks
@@ -122,6 +127,7 @@ pub(crate) fn start(
 pub(crate) struct Inputs {
     pub(crate) plans: watch::Receiver<Option<Arc<EncryptionPlan>>>,
     pub(crate) health: watch::Receiver<Health>,
+    pub(crate) link_cuts: watch::Receiver<Vec<LinkCut>>,
     pub(crate) reconciler: mpsc::Sender<NewWireGuard>,
 }
 
@@ -131,6 +137,32 @@ struct Failure {
     last_error: String,
 }
 
+impl Failure {
+    /// Returns the series of failures after one more attempt. Logs a new error or a recovery.
+    fn after(previous: Option<&Self>, outcome: anyhow::Result<()>, now: Instant) -> Option<Self> {
+        let Err(error) = outcome else {
+            if previous.is_some() {
+                info!("WireGuard is up to date again");
+            }
+            return None;
+        };
+
+        let error = format!("{error:#}");
+        if previous.is_none_or(|previous| previous.last_error != error) {
+            warn!(error, "WireGuard is not up to date, retrying");
+        }
+        Some(Self {
+            since: previous.map_or(now, |previous| previous.since),
+            last_error: error,
+        })
+    }
+
+    /// Backs off: the longer the attempts have been failing, the later the next one.
+    fn next_attempt(&self, now: Instant) -> Instant {
+        now + (now - self.since).max(FAST_INTERVAL)
+    }
+}
+
 pub(crate) struct Encryptor {
     this: NodeRef,
     inputs: Inputs,
@@ -138,6 +170,8 @@ pub(crate) struct Encryptor {
     notifications: Notifications,
     repairs: RepairSchedule,
     keys: KeyFiles,
+    process: WireGuardProcess,
+    forwarder: Forwarder,
     opener: DeviceOpener,
     device: Option<Device>,
     routes: TunnelRoutes,
@@ -153,6 +187,8 @@ pub(crate) struct Encryptor {
     /// When the routes into the WireGuard device are next re-read from the kernel.
     next_audit: Instant,
     failure: Option<Failure>,
+    /// This is separate, so that it delays nothing for the peers that need no forwarder.
+    forwarder_failure: Option<Failure>,
     /// Whether a peer needs a tunnel address, which this kernel cannot have.
     lacks_ipv6: bool,
     /// Whether the WireGuard device and its routes are known to be gone, so that they need not be
@@ -168,13 +204,14 @@ impl Encryptor {
     /// # Errors
     /// If the state directory is not writable.
     pub(crate) fn new(
-        this: NodeRef,
-        state_dir: &Path,
+        node: &NodeSettings,
         lifetime: Duration,
         settings: DeviceSettings,
         inputs: Inputs,
+        forwarded_routes: watch::Sender<Arc<ForwardedRoutes>>,
     ) -> anyhow::Result<(Self, watch::Receiver<EncryptionReport>)> {
-        let keys = block_in_place(|| KeyFiles::open(state_dir, &this, lifetime))?;
+        let this = node.node_ref();
+        let keys = block_in_place(|| KeyFiles::open(&node.state_dir, &this, lifetime))?;
         let (report, reports) = watch::channel(EncryptionReport::default());
         let now = Instant::now();
 
@@ -187,6 +224,8 @@ impl Encryptor {
             peers: Peers::new(keys.endpoints().clone()),
             keys,
             routes: TunnelRoutes::new(settings.tunnel_port),
+            process: WireGuardProcess::new(node.wireguard_folder()),
+            forwarder: Forwarder::new(forwarded_routes),
             opener: DeviceOpener::new(settings),
             device: None,
             checks: KeyChecks::default(),
@@ -195,6 +234,7 @@ impl Encryptor {
             fast_polling_until: now,
             next_audit: now,
             failure: None,
+            forwarder_failure: None,
             lacks_ipv6: false,
             is_clean: false,
             report,
@@ -260,9 +300,11 @@ impl Encryptor {
             None
         };
 
+        if let Some(failure) = &self.forwarder_failure {
+            due = due.min(failure.next_attempt(now));
+        }
         if let Some(failure) = &self.failure {
-            // Back off: the longer WireGuard updates have been failing, the later the next retry.
-            due = due.min(now + (now - failure.since).max(FAST_INTERVAL));
+            due = due.min(failure.next_attempt(now));
         } else {
             if let Some(attempt) = next_attempt {
                 due = due.min(attempt.due_at);
@@ -293,8 +335,20 @@ impl Encryptor {
         let mut due = self.next_step_time(now);
 
         loop {
+            let next_poll = self.forwarder.next_poll();
             tokio::select! {
                 () = sleep_until(due.max(earliest).into()) => return,
+                () = sleep_until(next_poll.unwrap_or(now).into()), if next_poll.is_some() => {
+                    if self.forwarder.poll(&self.process) {
+                        due = now;
+                    }
+                    self.publish_report(plan, Instant::now());
+                }
+                Ok(()) = self.inputs.link_cuts.changed() => {
+                    if self.forwarder.cut_links(&self.process, latest(&self.inputs.link_cuts)) {
+                        due = now;
+                    }
+                }
                 Ok(()) = self.inputs.plans.changed() => due = now,
                 Ok(()) = self.inputs.health.changed() => {
                     if self.suspects_hanging_process() {
@@ -377,6 +431,22 @@ impl Encryptor {
         // The device is updated even if key rotation fails, so that a key that cannot be saved does
         // not stop traffic.
         let rotated = self.rotate(plan);
+
+        // The forwarder comes first. It needs a next key before that is published, and it carries the
+        // handshakes of the device.
+        let forwarding = plan.forwarding.as_ref();
+        let was_running = self.forwarder.next_poll().is_some();
+        let forwarded = self
+            .forwarder
+            .update(&mut self.process, forwarding, &self.keys)
+            .await;
+
+        // The forwarder may have missed the start or the end of a drill.
+        if !was_running {
+            self.forwarder
+                .cut_links(&self.process, latest(&self.inputs.link_cuts));
+        }
+
         let updated = if plan.clusters.is_empty() {
             self.remove_device(plan).await
         } else {
@@ -384,26 +454,9 @@ impl Encryptor {
         };
 
         let now = Instant::now();
-        let error = updated.and(rotated).err().map(|error| format!("{error:#}"));
-        self.record_outcome(error, now);
+        self.failure = Failure::after(self.failure.as_ref(), updated.and(rotated), now);
+        self.forwarder_failure = Failure::after(self.forwarder_failure.as_ref(), forwarded, now);
         self.publish_report(plan, now);
-    }
-
-    /// Remembers whether the last WireGuard update failed. Logs a new error or a recovery.
-    fn record_outcome(&mut self, error: Option<String>, now: Instant) {
-        match (&error, &self.failure) {
-            (Some(error), failure)
-                if failure
-                    .as_ref()
-                    .is_none_or(|failure| failure.last_error != *error) =>
-            {
-                warn!(error, "WireGuard is not up to date, retrying");
-            }
-            (None, Some(_)) => info!("WireGuard is up to date again"),
-            _ => {}
-        }
-        let since = self.failure.as_ref().map_or(now, |failure| failure.since);
-        self.failure = error.map(|last_error| Failure { since, last_error });
     }
 
     /// Updates the encryption section of the node report.
@@ -415,19 +468,27 @@ impl Encryptor {
             .take(MAX_REPORTED_NODES);
         let reachability = Arc::clone(&self.inputs.health.borrow().reachability);
 
-        self.report.send_replace(EncryptionReport {
+        let mut report = EncryptionReport {
             device: self.device.as_ref().map(Device::kind),
             clusters: self.peers.paths(now, plan, &reachability),
             key_waits_for: waits_for.map(ToString::to_string).collect(),
+            bad_links: Vec::new(),
             problems: self
                 .failure
                 .iter()
+                .chain(&self.forwarder_failure)
                 .map(|failure| failure.last_error.clone())
+                .chain(plan.forwarding.iter().flat_map(ForwardingPlan::problems))
                 .chain(self.lacks_ipv6.then(|| NO_IPV6.to_owned()))
                 .chain(self.peers.problems())
                 .map(|text| Problem::new(&checks::ENCRYPTION, text))
                 .collect(),
-        });
+        };
+
+        if let Some(forwarding) = &plan.forwarding {
+            self.forwarder.add_to_report(forwarding, &mut report);
+        }
+        self.report.send_replace(report);
     }
 
     /// Advances the rotation of the node's WireGuard key. Generates the next key when the current key
@@ -460,8 +521,21 @@ impl Encryptor {
             !is_forced && node.router.is_some() && reachability.is_reachable(name)
         });
 
+        let mut required_nodes: Vec<_> = required_nodes.map(|(name, _)| name).collect();
         let rotation = self.rotation.get_or_insert_with(|| Rotation::new(now));
-        match rotation.step(now, required_nodes.map(|(name, _)| name)) {
+
+        // The forwarder's neighbours in this cluster need the key too, even without WireGuard between
+        // them. They are not asked, because their hellos show whether they have it.
+        let mut neighbours = self.forwarder.live_neighbours();
+        neighbours.retain(|(name, _)| !is_forced && !required_nodes.contains(&name));
+        for (name, knows_next_key) in &neighbours {
+            required_nodes.push(name);
+            if *knows_next_key {
+                rotation.on_answer(now, name.clone());
+            }
+        }
+
+        match rotation.step(now, required_nodes.into_iter()) {
             RotationStep::Ask(nodes) => {
                 let routers = nodes.iter().filter_map(|node| plan.nodes.get(node)?.router);
                 routers.for_each(|router| self.checks.send(router, Message::Question(next)));
@@ -535,6 +609,7 @@ impl Encryptor {
             self.keys.public(),
             plan,
             &actual_peers,
+            &self.forwarder.routes(),
         );
         device.change(&peer_changes).await?;
         device.ensure_address(&self.netlink).await?;
@@ -561,7 +636,10 @@ impl Encryptor {
     }
 
     async fn open_device(&mut self) -> anyhow::Result<Device> {
-        let device = self.opener.open(&self.netlink, self.keys.private()).await?;
+        let device = self
+            .opener
+            .open(&self.netlink, &mut self.process, self.keys.private())
+            .await?;
         let (reply, attached) = oneshot::channel();
         let request = NewWireGuard {
             kind: device.kind(),
@@ -580,12 +658,19 @@ impl Encryptor {
             self.device = None;
             self.checks = KeyChecks::default();
             self.routes.forget();
-            self.peers
-                .step(Instant::now(), &self.this, self.keys.public(), plan, &[]);
+            let routes = ForwardedRoutes::default();
+            self.peers.step(
+                Instant::now(),
+                &self.this,
+                self.keys.public(),
+                plan,
+                &[],
+                &routes,
+            );
             clean_up(&self.netlink).await?;
             self.is_clean = true;
         }
-        self.opener.collect_ended_processes();
+        self.process.collect_ended_processes();
         Ok(())
     }
 }

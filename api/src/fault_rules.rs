@@ -31,6 +31,11 @@ impl InjectRequest {
 }
 
 impl Fault {
+    /// Whether the fault drops everything in both directions, which is also the default effect.
+    pub fn cuts_everything(&self) -> bool {
+        self.effect.is_none_or(|effect| effect == Effect::CUT)
+    }
+
     /// Validates the fault's ID and target, and checks that the target supports the effect.
     fn check(&self) -> Result<(), String> {
         let is_id_character =
@@ -46,21 +51,13 @@ impl Fault {
             None => Err(
                 "the fault has no target; name a cluster, or the leader of the store".to_owned(),
             ),
-            // The only fault that can be injected for the store leader is the loss of all requests.
-            // Direction 0 is the protobuf value for both directions.
-            Some(Target::StoreLeader(_)) => match &self.effect {
-                None
-                | Some(Effect {
-                    direction: 0,
-                    loss: ALL,
-                    delay_millis: 0,
-                    refuse: false,
-                    withdraw: false,
-                }) => Ok(()),
-                Some(_) => Err(
-                    "the only fault for the store's leader is a loss of all requests".to_owned(),
-                ),
-            },
+            Some(Target::StoreLeader(_)) if !self.cuts_everything() => {
+                Err("the only fault for the store's leader is a loss of all requests".to_owned())
+            }
+            Some(Target::Links(_)) if !self.cuts_everything() => {
+                Err("the only fault for links is a loss of all packets".to_owned())
+            }
+            Some(Target::StoreLeader(_) | Target::Links(_)) => Ok(()),
             Some(Target::Remote(remote)) => {
                 remote.check()?;
                 let effect = self.effect.as_ref().ok_or("the fault has no effect")?;
@@ -84,6 +81,15 @@ impl Remote {
 }
 
 impl Effect {
+    /// The loss of all packets in both directions.
+    pub const CUT: Self = Self {
+        direction: Direction::Both as i32,
+        loss: ALL,
+        delay_millis: 0,
+        refuse: false,
+        withdraw: false,
+    };
+
     /// Checks that the values are in range and that at least one effect is set. Only a fault that
     /// targets a service can refuse connections or withdraw backends, and withdrawing cannot be
     /// combined with another effect.

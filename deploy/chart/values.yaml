@@ -165,12 +165,12 @@ encryption:
   type: wireguard
   # Rotation interval for each node's key; 0s disables rotation
   keyLifetime: 30d
-  # Resource requests and limits for the user-space WireGuard container, used on nodes without
-  # kernel support
-  userSpaceResources: {requests: {cpu: 10m, memory: 8Mi}}
+  # Resource requests and limits for the container that encrypts on nodes without kernel support,
+  # and that forwards the traffic through border nodes. Request more CPU for busy border nodes
+  userSpaceResources: {requests: {cpu: 50m, memory: 8Mi}}
 proxy:
-  # Run the proxy (DNS, HTTP, TLS and Kafka) and user-space WireGuard in a separate DaemonSet. If
-  # false, each agent starts them on demand, and they stop with the agent pod
+  # Run the proxy (DNS, HTTP, TLS and Kafka), user-space WireGuard and the forwarder for border nodes
+  # in a separate DaemonSet. If false, each agent starts them on demand, and they stop with the agent pod
   enabled: true
   # Time for an old proxy to drain its connections after an upgrade, up to 604800 (a week).
   # `helm --wait` and `kubectl rollout status` wait for the drain, so increase their timeouts

@@ -116,6 +116,20 @@ spec:
                     items:
                       type: string
                     type: array
+                  forwarding:
+                    description: Set if the traffic with the peer passes through border nodes or a transit cluster.
+                    nullable: true
+                    properties:
+                      transitFor:
+                        description: The clusters that the peer may reach through this cluster.
+                        items:
+                          type: string
+                        type: array
+                      via:
+                        description: The transit cluster through which this cluster reaches the peer if there is no direct path.
+                        nullable: true
+                        type: string
+                    type: object
                   givenURLs:
                     description: "URLs of this cluster's store that were configured in a Cilium peer."
                     items:

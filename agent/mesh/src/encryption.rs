@@ -18,19 +18,21 @@ use std::net::{IpAddr, SocketAddr};
 
 use landbridge_bpf_maps::CidrKey;
 use landbridge_kvstore_schema::{
-    ClusterEncryption, ClusterName, EncryptionMode, IpPrefix, NodeKeys, RetiredKeys,
+    ClusterEncryption, ClusterName, EncryptionMode, Forwarding, IpPrefix, NodeKeys, RetiredKeys,
     WIREGUARD_PORT, WireGuardKind,
 };
 
 pub use self::peers::{DevicePeer, KEEPALIVE_SECONDS, NextAttempt, PeerChange, Peers};
 pub use self::rotation::{Rotation, RotationStep};
 use crate::address_ranges::cidr_key;
-use crate::{MeshNode, NodeRef};
+use crate::{FORWARDING_OVERHEAD, ForwardingPlan, MeshNode, NodeRef};
 
 const _: () = assert!(WIREGUARD_PORT == landbridge_bpf_maps::WIREGUARD_PORT);
 
 /// Bytes that WireGuard adds to a packet over IPv6. Over IPv4 it needs 20 less, which leaves room for `PPPoE`.
 const OVERHEAD: u32 = 80;
+/// WireGuard pads each packet to a multiple of this size, unless that exceeds the MTU of its device.
+const PADDING: u32 = 16;
 /// The MTU limit for other clusters, which may be reached over the internet even if the uplinks
 /// have a larger MTU.
 const INTERNET_MTU: u32 = 1500;
@@ -56,6 +58,8 @@ pub struct Encryption {
     /// The smallest MTU of the uplinks.
     link_mtu: u32,
     pub(crate) clusters: BTreeMap<ClusterName, ClusterEncryption>,
+    /// The peers whose traffic passes through forwarders.
+    pub(crate) forwarded: BTreeMap<ClusterName, Forwarding>,
     /// The pod CIDRs that must not receive unencrypted packets. The CIDRs of former peers have an
     /// expiry time, in milliseconds since the Unix epoch.
     guarded: BTreeMap<CidrKey, Option<i64>>,
@@ -76,6 +80,8 @@ pub struct EncryptionPlan {
     /// The public WireGuard keys that are published in this node's store record.
     pub published: Option<NodeKeys>,
     pub retired: RetiredKeys,
+    /// The plan of the forwarder, or `None` if no peer needs one.
+    pub forwarding: Option<ForwardingPlan>,
 }
 
 /// A remote node that is a WireGuard peer of this node.
@@ -93,6 +99,14 @@ pub struct EncryptedNode {
     pub keys: Option<NodeKeys>,
     /// The node's possible WireGuard endpoints, in the order in which to try them. Never empty.
     pub endpoints: Vec<SocketAddr>,
+}
+
+impl EncryptedNode {
+    /// Returns the only endpoint of a node that is reached through the local forwarder.
+    fn forwarder_endpoint(&self) -> Option<SocketAddr> {
+        let first = self.endpoints.first().copied();
+        first.filter(|endpoint| endpoint.ip().is_loopback())
+    }
 }
 
 impl EncryptionPlan {
@@ -128,6 +142,7 @@ impl Encryption {
             own,
             link_mtu,
             clusters: BTreeMap::new(),
+            forwarded: BTreeMap::new(),
             guarded,
             retired: RetiredKeys::default(),
             device: None,
@@ -139,6 +154,11 @@ impl Encryption {
         self.clusters
             .get(cluster)
             .is_some_and(|settings| settings.mode == EncryptionMode::On)
+    }
+
+    /// Whether the traffic with a cluster passes through forwarders.
+    pub fn is_forwarded(&self, cluster: &ClusterName) -> bool {
+        self.forwarded.contains_key(cluster)
     }
 
     /// Returns the size of the largest pod packet that fits through WireGuard to a node, or `None`
@@ -154,7 +174,14 @@ impl Encryption {
         } else {
             IPV6_TUNNEL_OVERHEAD
         };
-        let mtu = || u16::try_from(wireguard_mtu(link_mtu) - tunnel_overhead).unwrap_or(u16::MAX);
+
+        // All forwarded paths have the same MTU, so that a failover never changes it.
+        let mut encrypted_mtu = wireguard_mtu(link_mtu);
+        if self.is_forwarded(&node.name.cluster) {
+            encrypted_mtu = (encrypted_mtu - FORWARDING_OVERHEAD) / PADDING * PADDING;
+        }
+
+        let mtu = || u16::try_from(encrypted_mtu - tunnel_overhead).unwrap_or(u16::MAX);
         self.is_required(&node.name.cluster).then(mtu)
     }
 

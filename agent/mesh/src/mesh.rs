@@ -9,6 +9,7 @@ mod edge;
 mod encryption;
 mod explain;
 mod fences;
+mod forwarding;
 mod hosts;
 mod other_cni;
 mod pass;
@@ -31,6 +32,7 @@ use landbridge_kvstore_schema::{
 };
 
 use crate::announcement::announcing_node::Gateways;
+use crate::forwarding::ForwardedRoutes;
 use crate::nodes::ipcache::Ipcache;
 use crate::nodes::numbers::NodeNumbers;
 use crate::nodes::topology::{MeshNode, Topology};
@@ -189,6 +191,8 @@ struct Observations {
     in_use_at_start: BTreeSet<u16>,
     /// The path MTUs that probes have discovered.
     path_mtus: PathMtus,
+    /// The paths that the forwarder has chosen.
+    forwarded_routes: Arc<ForwardedRoutes>,
     /// The load balancer addresses of this node that another machine already uses.
     address_conflicts: BTreeMap<IpAddr, MacAddress>,
 }
@@ -423,7 +427,7 @@ impl Mesh {
     pub fn set_withdrawn<'a>(&mut self, parts: impl Iterator<Item = &'a ClusterPart>) -> bool {
         let withdrawn = parts.filter_map(|ClusterPart { cluster, part }| match part {
             Part::Service(service) => Some((service.clone(), cluster.clone())),
-            Part::AllNodes | Part::Node(_) => None,
+            Part::AllNodes | Part::Node(_) | Part::DirectLinks | Part::BorderLinks(_) => None,
         });
         let has_changed = self.traffic.set_withdrawn(withdrawn.collect());
         if has_changed {

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use landbridge_agent_mesh::{ClusterPart, Mesh, UnknownPart};
+use landbridge_agent_mesh::{ClusterPart, LinkCut, Mesh, UnknownPart};
 use landbridge_api::faults;
 use landbridge_bpf_loader::DatapathError;
 use landbridge_bpf_maps::{FAULTS_LEN, Fault, FaultTarget};
@@ -225,6 +225,17 @@ impl Faults {
             .map(|fault| &fault.wanted)
             .filter(|wanted| wanted.withdraws())
             .map(|wanted| &wanted.part)
+    }
+
+    /// Returns the links that the forwarder has to cut. It ends each cut by itself at the deadline.
+    pub(crate) fn link_cuts(&self, mesh: &Mesh, now: Duration) -> Vec<LinkCut> {
+        let faults = self.0.values();
+        faults
+            .filter(|fault| fault.wanted.request.cuts_everything())
+            .flat_map(|fault| {
+                mesh.link_cuts(&fault.wanted.part, fault.deadline.saturating_sub(now))
+            })
+            .collect()
     }
 
     /// Computes the contents of the fault injection BPF maps. A fault whose target no longer exists

@@ -32,14 +32,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::{
-    MacAddress, Mesh, MeshNode, NodeChange, NodeRef, Pass, PassScope, Problem as MeshProblem,
-    Reachability,
+    ForwardedRoutes, MacAddress, Mesh, MeshNode, NodeChange, NodeRef, Pass, PassScope,
+    Problem as MeshProblem, Reachability,
 };
 use landbridge_bpf_loader::DatapathError;
 use landbridge_checks::{self as checks, Problem};
-use landbridge_daemon::chain;
-use landbridge_daemon::heap;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
+use landbridge_daemon::{chain, heap, latest};
 use landbridge_kvstore_client::FeedEvent;
 use landbridge_kvstore_schema::unix_time::unix_millis;
 use landbridge_kvstore_schema::{
@@ -157,6 +156,7 @@ pub(crate) struct Inputs {
     pub(crate) pod_namespaces: watch::Receiver<Option<PodNamespaces>>,
     pub(crate) announced: watch::Receiver<AddressStatus>,
     pub(crate) wireguard: mpsc::Receiver<NewWireGuard>,
+    pub(crate) forwarded_routes: watch::Receiver<Arc<ForwardedRoutes>>,
 }
 
 /// The sync status, notifications and metrics that the reconciler publishes to the rest of the
@@ -256,6 +256,10 @@ impl Reconciler {
                 }
                 Some(request) = inputs.wireguard.recv() => {
                     self.attach_wireguard(request).await;
+                    false
+                }
+                Ok(()) = inputs.forwarded_routes.changed() => {
+                    self.mesh.set_forwarded_routes(latest(&inputs.forwarded_routes));
                     false
                 }
                 Ok(()) = inputs.health.changed() => self.update_health(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use landbridge_agent_mesh::{Mesh, MeshSettings};
+use landbridge_agent_mesh::{ForwardedRoutes, Mesh, MeshSettings};
 use landbridge_bpf_loader::maps::Exemption;
 use landbridge_bpf_loader::{ConnectedSockets, Datapath, Kernel};
 use landbridge_daemon::heap;
@@ -27,6 +27,7 @@ use crate::host::local_ports::warn_about_conflicts;
 use crate::host::netlink::{Netlink, Notifications};
 use crate::host::node_network::Routing;
 use crate::host::pod_namespaces;
+use crate::host::sysctl;
 use crate::node::{NodeContext, NodeSettings};
 use crate::store::feeds::StoreEvent;
 
@@ -44,6 +45,7 @@ pub(crate) struct OpenDatapath {
     pub(crate) endpoints: EndpointClient,
     pub(crate) faults: FaultClient,
     pub(crate) new_wireguard: mpsc::Sender<NewWireGuard>,
+    pub(crate) forwarded_routes: watch::Sender<Arc<ForwardedRoutes>>,
     pub(crate) address_status: watch::Sender<AddressStatus>,
     pub(crate) service_health: watch::Sender<Arc<ServiceHealth>>,
     /// Triggers a search for pod sockets to close because their service backend is gone or drained.
@@ -84,6 +86,7 @@ impl OpenDatapath {
         };
         let service_health = watch::Sender::default();
         let address_status = watch::Sender::default();
+        let forwarded_routes = watch::Sender::default();
         let namespaces = watch::Sender::default();
         let (view, queries) = NodeView::new(outputs.status.subscribe(), service_health.subscribe());
         let (endpoints, endpoint_requests) = EndpointClient::new();
@@ -100,6 +103,7 @@ impl OpenDatapath {
             pod_namespaces: namespaces.subscribe(),
             announced: address_status.subscribe(),
             wireguard,
+            forwarded_routes: forwarded_routes.subscribe(),
         };
 
         // A separate task inspects the pods' network namespaces, and reports them to the
@@ -115,6 +119,7 @@ impl OpenDatapath {
             endpoints,
             faults,
             new_wireguard,
+            forwarded_routes,
             address_status,
             service_health,
             socket_checks: outputs.socket_checks.clone(),
@@ -215,11 +220,13 @@ async fn report_network(node: &mut NodeContext<'_>, netlink: &Netlink) -> anyhow
     let subnets = node.uplinks.subnets(&netlink.host_addresses().await?);
     let ports = node.settings.ports;
     let has_tunnels = node.settings.routing == Routing::Overlay;
+    let lacks_ipv6 = !sysctl::kernel_has_ipv6();
 
     node.report.add(move |report| {
         report.network.subnets.clone_from(&subnets);
         report.network.tunnel_port = has_tunnels.then_some(ports.tunnel);
         report.network.tunnel_protocol = ports.tunnel_protocol;
+        report.network.lacks_ipv6 = lacks_ipv6;
     });
     Ok(())
 }

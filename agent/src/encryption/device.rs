@@ -1,25 +1,18 @@
 //! The WireGuard interface, implemented by the kernel or in user space by `landbridge-wireguard`.
 
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd as _;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
 use landbridge_agent_mesh::{DevicePeer, PeerChange};
-use landbridge_bpf_maps::{WIREGUARD_MARK, WIREGUARD_PORT};
-use landbridge_daemon::{CrashLog, Helper};
+use landbridge_bpf_maps::WIREGUARD_PORT;
 use landbridge_kvstore_schema::{WireGuardKind, is_tunnel_address};
 use landbridge_wireguard::PrivateKey;
 use landbridge_wireguard::control::{Reply, Request};
-use rustix::io::Errno;
-use rustix::net::sockopt::{set_socket_recv_buffer_size_force, set_socket_send_buffer_size_force};
-use socket2::{Domain, Socket, Type};
-use tokio::task::block_in_place;
-use tokio::time::sleep;
 use tracing::info;
 
+use super::process::{NO_REPLY, WireGuardProcess, encrypted_socket, send_or_kill};
 use crate::host::netlink::{Interface, InterfaceKind, KernelWireGuard, Netlink, NetlinkError};
 use crate::host::node_network::WIREGUARD_INTERFACE;
 use crate::host::{sysctl, tun};
@@ -27,11 +20,6 @@ use crate::host::{sysctl, tun};
 /// A placeholder address for the WireGuard interface. With `rp_filter` enabled, the kernel drops
 /// packets that arrive on an interface without any address.
 const UNUSED_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 76, 66);
-/// How long to wait for `landbridge-wireguard` to start.
-const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// The buffer size of the UDP socket for userspace WireGuard. It holds 10 ms of traffic at a few
-/// Gbit/s while `landbridge-wireguard` waits for a CPU.
-const SOCKET_BYTES: usize = 4 << 20;
 
 /// What may run WireGuard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -47,8 +35,6 @@ pub(crate) enum WireGuardMode {
 pub(crate) struct DeviceSettings {
     pub(crate) mode: WireGuardMode,
     pub(crate) tunnel_port: u16,
-    /// The directory that the agent shares with `landbridge-wireguard`.
-    pub(crate) folder: PathBuf,
     pub(crate) mtu: u32,
     pub(crate) has_ipv6: bool,
 }
@@ -149,46 +135,13 @@ impl Device {
         let Backend::UserSpace(folder) = &self.backend else {
             bail!("bug: kernel WireGuard has no userspace process")
         };
-        let reply = send_or_kill(request, folder).context(NO_REPLY)?;
+        let reply = send_or_kill(request, folder, &[]).context(NO_REPLY)?;
         ensure!(
             reply.interface == Some(self.index),
             "landbridge-wireguard was restarted and needs a new interface"
         );
         Ok(reply)
     }
-}
-
-const NO_REPLY: &str = "landbridge-wireguard does not respond: restart it";
-
-/// Sends a request to `landbridge-wireguard`, and kills that process if it hangs. A hung process
-/// holds the WireGuard port, which would prevent a replacement from starting.
-fn send_or_kill(request: &Request, folder: &Path) -> io::Result<Reply> {
-    block_in_place(|| {
-        let reply = request.send(folder, &[]);
-
-        // Treat `landbridge-wireguard` as hung only if a read request times out, because a request
-        // that updates many peers can be slow. A hang during an update is still detected, because
-        // the next update starts with a read.
-        if matches!(request, Request::Read) {
-            let crash_log = CrashLog::new(folder);
-            match &reply {
-                Ok(_) => crash_log.clear_hang(),
-                Err(error) if is_timeout(error) => {
-                    crash_log.record_hang();
-                    crash_log.kill_hanging_processes();
-                }
-                Err(_) => {}
-            }
-        }
-        reply
-    })
-}
-
-fn is_timeout(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock
-    )
 }
 
 fn port_advice() -> String {
@@ -201,18 +154,14 @@ fn port_advice() -> String {
 /// `landbridge-wireguard` unless that is already running.
 pub(super) struct DeviceOpener {
     settings: DeviceSettings,
-    /// The `landbridge-wireguard` processes that this agent has started.
-    helper: Helper,
     /// Whether the device has a tunnel address, for which it needs IPv6 even if nothing else does.
     pub(super) has_tunnel_address: bool,
 }
 
 impl DeviceOpener {
-    pub(super) fn new(settings: DeviceSettings) -> Self {
-        let helper = Helper::new("landbridge-wireguard", settings.folder.clone());
+    pub(super) const fn new(settings: DeviceSettings) -> Self {
         Self {
             settings,
-            helper,
             has_tunnel_address: false,
         }
     }
@@ -220,22 +169,22 @@ impl DeviceOpener {
     /// Returns a WireGuard device that is up and uses `key`. A suitable existing interface is reused
     /// with its peers and sessions. Otherwise, the interface is created from scratch.
     pub(super) async fn open(
-        &mut self,
+        &self,
         netlink: &Netlink,
+        process: &mut WireGuardProcess,
         key: &PrivateKey,
     ) -> anyhow::Result<Device> {
-        self.collect_ended_processes();
         let link = match netlink.interface(WIREGUARD_INTERFACE).await? {
-            Some(link) if self.can_keep(&link)? => link,
+            Some(link) if self.can_keep(&link, process)? => link,
             _ => {
                 netlink.remove_link(WIREGUARD_INTERFACE).await?;
-                self.create(netlink, key).await?
+                self.create(netlink, process, key).await?
             }
         };
 
         let backend = match link.kind {
             InterfaceKind::WireGuard => Backend::Kernel(KernelWireGuard::connect(link.index)?),
-            _ => Backend::UserSpace(self.settings.folder.clone()),
+            _ => Backend::UserSpace(process.folder().to_owned()),
         };
         let mut device = Device {
             index: link.index,
@@ -274,18 +223,14 @@ impl DeviceOpener {
         sysctl::accept_asymmetric_routes(WIREGUARD_INTERFACE)
     }
 
-    pub(super) fn collect_ended_processes(&mut self) {
-        self.helper.reap();
-    }
-
-    fn can_keep(&mut self, link: &Interface) -> anyhow::Result<bool> {
+    fn can_keep(&self, link: &Interface, process: &mut WireGuardProcess) -> anyhow::Result<bool> {
         Ok(match (link.kind, self.settings.mode) {
             (InterfaceKind::WireGuard, mode) => mode != WireGuardMode::UserSpace,
             (_, WireGuardMode::Kernel) => false,
             _ => {
                 link.mtu == self.settings.mtu
-                    && self
-                        .process()?
+                    && process
+                        .state()?
                         .is_some_and(|reply| reply.interface == Some(link.index))
             }
         })
@@ -293,7 +238,12 @@ impl DeviceOpener {
 
     /// Creates the WireGuard interface, in the kernel if that is possible and allowed. Otherwise, opens
     /// a TUN device and a UDP socket, and passes both to the `landbridge-wireguard` process.
-    async fn create(&mut self, netlink: &Netlink, key: &PrivateKey) -> anyhow::Result<Interface> {
+    async fn create(
+        &self,
+        netlink: &Netlink,
+        process: &mut WireGuardProcess,
+        key: &PrivateKey,
+    ) -> anyhow::Result<Interface> {
         let mode = self.settings.mode;
         if mode != WireGuardMode::UserSpace && netlink.add_wireguard(WIREGUARD_INTERFACE).await? {
             info!(
@@ -308,76 +258,20 @@ impl DeviceOpener {
             "the kernel has no WireGuard: load its module, or use --wireguard auto"
         );
 
-        let socket = udp_socket(WIREGUARD_PORT).with_context(port_advice)?;
-        socket.set_mark(WIREGUARD_MARK)?;
-        set_socket_recv_buffer_size_force(&socket, SOCKET_BYTES)?;
-        set_socket_send_buffer_size_force(&socket, SOCKET_BYTES)?;
+        let socket = encrypted_socket(WIREGUARD_PORT).with_context(port_advice)?;
         let tun_file = tun::open(WIREGUARD_INTERFACE, tun::Kind::Ip).context(
             "the kernel has no WireGuard, and /dev/net/tun cannot be used: load the module wireguard or tun",
         )?;
 
-        self.start_process().await?;
+        process.ensure_running().await?;
         let link = netlink.existing(WIREGUARD_INTERFACE).await?;
         let start = Request::Start {
             interface: link.index,
             mtu: self.settings.mtu.try_into()?,
             key: key.clone(),
         };
-        block_in_place(|| start.send(&self.settings.folder, &[tun_file.as_fd(), socket.as_fd()]))
-            .context(NO_REPLY)?;
+        let fds = [tun_file.as_fd(), socket.as_fd()];
+        send_or_kill(&start, process.folder(), &fds).context(NO_REPLY)?;
         Ok(link)
     }
-
-    /// Returns the state of `landbridge-wireguard`, or `None` if it is not running or was started
-    /// by another version of the agent.
-    fn process(&mut self) -> anyhow::Result<Option<Reply>> {
-        match send_or_kill(&Request::Read, &self.settings.folder) {
-            Ok(reply) => Ok(Some(reply)
-                .filter(|reply| reply.is_supervised || reply.version == env!("CARGO_PKG_VERSION"))),
-            Err(error) if is_timeout(&error) => {
-                // `landbridge-wireguard` does not reply, so kill every instance that this agent has
-                // started. The crash log, which normally identifies the hung process, cannot
-                // identify one that has not received its TUN device yet.
-                self.helper.kill_all()?;
-                Err(error).context(NO_REPLY)
-            }
-            Err(_) => Ok(None),
-        }
-    }
-
-    async fn start_process(&mut self) -> anyhow::Result<()> {
-        if self.process()?.is_some() {
-            return Ok(());
-        }
-
-        let pid = self.helper.start()?;
-        info!(pid, "started WireGuard in user space");
-
-        let deadline = Instant::now() + START_TIMEOUT;
-        while self.process()?.is_none() {
-            ensure!(
-                Instant::now() < deadline,
-                "{} does not start, or its version differs from the agent's",
-                self.helper.program_path()?.display()
-            );
-            sleep(Duration::from_millis(10)).await;
-        }
-        Ok(())
-    }
-}
-
-/// Binds a non-blocking UDP socket to the wildcard address, dual-stack if the kernel has IPv6.
-pub(super) fn udp_socket(port: u16) -> io::Result<Socket> {
-    let new = |domain| Socket::new(domain, Type::DGRAM.nonblocking(), None);
-    let (socket, any) = match new(Domain::IPV6) {
-        Err(error) if Errno::from_io_error(&error) == Some(Errno::AFNOSUPPORT) => {
-            (new(Domain::IPV4)?, IpAddr::from(Ipv4Addr::UNSPECIFIED))
-        }
-        socket => (
-            socket.and_then(|socket| socket.set_only_v6(false).map(|()| socket))?,
-            Ipv6Addr::UNSPECIFIED.into(),
-        ),
-    };
-    socket.bind(&SocketAddr::new(any, port).into())?;
-    Ok(socket)
 }

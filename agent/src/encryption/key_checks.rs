@@ -12,7 +12,7 @@ use landbridge_kvstore_schema::PublicKey;
 use socket2::SockRef;
 use tokio::net::UdpSocket;
 
-use super::device::udp_socket;
+use super::process::udp_socket;
 use crate::host::node_network::OVERLAY_INTERFACE;
 
 /// The length of a UDP message between agents: one byte that marks it as a question or an answer,

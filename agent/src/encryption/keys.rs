@@ -94,6 +94,10 @@ impl KeyFiles {
         &self.keys.current
     }
 
+    pub(super) const fn next_private(&self) -> Option<&PrivateKey> {
+        self.keys.next.as_ref()
+    }
+
     pub(super) fn public(&self) -> NodeKeys {
         *self.public.borrow()
     }

@@ -6,7 +6,7 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use landbridge_agent_mesh::{
-    ClaimKind, EncryptionPlan, HealthCheck, NodeRef, Prefilter, ReturnProbe, SlowStarts,
+    ClaimKind, EncryptionPlan, HealthCheck, LinkCut, NodeRef, Prefilter, ReturnProbe, SlowStarts,
     WantedCertificates,
 };
 use landbridge_kvstore_schema::{NodeEpochs, NodeGateways};
@@ -28,6 +28,8 @@ pub(crate) struct NodePlan {
     /// The initial value is what the agent saved before it restarted.
     pub(crate) slow_starts: watch::Sender<SlowStarts>,
     pub(crate) encryption: watch::Sender<Option<Arc<EncryptionPlan>>>,
+    /// The forwarder's links that drills have cut.
+    pub(crate) link_cuts: watch::Sender<Vec<LinkCut>>,
     pub(crate) prefilter: watch::Sender<Option<Prefilter>>,
     pub(crate) return_probes: watch::Sender<Vec<ReturnProbe>>,
     /// The Gateways that this node serves. The value stays `None` until the BPF maps are written.

@@ -6,8 +6,8 @@ use landbridge_agent_mesh::{ClusterPart, Part};
 use landbridge_api::faults::fault::Target;
 use landbridge_api::faults::faults_server::Faults;
 use landbridge_api::faults::{
-    Direction, Fault, InjectRequest, InjectResponse, ListRequest, ListResponse, Remote,
-    RemoveRequest, RemoveResponse,
+    Direction, Effect, Fault, InjectRequest, InjectResponse, Links, ListRequest, ListResponse,
+    Remote, RemoveRequest, RemoveResponse,
 };
 use landbridge_bpf_maps as maps;
 use landbridge_daemon::chain;
@@ -68,11 +68,16 @@ fn status(error: &FaultError) -> Status {
 
 /// Converts a validated fault from the API to the datapath's representation.
 fn parse_fault(fault: &Fault) -> Result<WantedFault, Status> {
-    let (Some(Target::Remote(remote)), Some(effect)) = (&fault.target, &fault.effect) else {
-        return Err(Status::invalid_argument(
-            "only apiservers inject faults into the store",
-        ));
+    let part = match &fault.target {
+        Some(Target::Remote(remote)) => remote_part(remote)?,
+        Some(Target::Links(links)) => links_part(links)?,
+        Some(Target::StoreLeader(_)) | None => {
+            return Err(Status::invalid_argument(
+                "only apiservers inject faults into the store",
+            ));
+        }
     };
+    let effect = fault.effect.unwrap_or(Effect::CUT);
 
     let refuse = if effect.refuse {
         maps::Fault::REFUSE
@@ -86,7 +91,7 @@ fn parse_fault(fault: &Fault) -> Result<WantedFault, Status> {
     };
 
     Ok(WantedFault {
-        part: part(remote)?,
+        part,
         loss: effect.loss,
         delay_millis: effect.delay_millis,
         flags: flags | refuse,
@@ -94,22 +99,32 @@ fn parse_fault(fault: &Fault) -> Result<WantedFault, Status> {
     })
 }
 
-fn part(remote: &Remote) -> Result<ClusterPart, Status> {
+fn links_part(links: &Links) -> Result<ClusterPart, Status> {
+    let part = match links.border_node.as_str() {
+        "" => Part::DirectLinks,
+        node => Part::BorderLinks(ObjectName::new(node).map_err(invalid_name)?),
+    };
+    let cluster = ClusterName::new(&links.cluster).map_err(invalid_name)?;
+    Ok(ClusterPart { cluster, part })
+}
+
+fn invalid_name(error: impl std::error::Error) -> Status {
+    Status::invalid_argument(error.to_string())
+}
+
+fn remote_part(remote: &Remote) -> Result<ClusterPart, Status> {
     let Remote {
         cluster,
         node,
         service,
     } = remote;
-    let cluster =
-        ClusterName::new(cluster).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let cluster = ClusterName::new(cluster).map_err(invalid_name)?;
     let part = match (node.as_str(), service.as_str()) {
         ("", "") => Part::AllNodes,
         ("", service) => Part::Service(service.parse().map_err(|_| {
             Status::invalid_argument(format!("{service:?} is not a service; use NAMESPACE/NAME"))
         })?),
-        (node, _) => Part::Node(
-            ObjectName::new(node).map_err(|error| Status::invalid_argument(error.to_string()))?,
-        ),
+        (node, _) => Part::Node(ObjectName::new(node).map_err(invalid_name)?),
     };
     Ok(ClusterPart { cluster, part })
 }

@@ -16,7 +16,7 @@ use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KvClient, LeaseKeeper};
 use landbridge_kvstore_schema::{
     AppliedDrains, ClusterName, ConnectErrors, DatapathReport, DropCount, LandbridgeRecord,
-    NodeReport,
+    LinkFault, NodeReport,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -275,11 +275,16 @@ fn without_measurements(report: &NodeReport) -> NodeReport {
         path.round_trip_micros = path.round_trip_micros.min(1);
         path.loss_percent = 0;
     }
-    state
-        .encryption
-        .clusters
-        .values_mut()
-        .for_each(|paths| paths.oldest_handshake_seconds = 0);
+
+    for paths in state.encryption.clusters.values_mut() {
+        paths.oldest_handshake_seconds = 0;
+        if let Some(forwarded) = &mut paths.forwarded {
+            forwarded.direct_fault = forwarded.direct_fault.map(LinkFault::without_duration);
+        }
+    }
+    for link in &mut state.encryption.bad_links {
+        link.fault = link.fault.without_duration();
+    }
 
     // Reduce each service's counts of failed and stalled connections to 0 or 1 instead of clearing
     // them. Clients notice even a few such errors, so a report must be written as soon as they

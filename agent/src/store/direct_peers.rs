@@ -272,6 +272,12 @@ impl DirectPeers {
             .unread
             .iter()
             .filter(|(_, since)| since.elapsed() >= PROBLEM_DELAY);
+
+        // A peer behind a firewall is not expected to let nodes reach its store.
+        let lasting = lasting.filter(|(peer, _)| {
+            let record = self.records.get(peer);
+            record.is_none_or(|record| record.peer.forwarding.is_none())
+        });
         let problems = lasting.take(MAX_NAMED).map(|(peer, _)| {
             let advice = match self.records.get(peer) {
                 Some(record) => format!(

@@ -186,7 +186,8 @@ connections."
 New connections avoid the unreachable node as long as other backends are available.
 
 Check that the other node is running and that UDP port 51871 is open between the nodes. Without
-encryption, port 8472 must be open in both directions instead."
+encryption, port 8472 must be open in both directions instead. With border nodes or a transit
+cluster, the port is 51873."
 
     MTU "M0307" Nodes "large packets arrive"
     "The path MTU between the nodes is smaller than the MTU of their interfaces. Tunnelled TCP
@@ -291,6 +292,17 @@ the first seconds of an agent.
 Set the chart values cni.confPath and cni.binPath to the directories that the runtime reads. For
 containerd, `containerd config dump` shows them as conf_dir and bin_dirs. If Landbridge runs
 behind another CNI, check that CNI first."
+
+    FORWARDING "M0321" Nodes "links with border nodes and transit clusters work"
+    "A node gets no hellos from a border node, or a transit cluster offers no path to a peer. The
+traffic takes another border node or the transit cluster, if there is one. Otherwise the nodes are
+also reported as unreachable.
+
+Check that the border node and its landbridge-wireguard process are running. Allow UDP port 51873
+to the border nodes from all nodes of their own cluster, and from other clusters at the address in
+their landbridge.io/public-address annotation. Each public address and port must lead to one node.
+
+`clusterctl transit list` lists the pairs that a cluster forwards for."
 
     PEER_SYNC "M0401" Peers "connected clusters are synced"
     "Updates from the remote cluster are not arriving. Traffic to it continues as long as its nodes

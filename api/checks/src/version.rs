@@ -49,6 +49,11 @@ impl Version {
         (self.major, self.minor) >= (0, 2)
     }
 
+    /// Whether this version knows border nodes and transit clusters.
+    pub fn can_forward(self) -> bool {
+        (self.major, self.minor) >= (0, 2)
+    }
+
     /// Parses `text`, and returns the version if it is not compatible with this one.
     pub fn find_skew(self, text: &str) -> Option<Self> {
         Self::parse(text).filter(|other| !self.is_compatible_with(*other))

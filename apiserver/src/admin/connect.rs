@@ -372,6 +372,7 @@ impl AdminContext {
             unconfirmed_until: confirmed_peer.is_none().then_some(confirm_deadline),
             encryption,
             translation,
+            forwarding: None,
             is_cilium: peer.is_cilium,
             given_urls: if peer.is_cilium {
                 self.store_endpoints()

@@ -53,15 +53,23 @@ impl Faults for FaultService {
             return Err(Status::aborted("another user stopped the drill"));
         }
 
-        let Some(Target::Remote(target)) = &fault.target else {
-            let lease = (!request.dry_run).then_some(request.lease_millis);
-            self.0
-                .isolate_store_leader(&fault.id, lease, SystemTime::now())
-                .await?;
-            return Ok(Response::new(InjectResponse::default()));
+        let target = match &fault.target {
+            Some(Target::Remote(remote)) => remote.clone(),
+            Some(Target::Links(links)) => Remote {
+                cluster: links.cluster.clone(),
+                node: links.border_node.clone(),
+                ..Remote::default()
+            },
+            Some(Target::StoreLeader(_)) | None => {
+                let lease = (!request.dry_run).then_some(request.lease_millis);
+                self.0
+                    .isolate_store_leader(&fault.id, lease, SystemTime::now())
+                    .await?;
+                return Ok(Response::new(InjectResponse::default()));
+            }
         };
 
-        self.0.check_target(target).await?;
+        self.0.check_target(&target).await?;
         if !request.dry_run {
             // Log at debug level, because callers keep repeating the request to extend the fault's
             // lease.

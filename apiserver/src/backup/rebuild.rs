@@ -173,7 +173,7 @@ fn lost_caches(origin: &Origin, copies: &BTreeMap<String, Document>) -> Vec<Writ
         let id = ClusterId::new(peer.id.into(), origin.cluster_id.max_clusters()).ok()?;
         let config = Write::Put {
             key: cluster_config_key(&name),
-            value: mirrored_config(id, encryption, peer.translation).encode(),
+            value: mirrored_config(id, encryption, peer.translation, peer.forwarding).encode(),
         };
         Some([
             config,

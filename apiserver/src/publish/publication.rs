@@ -12,6 +12,7 @@
 mod address_owners;
 mod affected;
 mod authentication;
+mod borders;
 mod prefilters;
 mod service_budgets;
 mod service_records;
@@ -41,6 +42,7 @@ use landbridge_objects::{EndpointSlice, Objects, Pod, PolicyName};
 
 use self::address_owners::AddressOwners;
 use self::affected::affected;
+use self::borders::Borders;
 use self::service_budgets::ServiceBudgets;
 use self::stored_records::StoredRecords;
 use super::cilium_peers::CiliumPeers;
@@ -105,6 +107,7 @@ pub struct Publication {
     authentication_rules: BTreeMap<PolicyName, Vec<AuthenticationRule>>,
     /// The public WireGuard keys that the agent of each node has published.
     node_keys: BTreeMap<ObjectName, NodeKeys>,
+    borders: Borders,
     /// An index of the cluster's endpoint slices by service name and slice name.
     slices: BTreeMap<NamespacedName, BTreeMap<ObjectName, Arc<EndpointSlice>>>,
     cilium: CiliumPeers,
@@ -150,6 +153,7 @@ impl Publication {
             labels_for_peers: BTreeSet::new(),
             authentication_rules: BTreeMap::new(),
             node_keys: BTreeMap::new(),
+            borders: Borders::default(),
             slices: BTreeMap::new(),
             cilium: CiliumPeers::default(),
             peer_stores: BTreeMap::new(),
@@ -219,7 +223,12 @@ impl Publication {
     /// Replaces the cached view of the store with a fresh listing. The next reconciliation repairs
     /// any difference.
     pub fn replace_stored<'a>(&mut self, records: impl Iterator<Item = (&'a str, &'a [u8])>) {
-        let (is_different, unknown) = self.stored.replace(records);
+        let records: Vec<_> = records.collect();
+        for (key, value) in &records {
+            self.restore_border(key, value);
+        }
+
+        let (is_different, unknown) = self.stored.replace(records.into_iter());
         self.pending.earlier_keys.extend(unknown);
         self.pending.compares_all |= is_different;
     }
@@ -290,6 +299,7 @@ impl Publication {
         // Mark the previous store keys of each changed object for deletion. A key is kept if the
         // object's new version still has a record under it.
         for subject in affected(&old_objects, &self.objects) {
+            self.borders.are_outdated |= matches!(subject, Subject::Node(_));
             if let Subject::Pod(name) = &subject {
                 self.update_pod(&old_objects, name);
             }
@@ -584,6 +594,7 @@ impl Publication {
             }
         }
 
+        self.update_borders();
         self.stored.start_pass();
         let compares_all = std::mem::take(&mut self.pending.compares_all);
         let affected = std::mem::take(&mut self.pending.affected);
@@ -786,7 +797,8 @@ impl Publication {
             }
             Subject::Node(name) => {
                 if let Some(node) = self.objects.nodes.get(name) {
-                    records.node(&self.facts, node, self.node_keys.get(name).copied());
+                    let keys = self.node_keys.get(name).copied();
+                    records.node(&self.facts, node, keys, self.borders.nodes.contains(name));
                 }
             }
             Subject::Pod(name) => {

@@ -85,7 +85,13 @@ impl Records {
 
     /// Adds the record of a node, with its addresses, pod CIDRs and health check IPs. `keys` are the
     /// public encryption keys that the node's agent has published.
-    pub(super) fn node(&mut self, facts: &ClusterFacts, node: &Node, keys: Option<NodeKeys>) {
+    pub(super) fn node(
+        &mut self,
+        facts: &ClusterFacts,
+        node: &Node,
+        keys: Option<NodeKeys>,
+        is_border: bool,
+    ) {
         let origin = &facts.origin;
         if node.internal_ip().is_none() {
             self.problems.push(format!(
@@ -131,6 +137,9 @@ impl Records {
         record.set_wireguard_endpoints(&node.wireguard_endpoints());
         if let Some(keys) = keys {
             record.set_wireguard_keys(keys);
+        }
+        if is_border {
+            record.mark_as_border();
         }
         self.add(
             origin.keyspace.key(&record.record_name()),
@@ -199,6 +208,7 @@ pub(super) fn cluster_records(
     let config = ClusterConfig {
         id: *cluster_id,
         capabilities: Capabilities {
+            forwarding: None,
             synced_canaries: true,
             cached: false,
             max_connected_clusters: cluster_id.max_clusters().get().into(),

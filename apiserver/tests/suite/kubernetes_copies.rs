@@ -139,6 +139,7 @@ fn peer() -> Peer {
         translation: Translation::default(),
         is_cilium: false,
         given_urls: Vec::new(),
+        forwarding: None,
     }
 }
 

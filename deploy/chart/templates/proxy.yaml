@@ -74,8 +74,8 @@ spec:
               add: [NET_RAW, SYS_ADMIN]
           volumeMounts:
             - {name: run, mountPath: /run/landbridge/proxy}
-        # Encrypts traffic on nodes without kernel WireGuard, and is idle elsewhere. It receives its
-        # interface and socket from the agent.
+        # Encrypts traffic on nodes without kernel WireGuard, and forwards it through border nodes.
+        # It receives its interface and sockets from the agent.
         - name: wireguard
           image: {{ include "landbridge.image" . | quote }}
           imagePullPolicy: {{ toJson .Values.image.pullPolicy }}

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use landbridge_kvstore_schema::{
     AddressType, AuthenticationRules, ClientView, ClusterId, ClusterName, ClusterService,
-    Confirmations, Drains, EncryptionMode, ExportedService, Identity, InvalidClusterId,
+    Confirmations, Drains, EncryptionMode, ExportedService, Forwarding, Identity, InvalidClusterId,
     IpIdentityPair, IpPrefix, Keyspace, Kind, LandbridgeRecord, MaxClusters, Node, NodeAddress,
     Origin, Peer, Protocol, RecordError, RecordName, Rejection, SharedFacts, Translation,
     TrustBundle, WantedLabels, has_tunnel_addresses,
@@ -209,6 +209,8 @@ pub struct AdmissionRules {
     pub node_cidrs: Option<Vec<IpPrefix>>,
     /// The encryption mode for the peer. It is configured locally, not read from the peer.
     pub encryption: EncryptionMode,
+    /// The peer's transit settings, which are configured locally, too.
+    pub forwarding: Option<Forwarding>,
     /// The addresses that each cluster uses, for detecting overlaps. The node IPs of peer clusters
     /// are tracked separately in `node_owners`.
     pub clusters: Arc<AddressesByCluster>,
@@ -447,6 +449,7 @@ impl AdmissionRules {
             pod_cidrs: peer.pod_cidrs.clone(),
             node_cidrs: peer.node_cidrs.clone(),
             encryption: peer.encryption,
+            forwarding: peer.forwarding.clone(),
             clusters: Arc::clone(clusters),
             node_owners: Arc::clone(node_owners),
         })

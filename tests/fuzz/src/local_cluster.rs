@@ -99,6 +99,7 @@ fn admission_rules() -> AdmissionRules {
     ]);
 
     AdmissionRules {
+        forwarding: None,
         origin: Origin {
             keyspace: Keyspace::state(peer_name()),
             cluster_id: cluster_id(2),
@@ -133,7 +134,7 @@ fn mesh(rules: &AdmissionRules) -> Mesh {
 
     // The apiserver writes these records itself when it has listed the peer's store.
     let encryption = ClusterEncryption::new(rules.encryption, &rules.pod_cidrs);
-    let config = mirrored_config(rules.local_id, encryption, rules.translation.clone());
+    let config = mirrored_config(rules.local_id, encryption, rules.translation.clone(), None);
     put(&cluster_config_key(&peer_name()), &config.encode());
     for kind in KINDS {
         put(&Keyspace::cache(peer_name()).canary(kind), b"");

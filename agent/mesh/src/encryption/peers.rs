@@ -8,6 +8,9 @@
 //!   from both sides fail, so the two sides use different timeouts.
 //! - Handshake attempts cycle through the node's endpoints. After that, WireGuard sends to the
 //!   endpoint from which it receives the node's packets.
+//! - A node that is reached through the forwarder has one fixed endpoint. Moving a session to the
+//!   forwarder or away from it needs a new handshake, or the packets that are still on the old path
+//!   would make WireGuard roam back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -17,7 +20,7 @@ use landbridge_kvstore_schema::{ClusterName, EncryptedPaths, NodeKeys, PublicKey
 use serde::{Deserialize, Serialize};
 
 use super::{EncryptedNode, EncryptionPlan};
-use crate::{NodeRef, Reachability};
+use crate::{ForwardedRoutes, LinkHealth, NodeRef, Reachability};
 
 /// The keepalive interval that keeps NAT mappings open. The value comes from the WireGuard
 /// documentation.
@@ -145,6 +148,7 @@ struct Reconciliation<'a> {
     /// Whether this node's private key has changed since the previous reconciliation.
     has_new_key: bool,
     device_peers: &'a DevicePeers<'a>,
+    forwarded_routes: &'a ForwardedRoutes,
     /// The number of nodes with which this reconciliation has forced a handshake, by removing their
     /// WireGuard peers and adding them again.
     restarts: usize,
@@ -155,6 +159,48 @@ impl Reconciliation<'_> {
     /// Returns the endpoint that the WireGuard device currently uses for a public key.
     fn device_endpoint(&self, key: PublicKey) -> Option<SocketAddr> {
         self.device_peers.get(&key)?.endpoint
+    }
+
+    /// Returns how to move the session with a node to the forwarder or away from it, or `None` if
+    /// the session already takes the right path.
+    fn change_path(
+        &mut self,
+        name: &NodeRef,
+        node: &EncryptedNode,
+        key: PublicKey,
+    ) -> Option<PeerSetup> {
+        let current = self.device_endpoint(key)?;
+        let is_forwarded = current.ip().is_loopback();
+
+        let endpoint = match node.forwarder_endpoint() {
+            Some(endpoint) if endpoint != current => endpoint,
+            None if is_forwarded => candidate(node, None, 0),
+            _ => return None,
+        };
+        let keep_session = |endpoint| PeerSetup {
+            endpoint,
+            must_restart: false,
+        };
+
+        // A border node has named the wrong source, or the node has got another number.
+        if is_forwarded && endpoint.ip().is_loopback() {
+            return Some(keep_session(endpoint));
+        }
+
+        // A direct session carries the traffic until the forwarder can.
+        let handshake_age = self.device_peers[&key].handshake_age;
+        let has_session = handshake_age.is_some_and(|age| age < SESSION_LIFETIME);
+        let is_forwarder_ready = self.forwarded_routes.cost(name).health == LinkHealth::Good;
+        let must_wait = !is_forwarded && has_session && !is_forwarder_ready;
+        if must_wait || self.restarts == MAX_RESTARTS {
+            return Some(keep_session(current));
+        }
+
+        self.restarts += 1;
+        Some(PeerSetup {
+            endpoint,
+            must_restart: true,
+        })
     }
 
     /// Updates a WireGuard session from the last handshake that the device reports. A session is
@@ -221,19 +267,18 @@ impl Reconciliation<'_> {
             Some(_) => return setup,
         };
 
+        session.attempt = Some(self.start_attempt(key, attempt_number, setup.endpoint));
+        setup
+    }
+
+    fn start_attempt(&self, key: PublicKey, number: u32, endpoint: SocketAddr) -> Attempt {
         // Simultaneous handshakes from both sides fail, so each side uses a different timeout.
         let first_delay = if self.local_key > key {
             HIGHER_KEY_DELAY
         } else {
             LOWER_KEY_DELAY
         };
-        session.attempt = Some(Attempt::start(
-            self.now,
-            first_delay,
-            attempt_number,
-            setup.endpoint,
-        ));
-        setup
+        Attempt::start(self.now, first_delay, number, endpoint)
     }
 
     /// Queues the device changes for one node. Each of the node's keys is a separate WireGuard
@@ -410,6 +455,7 @@ impl Peers {
         own_keys: NodeKeys,
         plan: &EncryptionPlan,
         actual: &[DevicePeer],
+        forwarded_routes: &ForwardedRoutes,
     ) -> Vec<PeerChange> {
         let actual: DevicePeers<'_> = actual.iter().map(|peer| (peer.key, peer)).collect();
         let keys = self.accepted_keys(this_node, own_keys, plan, &actual);
@@ -430,6 +476,7 @@ impl Peers {
             key_changed_at: self.key_change.map(|change| change.changed_at),
             has_new_key,
             device_peers: &actual,
+            forwarded_routes,
             restarts: 0,
             changes: Vec::new(),
         };
@@ -476,10 +523,22 @@ impl Peers {
         };
         reconciliation.refresh_session(session, keys.current);
 
+        if let Some(setup) = reconciliation.change_path(name, node, keys.current) {
+            self.learned.remove(&node.underlay);
+            session.is_valid = false;
+            session.attempt = setup
+                .must_restart
+                .then(|| reconciliation.start_attempt(keys.current, 0, setup.endpoint));
+            reconciliation.configure_peers(node, keys, setup);
+            return;
+        }
+
         // Remember the endpoint from which the node was heard, so that later handshakes try it
         // first.
         let device_endpoint = reconciliation.device_endpoint(keys.current);
-        if (session.is_valid || session.has_roamed(device_endpoint))
+        if node.forwarder_endpoint().is_some() {
+            self.learned.remove(&node.underlay);
+        } else if (session.is_valid || session.has_roamed(device_endpoint))
             && let Some(endpoint) = device_endpoint
         {
             self.learned.insert(node.underlay, endpoint);
@@ -627,6 +686,9 @@ impl Peers {
             if paths.missing.len() < MAX_REPORTED {
                 let endpoints: Vec<_> = node.endpoints.iter().map(ToString::to_string).collect();
                 paths.missing.push(match node.keys {
+                    Some(_) if node.forwarder_endpoint().is_some() => {
+                        format!("{} through the forwarder", name.node)
+                    }
                     Some(_) => format!("{} at {}", name.node, endpoints.join(" or ")),
                     None => format!("{}, whose agent has published no key", name.node),
                 });

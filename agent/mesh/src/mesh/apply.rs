@@ -216,6 +216,8 @@ impl Mesh {
         }
         if self.peer(&cluster).config.as_ref() != config {
             self.peer(&cluster).config = config.cloned();
+            let forwarding = config.and_then(|config| config.capabilities.forwarding.clone());
+            self.set_forwarding(&cluster, forwarding);
             self.caches.own_topology = None;
             self.policies.set_aliases(self.aliases());
             self.recompute();

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use landbridge_bpf_maps::{CidrKey, NodeAddress, NodeNumber};
 use landbridge_kvstore_schema::{
-    ClusterEncryption, ClusterName, IpPrefix, WIREGUARD_PORT, WireGuardKind,
+    BORDER_PORT, ClusterEncryption, ClusterName, IpPrefix, WIREGUARD_PORT, WireGuardKind,
 };
 
 use super::Mesh;
@@ -53,11 +53,10 @@ impl Mesh {
             .other_nodes(&topology)
             .take_while(|_| !clusters.is_empty());
         let nodes = nodes.filter(|node| clusters.contains_key(&node.name.cluster));
-        let nodes = nodes.map(|node| {
-            (
-                node.name.clone(),
-                self.encrypted_node(&topology, this_node.as_ref(), node),
-            )
+        let nodes = nodes.filter_map(|node| {
+            let endpoints = self.wireguard_endpoints(&topology, node)?;
+            let encrypted = self.encrypted_node(this_node.as_ref(), node, endpoints);
+            Some((node.name.clone(), encrypted))
         });
 
         EncryptionPlan {
@@ -66,17 +65,29 @@ impl Mesh {
             tunnel_address: self.own_tunnel_address(),
             published: this_node.and_then(|node| node.keys),
             retired: self.encryption.retired.clone(),
+            forwarding: self.forwarding_plan(&topology),
         }
     }
 
-    /// Builds the WireGuard peer configuration for another node: its keys, its tunnel addresses and
-    /// the UDP endpoints to try.
-    fn encrypted_node(
-        &self,
-        topology: &Topology,
-        this_node: Option<&MeshNode>,
-        node: &MeshNode,
-    ) -> EncryptedNode {
+    /// Returns the UDP endpoints that WireGuard tries for another node, at least one. Returns `None`
+    /// if the node is reached through the forwarder, but has no address there.
+    fn wireguard_endpoints(&self, topology: &Topology, node: &MeshNode) -> Option<Vec<SocketAddr>> {
+        if self.encryption.is_forwarded(&node.name.cluster) {
+            let address = self.forwarder_address(node)?;
+            return Some(vec![(address, BORDER_PORT).into()]);
+        }
+
+        // The real IP of an aliased node may belong to another node here. It is still the last
+        // resort, because the node may reach us although we cannot reach it.
+        let mut endpoints = self.public_endpoints(topology, node);
+        if endpoints.is_empty() {
+            endpoints.push(default_endpoint(topology, node));
+        }
+        Some(endpoints)
+    }
+
+    /// Returns the addresses at which the WireGuard port of `node` may be reachable, best first.
+    pub(super) fn public_endpoints(&self, topology: &Topology, node: &MeshNode) -> Vec<SocketAddr> {
         // Reject a WireGuard endpoint whose IP belongs to a pod or node of the mesh, unless it is
         // the IP at which `node` itself receives tunnel packets.
         let is_usable = |endpoint: &SocketAddr| {
@@ -96,17 +107,21 @@ impl Mesh {
             .filter(|endpoint| is_remote && is_usable(endpoint))
             .collect();
 
-        // The real IP of an aliased node may belong to another node here. It is still the last
-        // resort, because the node may reach us although we cannot reach it.
-        let real_ip = topology
-            .translation(&node.name.cluster)
-            .to_real(node.node_ip);
-        let default_endpoint = SocketAddr::new(real_ip, WIREGUARD_PORT);
-        let is_worth_trying = endpoints.is_empty() || is_usable(&default_endpoint);
-        if is_worth_trying && !endpoints.contains(&default_endpoint) {
-            endpoints.push(default_endpoint);
+        let default = default_endpoint(topology, node);
+        if is_usable(&default) && !endpoints.contains(&default) {
+            endpoints.push(default);
         }
+        endpoints
+    }
 
+    /// Builds the WireGuard peer configuration for another node: its keys, its tunnel addresses and
+    /// the UDP endpoints to try.
+    fn encrypted_node(
+        &self,
+        this_node: Option<&MeshNode>,
+        node: &MeshNode,
+        endpoints: Vec<SocketAddr>,
+    ) -> EncryptedNode {
         // Choose addresses in an IP family that both nodes have: the local source IP of tunnel
         // packets, and the remote node's IP inside the tunnel (its router address).
         let first_in_family = |addresses: &[IpAddr], other: IpAddr| {
@@ -226,6 +241,12 @@ impl Mesh {
             .guarded()
             .any(|range| covers(range, cidr_key(IpPrefix::host(address))))
     }
+}
+
+/// Returns the WireGuard port at the node IP that `node` has in its own cluster.
+fn default_endpoint(topology: &Topology, node: &MeshNode) -> SocketAddr {
+    let translation = topology.translation(&node.name.cluster);
+    SocketAddr::new(translation.to_real(node.node_ip), WIREGUARD_PORT)
 }
 
 fn overlaps(node: &MeshNode, range: CidrKey) -> bool {

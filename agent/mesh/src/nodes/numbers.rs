@@ -105,13 +105,21 @@ impl NodeNumbers {
     /// Reclaims the index that a node had before the agent restarted, by looking for its `entry` in
     /// the `NODES` map as it was at startup.
     fn take_found(&mut self, entry: NodeEntry) -> Option<NodeNumber> {
-        let found = *self
-            .found
-            .range((entry, NodeNumber::NONE)..)
-            .next()
-            .filter(|(found, _)| *found == entry)?;
+        let found = self.find(entry)?;
         self.found.remove(&found);
         Some(found.1)
+    }
+
+    fn find(&self, entry: NodeEntry) -> Option<(NodeEntry, NodeNumber)> {
+        let mut candidates = self.found.range((entry, NodeNumber::NONE)..).copied();
+        candidates.next().filter(|(found, _)| *found == entry)
+    }
+
+    /// Like [`Self::get`], but also knows the index that a node has not reclaimed yet after a restart
+    /// of the agent.
+    pub(crate) fn get_or_find(&self, node: &MeshNode) -> Option<NodeNumber> {
+        let found = || self.find(entry(node)).map(|(_, number)| number);
+        self.get(&node.name).or_else(found)
     }
 
     fn take_free(&mut self) -> Option<NodeNumber> {

@@ -55,6 +55,8 @@ pub struct MeshNode {
     pub keys: Option<NodeKeys>,
     /// The WireGuard endpoints from the node's record. See [`Node::wireguard_endpoints`].
     pub endpoints: Vec<SocketAddr>,
+    /// Whether the node's cluster has made it a border node.
+    pub is_border: bool,
 }
 
 impl MeshNode {
@@ -115,6 +117,7 @@ impl MeshNode {
             pod_cidrs,
             keys: node.wireguard_keys(),
             endpoints: node.wireguard_endpoints().collect(),
+            is_border: node.is_border(),
         })
     }
 
@@ -452,8 +455,16 @@ impl Topology {
 
     /// Returns the nodes of the local cluster, except for nodes without a usable, unique address.
     pub(crate) fn local_nodes(&self) -> impl Iterator<Item = &MeshNode> {
+        self.nodes_of(&self.local)
+    }
+
+    /// Returns the usable nodes of `cluster` in name order.
+    pub(crate) fn nodes_of(
+        &self,
+        cluster: &ClusterName,
+    ) -> impl Iterator<Item = &MeshNode> + use<'_> {
         self.nodes
-            .get(&self.local)
+            .get(cluster)
             .into_iter()
             .flat_map(BTreeMap::values)
             .map(Arc::as_ref)

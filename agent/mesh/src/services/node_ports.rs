@@ -68,6 +68,7 @@ mod tests {
         MeshNode {
             keys: None,
             endpoints: Vec::new(),
+            is_border: false,
             name: NodeRef {
                 cluster: cluster.parse().unwrap(),
                 node: ObjectName::new("one").unwrap(),

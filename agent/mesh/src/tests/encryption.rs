@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use landbridge_kvstore_schema::{ClusterName, EncryptionMode, NodeKeys, ObjectName, PublicKey};
 
 use crate::{
-    DevicePeer, EncryptedNode, EncryptionPlan, NodeRef, PeerChange, Peers, Rotation, RotationStep,
+    ClusterRoutes, DevicePeer, EncryptedNode, EncryptionPlan, ForwardedRoutes, NodeRef, PeerChange,
+    Peers, Rotation, RotationStep,
 };
 
 fn name(node: &str) -> NodeRef {
@@ -32,6 +33,7 @@ struct Node {
     plan: EncryptionPlan,
     peers: Peers,
     device: Vec<DevicePeer>,
+    routes: ForwardedRoutes,
 }
 
 impl Node {
@@ -41,6 +43,7 @@ impl Node {
             plan: EncryptionPlan::default(),
             peers: Peers::default(),
             device: Vec::new(),
+            routes: ForwardedRoutes::default(),
         }
     }
 
@@ -75,9 +78,14 @@ impl Node {
             current: key(1),
             next: None,
         };
-        let changes = self
-            .peers
-            .step(self.now, &name("a1"), own_keys, &self.plan, &self.device);
+        let changes = self.peers.step(
+            self.now,
+            &name("a1"),
+            own_keys,
+            &self.plan,
+            &self.device,
+            &self.routes,
+        );
         for change in &changes {
             match *change {
                 PeerChange::Set {
@@ -235,4 +243,81 @@ fn a_key_changes_when_all_reachable_nodes_have_just_confirmed_it() {
         RotationStep::Switch,
         "b1 is unreachable"
     );
+}
+
+#[test]
+fn a_direct_session_moves_to_the_forwarder_only_when_that_has_a_path() {
+    let direct = SocketAddr::new(address("b1"), 1);
+    let forwarder = SocketAddr::from(([127, 76, 0, 9], 51_873));
+    let restart_at = |endpoint| {
+        let set = PeerChange::Set {
+            key: key(2),
+            address: Some(address("b1")),
+            endpoint: Some(endpoint),
+        };
+        [
+            PeerChange::Remove(key(2)),
+            set,
+            PeerChange::Handshake(key(2)),
+        ]
+    };
+
+    let mut node = Node::new();
+    node.publish("b1", &[2]);
+    node.step(0);
+    node.shake_hands(2);
+    node.step(0);
+
+    node.plan.nodes.get_mut(&name("b1")).unwrap().endpoints = vec![forwarder];
+    assert_eq!(node.step(10_000), []);
+
+    let routes = &mut node.routes.0;
+    routes.insert(name("b1").cluster, ClusterRoutes::default());
+    assert_eq!(node.step(0), restart_at(forwarder));
+
+    // Failed handshakes never go back to the address that worked before.
+    for _ in 0..8 {
+        node.step(7_000);
+        assert_eq!(node.peer(2).endpoint, Some(forwarder));
+    }
+
+    node.shake_hands(2);
+    node.publish("b1", &[2]);
+    assert_eq!(node.step(0), restart_at(direct));
+}
+
+#[test]
+fn sessions_move_to_the_forwarder_once_it_is_ready_and_only_a_few_at_a_time() {
+    let numbers = 2..60;
+    let loopback = |number| SocketAddr::from(([127, 76, 0, number], 51_873));
+
+    let mut node = Node::new();
+    for number in numbers.clone() {
+        let other = format!("b{number}");
+        node.publish(&other, &[number]);
+        node.plan.nodes.get_mut(&name(&other)).unwrap().underlay = [172, 30, 2, number].into();
+    }
+    node.step(0);
+
+    for number in numbers.clone() {
+        node.shake_hands(number);
+        let planned = node.plan.nodes.get_mut(&name(&format!("b{number}")));
+        planned.unwrap().endpoints = vec![loopback(number)];
+    }
+    let mut moved_after_step = |routes: &ForwardedRoutes| {
+        node.routes = routes.clone();
+        node.step(10);
+
+        let endpoints = node.device.iter().filter_map(|peer| peer.endpoint);
+        endpoints.filter(|it| it.ip().is_loopback()).count()
+    };
+
+    let mut routes = ForwardedRoutes::default();
+    assert_eq!(moved_after_step(&routes), 0);
+
+    routes
+        .0
+        .insert(name("b2").cluster, ClusterRoutes::default());
+    assert_eq!(moved_after_step(&routes), 32);
+    assert_eq!(moved_after_step(&routes), numbers.len());
 }

@@ -183,6 +183,7 @@ mod tests {
         MeshNode {
             keys: None,
             endpoints: Vec::new(),
+            is_border: false,
             name: NodeRef {
                 cluster: ClusterName::new("a").unwrap(),
                 node: ObjectName::new("a2").unwrap(),

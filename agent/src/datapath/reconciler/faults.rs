@@ -6,7 +6,7 @@ use landbridge_daemon::chain;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::Reconciler;
+use super::{Reconciler, send_if_changed};
 use crate::datapath::faults::{FaultError, FaultRequest, WantedFault, boot_time};
 
 impl Reconciler {
@@ -88,6 +88,9 @@ impl Reconciler {
 
     async fn write_faults(&mut self) -> Result<(), FaultError> {
         self.is_dirty |= self.mesh.set_withdrawn(self.faults.withdrawn());
+        let link_cuts = self.faults.link_cuts(&self.mesh, boot_time());
+        send_if_changed(&self.plan.link_cuts, link_cuts);
+
         let maps = self.faults.maps(&self.mesh);
         self.datapath.write_faults(maps).await
     }

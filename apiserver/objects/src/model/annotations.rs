@@ -67,5 +67,5 @@ pub const EGRESS_BANDWIDTH: &str = "kubernetes.io/egress-bandwidth";
 
 /// Node: the pod CIDRs that Landbridge has assigned to a node without `spec.podCIDRs`. Do not change it.
 pub const POD_CIDRS: &str = "landbridge.io/pod-cidrs";
-/// Node: the public WireGuard endpoint for other clusters, such as `203.0.113.7` or `203.0.113.7:40001`. Default: the node IPs.
+/// Node: the address at which other clusters reach its WireGuard port, or the border port of a border node, such as `203.0.113.7` or `203.0.113.7:40001`. Default: the node IPs.
 pub const PUBLIC_ADDRESS: &str = "landbridge.io/public-address";

@@ -79,6 +79,7 @@ fn snapshot() -> StatusSnapshot {
         flow_relays: Vec::new(),
         translation: Translation::default(),
         is_cilium: false,
+        forwarding: None,
         given_urls: vec![
             "https://gone:2379".to_owned(),
             "https://paris:2379".to_owned(),

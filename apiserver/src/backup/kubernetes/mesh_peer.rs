@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use kube::CustomResource;
 use landbridge_kvstore_schema::{
-    Alias, ClusterName, EncryptionMode, Grantee, LandbridgeRecord, Peer, Translation,
+    Alias, ClusterName, EncryptionMode, Forwarding, Grantee, LandbridgeRecord, Peer, Translation,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -138,6 +138,40 @@ pub struct PeerConnection {
     /// Whether the peer sees this cluster's pods at aliases.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub aliased_by_peer: bool,
+    /// Set if the traffic with the peer passes through border nodes or a transit cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forwarding: Option<PeerForwarding>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct PeerForwarding {
+    /// The transit cluster through which this cluster reaches the peer if there is no direct path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub via: Option<String>,
+    /// The clusters that the peer may reach through this cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub transit_for: Vec<String>,
+}
+
+impl From<Forwarding> for PeerForwarding {
+    fn from(forwarding: Forwarding) -> Self {
+        let transit_for = forwarding.transit_for.iter();
+        Self {
+            via: forwarding.via.as_ref().map(ToString::to_string),
+            transit_for: transit_for.map(ToString::to_string).collect(),
+        }
+    }
+}
+
+impl PeerForwarding {
+    fn parse(self) -> anyhow::Result<Forwarding> {
+        let transit_for = self.transit_for.iter().map(|name| ClusterName::new(name));
+        Ok(Forwarding {
+            via: self.via.as_deref().map(ClusterName::new).transpose()?,
+            transit_for: transit_for.collect::<Result<_, _>>()?,
+        })
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -233,6 +267,7 @@ pub(super) fn specs(records: &Document) -> anyhow::Result<BTreeMap<ClusterName, 
                     .collect(),
                 tunnel_addresses: peer.translation.uses_tunnel_addresses,
                 aliased_by_peer: peer.translation.is_aliased_by_peer,
+                forwarding: peer.forwarding.map(PeerForwarding::from),
                 endpoints: peer.endpoints,
                 ca_certificate: peer.ca_certificate,
                 pod_cidrs: peer.pod_cidrs.iter().map(ToString::to_string).collect(),
@@ -297,6 +332,10 @@ pub(super) fn records(name: &str, spec: MeshPeerSpec) -> anyhow::Result<Document
             flow_relays: connection.flow_relays,
             is_cilium: connection.cilium,
             given_urls: connection.given_urls,
+            forwarding: connection
+                .forwarding
+                .map(PeerForwarding::parse)
+                .transpose()?,
             translation: Translation {
                 real_id: connection.real_cluster_id,
                 aliases: connection
@@ -365,6 +404,10 @@ mod tests {
             flow_relays: vec!["https://192.0.2.2:4245".to_owned()],
             is_cilium: false,
             given_urls: vec!["https://192.0.2.1:2379".to_owned()],
+            forwarding: Some(Forwarding {
+                via: Some(ClusterName::new("cloud").unwrap()),
+                transit_for: [ClusterName::new("shop").unwrap()].into(),
+            }),
             encryption: EncryptionMode::On,
             translation: Translation {
                 real_id: Some(1),

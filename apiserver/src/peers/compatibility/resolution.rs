@@ -360,7 +360,7 @@ impl Resolver<'_> {
             let conflict = match used {
                 Some(used) => format!("{subject} overlaps {}", self.describe(used)),
                 None if *kind == RangeKind::NodeCidr => {
-                    format!("{subject} is translated because other node IPs overlap")
+                    format!("{subject} is reached only through the tunnel")
                 }
                 None => format!("{subject} was in use when it was connected"),
             };

@@ -86,6 +86,7 @@ fn nice(ca: &Certificate) -> (ClusterName, Peer) {
         translation: Translation::default(),
         is_cilium: false,
         given_urls: Vec::new(),
+        forwarding: None,
     };
     (cluster("nice"), peer)
 }

@@ -12,7 +12,10 @@ use crate::publish::records::Records;
 impl Publication {
     /// Remembers the IPs of the connected clusters' stores, so that agents are never told to block
     /// a CIDR that contains such an IP. Stores that are reached by DNS name can still be blocked.
-    pub fn set_peers<'a>(&mut self, peers: impl Iterator<Item = &'a (ClusterName, Peer)>) {
+    pub(super) fn protect_peer_stores<'a>(
+        &mut self,
+        peers: impl Iterator<Item = &'a (ClusterName, Peer)>,
+    ) {
         let address = |url: &String| {
             let (_scheme, authority) = url.split_once("://")?;
             let socket_address: SocketAddr = authority.trim_end_matches('/').parse().ok()?;

@@ -32,6 +32,7 @@ pub(crate) fn lyon() -> AdmissionRules {
         translation: Translation::default(),
         pod_cidrs: ranges(&["10.2.0.0/16", "10.22.0.0/16"]),
         node_cidrs: None,
+        forwarding: None,
         clusters: Arc::new(AddressesByCluster::from(BTreeMap::from([
             (
                 cluster("lyon"),

@@ -11,7 +11,7 @@ use landbridge_daemon::chain;
 use landbridge_kvstore_client::{Feed, FeedEvent, Write};
 use landbridge_kvstore_schema::{
     Capabilities, ClusterConfig, ClusterEncryption, ClusterId, EndpointSlicesExportMode, Epoch,
-    Translation, cluster_config_key,
+    Forwarding, Translation, cluster_config_key,
 };
 
 use super::super::admission::AdmissionRules;
@@ -269,6 +269,7 @@ fn config_of(rules: &AdmissionRules) -> Vec<u8> {
         rules.local_id,
         ClusterEncryption::new(rules.encryption, &rules.pod_cidrs),
         rules.translation.clone(),
+        rules.forwarding.clone(),
     )
     .encode()
 }
@@ -281,6 +282,7 @@ pub fn mirrored_config(
     id: ClusterId,
     mut encryption: Option<ClusterEncryption>,
     translation: Translation,
+    forwarding: Option<Forwarding>,
 ) -> ClusterConfig {
     // Node aliases, like pod aliases, are only reachable through the tunnel.
     if let Some(encryption) = &mut encryption {
@@ -301,6 +303,7 @@ pub fn mirrored_config(
             endpoint_slices_export_mode: EndpointSlicesExportMode::ServicesOnly,
             encryption,
             translation,
+            forwarding,
         },
     }
 }

@@ -7,7 +7,7 @@ use crate::cilium::key::{Keyspace, cluster_config_key};
 use crate::cluster::{ClusterId, ClusterName, MaxClusters};
 use crate::excerpt::Excerpt;
 use crate::rejection::{RecordError, Rejection};
-use crate::{ClusterEncryption, Translation};
+use crate::{ClusterEncryption, Forwarding, Translation};
 
 /// The ID and capabilities of a cluster (`CiliumClusterConfig`). Readers fetch this record before
 /// any other record of the cluster.
@@ -41,6 +41,9 @@ pub struct Capabilities {
     /// How the cached records differ from those that the cluster has published. Only the reading
     /// cluster sets this field, for its own agents.
     pub translation: Translation,
+    /// Set if the traffic with the cluster passes through forwarders. Like `translation`, it comes
+    /// from the reading cluster.
+    pub forwarding: Option<Forwarding>,
 }
 
 /// Whether a cluster publishes the endpoints of global services in service records, in endpoint
@@ -95,6 +98,7 @@ impl ClusterConfig {
                 endpoint_slices_export_mode: Zero(export_mode),
                 landbridge_encryption: capabilities.encryption.clone(),
                 landbridge_translation: capabilities.translation.clone(),
+                landbridge_forwarding: capabilities.forwarding.clone(),
             }),
         })
     }
@@ -145,6 +149,8 @@ struct WireCapabilities {
     landbridge_encryption: Option<ClusterEncryption>,
     #[serde(skip_serializing_if = "Translation::is_empty")]
     landbridge_translation: Translation,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    landbridge_forwarding: Option<Forwarding>,
 }
 
 impl Wire {
@@ -188,6 +194,7 @@ impl Wire {
                 endpoint_slices_export_mode,
                 encryption: capabilities.landbridge_encryption,
                 translation: capabilities.landbridge_translation,
+                forwarding: capabilities.landbridge_forwarding,
             },
         })
     }

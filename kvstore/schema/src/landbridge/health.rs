@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{LandbridgeRecord, is_default, key};
 use crate::{
-    Area, ClusterName, DrainedPart, EncryptionMode, ForwardingMode, IpPrefix, LandbridgeKey,
-    NamespacedName, ObjectName, TunnelProtocol,
+    Area, BadLink, ClusterName, DrainedPart, EncryptionMode, ForwardedPaths, ForwardingMode,
+    IpPrefix, LandbridgeKey, NamespacedName, ObjectName, TunnelProtocol,
 };
 
 /// The status report that a node's agent writes to the store.
@@ -120,6 +120,9 @@ pub struct NetworkReport {
     pub tunnel_port: Option<u16>,
     #[serde(skip_serializing_if = "is_default")]
     pub tunnel_protocol: TunnelProtocol,
+    /// Whether the node's kernel was booted without IPv6, so that it cannot have a tunnel address.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lacks_ipv6: bool,
 }
 
 /// The state of policy audit mode on a node.
@@ -196,6 +199,9 @@ pub struct EncryptionReport {
     /// The first few nodes that have not yet confirmed the WireGuard key that this node is rotating
     /// to, as `cluster/node`.
     pub key_waits_for: Vec<String>,
+    /// The first few of the node's links with border nodes that are down or lossy.
+    #[serde(skip_serializing_if = "is_default")]
+    pub bad_links: Vec<BadLink>,
     /// The encryption problems of the node, limited to a few entries.
     #[serde(
         flatten,
@@ -237,6 +243,9 @@ pub struct EncryptedPaths {
     pub missing: Vec<String>,
     /// The longest time since any session's last handshake. WireGuard handshakes every two minutes.
     pub oldest_handshake_seconds: u32,
+    /// Set if the sessions pass through forwarders.
+    #[serde(skip_serializing_if = "is_default")]
+    pub forwarded: Option<ForwardedPaths>,
 }
 
 /// Whether a node's L7 proxy is needed, and whether it is running.

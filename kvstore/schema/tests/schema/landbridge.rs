@@ -331,6 +331,7 @@ fn json_of_pods_peers_and_reports_is_stable() {
         translation: Translation::default(),
         is_cilium: false,
         given_urls: Vec::new(),
+        forwarding: None,
     };
     assert_eq!(
         encoded(&peer),

@@ -217,6 +217,7 @@ pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access
             translation: Translation::default(),
             is_cilium: false,
             given_urls: Vec::new(),
+            forwarding: None,
         };
         if *is_translated {
             translate(&mut peer)?;

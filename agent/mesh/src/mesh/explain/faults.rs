@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::num::NonZeroU16;
+use std::time::Duration;
 
 use landbridge_bpf_maps::{Address, FaultTarget};
 use landbridge_kvstore_schema::{ClusterName, LocalService, NamespacedName, ObjectName, Protocol};
 
+use crate::LinkCut;
 use crate::maps::protocol_numbers;
 use crate::mesh::Mesh;
 use crate::names::NodeRef;
@@ -27,6 +29,10 @@ pub enum Part {
     Node(ObjectName),
     /// The fault affects the backends that this service has in the targeted cluster.
     Service(NamespacedName),
+    /// The forwarder's links with the cluster. Traffic may still take a transit cluster.
+    DirectLinks,
+    /// The links between this border node of the cluster and all other clusters.
+    BorderLinks(ObjectName),
 }
 
 /// The error for a fault that names a cluster, node or service which this node does not know.
@@ -41,6 +47,12 @@ pub enum UnknownPart {
         service: NamespacedName,
         cluster: ClusterName,
     },
+    #[error(
+        "the traffic with cluster {0} passes through neither border nodes nor a transit cluster"
+    )]
+    DirectLinks(ClusterName),
+    #[error("{0} is not a border node")]
+    Border(NodeRef),
 }
 
 impl Mesh {
@@ -86,6 +98,41 @@ impl Mesh {
                 let ports = ports.ok_or_else(unknown)?.into_iter();
                 Ok(ports.flat_map(BackendSocket::fault_targets).collect())
             }
+            Part::DirectLinks if self.encryption.is_forwarded(cluster) => Ok(BTreeSet::new()),
+            Part::DirectLinks => Err(UnknownPart::DirectLinks(cluster.clone())),
+            Part::BorderLinks(node) => {
+                let name = NodeRef {
+                    cluster: cluster.clone(),
+                    node: node.clone(),
+                };
+                match self.current_topology().node(&name) {
+                    Some(node) if node.is_border => Ok(BTreeSet::new()),
+                    _ => Err(UnknownPart::Border(name)),
+                }
+            }
+        }
+    }
+
+    /// Returns the links that the forwarder of this node loses for `duration` if `part` is cut off. A
+    /// node that a drill makes unreachable must not forward the packets of other nodes either.
+    pub fn link_cuts(&self, part: &ClusterPart, duration: Duration) -> Vec<LinkCut> {
+        let cut = |cluster: &ClusterName, node: Option<&ObjectName>| LinkCut {
+            cluster: cluster.clone(),
+            node: node.cloned(),
+            duration,
+        };
+
+        let ClusterPart { cluster, part } = part;
+        match part {
+            Part::AllNodes | Part::DirectLinks => vec![cut(cluster, None)],
+            Part::Node(node) => vec![cut(cluster, Some(node))],
+            Part::BorderLinks(node)
+                if *cluster == self.local.cluster && *node == self.local.node =>
+            {
+                let peers = self.encryption.forwarded.keys();
+                peers.map(|peer| cut(peer, None)).collect()
+            }
+            Part::BorderLinks(_) | Part::Service(_) => Vec::new(),
         }
     }
 }

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::landbridge::{LandbridgeRecord, folder, is_default, key};
-use crate::{Area, ClusterName, EncryptionMode, IpPrefix, KeyPrefix, LandbridgeKey, Translation};
+use crate::{
+    Area, ClusterName, EncryptionMode, Forwarding, IpPrefix, KeyPrefix, LandbridgeKey, Translation,
+};
 
 const PEERS: &str = "peers";
 const PEER_KEYS: &str = "peer-keys";
@@ -63,6 +65,10 @@ pub struct Peer {
     /// How the values in this record differ from those that the peer itself uses.
     #[serde(default, skip_serializing_if = "Translation::is_empty")]
     pub translation: Translation,
+    /// Set if the traffic with the peer passes through forwarders. `None` if each node sends to each
+    /// of the peer's nodes directly.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forwarding: Option<Forwarding>,
 }
 
 impl LandbridgeRecord for Peer {}
@@ -80,6 +86,17 @@ impl Peer {
     /// contain this ID.
     pub fn real_id(&self) -> u16 {
         self.translation.real_id.unwrap_or(self.id)
+    }
+
+    /// Returns the transit cluster through which this cluster may reach the peer.
+    pub fn via(&self) -> Option<&ClusterName> {
+        self.forwarding.as_ref()?.via.as_ref()
+    }
+
+    /// Whether this record lets the peer reach `other` through this cluster.
+    pub fn has_transit_to(&self, other: &ClusterName) -> bool {
+        let forwarding = self.forwarding.as_ref();
+        forwarding.is_some_and(|forwarding| forwarding.transit_for.contains(other))
     }
 }
 

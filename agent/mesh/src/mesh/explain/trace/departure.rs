@@ -345,9 +345,11 @@ impl Mesh {
             let text = format!("node {node} does not answer the health probes of this node");
             let advice = format!(
                 "check that {node} runs, and that the network between the nodes forwards its packets{}",
-                match route {
+                match (route, self.describe_forwarding(node)) {
+                    (_, Some(path)) =>
+                        format!(" (UDP port 51873, {path}); `clusterctl status` names broken links"),
                     _ if is_encrypted => " (WireGuard, UDP port 51871)".to_owned(),
-                    Ok(Route::Tunnel(_)) => format!(
+                    (Ok(Route::Tunnel(_)), _) => format!(
                         " ({}, UDP port {})",
                         self.settings.ports.tunnel_protocol, self.settings.ports.tunnel
                     ),
@@ -389,6 +391,13 @@ impl Mesh {
             None => "encrypted with WireGuard".to_owned(),
         };
 
+        let forwarding = way
+            .node
+            .as_ref()
+            .and_then(|node| self.describe_forwarding(node))
+            .map(|path| format!(", {path}"))
+            .unwrap_or_default();
+
         let alias = way
             .real_destination
             .map(|real| format!("; {address} is this cluster's alias for {real}"))
@@ -397,7 +406,7 @@ impl Mesh {
         match route {
             Route::SameNode => format!("{receiver} is on the same node"),
             Route::Tunnel(underlay) => format!(
-                "tunnel to {node} at {} for {receiver}, {encryption}{limit}{alias}",
+                "tunnel to {node} at {} for {receiver}, {encryption}{forwarding}{limit}{alias}",
                 IpAddr::from(underlay)
             ),
             Route::Direct => {
