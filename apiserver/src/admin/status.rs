@@ -217,7 +217,7 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
     PeerStatus {
         name: name.to_string(),
         id: peer.record.id.into(),
-        is_tunneled: state.is_tunneled,
+        is_tunneled: state.tunnel.is_some(),
         real_id: peer.record.real_id().into(),
         aliases: address_aliases(&peer.record.translation),
         state: state.name().to_owned(),

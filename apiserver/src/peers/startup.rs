@@ -55,6 +55,8 @@ pub(crate) fn start(
         members: cluster.store.members(),
         own_urls: cluster.settings.store.advertise.clone(),
         admin_certificate: cluster.pki.admin(SystemTime::now())?,
+        peers: cluster.records.peers.clone(),
+        peer_keys: keys.files.clone(),
     });
     let connections = cluster.store.handover().receive();
     let rules = cluster.store.access().subscribe();

@@ -37,9 +37,17 @@ pub struct PeerState {
     /// Whether the peer's store exceeds the limit on keys below `landbridge/shared/`. If so, this
     /// cluster cannot follow the peer's drains, addresses and certificates.
     pub shares_too_much: bool,
-    /// Whether the peer's store is read through a connection that the peer has opened, because
-    /// direct connections to it fail.
-    pub is_tunneled: bool,
+    /// The tunnel through which the peer's store is read, or `None` while it is read directly.
+    pub tunnel: Option<TunnelKind>,
+}
+
+/// A way to the store of a peer that this cluster cannot connect to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TunnelKind {
+    /// A connection that the peer has opened to this cluster.
+    Offer,
+    /// A connection that the peer has opened to the transit cluster.
+    Transit,
 }
 
 /// How far the copying of a peer cluster's records has progressed.
@@ -82,7 +90,7 @@ impl PeerState {
             refused_drains: None,
             clients: None,
             shares_too_much: false,
-            is_tunneled: false,
+            tunnel: None,
         }
     }
 

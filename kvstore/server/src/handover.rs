@@ -1,8 +1,8 @@
 //! Hands connections for a protocol that is not etcd's to the program that embeds the store.
 //!
-//! A client selects [`TUNNEL_PROTOCOL`] in its TLS handshake (ALPN, RFC 7301). Its certificate is
-//! verified, and its connection counts towards the limits, as for any other client. So the
-//! embedding program needs no port of its own.
+//! A client selects [`TUNNEL_PROTOCOL`] or [`TRANSIT_PROTOCOL`] in its TLS handshake (ALPN, RFC 7301).
+//! Its certificate is verified, and its connection counts towards the limits, as for any other
+//! client. So the embedding program needs no port of its own.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -15,6 +15,8 @@ use crate::connection::Connection;
 
 /// The ALPN name of the protocol whose connections are handed over.
 pub const TUNNEL_PROTOCOL: &[u8] = b"landbridge-tunnel/1";
+/// The ALPN name of a tunnel that the embedding program passes on to another cluster.
+pub const TRANSIT_PROTOCOL: &[u8] = b"landbridge-transit/1";
 
 /// The way by which connections leave the server. Without a receiver, they are closed.
 #[derive(Clone, Debug, Default)]
@@ -28,9 +30,12 @@ impl Handover {
         receiver
     }
 
-    /// Takes `connection` if its client has selected [`TUNNEL_PROTOCOL`], and returns it otherwise.
+    /// Takes `connection` if its client has selected a tunnel protocol, and returns it otherwise.
     pub(crate) fn filter(&self, connection: Connection) -> Option<Connection> {
-        if connection.protocol() != Some(TUNNEL_PROTOCOL) {
+        if !matches!(
+            connection.protocol(),
+            Some(TUNNEL_PROTOCOL | TRANSIT_PROTOCOL)
+        ) {
             return Some(connection);
         }
 
@@ -42,13 +47,18 @@ impl Handover {
     }
 }
 
-/// A connection whose client has selected [`TUNNEL_PROTOCOL`].
+/// A connection whose client has selected a tunnel protocol.
 #[derive(Debug)]
 pub struct TunnelConnection(Connection);
 
 impl TunnelConnection {
     pub fn client(&self) -> TunnelClient {
         TunnelClient(self.0.credentials().clone())
+    }
+
+    /// Whether the client has selected [`TRANSIT_PROTOCOL`].
+    pub fn is_transit(&self) -> bool {
+        self.0.protocol() == Some(TRANSIT_PROTOCOL)
     }
 
     pub fn into_stream(self) -> impl AsyncRead + AsyncWrite + Send + Unpin + 'static {

@@ -44,7 +44,7 @@ pub use engine::backup;
 pub use etcd_version::ETCD_VERSION;
 pub use grpc::ServiceSettings;
 pub use grpc::proxy::{EtcdOptions, Health as EtcdHealth, ProxyMembers};
-pub use handover::{Handover, TUNNEL_PROTOCOL, TunnelClient, TunnelConnection};
+pub use handover::{Handover, TRANSIT_PROTOCOL, TUNNEL_PROTOCOL, TunnelClient, TunnelConnection};
 pub use http::{NameList, WebPages};
 pub use listen::{InvalidListenUrl, ListenAddress, ListenUrl};
 pub use open_files::raise_open_files;

@@ -31,7 +31,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use self::names::NameVerifier;
 use self::self_signed::SelfSignedVerifier;
 use crate::access::KeyFingerprint;
-use crate::handover::TUNNEL_PROTOCOL;
+use crate::handover::{TRANSIT_PROTOCOL, TUNNEL_PROTOCOL};
 use crate::tls_settings::{AllowedNames, ClientCertificates, ServerTls};
 
 /// Why the certificate files cannot be used.
@@ -242,6 +242,7 @@ impl TlsSource {
             b"h2".to_vec(),
             b"http/1.1".to_vec(),
             TUNNEL_PROTOCOL.to_vec(),
+            TRANSIT_PROTOCOL.to_vec(),
         ];
 
         // Disable TLS session resumption. A resumed session presents no client certificate, and

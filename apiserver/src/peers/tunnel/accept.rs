@@ -1,23 +1,49 @@
 //! Handles the tunnel connections that arrive at this replica's store port: the offers of peers,
-//! and the requests of sibling replicas.
+//! their requests for transit, and the requests of sibling replicas.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use anyhow::Context as _;
-use landbridge_kvstore_schema::ClusterName;
 use landbridge_kvstore_server::{AccessRules, TunnelConnection};
 use landbridge_pki::user::User;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::debug;
 
 use super::http2::{self, Duplex};
-use super::{Tunnels, lock};
+use super::transit::MAX_TRANSIT_CONNECTIONS;
+use super::{OfferName, Tunnels, lock};
 
 /// The maximum number of offers from one peer. Each of its replicas makes one, and the offers of
 /// replaced replicas stay until their pings time out.
 const MAX_OFFERS: usize = 8;
+
+/// Limits the number of connections for each key. Clones share their counts.
+#[derive(Clone)]
+pub(super) struct Permits<K> {
+    limit: usize,
+    semaphores: Arc<Mutex<BTreeMap<K, Arc<Semaphore>>>>,
+}
+
+impl<K: Clone + Ord> Permits<K> {
+    fn new(limit: usize) -> Self {
+        Self {
+            limit,
+            semaphores: Arc::default(),
+        }
+    }
+
+    pub(super) fn try_acquire(&self, key: &K) -> Option<OwnedSemaphorePermit> {
+        let mut semaphores = lock(&self.semaphores);
+        semaphores.retain(|_, semaphore| semaphore.available_permits() < self.limit);
+
+        let semaphore = semaphores
+            .entry(key.clone())
+            .or_insert_with(|| Arc::new(Semaphore::new(self.limit)));
+        Arc::clone(semaphore).try_acquire_owned().ok()
+    }
+}
 
 impl Tunnels {
     /// Serves `connections` until the future is dropped. A connection ends as soon as `rules` no
@@ -30,7 +56,8 @@ impl Tunnels {
         mut connections: mpsc::Receiver<TunnelConnection>,
         rules: watch::Receiver<AccessRules>,
     ) -> anyhow::Result<()> {
-        let mut offer_permits: BTreeMap<ClusterName, Arc<Semaphore>> = BTreeMap::new();
+        let offer_permits = Permits::new(MAX_OFFERS);
+        let transit_permits = Permits::new(MAX_TRANSIT_CONNECTIONS);
         let mut tasks = JoinSet::new();
 
         loop {
@@ -38,7 +65,6 @@ impl Tunnels {
                 connection = connections.recv() => connection.context("the store accepts no tunnels")?,
                 Some(_) = tasks.join_next() => {
                     self.forget_closed_offers();
-                    offer_permits.retain(|_, permits| permits.available_permits() < MAX_OFFERS);
                     continue;
                 }
             };
@@ -54,19 +80,27 @@ impl Tunnels {
                     .wait_for(|rules| client.authorized_user(rules).is_none())
                     .await;
             };
+            let is_transit = connection.is_transit();
             let stream = connection.into_stream();
 
             match user {
+                Some(User::Remote(peer)) if is_transit => {
+                    let transit = self
+                        .clone()
+                        .serve_transit(peer, stream, transit_permits.clone());
+                    tasks.spawn(run_until(transit, revoked));
+                }
                 Some(User::Remote(peer)) => {
-                    let permits = offer_permits
-                        .entry(peer.clone())
-                        .or_insert_with(|| Arc::new(Semaphore::new(MAX_OFFERS)));
-                    let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
+                    let Some(permit) = offer_permits.try_acquire(&peer) else {
                         debug!(cluster = %peer, "closed a tunnel, because the peer has too many");
                         continue;
                     };
 
-                    let offer = self.clone().keep_offer(peer, stream);
+                    let name = OfferName {
+                        cluster: peer,
+                        reader: None,
+                    };
+                    let offer = self.clone().keep_offer(name, stream);
                     tasks.spawn(async move {
                         run_until(offer, revoked).await;
                         drop(permit);
@@ -80,13 +114,13 @@ impl Tunnels {
         }
     }
 
-    /// Makes an offer of `peer` available for streams until its connection ends.
-    async fn keep_offer(self, peer: ClusterName, connection: impl Duplex) {
+    /// Makes an offer available for streams until its connection ends.
+    pub(super) async fn keep_offer(self, name: OfferName, connection: impl Duplex) {
         let Ok((opener, driver)) = http2::client(connection).await else {
             return;
         };
 
-        lock(&self.0.offers).entry(peer).or_default().push(opener);
+        lock(&self.0.offers).entry(name).or_default().push(opener);
         driver.await;
     }
 
@@ -111,7 +145,7 @@ impl Tunnels {
     }
 }
 
-async fn run_until(work: impl Future<Output = ()>, end: impl Future<Output = ()>) {
+pub(super) async fn run_until(work: impl Future<Output = ()>, end: impl Future<Output = ()>) {
     tokio::select! {
         () = work => {}
         () = end => {}

@@ -11,17 +11,18 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use futures_util::future::select_ok;
 use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
-use landbridge_kvstore_peers::state::PeerState;
+use landbridge_kvstore_peers::state::{PeerState, TunnelKind};
 use landbridge_kvstore_schema::ClusterName;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::http2::{self, MAX_STREAMS};
-use super::{Service, Target, Tunnels, lock};
+use super::{OfferName, Service, Target, Tunnels, lock};
 
 /// The address of the local ports that lead into tunnels. It is not 127.0.0.1, so that these
 /// connections are easy to recognize.
@@ -32,6 +33,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// attempt asks all other replicas.
 const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(15);
+/// How much later than the peer's own offer the transit cluster is tried. The two overlap, because an
+/// offer over a broken path fails only with a timeout.
+const TRANSIT_DELAY: Duration = Duration::from_millis(300);
 /// How often direct connections are tried while a tunnel is in use.
 const RETURN_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -68,10 +72,9 @@ impl Fallback {
 
     /// Uses a tunnel for as long as it is the only way to the peer's store.
     async fn try_tunnel(&self) -> io::Result<()> {
-        let store = self.target(Service::Store);
-        if self.tunnels.open(&store).await.is_err() {
+        let Some(kind) = self.find_tunnel().await else {
             return Ok(());
-        }
+        };
 
         let store_port = TcpListener::bind((LOOPBACK, 0)).await?;
         let relay_port = TcpListener::bind((LOOPBACK, 0)).await?;
@@ -80,13 +83,28 @@ impl Fallback {
 
         // Leaving this block closes the forwarded connections, which makes their clients reconnect.
         tokio::select! {
-            outcome = self.forward(store_port, store) => outcome,
-            outcome = self.forward(relay_port, self.target(Service::FlowRelay)) => outcome,
-            () = self.use_while_needed(url, relay_address) => Ok(()),
+            outcome = self.forward(store_port, kind, Service::Store) => outcome,
+            outcome = self.forward(relay_port, kind, Service::FlowRelay) => outcome,
+            () = self.use_while_needed(kind, url, relay_address) => Ok(()),
         }
     }
 
-    async fn use_while_needed(&self, url: String, relay_address: SocketAddr) {
+    /// Returns the first kind of tunnel through which a stream to the peer's store can be opened.
+    async fn find_tunnel(&self) -> Option<TunnelKind> {
+        let store = self.target(Service::Store);
+        let attempt = async |kind, delay| {
+            sleep(delay).await;
+            self.tunnels.open(kind, &store).await.map(|_| kind)
+        };
+
+        let attempts = [
+            Box::pin(attempt(TunnelKind::Offer, Duration::ZERO)),
+            Box::pin(attempt(TunnelKind::Transit, TRANSIT_DELAY)),
+        ];
+        select_ok(attempts).await.ok().map(|(kind, _)| kind)
+    }
+
+    async fn use_while_needed(&self, kind: TunnelKind, url: String, relay_address: SocketAddr) {
         // After a restart of the peer, both ways come back at about the same time.
         let tunnel = [url];
         let (is_tunnel_working, is_direct_working) =
@@ -95,13 +113,23 @@ impl Fallback {
             return;
         }
 
-        info!(cluster = %self.peer, "cannot connect to the peer's store, reading it through the peer's own connection");
-        let _in_use = TunnelInUse::new(self, &tunnel, relay_address);
+        info!(cluster = %self.peer, tunnel = ?kind, "cannot connect to the peer's store, reading it through a tunnel");
+        let _in_use = TunnelInUse::new(self, kind, &tunnel, relay_address);
 
         loop {
-            sleep(RETURN_INTERVAL).await;
+            // An outage ends the wait early, because another kind of tunnel may work.
+            sleep(MIN_RETRY_INTERVAL).await;
+            let mut state = self.state.subscribe();
+            let outage = state.wait_for(|state| state.outage.is_some());
+            let _ = timeout(RETURN_INTERVAL, outage).await.is_ok();
+
             if self.responds_directly().await {
                 info!(cluster = %self.peer, "connecting to the peer's store directly again");
+                return;
+            }
+
+            if kind == TunnelKind::Transit && self.find_tunnel().await == Some(TunnelKind::Offer) {
+                info!(cluster = %self.peer, "the peer's store no longer needs the transit cluster");
                 return;
             }
 
@@ -113,8 +141,13 @@ impl Fallback {
         }
     }
 
-    /// Joins each connection at `port` to a new stream to `target`.
-    async fn forward(&self, port: TcpListener, target: Target) -> io::Result<()> {
+    /// Joins each connection at `port` to a new stream to the peer's `service`.
+    async fn forward(
+        &self,
+        port: TcpListener,
+        kind: TunnelKind,
+        service: Service,
+    ) -> io::Result<()> {
         let mut connections = JoinSet::new();
         loop {
             let (connection, _) = tokio::select! {
@@ -124,9 +157,9 @@ impl Fallback {
             connection.set_nodelay(true)?;
 
             let tunnels = self.tunnels.clone();
-            let target = target.clone();
+            let target = self.target(service);
             connections.spawn(async move {
-                if let Ok(stream) = tunnels.open(&target).await {
+                if let Ok(stream) = tunnels.open(kind, &target).await {
                     http2::join(connection, stream).await;
                 }
             });
@@ -151,20 +184,20 @@ impl Fallback {
         }
     }
 
-    fn set_endpoints(&self, urls: &[String], is_tunneled: bool) {
+    fn set_endpoints(&self, urls: &[String], tunnel: Option<TunnelKind>) {
         let urls: BTreeSet<_> = urls.iter().cloned().collect();
         self.peer_store
             .set_endpoints(&urls)
             .expect("a client has been created with these URLs before");
-        self.state
-            .send_modify(|state| state.is_tunneled = is_tunneled);
+        self.state.send_modify(|state| state.tunnel = tunnel);
     }
 
     fn target(&self, service: Service) -> Target {
-        Target {
+        let offer = OfferName {
             cluster: self.peer.clone(),
-            service,
-        }
+            reader: None,
+        };
+        Target { offer, service }
     }
 }
 
@@ -172,8 +205,13 @@ impl Fallback {
 struct TunnelInUse<'a>(&'a Fallback);
 
 impl<'a> TunnelInUse<'a> {
-    fn new(fallback: &'a Fallback, urls: &[String], relay_address: SocketAddr) -> Self {
-        fallback.set_endpoints(urls, true);
+    fn new(
+        fallback: &'a Fallback,
+        kind: TunnelKind,
+        urls: &[String],
+        relay_address: SocketAddr,
+    ) -> Self {
+        fallback.set_endpoints(urls, Some(kind));
         lock(&fallback.tunnels.0.flow_relay_ports).insert(fallback.peer.clone(), relay_address);
         Self(fallback)
     }
@@ -182,7 +220,7 @@ impl<'a> TunnelInUse<'a> {
 impl Drop for TunnelInUse<'_> {
     fn drop(&mut self) {
         let Self(fallback) = self;
-        fallback.set_endpoints(&fallback.endpoints, false);
+        fallback.set_endpoints(&fallback.endpoints, None);
         lock(&fallback.tunnels.0.flow_relay_ports).remove(&fallback.peer);
     }
 }

@@ -18,7 +18,7 @@ use landbridge_kvstore_schema::ClusterName;
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional_with_sizes};
 use tokio::sync::mpsc;
 
-use super::{Service, Target};
+use super::{OfferName, Service, Target};
 
 /// The maximum number of streams on one connection. A replica of a peer needs one for the store,
 /// one for the flow relay, and a few for probes.
@@ -162,13 +162,18 @@ pub(super) async fn join(mut left: impl Duplex, mut right: impl Duplex) {
 }
 
 impl Target {
-    /// Encodes the target as `service.cluster:1`. The port has no meaning, but `CONNECT` needs one.
+    /// Encodes the target as `service.cluster:1` or `service.cluster.reader:1`. The port has no
+    /// meaning, but `CONNECT` needs one.
     fn authority(&self) -> String {
         let service = match self.service {
             Service::Store => "store",
             Service::FlowRelay => "flows",
         };
-        format!("{service}.{}:1", self.cluster)
+        let OfferName { cluster, reader } = &self.offer;
+        match reader {
+            Some(reader) => format!("{service}.{cluster}.{reader}:1"),
+            None => format!("{service}.{cluster}:1"),
+        }
     }
 
     /// Returns the target of a request, or `None` if that is not a valid request for a stream.
@@ -177,16 +182,17 @@ impl Target {
             return None;
         }
 
-        let (service, cluster) = request.uri().host()?.split_once('.')?;
-        let service = match service {
+        let mut labels = request.uri().host()?.splitn(3, '.');
+        let service = match labels.next()? {
             "store" => Service::Store,
             "flows" => Service::FlowRelay,
             _ => return None,
         };
-        Some(Self {
-            cluster: ClusterName::new(cluster).ok()?,
-            service,
-        })
+        let offer = OfferName {
+            cluster: ClusterName::new(labels.next()?).ok()?,
+            reader: labels.next().map(ClusterName::new).transpose().ok()?,
+        };
+        Some(Self { offer, service })
     }
 }
 
@@ -217,10 +223,11 @@ mod tests {
     }
 
     fn target(service: Service) -> Target {
-        Target {
+        let offer = OfferName {
             cluster: ClusterName::new("lyon").unwrap(),
-            service,
-        }
+            reader: None,
+        };
+        Target { offer, service }
     }
 
     #[tokio::test]

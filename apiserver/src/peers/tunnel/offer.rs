@@ -7,19 +7,22 @@ use landbridge_checks::Version;
 use landbridge_kvstore_client::Backoff;
 use landbridge_kvstore_peers::state::PeerState;
 use landbridge_kvstore_schema::{ClusterName, Grantee};
+use landbridge_kvstore_server::TUNNEL_PROTOCOL;
 use landbridge_pki::CertificateFiles;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::debug;
 
+use super::http2::Duplex;
+use super::transit::{Purpose, via};
 use super::{Service, Target, Tunnels, dial, http2};
 use crate::store::RecordView;
 
 /// An offer that has lasted this long counts as a success, which resets the backoff.
 const STABLE_TIME: Duration = Duration::from_secs(10);
 
-/// Keeps one offer open to a peer.
+/// Keeps one offer open to a peer, and another one through its transit cluster.
 pub(in crate::peers) struct Offering {
     pub tunnels: Tunnels,
     pub peer: ClusterName,
@@ -33,21 +36,27 @@ pub(in crate::peers) struct Offering {
 }
 
 impl Offering {
-    /// Runs until the future is dropped, or returns at once if the peer has no URL.
-    pub(in crate::peers) async fn run(mut self) {
+    /// Runs until the future is dropped.
+    pub(in crate::peers) async fn run(self) {
+        tokio::join!(self.offer_directly(), self.offer_through_transit());
+    }
+
+    async fn offer_directly(&self) {
+        let mut state = self.state.clone();
         let mut backoff = Backoff::default();
         for url in self.endpoints.iter().cycle() {
             // An offer needs what a direct connection needs, so wait until one works. Cilium and
             // Landbridge 0.1 would only log the attempt.
             let can_offer = |state: &PeerState| {
-                state.outage.is_none() && !state.is_tunneled && knows_tunnels(&state.version)
+                state.outage.is_none() && state.tunnel.is_none() && knows_tunnels(&state.version)
             };
-            if self.state.wait_for(can_offer).await.is_err() {
+            if state.wait_for(can_offer).await.is_err() {
                 return;
             }
 
             let start = Instant::now();
-            if let Err(error) = self.offer(url).await {
+            let connecting = dial(url, &self.peer, &self.certificate, TUNNEL_PROTOCOL);
+            if let Err(error) = self.offer(connecting).await {
                 debug!(cluster = %self.peer, url, %error, "a tunnel to a peer has ended");
             }
 
@@ -57,14 +66,49 @@ impl Offering {
         }
     }
 
-    /// Connects to the peer at `url`, and serves its streams until the connection ends.
-    async fn offer(&self, url: &str) -> io::Result<()> {
-        let connection = dial(url, &self.peer, &self.certificate).await?;
+    async fn offer_through_transit(&self) {
+        let mut peers = self.tunnels.0.settings.peers.clone();
+        let purpose = Purpose::OfferTo(self.peer.clone());
+        let mut backoff = Backoff::default();
+
+        loop {
+            let transit = via(&peers.borrow_and_update(), &self.peer).cloned();
+            let offering = async {
+                while transit.is_some() {
+                    let start = Instant::now();
+                    if let Err(error) = self.offer(self.tunnels.dial_transit(&purpose)).await {
+                        debug!(cluster = %self.peer, %error, "a tunnel to a transit cluster has ended");
+                    }
+
+                    if let Some(pause) = backoff.after(start.elapsed() > STABLE_TIME) {
+                        sleep(pause).await;
+                    }
+                }
+                std::future::pending::<()>().await;
+            };
+
+            tokio::select! {
+                () = offering => {}
+                changed = peers.wait_for(|peers| via(peers, &self.peer) != transit.as_ref()) => {
+                    if changed.is_err() {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Waits for a connection, and serves the peer's streams until the connection ends.
+    async fn offer(
+        &self,
+        connecting: impl Future<Output = io::Result<impl Duplex>>,
+    ) -> io::Result<()> {
+        let connection = connecting.await?;
 
         let connect = move |target: Target| {
             let settings = &self.tunnels.0.settings;
             let address = match target.service {
-                _ if target.cluster != settings.cluster => None,
+                _ if target.offer.cluster != settings.cluster => None,
                 Service::Store => Some(settings.store),
                 Service::FlowRelay if self.may_read_flows() => settings.flow_relay,
                 Service::FlowRelay => None,

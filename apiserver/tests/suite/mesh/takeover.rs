@@ -86,6 +86,7 @@ async fn only_the_publisher_writes() {
         translation: Translation::default(),
         is_cilium: false,
         given_urls: Vec::new(),
+        forwarding: None,
     };
     store_client
         .put(&Peer::key(&name).to_string(), peer.encode(), None)
@@ -117,6 +118,8 @@ async fn only_the_publisher_writes() {
         members: store.members(),
         own_urls: Vec::new(),
         admin_certificate: keys.pki.admin(now).unwrap(),
+        peers: records.peers.clone(),
+        peer_keys: keys.files.clone(),
     });
     let context = PeersContext {
         tunnels,
