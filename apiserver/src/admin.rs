@@ -25,6 +25,7 @@ mod connect;
 mod encryption;
 mod error;
 mod faults;
+mod forwarding;
 mod invites;
 mod join;
 mod load;
@@ -39,6 +40,7 @@ pub mod socket;
 mod startup;
 mod status;
 mod store_endpoints;
+mod store_probe;
 mod trace;
 mod traffic;
 

@@ -153,6 +153,8 @@ fn describe(call: &str, message: &[u8]) -> Option<String> {
         }
         "Admin/ChangeNodeCidrs" => all_fields::<admin::ChangeNodeCidrsRequest>(message),
         "Admin/SetEncryption" => all_fields::<admin::SetEncryptionRequest>(message),
+        "Admin/SetForwarding" => all_fields::<admin::SetForwardingRequest>(message),
+        "Admin/SetTransit" => all_fields::<admin::SetTransitRequest>(message),
         "Admin/RotateKeys" => all_fields::<admin::RotateKeysRequest>(message),
         "Admin/ConfirmPeer" => all_fields::<admin::ConfirmPeerRequest>(message),
         "Admin/RemovePeer" => all_fields::<admin::RemovePeerRequest>(message),

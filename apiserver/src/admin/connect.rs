@@ -35,10 +35,12 @@ use tracing::info;
 
 use super::AdminContext;
 use super::error::AdminError;
+use super::forwarding::ForwardingError;
 use super::node_cidrs::Trust;
 use super::status::address_aliases;
 use super::status::collect::reports;
 use super::store_endpoints::{service_urls, url_of};
+use super::store_probe::reaches_store;
 use crate::cluster::ObjectSource;
 use crate::peers::compatibility::{
     ClusterDescription, Conflict, LocalCluster, Terms, TunnelAddresses, conflicts,
@@ -92,6 +94,7 @@ impl AdminContext {
             .ok_or(AdminError::Starting)?;
         let addresses = self.addresses(&nodes.records);
         let reports = reports(&self.store, &mut Vec::new()).await?;
+        let border_nodes = nodes.records.values().filter(|node| node.is_border());
 
         Ok(DescribeClusterResponse {
             name: self.config.cluster().to_string(),
@@ -119,7 +122,10 @@ impl AdminContext {
             peers: peers.records.keys().map(ToString::to_string).collect(),
             nodes: nodes.records.keys().map(ToString::to_string).collect(),
             can_encrypt: !self.is_chained(),
-            can_translate: all_agents_translate(&reports),
+            can_translate: all_agents(&reports, Version::can_translate),
+            can_forward: all_agents(&reports, Version::can_forward),
+            border_nodes: border_nodes.map(|node| node.name.to_string()).collect(),
+            lacks_ipv6: reports.values().any(|report| report.network.lacks_ipv6),
             is_chained: self.is_chained(),
             lacks_flow_relay: self.args.hubble_relay_listen.is_none(),
             tunnel_port: tunnel_port(&reports).unwrap_or_default().into(),
@@ -249,11 +255,18 @@ impl AdminContext {
         }
         let peer = ClusterDescription::parse(description, now)?;
 
-        let _lock = self.connect_lock.lock().await;
+        let is_invited = matches!(trust, Trust::Invite(_));
+        let lock = self.connect_lock.lock().await;
         let confirm_deadline = deadline(now, timeout_seconds);
         let plan = || self.plan_peer(&request, description, &peer, trust, confirm_deadline);
         let mut planned = plan().await?;
         if request.dry_run {
+            drop(lock);
+
+            // A guest must not make this cluster call addresses before it has used its invite.
+            if request.probe_store && !is_invited {
+                planned.response.reaches_store = Some(reaches_store(&peer).await);
+            }
             return Ok(planned.response);
         }
 
@@ -326,12 +339,28 @@ impl AdminContext {
         };
 
         let encryption = encryption_mode(request, existing_peer);
+        let is_invited = matches!(trust, Trust::Invite(_));
+        let has_borders = !own_description.border_nodes.is_empty();
+        let forwarding = match (confirmed_peer, &request.forwarding) {
+            (Some(record), _) => record.forwarding.clone(),
+            (None, None) if is_invited && has_borders && !request.dry_run => {
+                return Err(ForwardingError::BypassedBorders.into());
+            }
+            (None, None) => None,
+            (None, Some(requested)) if is_invited && !requested.via.is_empty() => {
+                return Err(ForwardingError::Invited.into());
+            }
+            (None, Some(requested)) => {
+                Some(self.checked_forwarding(&known_peers, &peer.name, encryption, requested)?)
+            }
+        };
+
         let terms = Terms {
             node_cidrs: &node_cidrs,
             is_encrypted: encryption == EncryptionMode::On,
             tunnel_addresses: tunnel_addresses(request),
             is_aliased_by_peer: request.is_aliased_by_peer,
-            is_invited: matches!(trust, Trust::Invite(_)),
+            is_invited,
         };
         let resolution = match resolve(&local, &known_peers, peer, terms) {
             Ok(resolution) if peer_conflicts.is_empty() => resolution,
@@ -350,6 +379,7 @@ impl AdminContext {
             aliases: address_aliases(&translation),
             uses_tunnel_addresses: translation.uses_tunnel_addresses,
             needs_encryption: resolution.needs_encryption,
+            reaches_store: None,
         };
 
         let pod_cidrs = peer.addresses.pod_cidrs.iter();
@@ -372,7 +402,7 @@ impl AdminContext {
             unconfirmed_until: confirmed_peer.is_none().then_some(confirm_deadline),
             encryption,
             translation,
-            forwarding: None,
+            forwarding,
             is_cilium: peer.is_cilium,
             given_urls: if peer.is_cilium {
                 self.store_endpoints()
@@ -511,7 +541,9 @@ impl AdminContext {
         let name = self.parse_peer(peer)?;
         let removed = {
             let _lock = self.connect_lock.lock().await;
-            self.delete_records(&self.store, &name).await?
+            let removed = self.delete_records(&self.store, &name).await?;
+            self.forget_transit_for(&name).await?;
+            removed
         };
 
         let deadline = Instant::now() + PURGE_TIMEOUT;
@@ -659,7 +691,7 @@ impl AdminContext {
             addresses: self.addresses(&nodes.records),
             node_cidrs: Self::own_node_cidrs(&reports, &nodes.records),
             alias_pool: self.args.alias_cidrs.clone(),
-            can_translate: all_agents_translate(&reports),
+            can_translate: all_agents(&reports, Version::can_translate),
             has_tunnels: tunnel_port(&reports).is_some(),
         })
     }
@@ -763,11 +795,15 @@ fn decode_by_cluster<T: LandbridgeRecord>(
     records.iter().filter_map(decode).collect()
 }
 
-fn all_agents_translate(reports: &BTreeMap<ObjectName, NodeReport>) -> bool {
+/// Whether the versions of all reporting agents have a feature.
+fn all_agents(
+    reports: &BTreeMap<ObjectName, NodeReport>,
+    has_feature: fn(Version) -> bool,
+) -> bool {
     let mut versions = reports
         .values()
         .filter_map(|report| Version::parse(&report.version));
-    versions.all(Version::can_translate)
+    versions.all(has_feature)
 }
 
 /// Returns the UDP port of this cluster's tunnels, or `None` with direct routing.

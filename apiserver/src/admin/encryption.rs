@@ -9,6 +9,7 @@ use tracing::info;
 
 use super::AdminContext;
 use super::error::AdminError;
+use super::forwarding::ForwardingError;
 
 /// Maximum number of nodes listed in an error message.
 const MAX_LISTED_NODES: usize = 10;
@@ -25,8 +26,8 @@ impl AdminContext {
         }
 
         let _lock = self.connect_lock.lock().await;
-        if mode != EncryptionMode::On && self.needs_encryption(&name).await? {
-            return Err(AdminError::NeedsEncryption { name });
+        if mode != EncryptionMode::On {
+            self.check_works_unencrypted(&name).await?;
         }
 
         let set_mode = |peer: &mut Peer| peer.encryption = mode;
@@ -40,18 +41,22 @@ impl AdminContext {
         Ok(())
     }
 
-    /// Whether the addresses of a peer can only be translated inside WireGuard.
-    async fn needs_encryption(&self, name: &ClusterName) -> Result<bool, AdminError> {
+    /// Fails if the traffic with a peer is forwarded, or can only be translated inside WireGuard.
+    async fn check_works_unencrypted(&self, name: &ClusterName) -> Result<(), AdminError> {
         let peers = self.list_records::<Peer>(&Peer::prefix()).await?;
         let Some(peer) = peers.get(name) else {
-            return Ok(false);
+            return Ok(());
         };
+        if peer.forwarding.is_some() {
+            return Err(ForwardingError::Unencrypted.into());
+        }
 
         let translation = &peer.translation;
-        if !translation.needs_tunnel() || translation.uses_tunnel_addresses {
-            return Ok(translation.uses_tunnel_addresses);
+        let lacks_tunnel = translation.needs_tunnel() && !self.local_cluster().await?.has_tunnels;
+        if translation.uses_tunnel_addresses || lacks_tunnel {
+            return Err(AdminError::NeedsEncryption { name: name.clone() });
         }
-        Ok(!self.local_cluster().await?.has_tunnels)
+        Ok(())
     }
 
     /// Asks the requested nodes, or all nodes if none is named, to replace their WireGuard keys.

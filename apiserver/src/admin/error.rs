@@ -12,6 +12,7 @@ use landbridge_pki::private_files::FileError;
 use landbridge_pki::{PkiError, RequestError};
 use tonic::{Code, Status};
 
+use super::forwarding::ForwardingError;
 use crate::peers::compatibility::{Conflict, InvalidDescription};
 use crate::peers::key_files::KeyFilesError;
 use crate::peers::shared_keys::SharedKeysError;
@@ -70,6 +71,8 @@ pub enum AdminError {
         "the addresses of cluster {name} overlap others and are translated inside WireGuard, so its encryption cannot be turned off"
     )]
     NeedsEncryption { name: ClusterName },
+    #[error(transparent)]
+    Forwarding(#[from] ForwardingError),
     #[error("there is no peer {name}; connect it with clusterctl connect")]
     NoPeer { name: ClusterName },
     #[error(
@@ -189,6 +192,7 @@ impl AdminError {
             }
             Self::Conflicts(_)
             | Self::NeedsEncryption { .. }
+            | Self::Forwarding(_)
             | Self::OtherCa { .. }
             | Self::Connected { .. }
             | Self::NoService { .. }

@@ -355,6 +355,7 @@ fn visible_to(guest: &ClusterName, status: GetStatusResponse) -> GetStatusRespon
             .into_iter()
             .filter(|peer| peer == guest)
             .collect(),
+        is_border: node.is_border,
         wireguard: node.wireguard,
         encrypted_paths: node
             .encrypted_paths

@@ -10,7 +10,8 @@ use landbridge_api::admin::{
     DrainRequest, DrainResponse, FinishCaReplacementRequest, FinishCaReplacementResponse,
     GetStatusRequest, GetStatusResponse, PruneRequest, PruneResponse, RemovePeerRequest,
     RemovePeerResponse, RequestCertificateRequest, RequestCertificateResponse, RotateKeysRequest,
-    RotateKeysResponse, SetEncryptionRequest, SetEncryptionResponse, SetWeightsRequest,
+    RotateKeysResponse, SetEncryptionRequest, SetEncryptionResponse, SetForwardingRequest,
+    SetForwardingResponse, SetTransitRequest, SetTransitResponse, SetWeightsRequest,
     SetWeightsResponse, SignCertificateRequest, SignCertificateResponse, StartCaReplacementRequest,
     StartCaReplacementResponse,
 };
@@ -104,6 +105,22 @@ impl Admin for AdminService {
     ) -> Result<Response<SetEncryptionResponse>, Status> {
         self.0.set_encryption(request.get_ref()).await?;
         Ok(Response::new(SetEncryptionResponse {}))
+    }
+
+    async fn set_forwarding(
+        &self,
+        request: Request<SetForwardingRequest>,
+    ) -> Result<Response<SetForwardingResponse>, Status> {
+        self.0.set_forwarding(request.get_ref()).await?;
+        Ok(Response::new(SetForwardingResponse {}))
+    }
+
+    async fn set_transit(
+        &self,
+        request: Request<SetTransitRequest>,
+    ) -> Result<Response<SetTransitResponse>, Status> {
+        let changed = self.0.set_transit(request.get_ref()).await?;
+        Ok(Response::new(SetTransitResponse { changed }))
     }
 
     async fn rotate_keys(

@@ -14,6 +14,7 @@ mod drain_effects;
 mod edge;
 mod encryption;
 mod failovers;
+mod forwarding;
 mod gateways;
 mod links;
 mod problems;
@@ -29,6 +30,7 @@ use landbridge_api::admin::{
     AddressAlias, CertificateStatus, DropCount, GetStatusRequest, GetStatusResponse, NodeStatus,
     OmittedPaths, Path, PeerStatus, ServicePort, ServiceStatus,
 };
+use landbridge_kvstore_peers::state::TunnelKind;
 use landbridge_kvstore_schema::{
     AddressType, ClusterName, Kind, LocalService, NamespacedName, Node, NodeReport, ObjectName,
     Translation, Validity, count_backends,
@@ -44,6 +46,12 @@ fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> GetStatusRe
     let problems = problems::problems(snapshot, &drains);
     let mut warnings = crashes::warnings(snapshot);
     warnings.extend(service_health::unknown_clusters(snapshot));
+    warnings.extend(forwarding::warnings(snapshot));
+
+    let mut links = links::links(&snapshot.reports);
+    for link in &mut links {
+        link.forwarding = forwarding::of_link(snapshot, &link.cluster);
+    }
 
     let nodes = snapshot.nodes.values().map(|node| {
         let report = snapshot.reports.get(&node.name);
@@ -77,7 +85,7 @@ fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> GetStatusRe
         drains,
         weights: traffic::weight_statuses(&snapshot.traffic, snapshot.now_seconds * 1000),
         failovers: failovers::failovers(&snapshot.reports),
-        links: links::links(&snapshot.reports),
+        links,
         service_health: service_health::service_health(&snapshot.reports),
         encryption: snapshot.encryption.name().to_owned(),
         warnings,
@@ -138,6 +146,7 @@ fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) ->
         public_key: node.wireguard_public_key.clone(),
         key_waits_for: report.encryption.key_waits_for.clone(),
         edge: edge::status(&report.edge),
+        is_border: node.is_border(),
         applied_revision: report.datapath.applied_revision,
         ..NodeStatus::default()
     };
@@ -218,6 +227,9 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
         name: name.to_string(),
         id: peer.record.id.into(),
         is_tunneled: state.tunnel.is_some(),
+        is_tunneled_via_transit: state.tunnel == Some(TunnelKind::Transit),
+        forwarding: forwarding::settings(&peer.record),
+        transit_for: forwarding::transit_peers(&peer.record),
         real_id: peer.record.real_id().into(),
         aliases: address_aliases(&peer.record.translation),
         state: state.name().to_owned(),

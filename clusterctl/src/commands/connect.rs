@@ -1037,6 +1037,7 @@ impl Side {
             may_replace: dry_run,
             use_tunnel_addresses: options.use_tunnel_addresses,
             is_aliased_by_peer,
+            ..AddPeerRequest::default()
         };
         let added = self.api.add_peer(request).await;
         added.map_err(|status| self.api.error(&status))

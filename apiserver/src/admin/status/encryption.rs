@@ -7,6 +7,7 @@ use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_schema::{ClusterName, EncryptionMode, NodeReport, ObjectName};
 use landbridge_objects::addresses::comma_separated;
 
+use super::forwarding;
 use super::snapshot::StatusSnapshot;
 use super::summary::nodes;
 
@@ -28,6 +29,7 @@ pub(super) fn paths(report: &NodeReport) -> Vec<EncryptedPaths> {
             unready: paths.unready,
             missing: paths.missing.clone(),
             oldest_handshake_seconds: paths.oldest_handshake_seconds,
+            forwarded: paths.forwarded.as_ref().map(forwarding::paths),
         });
     paths.collect()
 }

@@ -116,6 +116,7 @@ pub(super) fn links(reports: &BTreeMap<ObjectName, NodeReport>) -> Vec<LinkStatu
         let (encryption, wireguard) = encryption::of_link(reports, cluster);
 
         LinkStatus {
+            forwarding: None,
             encryption: encryption.to_owned(),
             wireguard,
             cluster: cluster.to_string(),

@@ -7,7 +7,9 @@ use landbridge_checks::{self as checks, Problem, Version};
 use landbridge_kvstore_schema::{ClusterName, MapUsage, NodeReport, ObjectName, Validity};
 
 use super::snapshot::{PeerSnapshot, StatusSnapshot};
-use super::{crashes, drain_effects, edge, encryption, gateways, links, service_health};
+use super::{
+    crashes, drain_effects, edge, encryption, forwarding, gateways, links, service_health,
+};
 
 /// How long before its expiry the CA certificate is reported. The CA is valid for ten years, so
 /// the usual threshold of a third of the validity would warn too early.
@@ -33,6 +35,7 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Vec
     version_problems(snapshot, &mut problems);
     crashes::problems(snapshot, &mut problems);
     gateways::problems(snapshot, &mut problems);
+    forwarding::problems(snapshot, &mut problems);
     encryption::problems(snapshot, &mut problems);
     edge::problems(&snapshot.reports, &mut problems);
     links::problems(&snapshot.reports, &mut problems);

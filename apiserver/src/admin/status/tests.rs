@@ -572,3 +572,56 @@ fn a_large_mesh_can_leave_out_most_of_the_response() {
     );
     assert_eq!(status.global_services, 2);
 }
+
+#[test]
+fn a_direct_path_is_a_problem_only_if_it_has_worked_or_is_the_only_path() {
+    use landbridge_kvstore_schema::{ForwardedPaths, Forwarding, LinkFault};
+
+    let down = Some(LinkFault::Down { seconds: 240 });
+    let never = Some(LinkFault::NeverWorked);
+    let detour =
+        "the direct path to cluster lyon has been down for 4m, so the traffic takes a detour";
+
+    for (has_transit, direct_fault, expected) in [
+        (Some(true), None, None),
+        (Some(true), never, None),
+        (Some(true), down, Some(detour)),
+        (Some(false), None, Some("offers no path to cluster lyon")),
+        (
+            None,
+            never,
+            Some("neither this cluster nor cluster lyon has a border node"),
+        ),
+    ] {
+        let via = has_transit.map(|_| cluster("rome"));
+        let mut snapshot = snapshot();
+        let transit = self::snapshot().peers.into_values().next().unwrap();
+        snapshot.peers.insert(cluster("rome"), transit);
+
+        let lyon = snapshot.peers.get_mut(&cluster("lyon")).unwrap();
+        lyon.record.forwarding = Some(Forwarding {
+            via: via.clone(),
+            ..Forwarding::default()
+        });
+
+        let report = snapshot.reports.get_mut(&name("n1")).unwrap();
+        let paths = report.encryption.clusters.entry(cluster("lyon"));
+        paths.or_default().forwarded = Some(ForwardedPaths {
+            borders: via.iter().map(|_| name("n9")).collect(),
+            transit_nodes: direct_fault.and(via.as_ref()).map_or(0, |_| 1),
+            via,
+            has_transit,
+            direct_fault,
+            ..ForwardedPaths::default()
+        });
+
+        let mut problems = Vec::new();
+        forwarding::problems(&snapshot, &mut problems);
+        let texts: Vec<_> = problems.iter().map(|problem| &problem.text).collect();
+        assert_eq!(texts.len(), usize::from(expected.is_some()), "{texts:?}");
+        assert!(
+            expected.is_none_or(|text| texts[0].contains(text)),
+            "{texts:?}"
+        );
+    }
+}

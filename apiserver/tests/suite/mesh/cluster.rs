@@ -185,14 +185,11 @@ impl Cluster {
         timeout_seconds: u32,
     ) -> Result<i64, Status> {
         let request = AddPeerRequest {
-            encrypt: false,
-            may_replace: false,
-            use_tunnel_addresses: false,
-            is_aliased_by_peer: false,
             certificate: self.certificate_from(peer).await,
             peer: Some(peer.describe().await),
             confirm_within_seconds: timeout_seconds,
-            dry_run: false,
+
+            ..AddPeerRequest::default()
         };
         Ok(self.admin.add_peer(request).await?.into_inner().revision)
     }

@@ -148,14 +148,11 @@ async fn an_invited_cluster_connects_once() {
         .certificate;
 
     let add = |peer, certificate| AddPeerRequest {
-        encrypt: false,
-        may_replace: false,
-        use_tunnel_addresses: false,
-        is_aliased_by_peer: false,
         peer: Some(peer),
         certificate,
         confirm_within_seconds: 60,
-        dry_run: false,
+
+        ..AddPeerRequest::default()
     };
     lyon.admin.add_peer(add(described, for_lyon)).await.unwrap();
     let mut another = lyon.describe().await;

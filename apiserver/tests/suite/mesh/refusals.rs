@@ -23,14 +23,11 @@ async fn add(
     dry_run: bool,
 ) -> Status {
     let request = AddPeerRequest {
-        encrypt: false,
-        may_replace: false,
-        use_tunnel_addresses: false,
-        is_aliased_by_peer: false,
         peer: Some(peer),
         certificate: certificate.to_owned(),
         confirm_within_seconds: 60,
         dry_run,
+        ..AddPeerRequest::default()
     };
     cluster
         .admin

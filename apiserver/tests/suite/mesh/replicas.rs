@@ -283,14 +283,11 @@ async fn another_replica_takes_over_and_a_lost_disk_is_replaced() {
         .unwrap()
         .into_inner();
     let request = AddPeerRequest {
-        encrypt: false,
-        may_replace: false,
-        use_tunnel_addresses: false,
-        is_aliased_by_peer: false,
         certificate: signed.certificate,
         peer: Some(lyon.describe().await),
         confirm_within_seconds: 60,
-        dry_run: false,
+
+        ..AddPeerRequest::default()
     };
     paris.admin(2).await.add_peer(request).await.unwrap();
     let confirm = ConfirmPeerRequest {
@@ -381,14 +378,11 @@ async fn another_replica_completes_the_renewal_of_a_killed_publisher() {
     };
     lyon.admin.sign_certificate(request).await.unwrap();
     let add = |certificate, peer| AddPeerRequest {
-        encrypt: false,
-        may_replace: false,
-        use_tunnel_addresses: false,
-        is_aliased_by_peer: false,
         certificate,
         peer,
         confirm_within_seconds: 600,
-        dry_run: false,
+
+        ..AddPeerRequest::default()
     };
     admin
         .add_peer(add(old.clone(), Some(lyon.describe().await)))
