@@ -26,6 +26,7 @@ pub(crate) mod rotate_keys;
 pub(crate) mod services;
 pub(crate) mod status;
 pub(crate) mod top;
+pub(crate) mod transit;
 pub(crate) mod ui;
 pub(crate) mod version;
 pub(crate) mod why;

@@ -33,6 +33,7 @@ const GROUPS: [Group; 7] = [
             "invites",
             "join",
             "node-cidrs",
+            "transit",
         ],
     },
     Group {

@@ -23,7 +23,7 @@ use landbridge_output::{OutputArgs, print_error};
 use crate::commands::{
     bpf, certs, check, connect, connectivity, demo, disconnect, drain, drill, events, forward,
     install, invite, man_pages, node_cidrs, nodes, observe, peers, policy, prune, replace_ca,
-    report, rotate_keys, services, status, top, ui, why,
+    report, rotate_keys, services, status, top, transit, ui, why,
 };
 use crate::terminal::completion;
 
@@ -90,6 +90,7 @@ enum Command {
     Disconnect(disconnect::Disconnect),
     Apply(connect::Apply),
     NodeCidrs(node_cidrs::NodeCidrs),
+    Transit(transit::Transit),
     Invite(invite::Invite),
     Invites(invite::Invites),
     Join(invite::Join),
@@ -208,6 +209,7 @@ impl Args {
             Command::Drill(drill) => drill.run(),
             Command::Forward(forward) => forward.run().map(|()| ExitCode::SUCCESS),
             Command::NodeCidrs(node_cidrs) => node_cidrs.run(),
+            Command::Transit(transit) => transit.run(),
             Command::Prune(prune) => prune.run(),
             Command::ReplaceCa(replace_ca) => replace_ca.run(),
             Command::RotateKeys(rotate) => rotate.run().map(|()| ExitCode::SUCCESS),
