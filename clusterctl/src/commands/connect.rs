@@ -15,7 +15,9 @@ mod apply;
 mod cilium;
 mod encryption;
 mod outdated;
+mod path;
 mod preflight;
+mod reachability;
 mod verify;
 
 use std::cell::Cell;
@@ -31,7 +33,7 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 use landbridge_api::admin::{
     AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, DescribeClusterRequest,
-    DescribeClusterResponse, GetStatusRequest, GetStatusResponse, RemovePeerRequest,
+    DescribeClusterResponse, Forwarding, GetStatusRequest, GetStatusResponse, RemovePeerRequest,
     RequestCertificateRequest, SignCertificateRequest,
 };
 use landbridge_kvstore_schema::unix_time::unix_micros;
@@ -44,6 +46,7 @@ pub(crate) use self::apply::Apply;
 pub(crate) use self::cilium::{Cilium, CiliumOptions};
 pub(crate) use self::encryption::Encryption;
 use self::outdated::Consent;
+use self::path::{Path, Transit, Via};
 use crate::client::admin::Cluster;
 use crate::client::contexts::{ClusterContext, Contexts};
 use crate::commands::node_cidrs::listed;
@@ -75,7 +78,9 @@ const MAX_TIMEOUT: Duration = Duration::from_mins(30);
 /// component is restarted.
 ///
 /// Traffic between the nodes is encrypted with WireGuard on UDP port 51871, which also works
-/// through NAT.
+/// through NAT. If a cluster has nodes with the label landbridge.io/border=true, only these border
+/// nodes exchange packets with the other cluster, on UDP port 51873. It is enough that one cluster
+/// can reach the other. If neither can, name a third cluster with --via.
 ///
 /// The clusters may have the same ID, pod CIDRs and node IPs. Each cluster then sees the other at
 /// alias addresses, which the command prints.
@@ -91,6 +96,7 @@ const MAX_TIMEOUT: Duration = Duration::from_mins(30);
 /// instead of Landbridge.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
+#[expect(clippy::struct_excessive_bools, reason = "these are flags")]
 pub(crate) struct Connect {
     /// First cluster: a kubeconfig context, a configured cluster name, or an admin API address
     #[arg(value_name = "CLUSTER", add = clusters())]
@@ -98,8 +104,9 @@ pub(crate) struct Connect {
     /// Second cluster. If you list more clusters, all pairs are connected in parallel
     #[arg(value_name = "PEER", required = true, add = clusters())]
     far: Vec<String>,
-    /// Roll back if the nodes are not connected within this time, at most 30m [default: 30s; 5m
-    /// with Cilium; 30m with --cilium-values]
+    /// Roll back if the nodes are not connected within this time, at most 30m. Without this flag,
+    /// the command gives up earlier if nothing is reachable [default: 30s; 5m with Cilium; 30m with
+    /// --cilium-values]
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     timeout: Option<humantime::Duration>,
     /// Allow the clusters to read each other's flows, for `clusterctl observe` and Hubble [default:
@@ -110,6 +117,16 @@ pub(crate) struct Connect {
     /// [default: unchanged, initially on]
     #[arg(long, value_name = "MODE")]
     encryption: Option<Encryption>,
+    /// Use this transit cluster unless one cluster reaches the border nodes of the other. Both must
+    /// be connected to it, and it cannot read their traffic [default: unchanged, initially none]
+    #[arg(long, value_name = "CLUSTER", add = clusters())]
+    via: Option<String>,
+    /// Stop using a transit cluster
+    #[arg(long, conflicts_with = "via")]
+    no_via: bool,
+    /// Move clusters that are already connected to their border nodes. New connections always use them
+    #[arg(long, conflicts_with_all = ["via", "no_via"])]
+    via_borders: bool,
     /// Check that the clusters can be connected, without making changes
     #[arg(long)]
     dry_run: bool,
@@ -129,6 +146,9 @@ Examples:
 
   # Connect each of three clusters to the two others
   clusterctl connect a b c
+
+  # Connect two clusters behind NAT through a third one
+  clusterctl connect home shop --via cloud
 
   # Disable encryption to save CPU on a private network
   clusterctl connect a b --encryption off
@@ -153,14 +173,30 @@ impl Connect {
             .await?;
             let options = self.options(&sides);
 
+            let transit = match &self.via {
+                Some(name) => Some(Transit::open(&self.contexts, name).await?),
+                None => None,
+            };
+            let via = match &transit {
+                Some(transit) => Via::Cluster(transit),
+                None if self.no_via => Via::Removed,
+                None if self.via_borders => Via::Borders,
+                None => Via::Unchanged,
+            };
+
             if let [near, far] = &sides[..] {
-                return connect(near.clone(), far.clone(), options).await;
+                return connect(near.clone(), far.clone(), via, options).await;
             }
 
             let mut pairs = Vec::new();
             for (index, near) in sides.iter().enumerate() {
                 for far in &sides[index + 1..] {
-                    pairs.push(ClusterPair { near, far, options });
+                    pairs.push(ClusterPair {
+                        near,
+                        far,
+                        via: via.for_pair([near, far]),
+                        options,
+                    });
                 }
             }
             connect_all(&pairs).await
@@ -175,6 +211,7 @@ impl Connect {
         );
         Options {
             timeout,
+            patience: Patience::of(self.timeout.as_deref()),
             share_flows: self.share_flows,
             encryption: self.encryption,
             dry_run: self.dry_run,
@@ -185,6 +222,7 @@ impl Connect {
             },
             progress: Progress::Steps,
             use_tunnel_addresses: false,
+            needs_transit: false,
         }
     }
 }
@@ -194,7 +232,21 @@ impl Connect {
 struct ClusterPair<'a> {
     near: &'a Side,
     far: &'a Side,
+    via: Via<'a>,
     options: Options,
+}
+
+impl ClusterPair<'_> {
+    /// Whether this pair joins a cluster of `other` with the transit cluster of `other`.
+    fn is_leg_of(&self, other: &Self) -> bool {
+        let Some(transit) = other.via.transit() else {
+            return false;
+        };
+
+        let names = [&self.near.description.name, &self.far.description.name];
+        let has = |side: &Side| names.contains(&&side.description.name);
+        names.contains(&&transit.name) && (has(other.near) || has(other.far))
+    }
 }
 
 /// Whether a run over all cluster pairs only checks the pairs, or also connects them.
@@ -208,7 +260,14 @@ enum Phase {
 /// that failed.
 async fn run_pairs(pairs: &[ClusterPair<'_>], phase: Phase) -> usize {
     let dry_run = phase == Phase::Check;
-    let outcomes = stream::iter(pairs).map(async |&ClusterPair { near, far, options }| {
+    let outcomes = stream::iter(pairs).map(async |pair| {
+        let ClusterPair {
+            near,
+            far,
+            via,
+            options,
+        } = *pair;
+
         // The dry run that precedes a real run prints only errors.
         let progress = if dry_run == options.dry_run {
             options.progress.min(Progress::Result)
@@ -218,6 +277,7 @@ async fn run_pairs(pairs: &[ClusterPair<'_>], phase: Phase) -> usize {
         let outcome = connect(
             near.clone(),
             far.clone(),
+            via,
             Options {
                 dry_run,
                 progress,
@@ -236,8 +296,7 @@ async fn run_pairs(pairs: &[ClusterPair<'_>], phase: Phase) -> usize {
         .await
 }
 
-/// Connects pairs of clusters concurrently, once all pairs have passed the preflight. A pair that
-/// fails afterwards does not stop the other pairs.
+/// Connects pairs of clusters. A pair with a transit cluster waits for its connections to that cluster.
 async fn connect_all(pairs: &[ClusterPair<'_>]) -> anyhow::Result<()> {
     let descriptions: Vec<_> = pairs
         .iter()
@@ -249,13 +308,34 @@ async fn connect_all(pairs: &[ClusterPair<'_>]) -> anyhow::Result<()> {
     for (pair, is_needed) in pairs.iter_mut().zip(needs_tunnel_addresses) {
         pair.options.use_tunnel_addresses = is_needed;
     }
-    let pairs = &pairs[..];
 
+    let (later, first): (Vec<_>, Vec<_>) = pairs
+        .iter()
+        .partition(|pair| pairs.iter().any(|other| other.is_leg_of(pair)));
+    connect_concurrently(&first, "nothing was changed").await?;
+
+    if !later.iter().all(|pair| pair.options.dry_run) {
+        return connect_concurrently(&later, "the others are connected").await;
+    }
+    for ClusterPair {
+        near, far, options, ..
+    } in later
+    {
+        options.progress.result(format_args!(
+            "clusters {near} and {far} can only be checked once their transit cluster is connected"
+        ))?;
+    }
+    Ok(())
+}
+
+/// Connects pairs of clusters concurrently, once all pairs have passed the preflight. A pair that
+/// fails afterwards does not stop the other pairs. `state` describes the mesh after a failed preflight.
+async fn connect_concurrently(pairs: &[ClusterPair<'_>], state: &str) -> anyhow::Result<()> {
     let pair_count = pairs.len();
     let refused_count = run_pairs(pairs, Phase::Check).await;
     ensure!(
         refused_count == 0,
-        "{refused_count} of {pair_count} pairs cannot be connected; nothing was changed"
+        "{refused_count} of {pair_count} pairs cannot be connected; {state}"
     );
     if pairs.iter().all(|pair| pair.options.dry_run) {
         return Ok(());
@@ -289,7 +369,7 @@ async fn connect_all(pairs: &[ClusterPair<'_>]) -> anyhow::Result<()> {
 
 /// Settings of `clusterctl join`.
 pub(crate) struct JoinOptions {
-    pub(crate) timeout: Duration,
+    pub(crate) timeout: Option<Duration>,
     pub(crate) encryption: Encryption,
     pub(crate) dry_run: bool,
 }
@@ -322,14 +402,17 @@ pub(crate) async fn join(
     connect(
         near,
         far,
+        Via::Unchanged,
         Options {
-            timeout,
+            timeout: timeout.unwrap_or(TIMEOUT),
+            patience: Patience::of(timeout.as_ref()),
             share_flows: None,
             encryption: Some(encryption),
             dry_run,
             consent: Consent::Impossible,
             progress: Progress::Steps,
             use_tunnel_addresses: false,
+            needs_transit: false,
         },
     )
     .await
@@ -350,6 +433,7 @@ pub(crate) fn parse_timeout(text: &str) -> Result<humantime::Duration, String> {
 #[derive(Clone, Copy)]
 struct Options {
     timeout: Duration,
+    patience: Patience,
     share_flows: Option<bool>,
     /// The requested encryption. `None` keeps the current mode of an existing connection.
     encryption: Option<Encryption>,
@@ -359,6 +443,25 @@ struct Options {
     /// Whether the tunnels of a new connection end at tunnel addresses instead of node IPs. The
     /// preflight sets this if either cluster needs it.
     use_tunnel_addresses: bool,
+    /// Whether the path through the transit cluster has to work, too. The preflight sets this.
+    needs_transit: bool,
+}
+
+/// What to do while nothing at all is reachable.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Patience {
+    GiveUpEarly,
+    Wait,
+}
+
+impl Patience {
+    /// Users who choose a timeout may be waiting for a load balancer or a firewall rule.
+    const fn of(chosen_timeout: Option<&Duration>) -> Self {
+        match chosen_timeout {
+            Some(_) => Self::Wait,
+            None => Self::GiveUpEarly,
+        }
+    }
 }
 
 /// How much progress output is printed while two clusters are being connected.
@@ -396,7 +499,6 @@ impl Progress {
 }
 
 /// What a cluster needs to add a peer, beyond what it needs for a dry run.
-#[derive(Default)]
 struct PeerChange {
     certificate: String,
     confirm_within: Duration,
@@ -412,6 +514,8 @@ struct Side {
     description: DescribeClusterResponse,
     /// How far the cluster's clock is ahead of this machine's.
     clock_ahead_micros: i64,
+    /// How the cluster forwards the traffic to a new peer. The preflight sets this.
+    forwarding: Option<Forwarding>,
     /// Whether the request to confirm the new peer may have been sent. It is set before the call,
     /// because the cluster may have confirmed the peer even if the call fails.
     confirming: bool,
@@ -437,23 +541,25 @@ impl fmt::Display for Side {
 }
 
 /// What the preflight checks have found out about two clusters.
-struct PreflightResult {
+struct PreflightResult<'a> {
     /// Whether the clusters already have a valid connection, which only needs to be renewed.
     is_connected: bool,
     /// Why an existing connection must be removed before the clusters can be connected again.
     outdated_reason: Option<String>,
     /// Whether the second cluster is going to see the first at aliases.
     is_near_aliased: bool,
+    path: Path<'a>,
 }
 
 /// Checks that two clusters can be connected, and prints the findings. Neither cluster is changed.
 ///
 /// For a new connection between Landbridge clusters, `options.encryption` defaults to on.
-async fn run_preflight(
-    near: &Side,
-    far: &Side,
+async fn run_preflight<'a>(
+    near: &mut Side,
+    far: &mut Side,
+    via: Via<'a>,
     options: &mut Options,
-) -> anyhow::Result<PreflightResult> {
+) -> anyhow::Result<PreflightResult<'a>> {
     let progress = options.progress;
     progress.step("Preflight")?;
     let are_peers = preflight::check(&near.description, &far.description)?;
@@ -472,8 +578,7 @@ async fn run_preflight(
             .or((!has_cilium).then_some(Encryption::On)),
         ..*options
     };
-    let (near_dry_run, far_dry_run) = dry_run_both(near, far, new_pair_options).await?;
-    options.use_tunnel_addresses = near_dry_run.uses_tunnel_addresses;
+    let (mut near_dry_run, mut far_dry_run) = dry_run_both(near, far, new_pair_options).await?;
 
     let outdated_reason = outdated::reason(near, far, &near_dry_run)
         .or_else(|| outdated::reason(far, near, &far_dry_run));
@@ -482,25 +587,63 @@ async fn run_preflight(
     if !is_connected {
         options.encryption = new_pair_options.encryption;
     }
+
+    let path = Path::plan([near, far], via, options.encryption, is_connected).await?;
+    options.needs_transit = path.sets_transit();
+
+    if path.forwarding.is_some() && !path.is_confirmed {
+        near.forwarding.clone_from(&path.forwarding);
+        far.forwarding.clone_from(&path.forwarding);
+        (near_dry_run, far_dry_run) = dry_run_forwarded(near, far, *options).await?;
+    }
+    options.use_tunnel_addresses = near_dry_run.uses_tunnel_addresses;
+
+    let needs_direct_store = path.via().is_none() && (!is_connected || path.loses_transit());
     let descriptions = [&near.description, &far.description];
     preflight::check_all([
         preflight::check_encryption(descriptions, options.encryption),
         preflight::check_translation([&near_dry_run, &far_dry_run], options.encryption),
-        if is_connected {
-            Ok(())
-        } else {
+        if needs_direct_store {
             preflight::check_stores(descriptions)
+        } else {
+            Ok(())
         },
         preflight::check_flows(descriptions, options.share_flows),
     ])?;
 
+    let may_wait_for_store = options.patience == Patience::Wait && !is_connected;
+    if needs_direct_store && !has_cilium && !may_wait_for_store {
+        reachability::check_stores([near, far], *options).await?;
+    }
+
     print_preflight(near, far, &near_dry_run, &far_dry_run, *options)?;
+    path.print([near, far], *options)?;
 
     Ok(PreflightResult {
         is_connected,
         outdated_reason,
         is_near_aliased: !far_dry_run.aliases.is_empty(),
+        path,
     })
+}
+
+/// Like [`dry_run_both`], but uses tunnel addresses if the clusters can. Only they make the node IPs
+/// behind border nodes reachable.
+async fn dry_run_forwarded(
+    near: &Side,
+    far: &Side,
+    options: Options,
+) -> anyhow::Result<(AddPeerResponse, AddPeerResponse)> {
+    let with_tunnel_addresses = Options {
+        use_tunnel_addresses: true,
+        ..options
+    };
+
+    let has_ipv6 = !near.description.lacks_ipv6 && !far.description.lacks_ipv6;
+    if has_ipv6 && let Ok(responses) = dry_run_both(near, far, with_tunnel_addresses).await {
+        return Ok(responses);
+    }
+    dry_run_both(near, far, options).await
 }
 
 /// Lets each cluster check the other as a peer, without changes. Returns the responses of `near`
@@ -514,8 +657,8 @@ async fn dry_run_both(
     mut options: Options,
 ) -> anyhow::Result<(AddPeerResponse, AddPeerResponse)> {
     let ask_both = async |options| {
-        let near_response = near.add_peer(&far.description, options, None).await;
-        let far_response = far.add_peer(&near.description, options, None).await;
+        let near_response = near.check_peer(&far.description, options).await;
+        let far_response = far.check_peer(&near.description, options).await;
 
         match (near_response, far_response) {
             (Ok(near_response), Ok(far_response)) => Ok((near_response, far_response)),
@@ -580,7 +723,7 @@ fn print_preflight(
         ))?;
     }
 
-    // Pairs that are connected at the same time compete for IDs and aliases, so `change_both`
+    // Pairs that are connected at the same time compete for IDs and aliases, so `add_peers`
     // prints what they really get.
     if progress == Progress::Steps || options.dry_run {
         print_resolutions([near_dry_run, far_dry_run], progress)?;
@@ -611,7 +754,12 @@ fn print_preflight(
 }
 
 /// Connects two clusters, or renews their connection. A new connection is undone if a step fails.
-async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow::Result<()> {
+async fn connect(
+    mut near: Side,
+    mut far: Side,
+    via: Via<'_>,
+    mut options: Options,
+) -> anyhow::Result<()> {
     let start = Instant::now();
     let progress = options.progress;
     ensure!(!near.shared.is_interrupted.get(), "interrupted");
@@ -620,7 +768,8 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
         is_connected,
         outdated_reason,
         is_near_aliased,
-    } = run_preflight(&near, &far, &mut options).await?;
+        path,
+    } = run_preflight(&mut near, &mut far, via, &mut options).await?;
 
     // Get the user's consent to unencrypted Cilium traffic and to replacing an old connection.
     if far.is_cilium() {
@@ -637,36 +786,79 @@ async fn connect(mut near: Side, mut far: Side, mut options: Options) -> anyhow:
         ));
     }
 
-    // Remove an outdated connection, or switch a valid connection to the requested encryption.
-    if outdated_reason.is_some() {
-        disconnect(&near, &far).await?;
-        progress.success(format_args!("removed the old connection"))?;
-    }
-    let has_cilium = near.is_cilium() || far.is_cilium();
-    if is_connected && !has_cilium {
-        encryption::switch([&near, &far], options).await?;
-    }
-
-    // Treat a signal like a failed step, so that an interrupted new connection is rolled back.
-    let mut signals = Signals::new()?;
-    let outcome = tokio::select! {
-        outcome = change_both(&mut near, &mut far, options, is_connected, is_near_aliased) => outcome,
-        () = signals.next() => Err(anyhow!("interrupted")),
-    };
-    if let Err(error) = outcome {
-        if is_connected {
-            return Err(
-                error.context("the clusters stay connected, but not everything was renewed")
-            );
+    if is_connected {
+        let renewed = renew(&mut near, &mut far, &path, options, is_near_aliased).await;
+        renewed.context("the clusters stay connected, but not everything was renewed")?;
+    } else {
+        if outdated_reason.is_some() {
+            disconnect(&near, &far).await?;
+            progress.success(format_args!("removed the old connection"))?;
         }
-        undo(&mut near, &mut far, outdated_reason.is_some()).await;
-        return Err(error);
+
+        let is_transit_new = path.allow_transit([&near, &far]).await?;
+        let creation = until_interrupted(async {
+            add_peers(&mut near, &mut far, options, false, is_near_aliased).await?;
+            verify_and_confirm(&mut near, &mut far, options).await
+        });
+
+        if let Err(error) = creation.await {
+            undo(&mut near, &mut far, outdated_reason.is_some()).await;
+            if is_transit_new {
+                path.revoke_transit([&near, &far]).await;
+            }
+            return Err(error);
+        }
     }
 
     progress.result(format_args!(
         "connected {near} and {far} in {:.1} s",
         start.elapsed().as_secs_f64()
     ))
+}
+
+/// Renews the certificates and addresses of a connection, and applies the requested settings. A path
+/// that does not work prevents none of the other changes.
+async fn renew(
+    near: &mut Side,
+    far: &mut Side,
+    path: &Path<'_>,
+    mut options: Options,
+    is_near_aliased: bool,
+) -> anyhow::Result<()> {
+    if !near.is_cilium() && !far.is_cilium() {
+        encryption::switch([near, far], options).await?;
+    }
+    until_interrupted(add_peers(near, far, options, true, is_near_aliased)).await?;
+
+    let switched = path.switch([near, far], options).await;
+    if switched
+        .as_ref()
+        .is_err_and(anyhow::Error::is::<Interrupted>)
+    {
+        return switched;
+    }
+    options.needs_transit &= switched.is_ok();
+
+    let confirmed = until_interrupted(verify_and_confirm(near, far, options)).await;
+    switched.and(confirmed)
+}
+
+/// Treats a signal like a failure of `step`, so that the caller can roll back.
+async fn until_interrupted(step: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    let mut signals = Signals::new()?;
+    tokio::select! {
+        outcome = step => outcome,
+        () = signals.next() => Err(anyhow!(Interrupted)),
+    }
+}
+
+#[derive(Debug)]
+struct Interrupted;
+
+impl fmt::Display for Interrupted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("interrupted")
+    }
 }
 
 /// Shows what would change in a Cilium cluster, and asks whether unencrypted traffic is acceptable.
@@ -714,9 +906,8 @@ fn agree_to_cilium(
     Ok(())
 }
 
-/// Exchanges certificates, adds the peers, verifies the connection and confirms the peers. If a
-/// step fails, the caller undoes the changes.
-async fn change_both(
+/// Exchanges certificates, and adds each cluster as a peer of the other.
+async fn add_peers(
     near: &mut Side,
     far: &mut Side,
     options: Options,
@@ -724,10 +915,7 @@ async fn change_both(
     is_near_aliased: bool,
 ) -> anyhow::Result<()> {
     let Options {
-        timeout,
-        share_flows,
-        progress,
-        ..
+        timeout, progress, ..
     } = options;
 
     progress.step("Certificates")?;
@@ -749,12 +937,10 @@ async fn change_both(
 
     progress.step("Peers")?;
     let confirm_within = timeout + CONFIRM_MARGIN;
-    let change = |certificate, is_aliased_by_peer| {
-        Some(PeerChange {
-            certificate,
-            confirm_within,
-            is_aliased_by_peer,
-        })
+    let change = |certificate, is_aliased_by_peer| PeerChange {
+        certificate,
+        confirm_within,
+        is_aliased_by_peer,
     };
 
     let near_change = change(near_certificate, is_near_aliased);
@@ -780,9 +966,22 @@ async fn change_both(
     if progress == Progress::Result {
         print_resolutions([&near_response, &far_response], progress)?;
     }
+    Ok(())
+}
+
+async fn verify_and_confirm(
+    near: &mut Side,
+    far: &mut Side,
+    options: Options,
+) -> anyhow::Result<()> {
+    let Options {
+        share_flows,
+        progress,
+        ..
+    } = options;
 
     progress.step("Verify")?;
-    let proof = wait_until_verified(near, far, Deadline::now() + timeout).await?;
+    let proof = wait_until_verified(near, far, options).await?;
     print_proof(&proof, progress)?;
 
     // Make the connection permanent only as the last step. If this command dies earlier, each
@@ -813,6 +1012,9 @@ fn print_proof(proof: &verify::Proof, progress: Progress) -> anyhow::Result<()> 
         "all {} paths between nodes work: {}",
         proof.paths, proof.round_trips
     ))?;
+    if let Some(transit) = &proof.transit {
+        progress.success(format_args!("{transit}"))?;
+    }
     if proof.wireguard.is_empty() {
         progress.step("  - the traffic is not encrypted")?;
     } else {
@@ -858,23 +1060,27 @@ async fn wait_until_old_reports_are_gone(
 async fn wait_until_verified(
     near: &Side,
     far: &Side,
-    deadline: Deadline,
+    options: Options,
 ) -> anyhow::Result<verify::Proof> {
-    let verified = match (near.is_cilium(), far.is_cilium()) {
-        (true, _) => wait_for([far, near], deadline, verify::verify_from_first).await,
-        (_, true) => wait_for([near, far], deadline, verify::verify_from_first).await,
-        _ => wait_for([near, far], deadline, verify::verify).await,
+    let deadline = Deadline::now() + options.timeout;
+    let landbridge_first = match (near.is_cilium(), far.is_cilium()) {
+        (true, _) => [far, near],
+        (_, true) => [near, far],
+        _ => {
+            return reachability::wait_for_paths([near, far], options)
+                .await
+                .with_context(|| format!("cannot connect {near} and {far}"));
+        }
     };
+
+    // The three minutes are taken from the log of kvstoremesh 1.20.5.
+    let verified = wait_for(landbridge_first, deadline, verify::verify_from_first).await;
     verified.map_err(|missing| {
-        let advice = if near.is_cilium() || far.is_cilium() {
-// Cilium accepts a removed peer again only after three minutes, according to the log of kvstoremesh
-// 1.20.5.
-            "; Cilium replies only when it has read the store: see `cilium clustermesh status`. It accepts a peer again three \
-             minutes after its removal at the earliest"
-        } else {
-            ""
-        };
-        anyhow!("timed out connecting {near} and {far}: {}{advice}", verify::with_advice(&missing))
+        anyhow!(
+            "cannot connect {near} and {far}: timed out: {}; Cilium replies only when it has read the store: see \
+             `cilium clustermesh status`. It accepts a peer again three minutes after its removal at the earliest",
+            verify::with_advice(&missing)
+        )
     })
 }
 
@@ -882,16 +1088,17 @@ async fn wait_until_verified(
 async fn wait_for<T>(
     [near, far]: [&Side; 2],
     deadline: Deadline,
-    check: impl Fn([&GetStatusResponse; 2]) -> Result<T, Vec<String>>,
+    mut check: impl FnMut([&GetStatusResponse; 2]) -> Result<T, Vec<String>>,
 ) -> Result<T, Vec<String>> {
     loop {
+        let is_last_attempt = Deadline::now() >= deadline;
         let verified = match tokio::try_join!(near.status(), far.status()) {
             Ok((near_status, far_status)) => check([&near_status, &far_status]),
             // Keep polling after a failed status query, because one slow response is no reason to
             // undo the connection.
             Err(error) => Err(vec![format!("{error:#}")]),
         };
-        if verified.is_ok() || Deadline::now() >= deadline {
+        if verified.is_ok() || is_last_attempt {
             return verified;
         }
         sleep(POLL_INTERVAL).await;
@@ -988,6 +1195,7 @@ impl Side {
             shared: Rc::default(),
             clock_ahead_micros: description.clock_micros.saturating_sub(now),
             description,
+            forwarding: None,
             confirming: false,
         })
     }
@@ -1012,32 +1220,42 @@ impl Side {
             .certificate)
     }
 
-    /// Adds a peer. If `change` is `None`, only checks that the peer could be added.
+    fn dry_run_request(&self, peer: &DescribeClusterResponse, options: Options) -> AddPeerRequest {
+        AddPeerRequest {
+            peer: Some(peer.clone()),
+            dry_run: true,
+            may_replace: true,
+            encrypt: options.encryption == Some(Encryption::On),
+            use_tunnel_addresses: options.use_tunnel_addresses,
+            forwarding: self.forwarding.clone(),
+            ..AddPeerRequest::default()
+        }
+    }
+
+    /// Checks that a peer could be added.
+    async fn check_peer(
+        &self,
+        peer: &DescribeClusterResponse,
+        options: Options,
+    ) -> anyhow::Result<AddPeerResponse> {
+        let checked = self.api.add_peer(self.dry_run_request(peer, options)).await;
+        checked.map_err(|status| self.api.error(&status))
+    }
+
     async fn add_peer(
         &self,
         peer: &DescribeClusterResponse,
         options: Options,
-        change: Option<PeerChange>,
+        change: PeerChange,
     ) -> anyhow::Result<AddPeerResponse> {
-        let dry_run = change.is_none();
-        let PeerChange {
-            certificate,
-            confirm_within,
-            is_aliased_by_peer,
-        } = change.unwrap_or_default();
+        let confirm_within_seconds = change.confirm_within.as_secs().try_into();
         let request = AddPeerRequest {
-            peer: Some(peer.clone()),
-            certificate,
-            confirm_within_seconds: confirm_within
-                .as_secs()
-                .try_into()
-                .context("the timeout is too long")?,
-            dry_run,
-            encrypt: options.encryption == Some(Encryption::On),
-            may_replace: dry_run,
-            use_tunnel_addresses: options.use_tunnel_addresses,
-            is_aliased_by_peer,
-            ..AddPeerRequest::default()
+            certificate: change.certificate,
+            confirm_within_seconds: confirm_within_seconds.context("the timeout is too long")?,
+            is_aliased_by_peer: change.is_aliased_by_peer,
+            dry_run: false,
+            may_replace: false,
+            ..self.dry_run_request(peer, options)
         };
         let added = self.api.add_peer(request).await;
         added.map_err(|status| self.api.error(&status))

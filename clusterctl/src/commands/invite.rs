@@ -66,9 +66,10 @@ pub(crate) struct Join {
     token: PathBuf,
     #[command(flatten)]
     own_cluster: OwnCluster,
-    /// How long to wait for all nodes to connect, at most 30m
-    #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = crate::commands::connect::parse_timeout)]
-    timeout: humantime::Duration,
+    /// How long to wait for all nodes to connect, at most 30m. Without this flag, the command gives up
+    /// earlier if nothing is reachable [default: 30s]
+    #[arg(long, value_name = "DURATION", value_parser = crate::commands::connect::parse_timeout)]
+    timeout: Option<humantime::Duration>,
     /// Whether to encrypt traffic between the clusters
     #[arg(long, default_value = "on", value_name = "MODE")]
     encryption: Encryption,
@@ -190,7 +191,7 @@ impl Join {
         let token = token.with_context(|| format!("cannot read the invite {file}"))?;
 
         let options = JoinOptions {
-            timeout: *self.timeout,
+            timeout: self.timeout.map(Into::into),
             encryption: self.encryption,
             dry_run: self.dry_run,
         };

@@ -8,7 +8,8 @@ use landbridge_api::admin::{
     AddPeerRequest, AddPeerResponse, ConfirmPeerRequest, ConfirmPeerResponse,
     DescribeClusterRequest, DescribeClusterResponse, GetStatusRequest, GetStatusResponse,
     RemovePeerRequest, RemovePeerResponse, RequestCertificateRequest, RequestCertificateResponse,
-    SetEncryptionRequest, SignCertificateRequest, SignCertificateResponse,
+    SetEncryptionRequest, SetForwardingRequest, SetTransitRequest, SignCertificateRequest,
+    SignCertificateResponse,
 };
 use landbridge_api::invites::join_client::JoinClient;
 use landbridge_output::escaped_lines;
@@ -124,14 +125,30 @@ impl Api {
         }
     }
 
-    /// Sets the encryption mode for a peer. Only the admin API supports this call.
+    pub(super) const fn is_invite(&self) -> bool {
+        matches!(self, Self::Invited(_))
+    }
+
+    /// Returns the cluster for a call that only the admin API supports.
+    fn administered(&self) -> Result<Cluster, Status> {
+        let cluster = self.cluster().cloned();
+        cluster.ok_or_else(|| Status::permission_denied("an invite cannot change a connection"))
+    }
+
     pub(super) async fn set_encryption(&self, request: SetEncryptionRequest) -> Result<(), Status> {
-        let Some(cluster) = self.cluster() else {
-            return Err(Status::permission_denied(
-                "an invite cannot change a connection",
-            ));
-        };
-        cluster.api.clone().set_encryption(request).await.map(drop)
+        let response = self.administered()?.api.set_encryption(request).await;
+        response.map(drop)
+    }
+
+    pub(super) async fn set_forwarding(&self, request: SetForwardingRequest) -> Result<(), Status> {
+        let response = self.administered()?.api.set_forwarding(request).await;
+        response.map(drop)
+    }
+
+    /// Allows or forbids transit for a pair. Returns whether that is a change.
+    pub(super) async fn set_transit(&self, request: SetTransitRequest) -> Result<bool, Status> {
+        let response = self.administered()?.api.set_transit(request).await;
+        response.map(|response| response.into_inner().changed)
     }
 
     /// Converts a gRPC status to an error that names the cluster.

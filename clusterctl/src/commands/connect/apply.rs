@@ -9,6 +9,7 @@ use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
@@ -18,11 +19,14 @@ use serde_json::json;
 
 use self::plan::{Action, Difference, Mesh, Pair, Settings};
 use super::{
-    ClusterPair, Consent, Options, Progress, Side, connect_all, disconnect, parse_timeout,
+    ClusterPair, Consent, Options, Patience, Progress, Side, Transit, Via, connect_all, disconnect,
+    parse_timeout,
 };
 use crate::client::contexts::Contexts;
 use crate::commands::disconnect::needs_peer;
 use crate::{PROBLEMS, REFUSED, runtime};
+
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Connect and disconnect clusters to match a file
 ///
@@ -41,9 +45,10 @@ pub(crate) struct Apply {
     /// Disconnect clusters even if services would lose their last healthy backends
     #[arg(long)]
     force: bool,
-    /// Roll back a new connection if its nodes are not connected within this time, at most 30m
-    #[arg(long, default_value = "1m", value_name = "DURATION", value_parser = parse_timeout)]
-    timeout: humantime::Duration,
+    /// Roll back a new connection if its nodes are not connected within this time, at most 30m. Without
+    /// this flag, the command gives up earlier if nothing is reachable [default: 1m]
+    #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
+    timeout: Option<humantime::Duration>,
     /// Output format of the diff
     #[arg(short, long, default_value = "table", value_name = "FORMAT", value_parser = Format::without_columns())]
     output: Format,
@@ -59,11 +64,14 @@ Examples:
   # mesh.yaml has `clusters: [a, b, c]` and `connections: [{hub: a, spokes: [b, c]}]`
   clusterctl apply -f mesh.yaml --dry-run
 
+  # Connect a and b to c, and to each other through c
+  echo '{clusters: [a, b, c], via: c}' | clusterctl apply -f -
+
 Exit codes:
   0  the connections are as in the file
   1  failure
   3  with --dry-run: they differ
-  6  refused to disconnect, because services have no healthy backend elsewhere";
+  6  refused to disconnect, because services or other connections depend on it";
 
 impl Apply {
     /// Reads the mesh file, prints how the clusters differ from it, and applies the differences.
@@ -84,7 +92,7 @@ impl Apply {
             let is_complete = self.change(&mesh, &sides, &differences, progress).await?;
             if !is_complete {
                 eprintln!(
-                    "these clusters stay connected; start backends elsewhere, or use --force"
+                    "these clusters stay connected; remove the need for them, or use --force"
                 );
                 return Ok(ExitCode::from(REFUSED));
             }
@@ -146,17 +154,31 @@ impl Apply {
                 .map(|difference| difference.pair)
         };
 
+        let transits = transit_clusters(mesh, sides);
         let mut new_connections = Vec::new();
         for action in [Action::Connect, Action::Repair, Action::Change] {
             for pair in pairs_with(action) {
+                let settings = &mesh.connections[&pair];
+                let via = match settings.via.as_deref() {
+                    None => Via::Unchanged,
+                    Some(name) => transits.get(name).map_or(Via::Removed, Via::Cluster),
+                };
+
                 new_connections.push(ClusterPair {
                     near: &sides[pair[0]],
                     far: &sides[pair[1]],
-                    options: self.connect_options(mesh.connections[&pair], action, progress),
+                    via,
+                    options: self.connect_options(settings, action, progress),
                 });
             }
         }
-        let obsolete_pairs: Vec<Pair> = pairs_with(Action::Disconnect).collect();
+
+        // A pair with a transit cluster goes first, because it needs its connections to that cluster.
+        let mut obsolete_pairs: Vec<Pair> = pairs_with(Action::Disconnect).collect();
+        obsolete_pairs.sort_by_key(|pair| {
+            let mut differences = differences.iter();
+            !differences.any(|difference| difference.pair == *pair && difference.has_transit)
+        });
 
         // Connect before disconnecting, so that services keep their backends while the peers change.
         connect_all(&new_connections)
@@ -169,7 +191,7 @@ impl Apply {
     }
 
     /// Returns the options for connecting one pair of clusters with the settings from the mesh file.
-    fn connect_options(&self, settings: Settings, action: Action, progress: Progress) -> Options {
+    fn connect_options(&self, settings: &Settings, action: Action, progress: Progress) -> Options {
         // Do not prompt before repairing a connection that only one of the two clusters has,
         // because the plan that was printed to the user already lists the repair.
         let consent = if action == Action::Repair {
@@ -178,12 +200,14 @@ impl Apply {
             Consent::Ask
         };
         Options {
-            timeout: *self.timeout,
+            timeout: self.timeout.map_or(TIMEOUT, Into::into),
+            patience: Patience::of(self.timeout.as_deref()),
             share_flows: settings.share_flows,
             encryption: settings.encryption,
             dry_run: self.dry_run,
             consent,
             use_tunnel_addresses: false,
+            needs_transit: false,
             progress: if self.dry_run {
                 Progress::Nothing
             } else {
@@ -223,6 +247,19 @@ impl Apply {
         }
         Ok(is_complete)
     }
+}
+
+/// Returns the transit clusters of the mesh file by the names that the file uses for them.
+fn transit_clusters<'a>(mesh: &'a Mesh, sides: &[Side]) -> BTreeMap<&'a str, Transit> {
+    let mut transits = BTreeMap::new();
+    for name in mesh.connections.values().filter_map(Settings::transit) {
+        let transit = match mesh.position(name) {
+            Some(index) => Transit::of(&sides[index]),
+            None => Transit::named(name),
+        };
+        transits.insert(name, transit);
+    }
+    transits
 }
 
 /// Checks that no two listed clusters have the same cluster name, which identifies them as peers.

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use landbridge_api::admin::{GetStatusResponse, NodeStatus, Path};
+use landbridge_api::admin::{EncryptedPaths, Forwarding, GetStatusResponse, NodeStatus, Path};
 use landbridge_kvstore_schema::EncryptionMode;
 
 /// One direction of a connection: how the cluster in `status` sees the `other` cluster.
@@ -18,6 +18,8 @@ struct View<'a> {
 pub(super) struct Proof {
     /// One sentence for each store that is read through a tunnel.
     pub(super) tunnels: Vec<String>,
+    /// Says whether the traffic takes the transit cluster. `None` for a pair without one.
+    pub(super) transit: Option<String>,
     /// The number of store records of each kind that each cluster has copied from the other
     /// cluster.
     pub(super) records: String,
@@ -95,8 +97,12 @@ fn verify_views(
         }
     }
 
-    // Missing WireGuard sessions are reported first, because no path works without a session.
+    // Missing links and WireGuard sessions are reported first, because no probe works without them.
     let is_synced = records.len() == views.len();
+    let missing_paths: Vec<_> = views.iter().flat_map(View::missing_paths).collect();
+    if is_synced && !missing_paths.is_empty() {
+        return Err(missing_paths);
+    }
     if let Err(sessions) = sessions(clusters, mode, mode == EncryptionMode::On)
         && is_synced
     {
@@ -114,6 +120,7 @@ fn verify_views(
     Ok(Proof {
         records: records.join(", "),
         tunnels: tunnels(clusters),
+        transit: describe_transit(clusters),
         paths: 2 * near_nodes * far_nodes,
         round_trips: format_round_trip_range(&round_trips),
         wireguard: wireguard_devices(clusters, mode),
@@ -125,18 +132,58 @@ fn verify_views(
 fn tunnels([near, far]: [&GetStatusResponse; 2]) -> Vec<String> {
     let mut tunnels = Vec::new();
     for (reader, other) in [(near, &far.cluster), (far, &near.cluster)] {
-        if reader
-            .peers
-            .iter()
-            .any(|peer| peer.name == *other && peer.is_tunneled)
-        {
-            tunnels.push(format!(
-                "{} cannot reach the store of {other}, and reads it through a connection that {other} opens",
-                reader.cluster
-            ));
-        }
+        let peer = reader.peers.iter().find(|peer| peer.name == *other);
+        let connection = match peer {
+            Some(peer) if peer.is_tunneled_via_transit => "the transit cluster".to_owned(),
+            Some(peer) if peer.is_tunneled => format!("a connection that {other} opens"),
+            _ => continue,
+        };
+        tunnels.push(format!(
+            "{} cannot reach the store of {other}, and reads it through {connection}",
+            reader.cluster
+        ));
     }
     tunnels
+}
+
+/// Returns the transit cluster of a pair.
+pub(super) fn via(clusters: [&GetStatusResponse; 2]) -> Option<&str> {
+    let [view, _] = views(clusters);
+    Some(view.forwarding()?.via.as_str()).filter(|via| !via.is_empty())
+}
+
+/// Whether both clusters have a working path through their transit cluster.
+pub(super) fn has_transit(clusters: [&GetStatusResponse; 2]) -> bool {
+    views(clusters).into_iter().all(|view| {
+        let mut paths = encrypted_paths(view.status, &view.other.cluster);
+        paths.any(|paths| paths.forwarded.as_ref().is_some_and(|it| it.has_transit))
+    })
+}
+
+fn describe_transit(clusters: [&GetStatusResponse; 2]) -> Option<String> {
+    let via = via(clusters)?;
+    let mut paths = encrypted_paths(clusters[0], &clusters[1].cluster);
+    let is_in_use = paths.any(|paths| {
+        let forwarded = paths.forwarded.as_ref();
+        forwarded.is_some_and(|forwarded| forwarded.transit_nodes > 0)
+    });
+
+    Some(if is_in_use {
+        format!("the traffic passes through {via}, which cannot read it")
+    } else if has_transit(clusters) {
+        format!("the traffic takes the direct path, and {via} if that fails")
+    } else {
+        format!("the traffic takes the direct path; there is no path through {via} at the moment")
+    })
+}
+
+/// Returns what each reporting node of a cluster says about its encrypted paths to the cluster `other`.
+pub(super) fn encrypted_paths<'a>(
+    status: &'a GetStatusResponse,
+    other: &'a str,
+) -> impl Iterator<Item = &'a EncryptedPaths> {
+    let paths = reporting(status).flat_map(|node| &node.encrypted_paths);
+    paths.filter(move |paths| paths.cluster == other)
 }
 
 /// Formats the shortest and the longest of the given round-trip times in milliseconds.
@@ -269,7 +316,44 @@ fn reporting(status: &GetStatusResponse) -> impl Iterator<Item = &NodeStatus> {
     status.nodes.iter().filter(|node| node.reporting)
 }
 
-impl View<'_> {
+impl<'a> View<'a> {
+    /// Returns the setting with which this cluster forwards its traffic to the other cluster.
+    fn forwarding(&self) -> Option<&'a Forwarding> {
+        let mut peers = self.status.peers.iter();
+        let peer = peers.find(|peer| peer.name == self.other.cluster)?;
+        peer.forwarding.as_ref()
+    }
+
+    /// Returns a message for each node that does not take the configured path to the other cluster yet.
+    fn missing_paths(&self) -> Vec<String> {
+        let other = &self.other.cluster;
+        let via = self.forwarding().map(|settings| &settings.via);
+        let remote_count = reporting(self.other).count();
+
+        let mut missing = Vec::new();
+        for node in reporting(self.status) {
+            let name = &node.name;
+            let mut paths = node.encrypted_paths.iter();
+            let paths = paths.find(|paths| paths.cluster == *other);
+            let forwarded = paths.and_then(|paths| paths.forwarded.as_ref());
+
+            if forwarded.map(|forwarded| &forwarded.via) != via {
+                missing.push(format!(
+                    "node {name} has not applied the path to cluster {other} yet"
+                ));
+            } else if let Some(forwarded) = forwarded {
+                let reached = forwarded.direct_nodes as usize + forwarded.transit_nodes as usize;
+                if reached < remote_count {
+                    missing.push(format!(
+                        "node {name} {NO_LINKS} {} of the {remote_count} nodes of cluster {other}",
+                        remote_count - reached
+                    ));
+                }
+            }
+        }
+        missing
+    }
+
     /// Summarizes how many nodes, identities, addresses and services this cluster has copied from
     /// the other cluster. Returns an error message if the copy is not in sync.
     fn records(&self) -> Result<String, String> {
@@ -414,17 +498,23 @@ const NO_RESPONSE: &str = "gets no response from";
 const LARGE_PACKETS: &str = "full-size packets do not pass";
 const IN_WIREGUARD: &str = " through WireGuard";
 const NO_HANDSHAKE: &str = "gets no WireGuard handshake from";
+const NO_LINKS: &str = "has no working path to";
 const NOT_FOLLOWED: &str = "does not have the encryption";
 const OTHER_MODES: &str = "the clusters disagree about encryption";
 
 /// Joins the first few errors of [`verify`] into one message, and adds advice on what to do next.
 pub(super) fn with_advice(missing: &[String]) -> String {
+    format!("{}; {}", first_few(missing), advice(missing))
+}
+
+/// Joins the first few errors of [`verify`] into one message.
+pub(super) fn first_few(missing: &[String]) -> String {
     const MAX_SHOWN_ERRORS: usize = 10;
+
     let mut parts: Vec<_> = missing.iter().take(MAX_SHOWN_ERRORS).cloned().collect();
     if missing.len() > MAX_SHOWN_ERRORS {
         parts.push(format!("{} more", missing.len() - MAX_SHOWN_ERRORS));
     }
-    parts.push(advice(missing).to_owned());
     parts.join("; ")
 }
 
@@ -432,6 +522,8 @@ fn advice(missing: &[String]) -> &'static str {
     let has = |phrase| missing.iter().any(|text| text.contains(phrase));
     if has(OTHER_MODES) {
         "choose one with --encryption"
+    } else if has(NO_LINKS) {
+        "allow UDP port 51873 to the border nodes, from the other cluster and from the nodes of their own cluster"
     } else if has(NO_HANDSHAKE) {
         "allow UDP to these addresses and ports, and the replies. A node behind NAT needs an ExternalIP, or a forwarded \
          port in its annotation landbridge.io/public-address"

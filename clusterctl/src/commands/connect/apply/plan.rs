@@ -21,6 +21,7 @@ struct File {
     connections: Option<Vec<Group>>,
     encryption: Option<Encryption>,
     share_flows: Option<bool>,
+    via: Option<String>,
 }
 
 /// Rejects a `connections` field without a value, which could mean either all connections or none.
@@ -39,13 +40,16 @@ struct Group {
     spokes: Vec<String>,
     encryption: Option<Encryption>,
     share_flows: Option<bool>,
+    via: Option<String>,
 }
 
 /// The desired settings of a connection. A setting that is `None` stays unchanged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Settings {
     pub(super) encryption: Option<Encryption>,
     pub(super) share_flows: Option<bool>,
+    /// The transit cluster. An empty name removes it.
+    pub(super) via: Option<String>,
 }
 
 /// A pair of clusters, as two indexes into [`Mesh::clusters`] in ascending order.
@@ -72,6 +76,9 @@ pub(super) enum Action {
 pub(super) struct Difference {
     #[serde(skip)]
     pub(super) pair: Pair,
+    /// Whether the pair has a transit cluster at present.
+    #[serde(skip)]
+    pub(super) has_transit: bool,
     pub(super) action: Action,
     clusters: [String; 2],
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -124,14 +131,11 @@ impl Group {
 fn resolve_connections(
     clusters: &[String],
     groups: &[Group],
-    defaults: Settings,
+    defaults: &Settings,
 ) -> anyhow::Result<BTreeMap<Pair, Settings>> {
     let mut connections = BTreeMap::new();
     for (index, group) in groups.iter().enumerate() {
-        let settings = Settings {
-            encryption: group.encryption.or(defaults.encryption),
-            share_flows: group.share_flows.or(defaults.share_flows),
-        };
+        let via = group.via.as_ref().or(defaults.via.as_ref());
         let cluster_index = |name: &str| {
             clusters
                 .iter()
@@ -148,7 +152,14 @@ fn resolve_connections(
             );
 
             let pair = [near_index.min(far_index), near_index.max(far_index)];
-            let earlier_settings = connections.insert(pair, settings);
+            let settings = Settings {
+                encryption: group.encryption.or(defaults.encryption),
+                share_flows: group.share_flows.or(defaults.share_flows),
+                // The connections to the transit cluster itself are direct.
+                via: via.filter(|via| ![near, far].contains(via)).cloned(),
+            };
+
+            let earlier_settings = connections.insert(pair, settings.clone());
             ensure!(
                 earlier_settings.is_none_or(|earlier_settings| earlier_settings == settings),
                 "connections[{index}] has different settings for {near} and {far} than an earlier entry: keep one of them"
@@ -172,6 +183,7 @@ impl Mesh {
             connections,
             encryption,
             share_flows,
+            via,
         } = file;
         ensure!(
             api_version.is_none_or(|version| version == API_VERSION)
@@ -195,13 +207,44 @@ impl Mesh {
         let defaults = Settings {
             encryption,
             share_flows,
+            via,
         };
-        let connections = resolve_connections(&clusters, &groups, defaults)?;
+        let connections = resolve_connections(&clusters, &groups, &defaults)?;
 
-        Ok(Self {
+        let mesh = Self {
             clusters,
             connections,
-        })
+        };
+        mesh.check_transit_clusters()?;
+        Ok(mesh)
+    }
+
+    /// Returns the index of a cluster that the file lists.
+    pub(super) fn position(&self, name: &str) -> Option<usize> {
+        self.clusters.iter().position(|cluster| cluster == name)
+    }
+
+    /// Checks that the file connects both clusters of a pair directly to their transit cluster. A transit
+    /// cluster that the file does not list is managed by someone else.
+    fn check_transit_clusters(&self) -> anyhow::Result<()> {
+        for (pair, settings) in &self.connections {
+            let Some(transit) = settings.transit().and_then(|name| self.position(name)) else {
+                continue;
+            };
+
+            for &end in pair {
+                let leg = self.connections.get(&[end.min(transit), end.max(transit)]);
+                ensure!(
+                    leg.is_some_and(|leg| leg.transit().is_none()),
+                    "{} and {} are connected via {via}, so connections needs a pair of {} and {via} without `via`",
+                    self.clusters[pair[0]],
+                    self.clusters[pair[1]],
+                    self.clusters[end],
+                    via = self.clusters[transit]
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Returns the differences between the mesh file and the status that each of its clusters
@@ -227,9 +270,20 @@ impl Mesh {
             .flatten()
             .collect();
 
+        // The file may call the transit cluster by the name of its kubeconfig context.
+        let settings = self.connections.get(&pair);
+        let transit = settings.and_then(|settings| self.position(settings.transit()?));
+        let settings = settings.map(|settings| {
+            let own_name = transit.map(|index| statuses[index].cluster.clone());
+            Settings {
+                via: own_name.or_else(|| settings.via.clone()),
+                ..*settings
+            }
+        });
+
         // Connected clusters have two peer records, one in each cluster. A single record means that
         // the connection is one-sided.
-        let (action, details) = match (self.connections.get(&pair), peers.len()) {
+        let (action, details) = match (settings, peers.len()) {
             (None, 0) => return None,
             (None, _) => (Action::Disconnect, Vec::new()),
             (Some(_), 1) => (
@@ -238,7 +292,23 @@ impl Mesh {
             ),
             (Some(settings), 0) => (Action::Connect, settings.changes(&[])),
             (Some(settings), _) => {
-                let changes = settings.changes(&peers);
+                let mut changes = settings.changes(&peers);
+
+                // Repairing a connection to the transit cluster also ends its consent.
+                let has_consent = |transit, [end, other]: Pair| {
+                    let other = &statuses[other].cluster;
+                    let allows =
+                        peer(transit, end).is_some_and(|end| end.transit_for.contains(other));
+                    allows && peer(end, transit).is_some()
+                };
+                if let Some(transit) = transit
+                    && changes.is_empty()
+                    && !(has_consent(transit, pair)
+                        && has_consent(transit, [far_index, near_index]))
+                {
+                    changes.push(format!("allow transit in {}", self.clusters[transit]));
+                }
+
                 if changes.is_empty() {
                     return None;
                 }
@@ -247,6 +317,7 @@ impl Mesh {
         };
         Some(Difference {
             pair,
+            has_transit: peers.iter().any(|peer| !via_of(peer).is_empty()),
             action,
             clusters: pair.map(|index| self.clusters[index].clone()),
             details,
@@ -254,10 +325,19 @@ impl Mesh {
     }
 }
 
+fn via_of(peer: &PeerStatus) -> &str {
+    let forwarding = peer.forwarding.as_ref();
+    forwarding.map_or("", |forwarding| &forwarding.via)
+}
+
 impl Settings {
+    pub(super) fn transit(&self) -> Option<&str> {
+        self.via.as_deref().filter(|via| !via.is_empty())
+    }
+
     /// Lists the settings in the mesh file that differ from what either cluster of a connection
     /// reports. If the clusters are not connected yet, lists every setting that the file specifies.
-    fn changes(self, peers: &[&PeerStatus]) -> Vec<String> {
+    fn changes(&self, peers: &[&PeerStatus]) -> Vec<String> {
         let differs = |is_same: &dyn Fn(&PeerStatus) -> bool| {
             peers.is_empty() || !peers.iter().all(|peer| is_same(peer))
         };
@@ -282,6 +362,14 @@ impl Settings {
             && differs(&|peer| peer.reads_flows == share_flows)
         {
             changes.push(format!("shareFlows {share_flows}"));
+        }
+        if let Some(via) = &self.via
+            && differs(&|peer| via_of(peer) == via)
+        {
+            changes.push(match self.transit() {
+                Some(transit) => format!("via {transit}"),
+                None => "no transit cluster".to_owned(),
+            });
         }
         changes
     }
@@ -343,8 +431,20 @@ mod tests {
     }
 
     #[test]
+    fn a_transit_cluster_applies_to_the_pairs_that_it_is_not_part_of() {
+        assert_eq!(
+            differences("{clusters: [a, b, c], via: c}", ["bc", "a", "a", ""]),
+            "~ a - b: via c; + b - c"
+        );
+    }
+
+    #[test]
     fn mistakes_are_named() {
         for (text, expected) in [
+            (
+                "{clusters: [a, b, c], connections: [{hub: a, spokes: [b, c], via: c}]}",
+                "needs a pair of b and c without `via`",
+            ),
             (
                 "{clusters: [a, b], conections: []}",
                 "unknown field `conections`",
