@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Args;
-use landbridge_api::admin::{DescribeClusterRequest, DrainRequest, RemovePeerRequest};
+use landbridge_api::admin::{DescribeClusterRequest, DrainRequest, PeerStatus, RemovePeerRequest};
 use landbridge_output::{Mark, eprintln, escaped, print_line};
 use tonic::Code;
 
@@ -12,6 +12,7 @@ use crate::client::admin::Cluster;
 use crate::client::contexts::{ClusterContext, Contexts};
 use crate::commands::connect::{Cilium, CiliumOptions};
 use crate::terminal::completion::clusters;
+use crate::terminal::reading::SUMMARY;
 use crate::{PARTIAL, REFUSED, runtime};
 
 /// Disconnect two clusters
@@ -20,7 +21,7 @@ use crate::{PARTIAL, REFUSED, runtime};
 /// exists. If a cluster was down, run the command again once it is back.
 ///
 /// The command refuses to proceed if clients in one cluster only have healthy backends in the other
-/// cluster.
+/// cluster, or if one is the transit cluster for a connection of the other.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Disconnect {
@@ -30,11 +31,11 @@ pub(crate) struct Disconnect {
     /// Second cluster
     #[arg(value_name = "PEER", add = clusters())]
     far: String,
-    /// Disconnect even if services would lose their last healthy backends, or Cilium cannot be
-    /// reconfigured
+    /// Disconnect even if services would lose their last healthy backends, other connections would
+    /// lose their transit cluster, or Cilium cannot be reconfigured
     #[arg(long)]
     force: bool,
-    /// Only check whether services would lose their last healthy backends
+    /// Only check whether services or other connections depend on this one
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -49,7 +50,7 @@ Exit codes:
   0  both clusters are disconnected
   1  failure
   5  only one cluster responded and removed the other one
-  6  refused, because services have no healthy backend elsewhere";
+  6  refused, because services or other connections depend on this one";
 
 impl Disconnect {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
@@ -76,7 +77,7 @@ impl Disconnect {
     async fn disconnect(&self, near: Side, far: Side) -> anyhow::Result<ExitCode> {
         let is_safe = self.is_safe(&near, &far).await?;
         if !is_safe && !self.force {
-            eprintln!("nothing has changed; start backends elsewhere, or use --force");
+            eprintln!("nothing has changed; remove the need for this connection, or use --force");
             return Ok(ExitCode::from(REFUSED));
         }
 
@@ -104,11 +105,14 @@ impl Disconnect {
         }
     }
 
-    /// Returns true if neither cluster depends on the other for a service's last healthy backends.
+    /// Returns true if neither cluster depends on the other for transit, or for a service's last healthy
+    /// backends.
     async fn is_safe(&self, near: &Side, far: &Side) -> anyhow::Result<bool> {
         let results = [
             needs_peer(near.landbridge(), &far.name).await,
             needs_peer(far.landbridge(), &near.name).await,
+            is_transit_for_absent(near, far).await,
+            is_transit_for_absent(far, near).await,
         ];
 
         let mut is_safe = true;
@@ -215,13 +219,66 @@ async fn with_name(opening: impl Future<Output = anyhow::Result<Member>>, fallba
     }
 }
 
-/// Returns whether `peer` has the last healthy backends of any service that clients in `cluster`
-/// use, and prints a warning that lists these services.
+/// Returns whether `cluster` depends on `peer`, and prints a warning with each reason.
 pub(super) async fn needs_peer(cluster: Option<&Cluster>, peer: &str) -> anyhow::Result<bool> {
     let Some(cluster) = cluster else {
         return Ok(false);
     };
 
+    let needs_backends = needs_backends(cluster, peer).await?;
+    let needs_transit = needs_transit(cluster, peer).await?;
+    Ok(needs_backends || needs_transit)
+}
+
+/// Returns whether `side` is the transit cluster for a `peer` that cannot be asked itself.
+async fn is_transit_for_absent(side: &Side, peer: &Side) -> anyhow::Result<bool> {
+    let (Some(cluster), Err(_)) = (side.landbridge(), &peer.member) else {
+        return Ok(false);
+    };
+
+    let peers = peers_of(cluster).await?;
+    let record = peers.iter().find(|record| record.name == peer.name);
+    let Some(record) = record.filter(|record| !record.transit_for.is_empty()) else {
+        return Ok(false);
+    };
+
+    eprintln!(
+        "{} {cluster} is the transit cluster between {} and {}; end that with `clusterctl transit revoke`",
+        Mark::Warning,
+        escaped(&peer.name),
+        escaped(&record.transit_for.join(", "))
+    );
+    Ok(true)
+}
+
+async fn peers_of(cluster: &Cluster) -> anyhow::Result<Vec<PeerStatus>> {
+    let status = cluster.api.clone().get_status(SUMMARY).await;
+    let status = status.map_err(|status| cluster.error(&status).context("nothing has changed"))?;
+    Ok(status.into_inner().peers)
+}
+
+/// Returns whether `peer` is the transit cluster for any connection of `cluster`.
+async fn needs_transit(cluster: &Cluster, peer: &str) -> anyhow::Result<bool> {
+    let mut is_needed = false;
+    for other in peers_of(cluster).await? {
+        if other
+            .forwarding
+            .is_some_and(|settings| settings.via == peer)
+        {
+            is_needed = true;
+            eprintln!(
+                "{} {} is the transit cluster between {cluster} and {}; disconnect that pair, or connect it with --no-via",
+                Mark::Warning,
+                escaped(peer),
+                escaped(&other.name)
+            );
+        }
+    }
+    Ok(is_needed)
+}
+
+/// Returns whether `peer` has the last healthy backends of any service that clients in `cluster` use.
+async fn needs_backends(cluster: &Cluster, peer: &str) -> anyhow::Result<bool> {
     // Find the services whose last healthy backends are in the peer cluster. A dry run of draining
     // that cluster returns exactly this list.
     let request = DrainRequest {
@@ -243,7 +300,7 @@ pub(super) async fn needs_peer(cluster: Option<&Cluster>, peer: &str) -> anyhow:
         let services = escaped(&services.join(", "));
         let peer = escaped(peer);
         eprintln!(
-            "{} clients in cluster {cluster} have the last healthy backends of {services} in cluster {peer}",
+            "{} clients in cluster {cluster} have the last healthy backends of {services} in cluster {peer}; start backends elsewhere",
             Mark::Warning
         );
     }
