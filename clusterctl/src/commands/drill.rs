@@ -10,6 +10,7 @@ mod fault;
 mod history;
 mod lease;
 mod load;
+mod lost_paths;
 mod measure;
 mod narrator;
 mod page;

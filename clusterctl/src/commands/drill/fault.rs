@@ -6,10 +6,10 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use clap::Args;
 use landbridge_api::faults::fault::Target;
-use landbridge_api::faults::{Direction, Effect, Fault, Remote, StoreLeader};
+use landbridge_api::faults::{Direction, Effect, Fault, Links, Remote, StoreLeader};
 use landbridge_output::escaped;
 
 use crate::terminal::completion::clusters;
@@ -38,6 +38,12 @@ pub(crate) struct FaultArgs {
     /// Drop all packets between two clusters, or with --one-way only from the first to the second
     #[arg(long, value_name = "CLUSTER:CLUSTER")]
     cut: Option<Link>,
+    /// Cut the direct path between two clusters, so that their traffic takes the transit cluster
+    #[arg(long, value_name = "CLUSTER:CLUSTER")]
+    cut_direct: Option<Link>,
+    /// Cut a border node off from all other clusters, so that the other border nodes take over
+    #[arg(long, value_name = "CLUSTER/NODE")]
+    cut_border: Option<Place>,
     /// Drop a percentage of packets to and from a cluster (b=5%) or a node (b/node1=5%), or between
     /// two clusters (a:b=5%)
     #[arg(long, value_name = "WHERE=PERCENT")]
@@ -220,6 +226,13 @@ pub(crate) enum DrillFault {
     StoreLeader {
         cluster: String,
     },
+    /// The direct path between two clusters that have a transit cluster is cut.
+    DirectPath(Link),
+    /// A border node loses its links with other clusters.
+    BorderNode {
+        cluster: String,
+        node: String,
+    },
 }
 
 impl FaultArgs {
@@ -272,6 +285,15 @@ impl FaultArgs {
             packets(Where::Place(place.clone()), Disturbance::Loss(TOTAL_LOSS))
         } else if let Some(link) = &self.cut {
             packets(Where::Link(link.clone()), Disturbance::Loss(TOTAL_LOSS))
+        } else if let Some(link) = &self.cut_direct {
+            DrillFault::DirectPath(link.clone())
+        } else if let Some(Place { cluster, node }) = &self.cut_border {
+            DrillFault::BorderNode {
+                cluster: cluster.clone(),
+                node: node
+                    .clone()
+                    .context("--cut-border needs a node, such as b/b1")?,
+            }
         } else if let Some(Placed { place, value }) = &self.loss {
             packets(place.clone(), loss(*value))
         } else if let Some(Placed { place, value }) = &self.delay {
@@ -326,8 +348,10 @@ impl DrillFault {
             Self::Packets {
                 place: Where::Link(link),
                 ..
-            } => vec![&mut link.from, &mut link.to],
+            }
+            | Self::DirectPath(link) => vec![&mut link.from, &mut link.to],
             Self::Backends { cluster, .. }
+            | Self::BorderNode { cluster, .. }
             | Self::RemovedBackends { cluster }
             | Self::StoreLeader { cluster } => vec![cluster],
         };
@@ -346,19 +370,26 @@ impl DrillFault {
             Self::Packets {
                 place: Where::Link(link),
                 ..
-            } if link.to == client => &link.from,
+            }
+            | Self::DirectPath(link)
+                if link.to == client =>
+            {
+                &link.from
+            }
             Self::Packets {
                 place: Where::Link(link),
                 ..
-            } => &link.to,
+            }
+            | Self::DirectPath(link) => &link.to,
             Self::Backends { cluster, .. }
+            | Self::BorderNode { cluster, .. }
             | Self::RemovedBackends { cluster }
             | Self::StoreLeader { cluster } => cluster,
         }
     }
 
     /// Returns the `CLUSTER[/NODE]` whose backends the clients in cluster `client` are expected to
-    /// stop using during the drill. Returns `None` if the fault targets the store leader, or cuts
+    /// stop using during the drill. Returns `None` if all backends stay reachable, or if the fault cuts
     /// these clients off from all other clusters.
     pub(crate) fn avoided(&self, client: &str) -> Option<String> {
         match self {
@@ -370,16 +401,27 @@ impl DrillFault {
                     }),
                 ..
             } => Some(format!("{cluster}/{node}")),
-            Self::StoreLeader { .. } => None,
-            _ if self.isolates(client) => None,
+            Self::StoreLeader { .. } | Self::DirectPath(_) | Self::BorderNode { .. } => None,
+            _ if self.affects_all_peers_of(client) => None,
             _ => Some(self.cluster(client).to_owned()),
         }
     }
 
     /// Returns whether the fault affects the traffic between the cluster `client` and all its
     /// peers.
-    pub(crate) fn isolates(&self, client: &str) -> bool {
-        matches!(self, Self::Packets { place: Where::Place(Place { cluster, node: None }), .. } if cluster == client)
+    pub(crate) fn affects_all_peers_of(&self, client: &str) -> bool {
+        match self {
+            Self::Packets {
+                place:
+                    Where::Place(Place {
+                        cluster,
+                        node: None,
+                    }),
+                ..
+            }
+            | Self::BorderNode { cluster, .. } => cluster == client,
+            _ => false,
+        }
     }
 
     /// Whether the fault makes backends unusable, so that other backends have to take over.
@@ -397,7 +439,7 @@ impl DrillFault {
                 delay: Some(delay), ..
             } => *delay >= OUTAGE_DELAY,
             Self::Backends { delay: None, .. } | Self::RemovedBackends { .. } => true,
-            Self::StoreLeader { .. } => false,
+            Self::StoreLeader { .. } | Self::DirectPath(_) | Self::BorderNode { .. } => false,
         }
     }
 
@@ -407,7 +449,8 @@ impl DrillFault {
             Self::Packets {
                 place: Where::Link(link),
                 ..
-            } => vec![&link.from, &link.to],
+            }
+            | Self::DirectPath(link) => vec![&link.from, &link.to],
             _ => vec![self.cluster("")],
         }
     }
@@ -470,7 +513,8 @@ impl DrillFault {
             Self::Packets {
                 place: Where::Link(link),
                 ..
-            } => {
+            }
+            | Self::DirectPath(link) => {
                 let is_connected = peers_of(&link.to).contains(&link.from);
                 if is_connected {
                     vec![link.from.clone()]
@@ -485,7 +529,9 @@ impl DrillFault {
                 }
                 names
             }
-            Self::StoreLeader { cluster } => vec![cluster.clone()],
+            Self::StoreLeader { cluster } | Self::BorderNode { cluster, .. } => {
+                vec![cluster.clone()]
+            }
         }
     }
 
@@ -515,6 +561,14 @@ impl DrillFault {
                 })
             }
             Self::StoreLeader { .. } => Target::StoreLeader(StoreLeader {}),
+            Self::DirectPath(link) => Target::Links(Links {
+                cluster: link.to.clone(),
+                border_node: String::new(),
+            }),
+            Self::BorderNode { cluster, node } => Target::Links(Links {
+                cluster: cluster.clone(),
+                border_node: node.clone(),
+            }),
         }
     }
 
@@ -539,7 +593,7 @@ impl DrillFault {
                 withdraw: true,
                 ..Effect::default()
             },
-            Self::StoreLeader { .. } => Disturbance::Loss(TOTAL_LOSS).effect(Direction::Both),
+            Self::StoreLeader { .. } | Self::DirectPath(_) | Self::BorderNode { .. } => Effect::CUT,
         }
     }
 }
@@ -640,6 +694,18 @@ impl fmt::Display for DrillFault {
                     escaped(cluster)
                 )
             }
+            Self::DirectPath(Link { from, to }) => write!(
+                f,
+                "the direct path between clusters {} and {} is cut",
+                escaped(from),
+                escaped(to)
+            ),
+            Self::BorderNode { cluster, node } => write!(
+                f,
+                "border node {}/{} is cut off from the other clusters",
+                escaped(cluster),
+                escaped(node)
+            ),
             Self::RemovedBackends { cluster } => {
                 write!(f, "the backends in cluster {} are gone", escaped(cluster))
             }
@@ -760,6 +826,8 @@ mod tests {
             ("--kill b/", "CLUSTER/NODE"),
             ("--cut a", "such as a:b"),
             ("--cut a:a", "twice"),
+            ("--cut-border b", "needs a node"),
+            ("--cut-direct a:b --one-way", "--cut a:b"),
             ("--loss b=0%", "at least 0.1%"),
             ("--loss b=0.5", "such as 0.1%"),
             ("--delay b=11s", "1ms to 10s"),

@@ -13,6 +13,7 @@ use tonic::Code;
 use super::fault::{DrillFault, KnownCluster, Place, Where};
 use super::lease::Lease;
 use super::load::TargetNode;
+use super::lost_paths::lost_paths;
 use crate::client::admin::CALL_TIMEOUT;
 use crate::client::aliases;
 use crate::client::contexts::Contexts;
@@ -100,6 +101,11 @@ impl Plan {
 
         // Ask the nodes whether they can inject the fault, unless the drill will be refused anyway.
         let mut dangers = outages(&mesh, &fault, service, service_status, &source).await?;
+        for member in &mesh.members {
+            let status = self::status(&mesh, &member.name).await?;
+            check_border_node(&fault, &status)?;
+            dangers.extend(lost_paths(&fault, &status));
+        }
         if dangers.is_empty() || force {
             dangers.extend(lease.check().await?);
         }
@@ -119,6 +125,23 @@ impl Plan {
             is_demo,
         })
     }
+}
+
+/// Fails if the fault names a border node that the cluster of `status` does not have.
+fn check_border_node(fault: &DrillFault, status: &GetStatusResponse) -> anyhow::Result<()> {
+    let mut borders = status.nodes.iter().filter(|node| node.is_border);
+
+    if let DrillFault::BorderNode { cluster, node } = fault
+        && *cluster == status.cluster
+        && !borders.any(|border| border.name == *node)
+    {
+        bail!(
+            "{}/{} is not a border node; `clusterctl nodes -o wide` lists them",
+            escaped(cluster),
+            escaped(node)
+        );
+    }
+    Ok(())
 }
 
 /// Connects to the clusters of the mesh, and fails if any cluster is unreachable.
@@ -227,11 +250,12 @@ fn source(
         DrillFault::Packets {
             place: Where::Link(link),
             ..
-        } => return Ok(link.from.clone()),
+        }
+        | DrillFault::DirectPath(link) => return Ok(link.from.clone()),
         // Send the test calls from the cluster whose backends are removed, because its clients are
         // affected most.
         DrillFault::RemovedBackends { cluster } => return Ok(cluster.clone()),
-        // If a whole cluster or its backends fail, send the test calls from one of its peers.
+        // If a whole cluster, its backends or its border node fail, send the test calls from one of its peers.
         DrillFault::Packets {
             place:
                 Where::Place(Place {
@@ -240,7 +264,8 @@ fn source(
                 }),
             ..
         }
-        | DrillFault::Backends { cluster, .. } => known
+        | DrillFault::Backends { cluster, .. }
+        | DrillFault::BorderNode { cluster, .. } => known
             .iter()
             .find(|known| known.name != *cluster && known.peers.contains(cluster)),
         // If the drill targets a node or the store leader, send the test calls from the target's
@@ -435,7 +460,7 @@ async fn lost_services(
     failed_cluster: &str,
 ) -> anyhow::Result<Vec<String>> {
     // A cluster that is cut off from all peers loses every service that has no local backends.
-    if member.name == failed_cluster && fault.isolates(failed_cluster) {
+    if member.name == failed_cluster && fault.affects_all_peers_of(failed_cluster) {
         return Ok(only_in_peers(&status(mesh, failed_cluster).await?));
     }
 

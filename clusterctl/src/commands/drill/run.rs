@@ -680,7 +680,7 @@ impl Running {
     async fn baseline(&mut self, plan: &Plan, times: &LoadArgs) -> Option<Stop> {
         let cluster = plan.fault.cluster(&plan.source.name);
         let needs_calls = !self.force && !matches!(plan.fault, DrillFault::StoreLeader { .. });
-        let is_isolated = plan.fault.isolates(&plan.source.name);
+        let is_isolated = plan.fault.affects_all_peers_of(&plan.source.name);
 
         let mut end = self.load.start + *times.baseline;
         let latest_end = end + MAX_BASELINE_EXTENSION;
