@@ -40,6 +40,36 @@ export function encryption({ cluster, links }: ClusterStatus): { text: string; d
   return { text, details: details.join("\n") };
 }
 
+/**
+ * Describes the border nodes and transit clusters on a cluster's links, as a summary and one line of details per link.
+ * Returns null if all nodes send to each other directly.
+ */
+export function routes({ cluster, links }: ClusterStatus): { text: string; details: string } | null {
+  const detours: string[] = [];
+  const details: string[] = [];
+
+  for (const { cluster: peerCluster, forwarding } of links) {
+    if (!forwarding) continue;
+
+    const { ownBorders, peerBorders, via, transitPaths } = forwarding;
+    const stages = [
+      ownBorders.length > 0 && `${cluster}/${ownBorders.join(" or ")}`,
+      transitPaths > 0 && `cluster ${via}`,
+      peerBorders.length > 0 && `${peerCluster}/${peerBorders.join(" or ")}`,
+    ].filter(Boolean);
+    const path = stages.length > 0 ? `through ${stages.join(", then ")}` : "node to node";
+    const standby = via && transitPaths === 0 ? `, and via ${via} if that fails` : "";
+
+    details.push(`to ${peerCluster}: ${path}${standby}`);
+    if (transitPaths > 0) detours.push(`to ${peerCluster} via ${via}`);
+  }
+  if (details.length === 0) return null;
+
+  const [detour = "through border nodes", ...moreDetours] = detours;
+  const text = moreDetours.length > 0 ? `${detour}, and ${moreDetours.length} more` : detour;
+  return { text, details: details.join("\n") };
+}
+
 /** Returns whether the whole cluster is drained, rather than a single node or service. */
 export function isDrained({ cluster, drains }: ClusterStatus): boolean {
   return drains.some((drain) => drain.cluster === cluster && !drain.node && !drain.service && drain.target === 0);

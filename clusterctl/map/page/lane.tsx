@@ -1,7 +1,7 @@
 import type { Node, NodeProps } from "@xyflow/react";
 import { memo } from "react";
 import { plural } from "./format.ts";
-import { badLinks, encryption, isDrained } from "./health.ts";
+import { badLinks, encryption, isDrained, routes } from "./health.ts";
 import type { Cluster } from "./mesh.ts";
 
 export type LaneNode = Node<{ name: string; cluster: Cluster | null }, "lane">;
@@ -26,6 +26,7 @@ export function health({ status, unreachable }: Cluster): { text: string; isGood
 export const LaneView = memo(({ data: { name, cluster } }: NodeProps<LaneNode>) => {
   const clusterHealth = cluster && health(cluster);
   const encryptionSummary = cluster?.status && encryption(cluster.status);
+  const routeSummary = cluster?.status && routes(cluster.status);
 
   return (
     <section className="lane" data-bad={clusterHealth?.isGood === false || undefined} aria-label={`cluster ${name}`}>
@@ -35,6 +36,11 @@ export const LaneView = memo(({ data: { name, cluster } }: NodeProps<LaneNode>) 
         {encryptionSummary && (
           <span className="muted" title={encryptionSummary.details}>
             {encryptionSummary.text}
+          </span>
+        )}
+        {routeSummary && (
+          <span className="muted" title={routeSummary.details}>
+            {routeSummary.text}
           </span>
         )}
         {clusterHealth && (

@@ -66,6 +66,17 @@ export type ClusterLink = {
   encryption: string;
   /** Lists the WireGuard implementations in use: "kernel", "user space", or both. */
   wireguard: string[];
+  /** This is set if the traffic passes through border nodes or a transit cluster. */
+  forwarding?: LinkForwarding | null;
+};
+
+export type LinkForwarding = {
+  ownBorders: string[];
+  peerBorders: string[];
+  /** Names the transit cluster, or is empty. */
+  via: string;
+  /** Counts the pairs of nodes whose traffic takes the transit cluster. */
+  transitPaths: number;
 };
 
 /** Summarizes the TCP connections from a cluster's clients to a service over the last ten seconds. */

@@ -2,10 +2,11 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { flowText, whyArguments } from "../page/flow_text.ts";
 import { compact, duration } from "../page/format.ts";
+import { routes } from "../page/health.ts";
 import { layout, neighbour } from "../page/layout.ts";
 import { EMPTY, idleServices, linkId, totals, verdict, withStatus, withTraffic } from "../page/mesh.ts";
 import type { Mesh } from "../page/mesh.ts";
-import type { Status, Traffic } from "../page/protocol.ts";
+import type { ClusterLink, ClusterStatus, Status, Traffic } from "../page/protocol.ts";
 import { search } from "../page/search.ts";
 import { START, reduce } from "../page/state.ts";
 import { view } from "../page/view.ts";
@@ -169,4 +170,18 @@ test("numbers have three digits at most", () => {
     "2.5M",
   ]);
   assert.deepEqual([0, 420, 1234, 2_000_000].map(duration), ["–", "420 µs", "1.23 ms", "2 s"]);
+});
+
+test("a lane names the transit cluster only while it carries the traffic", () => {
+  const described = (transitPaths: number) => {
+    const forwarding = { ownBorders: [], peerBorders: ["b1", "b2"], via: "c", transitPaths };
+    const link = { cluster: "b", forwarding } as unknown as ClusterLink;
+    return routes({ cluster: "a", links: [link] } as ClusterStatus);
+  };
+
+  assert.deepEqual(described(0), {
+    text: "through border nodes",
+    details: "to b: through b/b1 or b2, and via c if that fails",
+  });
+  assert.deepEqual(described(4), { text: "to b via c", details: "to b: through cluster c, then b/b1 or b2" });
 });

@@ -47,6 +47,7 @@ pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
             "POD CIDR",
             "PROXY",
             "WIREGUARD",
+            "BORDER",
             "DROPPED PACKETS",
         ],
     );
@@ -95,6 +96,7 @@ fn cells(cluster: &GetStatusResponse, node: &NodeStatus) -> Vec<String> {
         escaped(&node.pod_cidr),
         escaped(&node.proxy),
         wireguard,
+        if node.is_border { "yes" } else { "-" }.to_owned(),
         drops_cell(node),
     ]
 }

@@ -6,7 +6,7 @@ use clap::Args;
 use landbridge_api::admin::{GetStatusResponse, PeerStatus};
 use landbridge_output::{Listing, Tone, escaped};
 
-use crate::terminal::cells::{ago, encryption, in_cluster, millis};
+use crate::terminal::cells::{ago, encryption, in_cluster, millis, route};
 use crate::terminal::reading::{Answers, Reading, SUMMARY};
 
 /// List the connections between clusters
@@ -48,6 +48,7 @@ pub(crate) fn listing(answers: &Answers) -> anyhow::Result<Listing> {
             "ID",
             "ALIASES",
             "STORE CONNECTION",
+            "ROUTE",
         ],
     );
     for cluster in &answers.clusters {
@@ -99,6 +100,16 @@ fn aliases_cell(peer: &PeerStatus) -> String {
     escaped(&aliases.join(","))
 }
 
+const fn store_connection_cell(peer: &PeerStatus) -> &'static str {
+    if peer.is_tunneled_via_transit {
+        "via the transit cluster"
+    } else if peer.is_tunneled {
+        "opened by the peer"
+    } else {
+        "direct"
+    }
+}
+
 /// Formats the table row of one peer, including the extra columns of `-o wide`.
 fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
     let was_never_seen = peer.revision == 0;
@@ -140,12 +151,8 @@ fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
         },
         id_cell(peer),
         aliases_cell(peer),
-        if peer.is_tunneled {
-            "opened by the peer"
-        } else {
-            "direct"
-        }
-        .to_owned(),
+        store_connection_cell(peer).to_owned(),
+        link.map_or_else(|| "-".to_owned(), |link| route([link].into_iter())),
     ]
 }
 

@@ -102,3 +102,29 @@ pub(crate) fn encryption<'a>(links: impl Iterator<Item = &'a LinkStatus>) -> Str
         _ => Tone::Bad.paint("on some nodes"),
     }
 }
+
+/// Describes the way that the traffic between two clusters takes, given what either or both report.
+pub(crate) fn route<'a>(links: impl Iterator<Item = &'a LinkStatus>) -> String {
+    let reports: Vec<_> = links.filter_map(|link| link.forwarding.as_ref()).collect();
+    let Some(first) = reports.first() else {
+        return "node to node".to_owned();
+    };
+
+    let uses_direct_path = reports.iter().any(|report| report.direct_paths > 0);
+    let uses_transit = reports.iter().any(|report| report.transit_paths > 0);
+    let has_transit = reports.iter().all(|report| report.has_transit);
+    let direct_path = if first.own_borders.is_empty() && first.peer_borders.is_empty() {
+        "node to node"
+    } else {
+        "border nodes"
+    };
+
+    let via = escaped(&first.via);
+    match (uses_direct_path, uses_transit) {
+        (false, false) => Tone::Bad.paint("none"),
+        (false, true) => format!("via {via}"),
+        (true, true) => format!("partly via {via}"),
+        (true, false) if !has_transit => direct_path.to_owned(),
+        (true, false) => format!("{direct_path}, else via {via}"),
+    }
+}

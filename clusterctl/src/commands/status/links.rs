@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use landbridge_api::admin::{GetStatusResponse, LinkStatus};
 use landbridge_output::{Tone, escaped, table};
 
-use crate::terminal::cells::{encryption, millis};
+use crate::terminal::cells::{encryption, millis, route};
 
 /// The maximum number of rows in the table of cluster pairs. If there are more pairs, only the
 /// pairs that have a problem are listed.
@@ -81,7 +81,11 @@ impl<'a> Pair<'a> {
         }
     }
 
-    fn row(&self, cluster_names: [&str; 2]) -> [String; 6] {
+    fn is_forwarded(&self) -> bool {
+        self.directions.iter().any(|link| link.forwarding.is_some())
+    }
+
+    fn row(&self, cluster_names: [&str; 2], has_route: bool) -> Vec<String> {
         let healthy_text = if self.link.paths == 0 {
             "unknown".to_owned()
         } else {
@@ -89,7 +93,7 @@ impl<'a> Pair<'a> {
         };
         let store_problems = self.store_problems.join(", ");
 
-        [
+        let mut row = vec![
             escaped(&cluster_names.join(" - ")),
             self.bad_paths()
                 .map_or(healthy_text, |text| Tone::Bad.paint(text)),
@@ -105,7 +109,9 @@ impl<'a> Pair<'a> {
                 Tone::Bad.paint(escaped(&store_problems))
             },
             encryption(self.directions.iter().copied()),
-        ]
+        ];
+        row.extend(has_route.then(|| route(self.directions.iter().copied())));
+        row
     }
 }
 
@@ -148,25 +154,28 @@ pub(super) fn pair_table(clusters: &[GetStatusResponse]) -> String {
         pairs.len() <= MAX_ROWS || pair.bad_paths().is_some() || !pair.store_problems.is_empty()
     };
     let shown_pairs: Vec<_> = pairs.iter().filter(|(_, pair)| is_shown(pair)).collect();
+
+    // The route is the same for all pairs unless there are border nodes or transit clusters.
+    let has_routes = pairs.values().any(Pair::is_forwarded);
+    let mut header = vec![
+        "CLUSTERS",
+        "PODS' PATH",
+        "ROUND TRIP",
+        "LOSS",
+        "RECORDS",
+        "ENCRYPTION",
+    ];
+    header.extend(has_routes.then_some("ROUTE"));
+
     let rows: Vec<_> = shown_pairs
         .iter()
         .take(MAX_ROWS)
-        .map(|(names, pair)| pair.row(**names))
+        .map(|(names, pair)| pair.row(**names, has_routes))
         .collect();
 
     let mut lines = Vec::new();
     if !rows.is_empty() {
-        lines.push(table(
-            &[
-                "CLUSTERS",
-                "PODS' PATH",
-                "ROUND TRIP",
-                "LOSS",
-                "RECORDS",
-                "ENCRYPTION",
-            ],
-            &rows,
-        ));
+        lines.push(table(&header, &rows));
     }
     if shown_pairs.len() > rows.len() {
         lines.push(format!(
