@@ -20,6 +20,7 @@ mod outage;
 mod playground;
 mod requests;
 mod serve;
+mod sites;
 mod tour;
 mod vpn;
 
@@ -37,6 +38,7 @@ pub use crate::map::Map;
 pub use crate::mesh::{Load, Mesh, WEB_PORT};
 pub use crate::outage::Outage;
 pub use crate::requests::{Answer, Request, Requests};
+pub use crate::sites::{Site, Sites};
 pub use crate::vpn::{VpnKind, move_node_to_vpn};
 
 /// Try Landbridge on this machine, without Kubernetes

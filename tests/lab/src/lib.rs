@@ -45,6 +45,7 @@ mod deployment;
 mod error;
 mod etcd;
 mod file_lock;
+mod firewall;
 mod host;
 mod keeper;
 mod kubernetes;
@@ -81,6 +82,7 @@ pub use corpus::replay_corpus;
 pub use deployment::{Deployment, DeploymentError, Flags, Programs, RunningPod};
 pub use error::LabError;
 pub use etcd::{Etcd, EtcdMember};
+pub use firewall::{Firewall, Port};
 pub use host::Host;
 pub use kubernetes::{
     BUSYBOX_IMAGE, ContainerImage, Distribution, Kubernetes, KubernetesPrograms, PodNetwork,

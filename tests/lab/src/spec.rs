@@ -51,6 +51,9 @@ pub struct ClusterSpec {
     /// Nodes and pods have no IPv4 addresses.
     #[serde(default)]
     pub is_ipv6_only: bool,
+    /// Runs one apiserver even if there are enough nodes for three.
+    #[serde(default)]
+    pub has_one_apiserver: bool,
 }
 
 impl ClusterSpec {
@@ -107,6 +110,7 @@ impl LabSpec {
             nodes,
             pods_per_node,
             is_ipv6_only: false,
+            has_one_apiserver: false,
         };
         self.clusters = (1..=count).map(cluster).collect();
         self
@@ -136,6 +140,15 @@ impl LabSpec {
             cluster.subnet_behind_nat = Some(1);
         }
         self.with_equal_pod_cidrs()
+    }
+
+    /// Puts each cluster behind NAT, which a [`Firewall`](crate::Firewall) needs.
+    #[must_use]
+    pub fn with_nat(mut self) -> Self {
+        for cluster in &mut self.clusters {
+            cluster.subnet_behind_nat.get_or_insert(cluster.number);
+        }
+        self
     }
 
     /// Removes the IPv4 addresses from all clusters, except for those of loopback interfaces.

@@ -35,7 +35,7 @@ pub(super) fn start_all(
     manifests: &Path,
     flags: &[&str],
 ) -> Result<Vec<Apiserver>, DeploymentError> {
-    let nodes = if nodes.len() < REPLICAS {
+    let nodes = if spec.has_one_apiserver || nodes.len() < REPLICAS {
         &nodes[..1]
     } else {
         &nodes[..REPLICAS]
