@@ -23,6 +23,7 @@ mod layer7;
 mod linux;
 mod packages;
 mod plan;
+mod postgres;
 mod standard_library;
 mod test_registry;
 mod tools;
@@ -318,6 +319,10 @@ fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
         Step::UnpackTestRegistry => {
             let folder = test_registry::unpack(locked).context("cannot unpack docker-registry")?;
             println!("setup: unpacked docker-registry to {}", folder.display());
+        }
+        Step::UnpackPostgres => {
+            let folder = postgres::unpack(locked).context("cannot unpack PostgreSQL")?;
+            println!("setup: unpacked PostgreSQL to {}", folder.display());
         }
         Step::UnpackEtcd => unpack_distribution_etcd(locked)?,
         Step::UnpackNewerEtcd(mirror) => match etcd::unpack_newer(mirror, locked) {

@@ -78,7 +78,7 @@ pub(crate) struct Args {
     /// Use large sizes, and add the tests in modules named `full`
     ///
     /// They form the parts kernels, kubernetes, hubble, prometheus, helm, release, browser, layer7,
-    /// mtls, interop, tailscale, dns, encryption, edge, ejections, outages, mutations and large.
+    /// mtls, interop, tailscale, dns, forwarding, encryption, edge, ejections, outages, mutations and large.
     #[arg(long)]
     full: bool,
     /// Run each test in a virtual machine with this Debian kernel: 6.1, 6.12, 6.18 or 7.3

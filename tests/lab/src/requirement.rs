@@ -55,6 +55,8 @@ pub enum Requirement {
     Interop,
     /// Tailscale, and a coordination server for it. `cargo xtask setup --full` builds them if there is a Go compiler.
     Tailscale,
+    /// `cargo xtask setup --full` unpacks it.
+    Postgres,
     /// dpkg, which builds and installs our package.
     Dpkg,
     /// Helm 4, which renders the chart in `deploy/chart`.
@@ -106,6 +108,7 @@ impl Requirement {
             Self::Spiffe => "go-spiffe",
             Self::Interop => "interop",
             Self::Tailscale => "tailscale",
+            Self::Postgres => "postgresql",
             Self::Dpkg => "dpkg",
             Self::Helm => "helm",
             Self::Registry => "registry",
@@ -152,6 +155,9 @@ impl Requirement {
             Self::Layer7 => layer7_peers().is_none().then(|| {
                 "Kafka and Envoy are not installed: run `cargo xtask setup --full`".to_owned()
             }),
+            Self::Postgres => programs_of("postgresql")
+                .is_none()
+                .then(|| "there is no PostgreSQL: run `cargo xtask setup --full`".to_owned()),
             Self::Dpkg => (!is_installed("dpkg-deb")).then(|| {
                 "there is no dpkg: packages are built and tested on Debian and Ubuntu".to_owned()
             }),

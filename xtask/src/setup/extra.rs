@@ -1,7 +1,8 @@
 //! Optional software ("extras") that some commands need in addition to the build tools.
 
 use super::{
-    go_module::GoModule, kubernetes, kubernetes_tests, layer7, linux::Linux, test_registry, tools,
+    go_module::GoModule, kubernetes, kubernetes_tests, layer7, linux::Linux, postgres,
+    test_registry, tools,
 };
 use crate::{
     architecture::{Architecture, Compiler},
@@ -24,6 +25,7 @@ pub(crate) enum Extra {
     Zstd,
     /// An OCI registry that tests run on loopback, and the tools with which they use a release.
     TestRegistry,
+    Postgres,
     Browser,
     /// The software for L7 tests: Kafka, its clients, gRPC and Envoy.
     Layer7,
@@ -70,6 +72,11 @@ impl Extra {
             Self::Skopeo => &[("skopeo", "skopeo")],
             Self::Zstd => &[ZSTD],
             Self::TestRegistry => &[("gettext-base", "envsubst"), ("skopeo", "skopeo"), ZSTD],
+            Self::Postgres => &[
+                ("libpq5", "psql"),
+                ("libxml2", "psql"),
+                ("libreadline8", "psql"),
+            ],
             Self::Browser => &[("chromium", "chromium")],
             Self::Layer7 => &[
                 ("curl", "curl"),
@@ -97,6 +104,7 @@ impl Extra {
             Self::CrossCompiler(architecture) => Compiler::find(architecture, cache).is_some(),
             Self::Skopeo | Self::Zstd | Self::Browser => true,
             Self::TestRegistry => test_registry::is_unpacked(cache),
+            Self::Postgres => postgres::is_unpacked(cache),
             Self::Layer7 => layer7::is_installed(cache),
             Self::Kubernetes => kubernetes::is_built(cache),
             Self::KubernetesTests => kubernetes_tests::is_built(cache),

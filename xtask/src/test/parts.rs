@@ -104,6 +104,13 @@ pub(super) const PARTS: &[Part] = &[
     part("helm", "*::full::helm_*", &[HELM_CLI]),
     part("browser", "*::ui::full::*", &[Need::Setup(Extra::Browser)]),
     part("dns", "*::dns_policies::full::*", &[]),
+    part(
+        "forwarding",
+        "*::forwarding::full::postgres*",
+        &[Need::Setup(Extra::Postgres)],
+    )
+    .with_root(),
+    part("forwarding", "*::forwarding::full::*", &[]),
     part("encryption", "*::encryption*::full::*", &[]),
     part("edge", "*::edge::full::*", &[]),
     part("ejections", "*::ejections::full::*", &[]),

@@ -96,6 +96,7 @@ fn after(mut facts: Facts, plan: &Plan) -> Facts {
             Step::BuildKubernetesTests { .. } => facts.present.push(Extra::KubernetesTests),
             Step::BuildPrograms { of, .. } => facts.present.push(Extra::Programs(of)),
             Step::UnpackTestRegistry => facts.present.push(Extra::TestRegistry),
+            Step::UnpackPostgres => facts.present.push(Extra::Postgres),
             Step::UnpackEtcd => drop(facts.etcds.insert(EtcdVersion(3, 4, 23))),
             Step::UnpackNewerEtcd(_) => {
                 facts.etcds.insert(EtcdVersion(3, 5, 16));
