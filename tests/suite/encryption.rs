@@ -11,7 +11,8 @@ use landbridge_lab::requirement::{Requirement, hubble, met};
 use landbridge_lab::{Flags, wait_until};
 use rustix::process::Signal;
 
-use self::scene::{EncryptionScene, Settings, Traffic};
+use self::scene::{EncryptionScene, Settings};
+use crate::payloads::{Traffic, Wire};
 
 /// "Traffic is unencrypted" among Cilium's drop reasons.
 const UNENCRYPTED: u64 = 195;
@@ -295,7 +296,7 @@ mod full {
         scene.disturb(&traffic);
         scene.disconnect();
         within.assert_flows();
-        assert_eq!(wires.map(scene::Wire::assert_has_no_secret), [false; 2]);
+        assert_eq!(wires.map(Wire::assert_has_no_secret), [false; 2]);
     }
 
     #[test]
@@ -343,6 +344,29 @@ mod full {
         scene.expect_exit("status", 0, "synced WireGuard (");
         scene.switch_off(&traffic);
         assert!(wire.assert_has_no_secret());
+    }
+
+    #[test]
+    fn nodes_without_ipv4_use_border_nodes() {
+        let settings = Settings {
+            has_ipv4: false,
+            has_borders: true,
+            ..Settings::default()
+        };
+        let Some(scene) = EncryptionScene::start("borders6", &settings) else {
+            return;
+        };
+        scene.shell(
+            "wan",
+            "nft 'table inet f { chain f { type filter hook forward priority 0; udp dport != 51873 drop; }; }'",
+        );
+
+        let wire = scene.capture("wan", "a");
+        scene.encrypt("");
+        let traffic = scene.traffic("a2", "b2");
+        scene.rotate_keys(&traffic);
+        scene.expect_exit("status", 0, "border nodes");
+        wire.assert_has_no_secret();
     }
 
     #[test]

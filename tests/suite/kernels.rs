@@ -12,6 +12,9 @@ const LOAD: &str = "datapath::settings::guest::the_verifier_accepts_all_programs
 const PACKETS: &str = "kernels::guest::connected_clusters_pass_packets";
 const EDGE: &str = "edge::guest::virtio_net_has_xdp_and_pods_are_paced";
 const ALIASES: &str = "any_network::guest::packets_pass_between_equal_addresses";
+const ENCRYPTION: &str = "encryption::full::the_kernel_and_the_library_work_with_each_other";
+const BORDERS: &str =
+    "forwarding::a_cluster_that_only_dials_out_survives_the_loss_of_each_border_node";
 const GENEVE: &str = "encryption::guest::geneve_replaces_vxlan_with_and_without_encryption";
 
 /// Runs a shell script in a virtual machine, with `$0` set to `program`. Fails unless it succeeds.
@@ -54,10 +57,12 @@ fn programs_load_on_6_12() {
 }
 
 /// Both kernels have WireGuard. `modprobe` fails the test otherwise.
-fn assert_encrypts(series: &'static str) {
-    let script = r#"/usr/sbin/modprobe wireguard && "$0" --list | grep ^encryption::full::the_kernel_ >/dev/null &&
-        "$0" --nocapture encryption::full::the_kernel_"#;
-    assert_succeeds(series, script, &env::current_exe().unwrap());
+fn assert_passes_with_wireguard(series: &'static str, test: &str) {
+    let script = format!(
+        r#"/usr/sbin/modprobe wireguard && "$0" --list | grep -x '{test}: test' >/dev/null &&
+        "$0" --exact --nocapture {test}"#
+    );
+    assert_succeeds(series, &script, &env::current_exe().unwrap());
 }
 
 mod full {
@@ -166,12 +171,22 @@ mod full {
 
     #[test]
     fn encryption_works_on_6_1() {
-        assert_encrypts("6.1");
+        assert_passes_with_wireguard("6.1", ENCRYPTION);
     }
 
     #[test]
     fn encryption_works_on_6_12() {
-        assert_encrypts("6.12");
+        assert_passes_with_wireguard("6.12", ENCRYPTION);
+    }
+
+    #[test]
+    fn border_nodes_work_on_6_1() {
+        assert_passes_with_wireguard("6.1", BORDERS);
+    }
+
+    #[test]
+    fn border_nodes_work_on_6_12() {
+        assert_passes_with_wireguard("6.12", BORDERS);
     }
 
     /// Machines on which users of other eBPF programs have got misleading errors.

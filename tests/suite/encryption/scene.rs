@@ -1,31 +1,23 @@
 //! Two clusters of two nodes with a pod each, traffic between these pods, and a capture on the router.
 
 use std::fs;
-use std::io::{self, Read as _, Write as _};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::sync::atomic::AtomicBool;
 
 use landbridge_demo::Mesh;
 use landbridge_lab::requirement::{Requirement, met};
-use landbridge_lab::{
-    Capture, Flags, LabName, LabSpec, PodWiring, Programs, RunningPod, WAIT_TIMEOUT, frames,
-};
+use landbridge_lab::{Flags, LabName, LabSpec, PodWiring, Programs, RunningPod};
 
+use crate::payloads::Traffic;
 use crate::scene::Scene;
-
-const PUBLIC: &[u8; 8] = b"-public-";
-pub(super) const SECRET: &[u8; 8] = b"-secret-";
-/// Several packets of the full size.
-const MESSAGE_WORDS: usize = 500;
-const PAUSE: Duration = Duration::from_millis(20);
 
 pub(super) struct Settings<'a> {
     pub(super) flags: [Flags<'a>; 2],
     pub(super) has_ipv4: bool,
+    /// Whether the first node of each cluster is a border node.
+    pub(super) has_borders: bool,
     /// Returns the annotations and the further addresses of a node, by its cluster and number.
     pub(super) of_node: fn(u8, u8) -> [String; 2],
 }
@@ -35,6 +27,7 @@ impl Default for Settings<'_> {
         Self {
             flags: Default::default(),
             has_ipv4: true,
+            has_borders: false,
             of_node: |_, _| Default::default(),
         }
     }
@@ -55,8 +48,11 @@ impl Settings<'_> {
             addresses =
                 format!("{{type: InternalIP, address: 172.30.{cluster}.{number}}}, {addresses}");
         }
+        let is_border = self.has_borders && number == 1;
+
         format!(
-            "apiVersion: v1\nkind: Node\nmetadata: {{name: {name}, annotations: {{{annotations}}}}}\nspec: {{podCIDRs: [{cidrs}]}}\n\
+            "apiVersion: v1\nkind: Node\n\
+             metadata: {{name: {name}, labels: {{landbridge.io/border: '{is_border}'}}, annotations: {{{annotations}}}}}\nspec: {{podCIDRs: [{cidrs}]}}\n\
              status: {{addresses: [{addresses}, {more}]}}\n---\n\
              apiVersion: v1\nkind: Pod\nmetadata: {{name: pod-{name}, namespace: shop, labels: {{app: {name}}}}}\n\
              spec: {{nodeName: {name}, containers: [{{name: idle, command: [sleep, infinity]}}]}}\n"
@@ -131,148 +127,9 @@ impl EncryptionScene {
             .sum()
     }
 
-    pub(super) fn capture(&self, host: &str, interface: &str) -> Wire {
-        let file = self
-            .host(host)
-            .data_folder()
-            .unwrap()
-            .join(format!("{interface}.pcap"));
-        Wire {
-            capture: self.host(host).capture(interface, &file).unwrap(),
-            file,
-        }
-    }
-
     /// Connects the pods of two nodes with each IP family.
     pub(super) fn traffic(&self, from: &str, to: &str) -> Traffic {
         let pods = [self.pod_on(from), self.pod_on(to)];
-        let bind = |pod: &RunningPod, address: IpAddr| {
-            pod.host()
-                .inside(|| UdpSocket::bind((address, 0)))
-                .unwrap()
-                .unwrap()
-        };
-        let (mut connections, mut sockets) = (Vec::new(), Vec::new());
-        for (&own, &other) in pods[0].addresses().iter().zip(pods[1].addresses()) {
-            let server = pods[1]
-                .host()
-                .inside(|| TcpListener::bind((other, 0)))
-                .unwrap()
-                .unwrap();
-            let target = server.local_addr().unwrap();
-            let client = pods[0]
-                .host()
-                .inside(|| TcpStream::connect_timeout(&target, WAIT_TIMEOUT))
-                .unwrap()
-                .unwrap();
-            connections.push([client, server.accept().unwrap().0]);
-            sockets.push([bind(pods[0], own), bind(pods[1], other)]);
-        }
-        let (is_done, is_secret) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::clone(&self.fixture.is_secret),
-        );
-        let (done, secret) = (Arc::clone(&is_done), Arc::clone(&is_secret));
-        // Datagrams do not wait for an answer, so that they also leave while nothing arrives.
-        let send = move || {
-            while !done.load(Relaxed) {
-                for (from, to) in sockets
-                    .iter()
-                    .flat_map(|[one, other]| [(one, other), (other, one)])
-                {
-                    let to: SocketAddr = to.local_addr().unwrap();
-                    let _ = from.send_to(&word(&secret).repeat(4), to);
-                }
-                thread::sleep(PAUSE);
-            }
-        };
-        Traffic {
-            connections,
-            is_secret,
-            is_done,
-            datagrams: Some(thread::spawn(send)),
-        }
-    }
-}
-
-fn word(is_secret: &AtomicBool) -> &'static [u8; 8] {
-    if is_secret.load(Relaxed) {
-        SECRET
-    } else {
-        PUBLIC
-    }
-}
-
-/// Long-lived connections, and a steady flow of datagrams in both directions.
-pub(super) struct Traffic {
-    connections: Vec<[TcpStream; 2]>,
-    is_secret: Arc<AtomicBool>,
-    is_done: Arc<AtomicBool>,
-    datagrams: Option<JoinHandle<()>>,
-}
-
-impl Traffic {
-    /// Sends a message in each direction of each connection.
-    #[track_caller]
-    pub(super) fn assert_flows(&self) {
-        let sent = word(&self.is_secret).repeat(MESSAGE_WORDS);
-        for (mut from, mut to) in self
-            .connections
-            .iter()
-            .flat_map(|[one, other]| [(one, other), (other, one)])
-        {
-            let mut received = vec![0; sent.len()];
-            to.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-            from.write_all(&sent)
-                .and_then(|()| to.read_exact(&mut received))
-                .unwrap();
-            assert!(received == sent);
-        }
-    }
-}
-
-impl Drop for Traffic {
-    fn drop(&mut self) {
-        self.is_done.store(true, Relaxed);
-        drop(self.datagrams.take().map(JoinHandle::join));
-    }
-}
-
-/// A running capture.
-pub(super) struct Wire {
-    capture: Capture,
-    file: PathBuf,
-}
-
-impl Wire {
-    /// Whether a packet has these bytes.
-    pub(super) fn has<const N: usize>(self, bytes: [u8; N]) -> bool {
-        assert!(self.capture.stop().unwrap().packets > 0);
-        frames(&self.file)
-            .unwrap()
-            .iter()
-            .any(|frame| frame.windows(N).any(|part| part == bytes))
-    }
-
-    /// Fails if a packet has the secret word, or a fragment of IPv4. Returns whether one has the public word.
-    #[track_caller]
-    pub(super) fn assert_has_no_secret(self) -> bool {
-        let summary = self.capture.stop().unwrap();
-        assert!(summary.packets > 100 && summary.missed == 0, "{summary:?}");
-        let frames = frames(&self.file).unwrap();
-        let with = |word: &[u8; 8]| {
-            frames
-                .iter()
-                .find(|frame| frame.windows(8).any(|part| part == word))
-        };
-        assert_eq!(with(SECRET), None);
-        assert_eq!(
-            frames
-                .iter()
-                .find(|frame| frame[12..14] == [8, 0] && frame[20] & 0x20 != 0),
-            None,
-            "more fragments"
-        );
-        with(PUBLIC).is_some()
+        Traffic::start(pods, &self.fixture.is_secret)
     }
 }

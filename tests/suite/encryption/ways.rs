@@ -7,7 +7,8 @@ use std::time::Duration;
 use landbridge_demo::names::query;
 use landbridge_lab::{Host, wait_until};
 
-use super::scene::{EncryptionScene, SECRET, Settings};
+use super::scene::{EncryptionScene, Settings};
+use crate::payloads::SECRET;
 
 const PATIENCE: Duration = Duration::from_millis(500);
 const NAMES: &str = "{apiVersion: cilium.io/v2, kind: CiliumNetworkPolicy, metadata: {name: names, namespace: shop},
