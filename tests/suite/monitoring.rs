@@ -16,10 +16,11 @@ use serde_json::{Value, json};
 
 const ADDRESS: &str = "127.0.0.1:9090";
 /// The alerts of a cluster that does not respond at all.
-const DEAD_CLUSTER: [&str; 6] = [
+const DEAD_CLUSTER: [&str; 7] = [
     "LandbridgeAgentDown",
     "LandbridgeApiserverDown",
     "LandbridgeFailover",
+    "LandbridgeLinkDown",
     "LandbridgeNodeUnreachable",
     "LandbridgePeerDown",
     "LandbridgePeerNotSynced",
@@ -235,6 +236,28 @@ impl Prometheus {
     }
 }
 
+/// Makes a node of cluster b a border node, and waits until the cluster has published that.
+fn label_border_node(mesh: &Mesh, node: &str) {
+    let manifests = mesh.lab.host("b1").unwrap().data_folder().unwrap();
+    let labels = format!("  name: {node}\n  labels:\n");
+
+    for entry in fs::read_dir(manifests.join("manifests")).unwrap() {
+        let path = entry.unwrap().path();
+        if let Ok(text) = fs::read_to_string(&path)
+            && text.contains(&labels)
+        {
+            let labelled = format!("{labels}    landbridge.io/border: 'true'\n");
+            fs::write(path, text.replace(&labels, &labelled)).unwrap();
+        }
+    }
+
+    wait_until("a border node", || {
+        let status = mesh.status("b").unwrap();
+        let mut nodes = status["nodes"].as_array().unwrap().iter();
+        nodes.any(|found| found["name"] == node && found["isBorder"] == true)
+    });
+}
+
 mod full {
     use super::*;
 
@@ -274,12 +297,18 @@ mod full {
         look_at_all();
 
         prefer_cluster_b(&mesh);
+        label_border_node(&mesh, "b1");
         let connected = mesh
             .clusterctl(&["connect", "a", "b"])
             .unwrap()
             .output()
             .unwrap();
         assert!(connected.status.success(), "{connected:?}");
+        wait_until("an alert about the only border node", || {
+            prometheus.firing().contains("LandbridgeSingleBorderNode")
+        });
+
+        label_border_node(&mesh, "b2");
         wait_until("healthy clusters without alerts", || {
             look_at_all();
             let firing = prometheus.firing();

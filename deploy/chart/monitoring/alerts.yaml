@@ -43,6 +43,22 @@ groups:
           summary: A node of cluster {{ $labels.cluster }} has no WireGuard session with a node of cluster {{ $labels.to_cluster }}
           command: clusterctl status
           runbook: docs/alerts.md#landbridgehandshakeold
+      - alert: LandbridgeSingleBorderNode
+        expr: sum by (cluster) (landbridge_agent_border_node) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has only one working border node
+          command: clusterctl nodes -o wide
+          runbook: docs/alerts.md#landbridgesinglebordernode
+      - alert: LandbridgeLinkDown
+        expr: max by (cluster, to_cluster) (landbridge_agent_forwarder_links{state=~"down|lossy"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A link between a border node and a node of cluster {{ $labels.cluster }} or {{ $labels.to_cluster }} is down or lossy
+          command: clusterctl status
+          runbook: docs/alerts.md#landbridgelinkdown
       - alert: LandbridgeServiceErrors
         expr: max by (cluster, called_service) (landbridge_agent_service_failing) > 0
         for: 1m
