@@ -21,6 +21,7 @@
 //! Afterwards, `cargo xtask docs` updates `docs/guarantees.md`.
 
 mod agreement;
+mod borders;
 mod clients;
 mod document;
 mod expectations;
@@ -87,6 +88,9 @@ pub enum Addresses {
     /// All clusters have the same ID, pod CIDRs and node subnet, and reach each other through NAT.
     /// The client pod has the same addresses as the backends in clusters b and c.
     Equal,
+    /// Clusters b and c can only dial out through NAT. Cluster a admits the border port at node a2, and
+    /// the store and invite ports at node a1.
+    Firewalled,
 }
 
 /// Whether clients have to recover in time.

@@ -34,6 +34,9 @@ pub(crate) struct Args {
     /// Give all three clusters the same ID, pod CIDRs and node subnet
     #[arg(long)]
     equal_addresses: bool,
+    /// Put all clusters behind NAT that admits only the border port, and the store and invite ports of cluster a
+    #[arg(long, conflicts_with = "equal_addresses")]
+    firewalls: bool,
     /// Folder with the programs to test [default: the programs of this build]
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
@@ -102,6 +105,8 @@ impl Args {
         };
         let addresses = if self.equal_addresses {
             Addresses::Equal
+        } else if self.firewalls {
+            Addresses::Firewalled
         } else {
             Addresses::Distinct
         };

@@ -90,8 +90,9 @@ pub(super) struct Diagnosis {
 /// Returns the fault whose expectations apply to `fault` in clusters with these addresses.
 pub(super) fn effect(fault: Fault, addresses: Addresses) -> Fault {
     match (fault, addresses) {
-        // Backends with aliases reply through the client's node, even with direct server return.
-        (Fault::OneWayPartition, Addresses::Equal) => Fault::Partition,
+        // Backends with aliases reply through the client's node, even with direct server return. Behind
+        // firewalls, a link needs hellos in both directions.
+        (Fault::OneWayPartition, Addresses::Equal | Addresses::Firewalled) => Fault::Partition,
         _ => fault,
     }
 }
@@ -198,6 +199,10 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             RETRY_DEADLINE,
             "Neighbours send packets to the old MAC address until the new address is announced.",
         ),
+        Fault::LostBorderNode | Fault::CutDirectPath if client.protocol.is_udp() => recovers(
+            RETRY_DEADLINE,
+            "Datagrams are lost until the forwarders have chosen another link.",
+        ),
         Fault::ReplacedNode => recovers(
             RESTART_DEADLINE,
             "Requests to the old backend are lost until the clients' node has learned of the new node.",
@@ -284,6 +289,8 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         | Fault::NewProxyWithoutStore
         | Fault::HangingProxy
         | Fault::LostCertificates
+        | Fault::LostBorderNode
+        | Fault::CutDirectPath
         | Fault::DeadServerProxy
         | Fault::DeadClientProxy => Expectation::Unaffected,
     }
@@ -420,6 +427,8 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::NewProxyWithoutStore
         | Fault::HangingProxy
         | Fault::LostCertificates
+        | Fault::LostBorderNode
+        | Fault::CutDirectPath
         | Fault::DeadServerProxy
         | Fault::DeadClientProxy => Expectation::Unaffected,
     }
@@ -474,6 +483,8 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
             unreachable: Some(B),
             ..node_problem(&["M0306", "b1"], &[B])
         },
+        Fault::LostBorderNode => node_problem(&["M0321", "border node b", "down"], &[]),
+        Fault::CutDirectPath => node_problem(&["M0321", "detour through cluster c"], &[]),
         Fault::ManyGateways => node_problem(&["Gateway aaa/", "budget"], &[]),
         Fault::ExhaustedQuota => {
             node_problem(&["outgoing connections", "namespace aaa", "quota"], &[])

@@ -14,7 +14,7 @@ use rustix::process::{Signal, kill_process};
 use super::clients::{Backend, Client};
 use super::manifests::{ADMIN_LABELS, CLIENT_LABELS};
 use super::scene::{AGENT, CLIENT_NODE, PROXY, ROUTER, Scene, Setup, WIREGUARD};
-use super::{filters, interfaces, machine, quota, slow_store, spillover, tenant};
+use super::{borders, filters, interfaces, machine, quota, slow_store, spillover, tenant};
 use crate::bond::move_node_to_bond;
 use crate::fair_queues::check_fair_queue_repair;
 use crate::layer7::start_successor;
@@ -136,6 +136,10 @@ pub enum Fault {
     BondUplink,
     /// The IP addresses of the clients' node move to a VLAN on a new bond, which then carries all external traffic
     VlanUplink,
+    /// Behind firewalls, the border node of cluster b that carries the most traffic loses its network
+    LostBorderNode,
+    /// Behind firewalls, the direct path between clusters a and b is cut. Cluster c is their transit cluster
+    CutDirectPath,
 }
 
 /// Whether a lab can be used for the next fault.
@@ -178,6 +182,7 @@ impl Fault {
             Self::ReusedAddressDirectPeers => Setup::DirectPeers,
             Self::RemovedFilters => Setup::TcFilters,
             Self::RemovedQdiscs => Setup::BandwidthManager,
+            Self::LostBorderNode | Self::CutDirectPath => Setup::Detour,
             _ => Setup::Default,
         }
     }
@@ -222,6 +227,8 @@ impl Fault {
             Self::DeletedBackend => scene.delete_backend(Backend::B)?,
             Self::CutOffCluster => impair_uplink(scene, Impairment::CUT)?,
             Self::Partition | Self::OneWayPartition => self.change_blackholes(scene, "add")?,
+            Self::LostBorderNode => borders::unplug_busiest_border(scene)?,
+            Self::CutDirectPath => borders::cut_direct_path(scene)?,
             Self::LossyLink => {
                 let lossy = Impairment {
                     loss: Share::percent(30),
@@ -367,6 +374,8 @@ impl Fault {
                 scene.wait_until_gateway_is_on_client_node()?;
                 interfaces::toggle_mac_address(scene)?;
             }
+            Self::LostBorderNode => borders::plug_in_borders(scene)?,
+            Self::CutDirectPath => borders::mend_direct_path(scene)?,
             Self::Drain => scene.operate(&["undrain", "b"])?,
             Self::LabelChange => scene.label_client(ADMIN_LABELS)?,
             Self::DeadServerProxy | Self::LostCertificates => {
@@ -489,6 +498,11 @@ fn remove_routes(scene: &Scene) -> Result<()> {
 
 /// Waits until the agent of the clients' node has its own connection to the store of cluster b.
 fn wait_for_direct_reads(scene: &Scene) -> Result<()> {
+    // A firewall makes the agent fall back to the copy in its own store.
+    if scene.layout.is_some() {
+        return Ok(());
+    }
+
     let subnet = scene.addresses(Backend::B)?.outside_subnet();
     let list_sockets = format!("ss -Htnp state established dst {subnet} dport = :2379");
 
@@ -506,7 +520,9 @@ fn wait_for_direct_reads(scene: &Scene) -> Result<()> {
 
 /// Drops what the store of cluster b sends to cluster a, and waits until a reads it through a tunnel.
 fn block_direct_store_connections(scene: &Scene) -> Result<()> {
-    tenant::change_direct_store_blackhole(scene, "add")?;
+    if scene.layout.is_none() {
+        tenant::change_direct_store_blackhole(scene, "add")?;
+    }
 
     let what = "cluster a to read the store of cluster b through a tunnel";
     Ok(try_wait_until(what, WAIT_TIMEOUT, || -> Result<()> {

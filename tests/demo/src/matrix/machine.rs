@@ -71,7 +71,7 @@ pub(super) fn rebuild_cluster(scene: &mut Scene) -> Result<()> {
         .cluster_mut(B)
         .register_first_node(&programs, B.node())?;
 
-    scene.operate(&["connect", "a", "b", "c", "--yes", "--timeout", "2m"])
+    scene.connect()
 }
 
 /// Takes from the machine what a reboot takes: its processes, its BPF maps and the interface of its pod. Only its apiserver starts again.

@@ -9,13 +9,14 @@ use std::{fs, thread};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use landbridge_lab::{
-    ClusterAddresses, Deployment, Flags, Host, Lab, LabName, LabSpec, PodWiring, Process, Programs,
-    WAIT_TIMEOUT, try_wait_until,
+    ClusterAddresses, Deployment, Firewall, Flags, Host, Lab, LabName, LabSpec, PodWiring, Process,
+    Programs, WAIT_TIMEOUT, try_wait_until,
 };
 use rustix::process::Pid;
 use serde_json::{Value, json};
 
 use super::Addresses;
+use super::borders::Layout;
 use super::clients::{Backend, Cell, Client, Family, Frontend, Origin};
 use super::manifests::{self, EXTERNAL_IP_CIDRS, EXTERNAL_IPS, GATEWAY_IPS};
 use super::probe::{Certificate, LISTENING, Role};
@@ -46,6 +47,8 @@ pub(super) enum Setup {
     TcFilters,
     /// Agents install `fq` qdiscs to pace the traffic of pods.
     BandwidthManager,
+    /// The clusters are behind firewalls, and cluster c is the transit cluster between a and b.
+    Detour,
 }
 
 pub(super) struct Scene {
@@ -59,6 +62,9 @@ pub(super) struct Scene {
     pub(super) lab: Lab,
     pub(super) programs: Programs,
     pub(super) setup: Setup,
+    /// Both are set if the clusters are behind firewalls.
+    pub(super) layout: Option<Layout>,
+    pub(super) firewall: Option<Firewall>,
     pub(super) certificate: Certificate,
     /// How often the services have been replaced.
     generation: u32,
@@ -78,11 +84,23 @@ impl Scene {
         if addresses == Addresses::Equal {
             spec = spec.with_equal_addresses();
         }
+
+        let layout = Layout::of(setup, addresses);
+        if let Some(layout) = layout {
+            spec = spec.with_nat();
+            for (cluster, site) in spec.clusters.iter_mut().zip(layout.sites) {
+                cluster.nodes = site.nodes;
+                cluster.has_one_apiserver = true;
+            }
+        }
+
         let lab = Lab::start(spec)?;
+        let firewall = layout.map(|_| Firewall::start(&lab)).transpose()?;
         let certificate = Certificate::generate()?;
 
         let clusters = thread::scope(|scope| {
-            let start = |backend| start_cluster(&lab, programs, setup, backend, &certificate);
+            let start =
+                |backend| start_cluster(&lab, programs, (setup, layout), backend, &certificate);
             let threads = Backend::ALL.map(|backend| scope.spawn(move || start(backend)));
             threads
                 .into_iter()
@@ -102,6 +120,8 @@ impl Scene {
             lab,
             programs: programs.clone(),
             setup,
+            layout,
+            firewall,
             certificate,
             generation: 0,
             services: Vec::new(),
@@ -113,8 +133,39 @@ impl Scene {
         for (external_ip, node_ip) in EXTERNAL_IPS.into_iter().zip(scene.client_node_ips()?) {
             scene.ip(ROUTER, &format!("route add {external_ip} via {node_ip}"))?;
         }
-        scene.operate(&["connect", "a", "b", "c", "--timeout", "2m"])?;
+        scene.open_ports()?;
+        scene.connect()?;
         Ok(scene)
+    }
+
+    fn open_ports(&self) -> Result<()> {
+        let Some((layout, firewall)) = self.layout.zip(self.firewall.as_ref()) else {
+            return Ok(());
+        };
+
+        for (backend, site) in Backend::ALL.into_iter().zip(layout.sites) {
+            site.open_ports(firewall, self.addresses(backend)?)?;
+        }
+        Ok(())
+    }
+
+    /// Connects all clusters, and replaces connections that are outdated.
+    pub(super) fn connect(&self) -> Result<()> {
+        let mut arguments = vec!["connect", "a", "b", "c", "--yes", "--timeout", "2m"];
+        if let Some(layout) = self.layout {
+            arguments.extend(["--via", layout.transit]);
+        }
+        self.operate(&arguments)
+    }
+
+    /// Returns the field of a packet from b to a that has the store port while a reads the store of b.
+    pub(super) const fn store_port_field(&self) -> &'static str {
+        // Behind a firewall, cluster b opens the connection.
+        if self.layout.is_some() {
+            "dport"
+        } else {
+            "sport"
+        }
     }
 
     /// Replaces all services with new ones for these clients, and waits until each has its three backends.
@@ -386,7 +437,7 @@ pub(super) fn wait_for_output(probe: &Process, text: &str) -> Result<()> {
 fn start_cluster(
     lab: &Lab,
     programs: &Programs,
-    setup: Setup,
+    (setup, layout): (Setup, Option<Layout>),
     backend: Backend,
     certificate: &Certificate,
 ) -> Result<Deployment> {
@@ -400,25 +451,29 @@ fn start_cluster(
 
     let mut objects = manifests::policies();
     objects.push(manifests::namespace());
-    let mut nodes = vec![backend.node()];
     write_pod(BACKEND_POD, backend.node(), "{app: backend}")?;
 
     if backend == Backend::A {
-        nodes.push(CLIENT_NODE);
         objects.extend(manifests::gateway(certificate));
         write_pod(CLIENT_POD, CLIENT_NODE, manifests::ADMIN_LABELS)?;
         write_pod(STRANGER_POD, CLIENT_NODE, "{app: stranger}")?;
     }
 
-    for node in nodes {
-        let addresses = lab.host(node)?.node_addresses();
+    for number in 1..=lab.spec().clusters[backend as usize].nodes {
+        let node = format!("{name}{number}");
+        let addresses = lab.host(&node)?.node_addresses();
         let addresses = addresses.context("a node has no addresses")?;
         let mut pod_cidrs = addresses.pod_cidrs().map(|cidr| cidr.to_string());
         if backend == Backend::B {
             // A few pods are enough to make this node reuse an address.
             pod_cidrs[0] = pod_cidrs[0].replace("/24", "/29");
         }
-        objects.push(manifests::node(node, addresses, &pod_cidrs));
+
+        let mut object = manifests::node(&node, addresses, &pod_cidrs);
+        if let Some(layout) = layout {
+            layout.sites[backend as usize].adjust_node(number, &mut object);
+        }
+        objects.push(object);
     }
     fs::write(folder.join("cluster.yaml"), manifests::file(&objects))?;
 
@@ -427,7 +482,7 @@ fn start_cluster(
     let mut agent_flags = vec!["--wireguard", "user-space", "--dsr-clusters", dsr_clusters];
     let mut apiserver_flags = vec!["--external-ip-cidr", EXTERNAL_IP_CIDRS];
     match setup {
-        Setup::Default => {}
+        Setup::Default | Setup::Detour => {}
         Setup::DirectPeers => {
             agent_flags.push("--direct-peers");
             apiserver_flags.push("--direct-peers");

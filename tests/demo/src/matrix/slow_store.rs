@@ -167,13 +167,14 @@ fn limit_store_bandwidth(scene: &Scene) -> Result<()> {
     tenant::block_store_tunnel(scene)?;
     let interface = interface_to_cluster_a(scene)?;
     let subnet = scene.addresses(Backend::B)?.outside_subnet();
+    let port_field = scene.store_port_field();
 
     scene.lab.host(ROUTER)?.shell(&format!(
         "tc qdisc add dev {interface} root handle 1: htb
          tc class add dev {interface} parent 1: classid 1:1 htb rate 1mbit
          tc qdisc add dev {interface} parent 1:1 tbf rate {STORE_BANDWIDTH} burst 4k latency 300ms
          tc filter add dev {interface} parent 1: protocol ip u32 \
-            match ip src {subnet} match ip sport 2379 0xffff flowid 1:1"
+            match ip src {subnet} match ip {port_field} 2379 0xffff flowid 1:1"
     ))?;
     Ok(())
 }

@@ -230,13 +230,20 @@ pub(super) fn change_store_blackhole(scene: &Scene, verb: &str) -> Result<()> {
 pub(super) fn change_direct_store_blackhole(scene: &Scene, verb: &str) -> Result<()> {
     let from = scene.addresses(Backend::B)?.outside_subnet();
     let to = scene.addresses(Backend::A)?.outside_subnet();
-    let rule = format!("rule {verb} from {from} to {to} ipproto tcp sport 2379 blackhole");
+    let port_field = scene.store_port_field();
+
+    let rule = format!("rule {verb} from {from} to {to} ipproto tcp {port_field} 2379 blackhole");
     scene.ip(ROUTER, &rule).map(drop)
 }
 
 /// Keeps cluster a from reading the store of cluster b over the connection that b has opened, with
 /// which it would get around a fault of its own connection. This lasts as long as the lab.
 pub(super) fn block_store_tunnel(scene: &Scene) -> Result<()> {
+    // Behind firewalls, that is the only connection, and the fault itself affects it.
+    if scene.layout.is_some() {
+        return Ok(());
+    }
+
     let route = "route replace blackhole 127.76.0.1 table local";
     scene.ip(CLIENT_NODE, route).map(drop)
 }
