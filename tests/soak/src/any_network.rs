@@ -5,8 +5,10 @@ use std::process::Command;
 use std::{env, thread};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use landbridge_kvstore_schema::{BORDER_LABEL, BORDER_PORT};
 use landbridge_lab::{
-    Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring, Programs,
+    Firewall, Kubernetes, KubernetesPrograms, Lab, LabName, LabSpec, PodNetwork, PodWiring, Port,
+    Programs,
 };
 use landbridge_soak::two_clusters::kubectl;
 
@@ -19,15 +21,20 @@ const STORE_PORT: u16 = 2479;
 ///
 /// Needs root. It takes a few minutes on 2 cores.
 #[derive(clap::Args)]
-pub(crate) struct Args {}
+pub(crate) struct Args {
+    /// Put the clusters behind firewalls, and connect two of them through the third
+    #[arg(long)]
+    firewalls: bool,
+}
 
-pub(crate) fn run(_: &Args) -> Result<()> {
+pub(crate) fn run(args: &Args) -> Result<()> {
     let programs = Programs::beside_this()?;
     let spec = LabSpec::new(LabName::unique("any")?)
         .with_clusters(3, NODE, 0)
         .with_pods(PodWiring::Unwired)
         .with_equal_addresses();
     let lab = Lab::start(spec)?;
+    let firewall = args.firewalls.then(|| Firewall::start(&lab)).transpose()?;
     let clusters = start_clusters(&lab, &programs)?;
 
     // No host of the lab can reach all three API servers, because they have the same IP.
@@ -38,36 +45,73 @@ pub(crate) fn run(_: &Args) -> Result<()> {
     };
 
     for cluster in &clusters {
-        operator.install(cluster)?;
-    }
-    operator.clusterctl("connect a b", 1, "clustermesh.apiserver.publicURLs")?;
-
-    // Cluster c gets no URL for its store, so it has to offer its store to the others.
-    for cluster in &clusters[..2] {
-        let name = cluster.cluster();
-        let url = format!("https://{}:{STORE_PORT}", public_address(&lab, name)?);
-        let value = format!("clustermesh.apiserver.publicURLs={{{url}}}");
-        operator.clusterctl(
-            &format!("upgrade --context {name} --wait --set {value}"),
-            0,
-            "",
-        )?;
-    }
-    for cluster in &clusters {
-        let name = cluster.cluster();
-        let annotation = format!(
-            "landbridge.io/public-address={}",
-            public_address(&lab, name)?
-        );
-        kubectl(cluster, &format!("annotate node {name}{NODE} {annotation}"))?;
+        operator.install(cluster, args.firewalls)?;
     }
 
-    operator.clusterctl("connect a b c --timeout 3m", 0, "connected")?;
-    operator.clusterctl("peers a b c -o wide", 0, "opened by the peer")?;
+    match firewall {
+        Some(firewall) => connect_through_firewalls(&lab, &firewall, &clusters, &operator)?,
+        None => connect_directly(&lab, &clusters, &operator)?,
+    }
     operator.clusterctl("connectivity test a b c --timeout 5m", 0, "")?;
 
     println!("three clusters with the same addresses have passed the connectivity test");
     Ok(())
+}
+
+fn connect_directly(lab: &Lab, clusters: &[Kubernetes], operator: &Operator<'_>) -> Result<()> {
+    operator.clusterctl("connect a b", 1, "clustermesh.apiserver.publicURLs")?;
+
+    // Cluster c gets no URL for its store, so it has to offer its store to the others.
+    for cluster in &clusters[..2] {
+        operator.publish_store(lab, cluster)?;
+    }
+    for cluster in clusters {
+        annotate_node(lab, cluster)?;
+    }
+
+    operator.clusterctl("connect a b c --timeout 3m", 0, "connected")?;
+    operator.clusterctl("peers a b c -o wide", 0, "opened by the peer")
+}
+
+/// Follows `docs/border-nodes.md`. Only cluster c has open ports.
+fn connect_through_firewalls(
+    lab: &Lab,
+    firewall: &Firewall,
+    clusters: &[Kubernetes],
+    operator: &Operator<'_>,
+) -> Result<()> {
+    let transit = &clusters[2];
+    operator.publish_store(lab, transit)?;
+    annotate_node(lab, transit)?;
+    kubectl(transit, &format!("label node c{NODE} {BORDER_LABEL}=true"))?;
+
+    let node = lab
+        .cluster("c")
+        .context("there is no cluster c")?
+        .node(NODE);
+    firewall.open(node, Port::Udp(BORDER_PORT))?;
+    firewall.open(node, Port::Tcp(STORE_PORT))?;
+
+    operator.clusterctl("connect a b c --via c --timeout 3m", 0, "connected")?;
+    operator.clusterctl("peers a b c -o wide", 0, "via the transit cluster")?;
+
+    // The new pod takes the forwarder over from the old one.
+    for command in ["restart", "status --timeout 3m"] {
+        kubectl(
+            transit,
+            &format!("-n landbridge-system rollout {command} daemonset/landbridge-proxy"),
+        )?;
+    }
+    Ok(())
+}
+
+fn annotate_node(lab: &Lab, cluster: &Kubernetes) -> Result<()> {
+    let name = cluster.cluster();
+    let annotation = format!(
+        "landbridge.io/public-address={}",
+        public_address(lab, name)?
+    );
+    kubectl(cluster, &format!("annotate node {name}{NODE} {annotation}")).map(drop)
 }
 
 fn start_clusters(lab: &Lab, programs: &Programs) -> Result<Vec<Kubernetes>> {
@@ -103,14 +147,14 @@ struct Operator<'a> {
 
 impl Operator<'_> {
     /// Installs Landbridge with the same values in each cluster.
-    fn install(&self, cluster: &Kubernetes) -> Result<()> {
+    fn install(&self, cluster: &Kubernetes, has_proxy_pods: bool) -> Result<()> {
         cluster.import_images(&self.programs.folder().join("../images/landbridge.tar"))?;
 
         let values = [
             "cluster.id=1",
             "ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}",
             "ipam.operator.clusterPoolIPv6PodCIDRList={fd10:1::/32}",
-            "proxy.enabled=false",
+            &format!("proxy.enabled={has_proxy_pods}"),
             "cni.confPath=/opt/cni/net.d",
             &format!("cgroup.hostRoot={}", Kubernetes::cgroup_root()),
         ];
@@ -118,6 +162,17 @@ impl Operator<'_> {
         let values = values.join(",");
         self.clusterctl(
             &format!("install --context {context} --wait --set {values}"),
+            0,
+            "",
+        )
+    }
+
+    fn publish_store(&self, lab: &Lab, cluster: &Kubernetes) -> Result<()> {
+        let name = cluster.cluster();
+        let url = format!("https://{}:{STORE_PORT}", public_address(lab, name)?);
+        let value = format!("clustermesh.apiserver.publicURLs={{{url}}}");
+        self.clusterctl(
+            &format!("upgrade --context {name} --wait --set {value}"),
             0,
             "",
         )
