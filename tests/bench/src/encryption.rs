@@ -1,5 +1,7 @@
 //! Compares WireGuard in user space with wireguard-go below a VXLAN device, and a mesh with encryption with one without.
 
+mod forwarding;
+
 use std::fs;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -32,6 +34,9 @@ pub(crate) struct Args {
     /// Update the table in tests/bench/RESULTS.md
     #[arg(long)]
     write: bool,
+    /// Measure only border nodes and detours
+    #[arg(long, conflicts_with = "write")]
+    only_forwarding: bool,
 }
 
 impl Args {
@@ -42,42 +47,13 @@ impl Args {
             (7, Duration::from_secs(3))
         };
         let goal = |goal| if self.quick { Goal::None } else { goal };
-        let first = Sample::start()?;
-        let [cost, leave] = encrypted_path(&first, rounds, time)?;
-        let samples = [first, Sample::start()?];
-        let [noise, exchanges, bulk] = plain_path(&samples, rounds * 10)?;
-        let rows = [
-            (
-                "CPU, pod to pod, vs wireguard-go",
-                "s/GB",
-                cost,
-                Goal::RatioAtMost(1.0),
-            ),
-            (
-                "leave a dead cluster, vs no encryption",
-                "ms",
-                leave,
-                Goal::RatioAtMost(1.1),
-            ),
-            (
-                "round trips on a plain path, vs no encryption",
-                "1/s",
-                exchanges,
-                Goal::RatioAtLeast(0.95),
-            ),
-            (
-                "throughput on a plain path, vs no encryption",
-                "Gbit/s",
-                bulk,
-                Goal::RatioAtLeast(0.95),
-            ),
-            (
-                "noise: round trips in two meshes without encryption",
-                "1/s",
-                noise,
-                Goal::None,
-            ),
-        ];
+
+        let mut rows = Vec::new();
+        if !self.only_forwarding {
+            rows.extend(direct_rows(rounds, time)?);
+        }
+        rows.extend(forwarding::rows(rounds, time)?);
+
         let rows = rows.into_iter().map(|(metric, unit, figures, wanted)| {
             Row::new(
                 metric.to_owned(),
@@ -105,6 +81,50 @@ impl Args {
 
 /// Ours, and those of the peer.
 type Figures = [Vec<f64>; 2];
+
+/// The name, unit, figures and goal of a row.
+type Measurement = (&'static str, &'static str, Figures, Goal);
+
+/// Measures clusters whose nodes reach each other directly.
+fn direct_rows(rounds: usize, time: Duration) -> Result<[Measurement; 5]> {
+    let first = Sample::start()?;
+    let [cost, leave] = encrypted_path(&first, rounds, time)?;
+    let samples = [first, Sample::start()?];
+    let [noise, exchanges, bulk] = plain_path(&samples, rounds * 10)?;
+
+    Ok([
+        (
+            "CPU, pod to pod, vs wireguard-go",
+            "s/GB",
+            cost,
+            Goal::RatioAtMost(1.0),
+        ),
+        (
+            "leave a dead cluster, vs no encryption",
+            "ms",
+            leave,
+            Goal::RatioAtMost(1.1),
+        ),
+        (
+            "round trips on a plain path, vs no encryption",
+            "1/s",
+            exchanges,
+            Goal::RatioAtLeast(0.95),
+        ),
+        (
+            "throughput on a plain path, vs no encryption",
+            "Gbit/s",
+            bulk,
+            Goal::RatioAtLeast(0.95),
+        ),
+        (
+            "noise: round trips in two meshes without encryption",
+            "1/s",
+            noise,
+            Goal::None,
+        ),
+    ])
+}
 
 /// A mesh with a client, a server in its own cluster, and one in the other.
 struct Sample {
@@ -212,25 +232,29 @@ pub(crate) fn serve(host: &Host) -> Result<Process> {
 }
 
 fn cpu_per_gb(client: &Host, server: SocketAddr, time: Duration) -> Result<f64> {
-    let busy = || {
-        let text = fs::read_to_string("/proc/stat")?;
-        // Without idle, iowait and steal.
-        let ticks = text
-            .split_whitespace()
-            .skip(1)
-            .take(7)
-            .enumerate()
-            .filter(|(at, _)| ![3, 4].contains(at));
-        anyhow::Ok(
-            ticks
-                .map(|(_, ticks)| ticks.parse::<f64>())
-                .sum::<Result<f64, _>>()?
-                / TICKS_PER_SECOND,
-        )
-    };
-    let before = busy()?;
+    let before = machine_seconds()?;
+    let gigabytes = send_bulk(client, server, time)?;
+    Ok((machine_seconds()? - before) / gigabytes)
+}
+
+/// Sends as much as possible for `time`. Returns the gigabytes that were sent.
+fn send_bulk(client: &Host, server: SocketAddr, time: Duration) -> Result<f64> {
     let rate = load::client(client, Mode::Bulk, server, time)?.rate;
-    Ok((busy()? - before) / (rate * time.as_secs_f64() / 1e9))
+    Ok(rate * time.as_secs_f64() / 1e9)
+}
+
+/// Returns the CPU time that the whole machine has used.
+fn machine_seconds() -> Result<f64> {
+    const IDLE_AND_IOWAIT: [usize; 2] = [3, 4];
+
+    let text = fs::read_to_string("/proc/stat")?;
+    let columns = text.split_whitespace().skip(1).take(7).enumerate();
+
+    let mut ticks = 0.0;
+    for (_, column) in columns.filter(|(index, _)| !IDLE_AND_IOWAIT.contains(index)) {
+        ticks += column.parse::<f64>()?;
+    }
+    Ok(ticks / TICKS_PER_SECOND)
 }
 
 /// Cuts cluster b off. Returns the milliseconds until node a1 avoids both of its nodes.
