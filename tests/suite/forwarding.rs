@@ -242,7 +242,7 @@ mod full {
     use super::*;
 
     impl SiteScene {
-        /// Replaces the Node objects of cluster a with those of `site`, after `change`.
+        /// Replaces the Node objects of cluster a with the Node objects of `site`, as edited by `change`.
         fn change_nodes(&self, site: Site, change: impl Fn(&mut Value)) {
             for number in 1..=site.nodes {
                 let mut node = site.node_object(&self.mesh.lab, "a", number).unwrap();

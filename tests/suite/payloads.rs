@@ -57,7 +57,9 @@ impl Traffic {
                 .unwrap()
                 .unwrap()
         };
-        let (mut connections, mut sockets) = (Vec::new(), Vec::new());
+
+        let mut connections = Vec::new();
+        let mut sockets = Vec::new();
         for (&own, &other) in pods[0].addresses().iter().zip(pods[1].addresses()) {
             let server = pods[1]
                 .host()
@@ -73,8 +75,11 @@ impl Traffic {
             connections.push([client, server.accept().unwrap().0]);
             sockets.push([bind(pods[0], own), bind(pods[1], other)]);
         }
-        let (is_done, is_secret) = (Arc::new(AtomicBool::new(false)), Arc::clone(is_secret));
-        let (done, secret) = (Arc::clone(&is_done), Arc::clone(&is_secret));
+
+        let is_done = Arc::new(AtomicBool::new(false));
+        let done = Arc::clone(&is_done);
+        let secret = Arc::clone(is_secret);
+
         // Datagrams do not wait for an answer, so that they also leave while nothing arrives.
         let send = move || {
             while !done.load(Relaxed) {
@@ -90,7 +95,7 @@ impl Traffic {
         };
         Self {
             connections,
-            is_secret,
+            is_secret: Arc::clone(is_secret),
             is_done,
             datagrams: Some(thread::spawn(send)),
         }

@@ -82,7 +82,7 @@ impl Firewall {
         ))
     }
 
-    /// Drops all packets between two clusters, also those of open connections.
+    /// Drops all packets between two clusters, including the packets of open connections.
     ///
     /// # Errors
     /// See [`Firewall`].

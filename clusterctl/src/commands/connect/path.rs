@@ -127,13 +127,16 @@ impl<'a> Path<'a> {
             );
         }
 
-        let kept = present.filter(|_| is_connected);
+        let kept = if is_connected { present } else { None };
         let has_cilium = near.is_cilium() || far.is_cilium();
 
         // Renewing a connection has to work with any version.
         let is_renewal = kept.is_some() && is_encrypted && matches!(via, Via::Unchanged);
-        let obstacle =
-            find_obstacle(descriptions, has_cilium, is_encrypted).filter(|_| !is_renewal);
+        let obstacle = if is_renewal {
+            None
+        } else {
+            find_obstacle(descriptions, has_cilium, is_encrypted)
+        };
         if let Some(obstacle) = &obstacle {
             let requires_borders = far.api.is_invite() && !far.description.border_nodes.is_empty();
             ensure!(
@@ -149,7 +152,11 @@ impl<'a> Path<'a> {
         let forwarding = choose(descriptions, present, via, obstacle.as_deref())?;
 
         let path = Self {
-            obstacle: obstacle.filter(|_| has_borders(descriptions)),
+            obstacle: if has_borders(descriptions) {
+                obstacle
+            } else {
+                None
+            },
             transit: via.transit(),
             is_confirmed: is_connected && peers.iter().flatten().all(|peer| peer.confirmed),
             previous: previous.clone(),
@@ -178,6 +185,11 @@ impl<'a> Path<'a> {
     fn previous_via(&self) -> Option<&str> {
         let mut previous = self.previous.iter();
         previous.find_map(|settings| via_of(settings.as_ref()))
+    }
+
+    /// Returns the transit cluster that the pair stops using.
+    fn abandoned_transit(&self) -> Option<&str> {
+        self.previous_via().filter(|old| Some(*old) != self.via())
     }
 
     /// Whether this command gives the pair a transit cluster, which then has to work.
@@ -213,7 +225,7 @@ impl<'a> Path<'a> {
         if let Some(via) = self.via() {
             progress.success(format_args!("{via} is the transit cluster"))?;
         }
-        if let Some(old_via) = self.previous_via().filter(|old| Some(*old) != self.via()) {
+        if let Some(old_via) = self.abandoned_transit() {
             progress.result(format_args!(
                 "  {} the traffic leaves {} at once, and pauses if the new path does not work",
                 Mark::Warning,
@@ -293,7 +305,7 @@ impl<'a> Path<'a> {
         options
             .progress
             .success(format_args!("all nodes use the new path"))?;
-        match self.previous_via().filter(|via| Some(*via) != self.via()) {
+        match self.abandoned_transit() {
             Some(via) => options.progress.result(format_args!(
                 "  - {via} still allows transit for this pair; end that with `clusterctl transit revoke {via} {near} {far}`",
                 via = escaped(via)

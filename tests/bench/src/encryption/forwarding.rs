@@ -170,7 +170,7 @@ impl Scene {
     }
 }
 
-/// Returns the CPU time of the whole path, and that of the border node alone.
+/// Returns the CPU time of the whole path, and the CPU time of the border node alone.
 fn costs(rounds: usize, time: Duration) -> Result<[Figures; 2]> {
     let cloud = Site {
         nodes: 2,
@@ -228,7 +228,7 @@ fn start_port_forward(cloud: Site) -> Result<Scene> {
     Ok(scene)
 }
 
-/// Returns the pauses after the loss of a border node, and after that of the direct path.
+/// Returns the TCP pauses after losing a border node, and the TCP pauses after losing the direct path.
 fn pauses(rounds: usize) -> Result<[Figures; 2]> {
     let office = Site {
         nodes: 3,
