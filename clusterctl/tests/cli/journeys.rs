@@ -652,12 +652,18 @@ fn everything_is_removed_after_a_crash_and_a_reboot() {
         .stdout(std::process::Stdio::null())
         .spawn()
         .unwrap();
-    wait_until("some programs to run", || !traces(&user.lab).is_empty());
+    // The first trace is an empty folder, which is not yet a lab that has to be removed.
+    wait_until("the lab to have a network namespace", || {
+        let traces = traces(&user.lab);
+        traces.iter().any(|trace| trace.starts_with("/run/netns/"))
+    });
     up.kill().unwrap();
     up.wait().unwrap();
+
+    let text = user.up();
     assert!(
-        user.up()
-            .contains("an interrupted `demo up` had left behind")
+        text.contains("an interrupted `demo up` had left behind"),
+        "{text}"
     );
 
     // After a reboot there are no programs and no records, but the files on the disk.
