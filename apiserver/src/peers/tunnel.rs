@@ -8,10 +8,11 @@
 //!       └──────────────────── the usual mutual TLS ───────────────────────────┘
 //! ```
 //!
-//! - Every replica keeps one *offer* open to each peer: a connection to the peer's store port, on
-//!   which the roles of HTTP/2 are reversed. So nothing has to be configured, and a firewall that
+//! - Every replica keeps one *offer* open to each peer: an idle connection to the peer's store port,
+//!   on which the peer can ask for a stream. So nothing has to be configured, and a firewall that
 //!   starts to block one direction does no harm.
-//! - Each stream of an offer is a `CONNECT` request for a `Service`. It cannot name an address.
+//! - A stream uses up its offer, and the replica at once makes a new one (`wire` says why).
+//! - A stream leads to a `Service`. It cannot name an address.
 //! - The streams carry the same TLS sessions as direct connections, so access rules, renewal and
 //!   revocation need no changes. A tunnel can neither read nor forge records.
 //! - An offer reaches only one replica. The other replicas ask their siblings.
@@ -20,9 +21,10 @@
 
 mod accept;
 mod fallback;
-mod http2;
+mod idle_offers;
 mod offer;
 mod transit;
+mod wire;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,23 +34,30 @@ use std::time::Duration;
 
 use landbridge_kvstore_peers::state::TunnelKind;
 use landbridge_kvstore_schema::{ClusterName, Peer};
-use landbridge_kvstore_server::TUNNEL_PROTOCOL;
+use landbridge_kvstore_server::{TUNNEL_PROTOCOL, enable_keepalive};
 use landbridge_objects::addresses::{url_host, url_port};
 use landbridge_pki::{CertificateFiles, store_name};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::client::TlsStream;
 
 pub(super) use self::fallback::Fallback;
 pub(super) use self::offer::Offering;
 
-use self::http2::{Duplex, Opener, Stream};
+use self::idle_offers::{IdleOffers, REPLACEMENT_TIME};
+use self::wire::Stream;
 use super::key_files::KeyFiles;
 use crate::mutual_tls;
 use crate::store::{RecordView, StoreMembers};
 
 /// How long it may take to connect to an apiserver, or to open a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause between two attempts to open a stream, while a used offer is being replaced.
+const BUSY_PAUSE: Duration = Duration::from_millis(50);
+
+/// The maximum number of streams on one path to a peer. A replica of the peer needs one for the store,
+/// one for the flow relay, and a few for probes.
+const MAX_STREAMS: usize = 32;
 
 /// What a cluster lets its peers reach through a tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,8 +107,7 @@ pub struct Tunnels(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     settings: TunnelSettings,
-    /// The offers of each peer, oldest first. Only [`Tunnels::accept`] changes them.
-    offers: Mutex<BTreeMap<OfferName, Vec<Opener>>>,
+    offers: IdleOffers,
     /// The loopback ports that lead to the flow relays of peers. A peer's [`Fallback`] sets its
     /// entry while it uses a tunnel.
     flow_relay_ports: Mutex<BTreeMap<ClusterName, SocketAddr>>,
@@ -109,7 +117,7 @@ impl Tunnels {
     pub fn new(settings: TunnelSettings) -> Self {
         Self(Arc::new(Shared {
             settings,
-            offers: Mutex::default(),
+            offers: IdleOffers::default(),
             flow_relay_ports: Mutex::default(),
         }))
     }
@@ -120,39 +128,40 @@ impl Tunnels {
         lock(&self.0.flow_relay_ports).get(peer).copied()
     }
 
-    /// Opens a stream to a service of a peer.
+    /// Opens a stream to a service of a peer. If other streams have just used up the peer's offers,
+    /// waits for a new offer.
     async fn open(&self, kind: TunnelKind, target: &Target) -> io::Result<Stream> {
-        match kind {
-            TunnelKind::Offer => self.open_on_any_replica(target).await,
-            TunnelKind::Transit => self.open_through_transit(target).await,
+        let deadline = Instant::now() + REPLACEMENT_TIME;
+
+        loop {
+            let outcome = match kind {
+                TunnelKind::Offer => self.open_on_any_replica(target).await,
+                TunnelKind::Transit => self.open_through_transit(target).await,
+            };
+            if !is_busy(&outcome) || Instant::now() >= deadline {
+                return outcome;
+            }
+
+            sleep(BUSY_PAUSE).await;
         }
     }
 
     /// Opens a stream through an offer to this replica or to one of its siblings.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::ResourceBusy`] if no replica has an offer, but one of them expects a new offer.
     async fn open_on_any_replica(&self, target: &Target) -> io::Result<Stream> {
-        let mut outcome = self.open_offered(target).await;
+        let mut outcome = self.0.offers.open(target).await;
 
         let settings = &self.0.settings;
         for url in settings.members.client_urls() {
-            if outcome.is_err() && !settings.own_urls.contains(&url) {
-                outcome = self.open_through_sibling(&url, target).await;
+            if outcome.is_ok() || settings.own_urls.contains(&url) {
+                continue;
             }
-        }
-        outcome
-    }
 
-    /// Opens a stream through an offer to this replica. The newest offer is tried first, because
-    /// older ones may be from a replica that has vanished.
-    async fn open_offered(&self, target: &Target) -> io::Result<Stream> {
-        let offers = lock(&self.0.offers).get(&target.offer).cloned();
-
-        let mut outcome = Err(io::Error::other(
-            "the peer has not connected to this replica",
-        ));
-        for offer in offers.into_iter().flatten().rev() {
-            outcome = in_time(offer.open(target)).await;
-            if outcome.is_ok() {
-                break;
+            let at_sibling = self.open_through_sibling(&url, target).await;
+            if at_sibling.is_ok() || !is_busy(&outcome) {
+                outcome = at_sibling;
             }
         }
         outcome
@@ -162,7 +171,7 @@ impl Tunnels {
         let settings = &self.0.settings;
         let certificate = &settings.admin_certificate;
         let connection = dial(url, &settings.cluster, certificate, TUNNEL_PROTOCOL).await?;
-        open_only_stream(connection, target).await
+        wire::open(connection, target).await
     }
 
     /// Whether `url` leads to a store of this cluster. That happens if a peer's nodes have the same
@@ -177,12 +186,10 @@ impl Tunnels {
     }
 }
 
-/// Opens a stream on a connection that is closed together with that stream.
-async fn open_only_stream(connection: impl Duplex, target: &Target) -> io::Result<Stream> {
-    let (opener, driver) = http2::client(connection).await?;
-
-    tokio::spawn(driver);
-    in_time(opener.open(target)).await
+fn is_busy(outcome: &io::Result<Stream>) -> bool {
+    outcome
+        .as_ref()
+        .is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy)
 }
 
 /// Connects to the store port of `cluster` at `url`, and selects `protocol`.
@@ -199,7 +206,12 @@ async fn dial(
     config.alpn_protocols = vec![protocol.to_vec()];
     let name = store_name(cluster);
 
-    in_time(mutual_tls::connect(&[address], &name, Arc::new(config))).await
+    let connection = in_time(mutual_tls::connect(&[address], &name, Arc::new(config))).await?;
+
+    // Heartbeats end when the connection starts to carry a stream.
+    let (socket, _) = connection.get_ref();
+    enable_keepalive(socket)?;
+    Ok(connection)
 }
 
 async fn in_time<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {

@@ -4,6 +4,7 @@
 //! Its certificate is verified, and its connection counts towards the limits, as for any other
 //! client. So the embedding program needs no port of its own.
 
+use std::fmt::Debug;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -61,7 +62,7 @@ impl TunnelConnection {
         self.0.protocol() == Some(TRANSIT_PROTOCOL)
     }
 
-    pub fn into_stream(self) -> impl AsyncRead + AsyncWrite + Send + Unpin + 'static {
+    pub fn into_stream(self) -> impl AsyncRead + AsyncWrite + Debug + Send + Unpin + 'static {
         self.0
     }
 }

@@ -54,4 +54,5 @@ pub use tls_settings::{
     AllowedNames, ClientCertificates, InvalidTlsSetting, PeerTls, ServerTls, TlsFiles, TlsVersion,
     TlsVersions, cipher_suites, parse_cipher_suites,
 };
+pub use transport::enable_keepalive;
 pub use watching_users::WatchingUsers;

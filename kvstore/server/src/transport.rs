@@ -151,12 +151,20 @@ impl Stream {
     pub(crate) fn set_options(&self) -> io::Result<()> {
         let Self::Tcp(tcp) = self else { return Ok(()) };
         tcp.set_nodelay(true)?;
-        sockopt::set_socket_keepalive(tcp, true)?;
-        sockopt::set_tcp_keepidle(tcp, KEEPALIVE)?;
-        sockopt::set_tcp_keepintvl(tcp, KEEPALIVE)?;
-        sockopt::set_tcp_keepcnt(tcp, KEEPALIVE_PROBES)?;
-        Ok(())
+        enable_keepalive(tcp)
     }
+}
+
+/// Makes the kernel close a silent connection whose other end has not responded for 150 s.
+///
+/// # Errors
+/// If the kernel refuses a socket option.
+pub fn enable_keepalive(tcp: &TcpStream) -> io::Result<()> {
+    sockopt::set_socket_keepalive(tcp, true)?;
+    sockopt::set_tcp_keepidle(tcp, KEEPALIVE)?;
+    sockopt::set_tcp_keepintvl(tcp, KEEPALIVE)?;
+    sockopt::set_tcp_keepcnt(tcp, KEEPALIVE_PROBES)?;
+    Ok(())
 }
 
 impl AsyncRead for Stream {

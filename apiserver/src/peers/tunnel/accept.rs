@@ -11,12 +11,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::debug;
 
-use super::http2::{self, Duplex};
 use super::transit::MAX_TRANSIT_CONNECTIONS;
+use super::wire::{self, Duplex};
 use super::{OfferName, Tunnels, lock};
 
-/// The maximum number of offers from one peer. Each of its replicas makes one, and the offers of
-/// replaced replicas stay until their pings time out.
+/// The maximum number of idle offers from one peer. Each of its replicas makes one, and the offers of
+/// replaced replicas stay until their heartbeats time out.
 const MAX_OFFERS: usize = 8;
 
 /// Limits the number of connections for each key. Clones share their counts.
@@ -64,7 +64,7 @@ impl Tunnels {
             let connection = tokio::select! {
                 connection = connections.recv() => connection.context("the store accepts no tunnels")?,
                 Some(_) = tasks.join_next() => {
-                    self.forget_closed_offers();
+                    self.0.offers.forget_closed();
                     continue;
                 }
             };
@@ -114,33 +114,17 @@ impl Tunnels {
         }
     }
 
-    /// Makes an offer available for streams until its connection ends.
+    /// Makes an offer available until a stream uses it or its connection ends.
     pub(super) async fn keep_offer(self, name: OfferName, connection: impl Duplex) {
-        let Ok((opener, driver)) = http2::client(connection).await else {
-            return;
-        };
-
-        lock(&self.0.offers).entry(name).or_default().push(opener);
-        driver.await;
-    }
-
-    fn forget_closed_offers(&self) {
-        lock(&self.0.offers).retain(|_, offers| {
-            offers.retain(|offer| !offer.is_closed());
-            !offers.is_empty()
-        });
+        self.0.offers.keep(name, Box::new(connection)).await;
     }
 
     /// Lets another replica of this cluster use the offers that this replica has. Requests are not
     /// passed on to further replicas, so they cannot loop.
-    async fn serve_sibling(self, connection: impl Duplex) {
-        let connect = move |target| {
-            let tunnels = self.clone();
-            async move { tunnels.open_offered(&target).await }
-        };
-
-        if let Err(error) = http2::serve(connection, connect).await {
-            debug!(%error, "a tunnel from another replica has ended");
+    async fn serve_sibling(self, mut connection: impl Duplex) {
+        match wire::wait_for_request(&mut connection).await {
+            Ok(target) => wire::respond(connection, self.0.offers.open(&target).await).await,
+            Err(error) => debug!(%error, "another replica has not asked for a stream"),
         }
     }
 }

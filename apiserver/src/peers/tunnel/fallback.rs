@@ -21,8 +21,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::http2::{self, MAX_STREAMS};
-use super::{OfferName, Service, Target, Tunnels, lock};
+use super::wire::{self, Stream};
+use super::{MAX_STREAMS, OfferName, Service, Target, Tunnels, lock};
 
 /// The address of the local ports that lead into tunnels. It is not 127.0.0.1, so that these
 /// connections are easy to recognize.
@@ -50,6 +50,12 @@ pub(in crate::peers) struct Fallback {
     pub state: watch::Sender<PeerState>,
 }
 
+/// A working tunnel, and the stream to the peer's store that has shown that it works.
+struct FoundTunnel {
+    kind: TunnelKind,
+    stream: Stream,
+}
+
 impl Fallback {
     /// Runs until the future is dropped.
     pub(in crate::peers) async fn run(self) {
@@ -72,7 +78,7 @@ impl Fallback {
 
     /// Uses a tunnel for as long as it is the only way to the peer's store.
     async fn try_tunnel(&self) -> io::Result<()> {
-        let Some(kind) = self.find_tunnel().await else {
+        let Some(FoundTunnel { kind, stream }) = self.find_tunnel().await else {
             return Ok(());
         };
 
@@ -83,25 +89,31 @@ impl Fallback {
 
         // Leaving this block closes the forwarded connections, which makes their clients reconnect.
         tokio::select! {
-            outcome = self.forward(store_port, kind, Service::Store) => outcome,
-            outcome = self.forward(relay_port, kind, Service::FlowRelay) => outcome,
+            outcome = self.forward(store_port, kind, Service::Store, Some(stream)) => outcome,
+            outcome = self.forward(relay_port, kind, Service::FlowRelay, None) => outcome,
             () = self.use_while_needed(kind, url, relay_address) => Ok(()),
         }
     }
 
     /// Returns the first kind of tunnel through which a stream to the peer's store can be opened.
-    async fn find_tunnel(&self) -> Option<TunnelKind> {
+    async fn find_tunnel(&self) -> Option<FoundTunnel> {
         let store = self.target(Service::Store);
         let attempt = async |kind, delay| {
             sleep(delay).await;
-            self.tunnels.open(kind, &store).await.map(|_| kind)
+            let stream = self.tunnels.open(kind, &store).await;
+            stream.map(|stream| FoundTunnel { kind, stream })
         };
 
         let attempts = [
             Box::pin(attempt(TunnelKind::Offer, Duration::ZERO)),
             Box::pin(attempt(TunnelKind::Transit, TRANSIT_DELAY)),
         ];
-        select_ok(attempts).await.ok().map(|(kind, _)| kind)
+        select_ok(attempts).await.ok().map(|(found, _)| found)
+    }
+
+    async fn has_working_offer(&self) -> bool {
+        let store = self.target(Service::Store);
+        self.tunnels.open(TunnelKind::Offer, &store).await.is_ok()
     }
 
     async fn use_while_needed(&self, kind: TunnelKind, url: String, relay_address: SocketAddr) {
@@ -128,7 +140,7 @@ impl Fallback {
                 return;
             }
 
-            if kind == TunnelKind::Transit && self.find_tunnel().await == Some(TunnelKind::Offer) {
+            if kind == TunnelKind::Transit && self.has_working_offer().await {
                 info!(cluster = %self.peer, "the peer's store no longer needs the transit cluster");
                 return;
             }
@@ -141,12 +153,14 @@ impl Fallback {
         }
     }
 
-    /// Joins each connection at `port` to a new stream to the peer's `service`.
+    /// Joins each connection at `port` to a new stream to the peer's `service`. The first connection
+    /// gets `first_stream`, so that it need not wait until the peer has replaced that offer.
     async fn forward(
         &self,
         port: TcpListener,
         kind: TunnelKind,
         service: Service,
+        mut first_stream: Option<Stream>,
     ) -> io::Result<()> {
         let mut connections = JoinSet::new();
         loop {
@@ -158,9 +172,14 @@ impl Fallback {
 
             let tunnels = self.tunnels.clone();
             let target = self.target(service);
+            let open_stream = first_stream.take();
             connections.spawn(async move {
-                if let Ok(stream) = tunnels.open(kind, &target).await {
-                    http2::join(connection, stream).await;
+                let stream = match open_stream {
+                    Some(stream) => Ok(stream),
+                    None => tunnels.open(kind, &target).await,
+                };
+                if let Ok(stream) = stream {
+                    wire::join(connection, stream).await;
                 }
             });
         }

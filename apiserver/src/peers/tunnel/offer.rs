@@ -1,6 +1,8 @@
 //! Offers this cluster's store to a peer, in case the peer cannot connect to it.
 
+use std::convert::Infallible;
 use std::io;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use landbridge_checks::Version;
@@ -11,15 +13,16 @@ use landbridge_kvstore_server::TUNNEL_PROTOCOL;
 use landbridge_pki::CertificateFiles;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::http2::Duplex;
 use super::transit::{Purpose, via};
-use super::{Service, Target, Tunnels, dial, http2};
+use super::wire::{self, Duplex};
+use super::{MAX_STREAMS, Service, Target, Tunnels, dial};
 use crate::store::RecordView;
 
-/// An offer that has lasted this long counts as a success, which resets the backoff.
+/// Offers that have worked for this long count as a success, which resets the backoff.
 const STABLE_TIME: Duration = Duration::from_secs(10);
 
 /// Keeps one offer open to a peer, and another one through its transit cluster.
@@ -44,6 +47,8 @@ impl Offering {
     async fn offer_directly(&self) {
         let mut state = self.state.clone();
         let mut backoff = Backoff::default();
+        let mut streams = JoinSet::new();
+
         for url in self.endpoints.iter().cycle() {
             // An offer needs what a direct connection needs, so wait until one works. Cilium and
             // Landbridge 0.1 would only log the attempt.
@@ -55,10 +60,9 @@ impl Offering {
             }
 
             let start = Instant::now();
-            let connecting = dial(url, &self.peer, &self.certificate, TUNNEL_PROTOCOL);
-            if let Err(error) = self.offer(connecting).await {
-                debug!(cluster = %self.peer, url, %error, "a tunnel to a peer has ended");
-            }
+            let connect = || dial(url, &self.peer, &self.certificate, TUNNEL_PROTOCOL);
+            let Err(error) = self.offer(connect, &mut streams).await;
+            debug!(cluster = %self.peer, url, %error, "an offer to a peer has failed");
 
             if let Some(pause) = backoff.after(start.elapsed() > STABLE_TIME) {
                 sleep(pause).await;
@@ -74,11 +78,13 @@ impl Offering {
         loop {
             let transit = via(&peers.borrow_and_update(), &self.peer).cloned();
             let offering = async {
+                let mut streams = JoinSet::new();
+
                 while transit.is_some() {
                     let start = Instant::now();
-                    if let Err(error) = self.offer(self.tunnels.dial_transit(&purpose)).await {
-                        debug!(cluster = %self.peer, %error, "a tunnel to a transit cluster has ended");
-                    }
+                    let connect = || self.tunnels.dial_transit(&purpose);
+                    let Err(error) = self.offer(connect, &mut streams).await;
+                    debug!(cluster = %self.peer, %error, "an offer through a transit cluster has failed");
 
                     if let Some(pause) = backoff.after(start.elapsed() > STABLE_TIME) {
                         sleep(pause).await;
@@ -98,29 +104,45 @@ impl Offering {
         }
     }
 
-    /// Waits for a connection, and serves the peer's streams until the connection ends.
-    async fn offer(
+    /// Keeps one offer open until that fails. An offer that the peer uses moves to `streams`, and is
+    /// replaced at once.
+    async fn offer<C, F>(
         &self,
-        connecting: impl Future<Output = io::Result<impl Duplex>>,
-    ) -> io::Result<()> {
-        let connection = connecting.await?;
-
-        let connect = move |target: Target| {
-            let settings = &self.tunnels.0.settings;
-            let address = match target.service {
-                _ if target.offer.cluster != settings.cluster => None,
-                Service::Store => Some(settings.store),
-                Service::FlowRelay if self.may_read_flows() => settings.flow_relay,
-                Service::FlowRelay => None,
-            };
-
-            async move {
-                let stream = TcpStream::connect(address.ok_or(io::ErrorKind::NotFound)?).await?;
-                stream.set_nodelay(true)?;
-                Ok(stream)
+        connect: impl Fn() -> F,
+        streams: &mut JoinSet<()>,
+    ) -> io::Result<Infallible>
+    where
+        C: Duplex,
+        F: Future<Output = io::Result<C>>,
+    {
+        loop {
+            while streams.try_join_next().is_some() {}
+            if streams.len() >= MAX_STREAMS {
+                streams.join_next().await;
             }
-        };
-        http2::serve(connection, connect).await
+
+            let mut connection = connect().await?;
+            let target = wire::wait_for_request(&mut connection).await?;
+
+            let address = self.address_of(&target);
+            streams.spawn(async move {
+                wire::respond(connection, connect_locally(address).await).await;
+            });
+        }
+    }
+
+    /// Returns the local address of `target`, or `None` if the peer may not reach it.
+    fn address_of(&self, target: &Target) -> Option<SocketAddr> {
+        let settings = &self.tunnels.0.settings;
+        if target.offer.cluster != settings.cluster {
+            return None;
+        }
+
+        match target.service {
+            Service::Store => Some(settings.store),
+            Service::FlowRelay if self.may_read_flows() => settings.flow_relay,
+            Service::FlowRelay => None,
+        }
     }
 
     /// The flow relay checks this too. But streams reach it from loopback, where its limit for
@@ -132,6 +154,12 @@ impl Offering {
             .and_then(|readers| readers.records.get(&self.peer));
         reader.is_some_and(|reader| reader.reads_flows)
     }
+}
+
+async fn connect_locally(address: Option<SocketAddr>) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address.ok_or(io::ErrorKind::NotFound)?).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
 }
 
 fn knows_tunnels(version: &str) -> bool {

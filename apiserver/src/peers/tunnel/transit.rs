@@ -6,25 +6,23 @@
 //! ```
 //!
 //! - A connection to the transit cluster starts with a [`Purpose`], and is then an ordinary tunnel.
-//! - Each pair has connections of its own. So a reader that stalls its streams or uses up their
-//!   number cannot hold up the transit cluster or any other reader.
+//! - Each pair has a limit of its own for connections. So a reader that uses up that number cannot hold
+//!   up the transit cluster or any other reader.
 //! - The transit cluster never dials. It closes the connections of a pair when it withdraws its consent.
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use futures_util::future::select_ok;
 use landbridge_kvstore_schema::{ClusterName, Peer};
 use landbridge_kvstore_server::TRANSIT_PROTOCOL;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tracing::debug;
 
 use super::accept::{Permits, run_until};
-use super::http2::{self, Duplex, Stream};
-use super::{OfferName, Target, Tunnels, dial, in_time, open_only_stream};
+use super::wire::{self, Duplex, Stream};
+use super::{OfferName, Target, Tunnels, dial, in_time};
 use crate::store::Records;
 
 /// The number of connections that one cluster may have for one of its peers. Each of its replicas
@@ -34,13 +32,13 @@ pub(super) const MAX_TRANSIT_CONNECTIONS: usize = 32;
 const OFFER: u8 = 1;
 const READ: u8 = 2;
 
-/// What a connection to a transit cluster is for. It is encoded as one byte for the kind, one for
-/// the length of the cluster name, and the name.
+/// What a connection to a transit cluster is for. It is the first message on that connection, and
+/// consists of one byte for the kind and the cluster name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// The client offers its services to this cluster.
     OfferTo(ClusterName),
-    /// The client opens streams to the services of this cluster.
+    /// The client opens a stream to a service of this cluster.
     Read(ClusterName),
 }
 
@@ -55,22 +53,18 @@ impl Purpose {
             Self::OfferTo(_) => OFFER,
             Self::Read(_) => READ,
         };
-        let name = self.peer().as_str().as_bytes();
-        let len = u8::try_from(name.len()).expect("a cluster name is short");
 
-        [&[kind, len], name].concat()
+        [&[kind], self.peer().as_str().as_bytes()].concat()
     }
 
-    async fn receive(connection: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
-        let kind = connection.read_u8().await?;
-        let mut name = vec![0; connection.read_u8().await?.into()];
-        connection.read_exact(&mut name).await?;
+    fn decode(message: &[u8]) -> Option<Self> {
+        let (kind, name) = message.split_first()?;
+        let peer = ClusterName::new(str::from_utf8(name).ok()?).ok()?;
 
-        let peer = ClusterName::new(&String::from_utf8_lossy(&name)).map_err(io::Error::other)?;
-        match kind {
-            OFFER => Ok(Self::OfferTo(peer)),
-            READ => Ok(Self::Read(peer)),
-            _ => Err(io::ErrorKind::InvalidData.into()),
+        match *kind {
+            OFFER => Some(Self::OfferTo(peer)),
+            READ => Some(Self::Read(peer)),
+            _ => None,
         }
     }
 }
@@ -94,7 +88,7 @@ fn has_consent(peers: &Peers, [first, second]: [&ClusterName; 2]) -> bool {
 impl Tunnels {
     pub(super) async fn open_through_transit(&self, target: &Target) -> io::Result<Stream> {
         let purpose = Purpose::Read(target.offer.cluster.clone());
-        open_only_stream(self.dial_transit(&purpose).await?, target).await
+        wire::open(self.dial_transit(&purpose).await?, target).await
     }
 
     /// Connects to the replica of the transit cluster that responds first.
@@ -112,8 +106,7 @@ impl Tunnels {
         let dials = urls.map(|url| Box::pin(dial(url, name, &certificate, TRANSIT_PROTOCOL)));
         let (mut connection, _) = select_ok(dials).await?;
 
-        connection.write_all(&purpose.encode()).await?;
-        connection.flush().await?;
+        wire::send_message(&mut connection, &purpose.encode()).await?;
         Ok(connection)
     }
 
@@ -124,7 +117,8 @@ impl Tunnels {
         mut connection: impl Duplex,
         permits: Permits<[ClusterName; 2]>,
     ) {
-        let Ok(purpose) = in_time(Purpose::receive(&mut connection)).await else {
+        let message = in_time(wire::receive_message(&mut connection)).await;
+        let Some(purpose) = message.ok().as_deref().and_then(Purpose::decode) else {
             return;
         };
 
@@ -160,31 +154,15 @@ impl Tunnels {
         }
     }
 
-    /// Joins the stream of a reader to `offer`, whichever cluster the stream names.
-    ///
-    /// A stream can cost a connection to each sibling, so the reader has to pay a connection for it, too.
-    async fn serve_reader(self, offer: OfferName, connection: impl Duplex) {
-        let has_stream = AtomicBool::new(false);
-
-        let connect = move |requested: Target| {
-            let is_first = !has_stream.swap(true, Relaxed);
-            let tunnels = self.clone();
-            let target = Target {
-                offer: offer.clone(),
-                service: requested.service,
-            };
-
-            async move {
-                if !is_first {
-                    return Err(io::ErrorKind::QuotaExceeded.into());
-                }
-                tunnels.open_on_any_replica(&target).await
-            }
+    /// Joins the stream of a reader to `offer`, whichever cluster its request names.
+    async fn serve_reader(self, offer: OfferName, mut connection: impl Duplex) {
+        let service = match wire::wait_for_request(&mut connection).await {
+            Ok(requested) => requested.service,
+            Err(error) => return debug!(%error, "a reader has not asked for a stream"),
         };
 
-        if let Err(error) = http2::serve(connection, connect).await {
-            debug!(%error, "a tunnel through this cluster has ended");
-        }
+        let upstream = self.open_on_any_replica(&Target { offer, service }).await;
+        wire::respond(connection, upstream).await;
     }
 }
 
@@ -192,20 +170,15 @@ impl Tunnels {
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn only_a_complete_purpose_with_a_valid_name_is_accepted() {
+    #[test]
+    fn only_a_known_purpose_with_a_valid_name_is_accepted() {
         let shop = ClusterName::new("shop").unwrap();
         for purpose in [Purpose::OfferTo(shop.clone()), Purpose::Read(shop)] {
-            let bytes = purpose.encode();
-            assert_eq!(Purpose::receive(&mut &bytes[..]).await.unwrap(), purpose);
-
-            for len in 0..bytes.len() {
-                assert!(Purpose::receive(&mut &bytes[..len]).await.is_err());
-            }
+            assert_eq!(Purpose::decode(&purpose.encode()), Some(purpose));
         }
 
-        for mut bytes in [&b"\x09\x04shop"[..], b"\x01\x00", b"\x02\x03a.b"] {
-            assert!(Purpose::receive(&mut bytes).await.is_err());
+        for message in [&b""[..], b"\x09shop", b"\x01", b"\x02a.b", b"\x02\xff"] {
+            assert_eq!(Purpose::decode(message), None, "{message:?}");
         }
     }
 }

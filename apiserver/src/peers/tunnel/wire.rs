@@ -1,155 +1,131 @@
-//! Carries byte streams over one connection, as HTTP/2 `CONNECT` requests (RFC 9113, section 8.5).
+//! What the two ends of a tunnel connection send each other.
+//!
+//! ```text
+//! opener                           server
+//!   ── empty message ──►                       any number of heartbeats, while the connection is idle
+//!                     ◄── HEARTBEAT ──
+//!   ── "store.lyon" ──►                        one request
+//!                     ◄── ACCEPTED ──          or BUSY or REFUSED, which end the connection
+//!   ◄═════════ the bytes of the stream ════►
+//! ```
+//!
+//! A message is a length byte followed by that many bytes. A response is a single byte.
+//!
+//! A connection carries only one stream. If streams shared a connection, then on a slow link, a probe
+//! would wait behind the records of another stream, and the store would be reported as unreachable.
 
-use std::convert::Infallible;
+use std::fmt::Debug;
 use std::io;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
-use http::{Method, Request, Response, StatusCode};
-use http_body_util::Empty;
-use hyper::client::conn::http2::{self as client, SendRequest};
-use hyper::server::conn::http2 as server;
-use hyper::service::service_fn;
-use hyper::upgrade::{self, OnUpgrade, Upgraded};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use landbridge_kvstore_schema::ClusterName;
-use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional_with_sizes};
-use tokio::sync::mpsc;
+use tokio::io::{
+    AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy_bidirectional_with_sizes,
+};
+use tokio::time::{Instant, interval_at, timeout};
 
-use super::{OfferName, Service, Target};
+use super::{OfferName, Service, Target, in_time};
 
-/// The maximum number of streams on one connection. A replica of a peer needs one for the store,
-/// one for the flow relay, and a few for probes.
-pub(super) const MAX_STREAMS: usize = 32;
-
-/// The flow control window of a stream. The default of 64 KiB would allow only 1.3 MB/s at a
-/// round-trip time of 50 ms.
-const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// The window of a connection, which limits the memory that its other end can fill. It leaves room
-/// for the store while a reader of flows is stalled.
-const CONNECTION_WINDOW_BYTES: u32 = 2 * STREAM_WINDOW_BYTES;
 const COPY_BUFFER_BYTES: usize = 64 << 10;
 
-/// Pings detect dead connections, and keep their entries in NAT gateways alive.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
-const PING_TIMEOUT: Duration = Duration::from_secs(10);
+/// Heartbeats detect dead connections, and keep their entries in NAT gateways and proxies alive.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// An idle connection is closed if its other end has been silent for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(super) type Stream = TokioIo<Upgraded>;
+const HEARTBEAT: u8 = 0;
+const ACCEPTED: u8 = 1;
+/// The offers for the target have just been used, so the request is worth repeating.
+const BUSY: u8 = 2;
+const REFUSED: u8 = 3;
 
-/// A connection or a stream.
-pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+/// A connection, or the stream that it carries.
+pub(super) trait Duplex: AsyncRead + AsyncWrite + Debug + Send + Unpin + 'static {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Duplex for T {}
+impl<T: AsyncRead + AsyncWrite + Debug + Send + Unpin + 'static> Duplex for T {}
 
-/// The end of a connection that opens streams.
-#[derive(Clone, Debug)]
-pub(super) struct Opener(SendRequest<Empty<Bytes>>);
+pub(super) type Stream = Box<dyn Duplex>;
 
-impl Opener {
-    pub(super) async fn open(mut self, target: &Target) -> io::Result<Stream> {
-        let request = Request::connect(target.authority()).body(Empty::new());
-        let request = request.map_err(io::Error::other)?;
+/// Keeps an idle connection alive, as its opener, until the future is dropped. The connection can
+/// then be passed to [`open`].
+///
+/// Returns an error as soon as the connection has failed.
+pub(super) async fn keep_idle(connection: &mut impl Duplex) -> io::Error {
+    let mut heartbeats = interval_at(Instant::now() + HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL);
+    let mut is_answered = true;
 
-        let response = self
-            .0
-            .send_request(request)
-            .await
-            .map_err(io::Error::other)?;
-        if !response.status().is_success() {
-            let status = response.status();
-            return Err(io::Error::other(format!(
-                "the stream was refused: {status}"
-            )));
-        }
-
-        let stream = upgrade::on(response).await.map_err(io::Error::other)?;
-        Ok(TokioIo::new(stream))
-    }
-
-    pub(super) fn is_closed(&self) -> bool {
-        self.0.is_closed()
-    }
-}
-
-/// Takes the client role on `connection`. The returned future drives the connection until it ends.
-pub(super) async fn client<C: Duplex>(
-    connection: C,
-) -> io::Result<(Opener, impl Future<Output = ()> + Send + use<C>)> {
-    let (sender, driver) = client::Builder::new(TokioExecutor::new())
-        .timer(TokioTimer::new())
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_TIMEOUT)
-        .keep_alive_while_idle(true)
-        .handshake(TokioIo::new(connection))
-        .await
-        .map_err(io::Error::other)?;
-
-    // The users of the streams notice an error by themselves.
-    Ok((Opener(sender), async move { drop(driver.await) }))
-}
-
-/// Takes the server role on `connection` until it ends. Each stream is joined to what `connect`
-/// returns for its target.
-pub(super) async fn serve<U, F>(
-    connection: impl Duplex,
-    connect: impl Fn(Target) -> F,
-) -> io::Result<()>
-where
-    U: Duplex,
-    F: Future<Output = io::Result<U>> + Send + 'static,
-{
-    let (accepted, mut new_streams) = mpsc::channel::<(OnUpgrade, U)>(MAX_STREAMS);
-    let service = service_fn(|request: Request<hyper::body::Incoming>| {
-        let upstream = Target::of(&request).map(&connect);
-        let accepted = accepted.clone();
-
-        async move {
-            let status = match upstream {
-                None => StatusCode::NOT_FOUND,
-                Some(upstream) => match upstream.await {
-                    Ok(upstream) => {
-                        // If the queue is closed, then so is the connection.
-                        let _ = accepted.send((upgrade::on(request), upstream)).await;
-                        StatusCode::OK
-                    }
-                    Err(_) => StatusCode::BAD_GATEWAY,
-                },
-            };
-
-            let mut response = Response::new(Empty::<Bytes>::new());
-            *response.status_mut() = status;
-            Ok::<_, Infallible>(response)
-        }
-    });
-
-    let mut serving = std::pin::pin!(
-        server::Builder::new(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .max_concurrent_streams(u32::try_from(MAX_STREAMS).ok())
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_TIMEOUT)
-            .serve_connection(TokioIo::new(connection), service)
-    );
-
-    let mut streams = FuturesUnordered::new();
     loop {
         tokio::select! {
-            outcome = &mut serving => return outcome.map_err(io::Error::other),
-            Some((stream, upstream)) = new_streams.recv(), if streams.len() < MAX_STREAMS => {
-                streams.push(async move {
-                    if let Ok(stream) = stream.await {
-                        join(TokioIo::new(stream), upstream).await;
-                    }
-                });
+            response = connection.read_u8() => match response {
+                Ok(HEARTBEAT) if !is_answered => is_answered = true,
+                Ok(_) => return io::ErrorKind::InvalidData.into(),
+                Err(error) => return error,
+            },
+            _ = heartbeats.tick() => {
+                if !is_answered {
+                    return io::ErrorKind::TimedOut.into();
+                }
+                is_answered = false;
+
+                // An empty message is a single byte, so cancellation cannot leave half of it behind.
+                if let Err(error) = in_time(send_message(connection, &[])).await {
+                    return error;
+                }
             }
-            Some(()) = streams.next() => {}
         }
+    }
+}
+
+/// Turns `connection` into a stream to `target`.
+///
+/// # Errors
+/// [`io::ErrorKind::ResourceBusy`] if a new attempt is likely to succeed soon. Any other kind if the
+/// stream is refused, or the other end does not respond in time.
+pub(super) async fn open(mut connection: impl Duplex, target: &Target) -> io::Result<Stream> {
+    let request = async {
+        send_message(&mut connection, target.encode().as_bytes()).await?;
+
+        loop {
+            match connection.read_u8().await? {
+                HEARTBEAT => {}
+                ACCEPTED => return Ok(()),
+                BUSY => return Err(io::ErrorKind::ResourceBusy.into()),
+                _ => return Err(io::ErrorKind::ConnectionRefused.into()),
+            }
+        }
+    };
+
+    in_time(request).await?;
+    Ok(Box::new(connection))
+}
+
+/// Answers heartbeats until the opener asks for a stream, and returns the target of that stream.
+///
+/// # Errors
+/// If the connection fails or stays silent, or if the request does not name a [`Target`].
+pub(super) async fn wait_for_request(connection: &mut impl Duplex) -> io::Result<Target> {
+    loop {
+        let message = timeout(IDLE_TIMEOUT, receive_message(connection)).await??;
+        if !message.is_empty() {
+            return Target::decode(&message).ok_or_else(|| io::ErrorKind::InvalidData.into());
+        }
+
+        in_time(send(connection, &[HEARTBEAT])).await?;
+    }
+}
+
+/// Responds to a request. If there is an `upstream`, joins the connection to it until both are closed.
+pub(super) async fn respond(mut connection: impl Duplex, upstream: io::Result<impl Duplex>) {
+    let response = match &upstream {
+        Ok(_) => ACCEPTED,
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => BUSY,
+        Err(_) => REFUSED,
+    };
+
+    if in_time(send(&mut connection, &[response])).await.is_ok()
+        && let Ok(upstream) = upstream
+    {
+        join(connection, upstream).await;
     }
 }
 
@@ -161,33 +137,51 @@ pub(super) async fn join(mut left: impl Duplex, mut right: impl Duplex) {
             .await;
 }
 
+/// Sends a message of at most 255 bytes.
+pub(super) async fn send_message(
+    connection: &mut (impl AsyncWrite + Unpin),
+    message: &[u8],
+) -> io::Result<()> {
+    let len = u8::try_from(message.len()).map_err(io::Error::other)?;
+    send(connection, &[&[len], message].concat()).await
+}
+
+pub(super) async fn receive_message(
+    connection: &mut (impl AsyncRead + Unpin),
+) -> io::Result<Vec<u8>> {
+    let mut message = vec![0; connection.read_u8().await?.into()];
+    connection.read_exact(&mut message).await?;
+    Ok(message)
+}
+
+async fn send(connection: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
+    connection.write_all(bytes).await?;
+    connection.flush().await
+}
+
 impl Target {
-    /// Encodes the target as `service.cluster:1` or `service.cluster.reader:1`. The port has no
-    /// meaning, but `CONNECT` needs one.
-    fn authority(&self) -> String {
+    /// Encodes the target as `service.cluster` or `service.cluster.reader`.
+    fn encode(&self) -> String {
         let service = match self.service {
             Service::Store => "store",
             Service::FlowRelay => "flows",
         };
         let OfferName { cluster, reader } = &self.offer;
+
         match reader {
-            Some(reader) => format!("{service}.{cluster}.{reader}:1"),
-            None => format!("{service}.{cluster}:1"),
+            Some(reader) => format!("{service}.{cluster}.{reader}"),
+            None => format!("{service}.{cluster}"),
         }
     }
 
-    /// Returns the target of a request, or `None` if that is not a valid request for a stream.
-    fn of<B>(request: &Request<B>) -> Option<Self> {
-        if request.method() != Method::CONNECT {
-            return None;
-        }
-
-        let mut labels = request.uri().host()?.splitn(3, '.');
+    fn decode(message: &[u8]) -> Option<Self> {
+        let mut labels = str::from_utf8(message).ok()?.splitn(3, '.');
         let service = match labels.next()? {
             "store" => Service::Store,
             "flows" => Service::FlowRelay,
             _ => return None,
         };
+
         let offer = OfferName {
             cluster: ClusterName::new(labels.next()?).ok()?,
             reader: labels.next().map(ClusterName::new).transpose().ok()?,
@@ -198,76 +192,89 @@ impl Target {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+    use tokio::io::{DuplexStream, duplex};
 
     use super::*;
 
-    /// Returns the opening end of a connection whose other end has a store that echoes, and no
-    /// flow relay.
-    async fn connect_to_echo() -> Opener {
-        let (near, far) = duplex(1 << 16);
-        tokio::spawn(serve(far, |target: Target| async move {
-            if target.service != Service::Store {
-                return Err(io::ErrorKind::ConnectionRefused.into());
-            }
-
-            let (upstream, echo) = duplex(1 << 16);
-            let (mut reader, mut writer) = tokio::io::split(echo);
-            tokio::spawn(async move { tokio::io::copy(&mut reader, &mut writer).await });
-            Ok(upstream)
-        }));
-
-        let (opener, driver) = client(near).await.unwrap();
-        tokio::spawn(driver);
-        opener
+    fn connection() -> (DuplexStream, DuplexStream) {
+        duplex(1 << 10)
     }
 
-    fn target(service: Service) -> Target {
+    fn target() -> Target {
         let offer = OfferName {
             cluster: ClusterName::new("lyon").unwrap(),
-            reader: None,
+            reader: Some(ClusterName::new("rome").unwrap()),
         };
-        Target { offer, service }
+        Target {
+            offer,
+            service: Service::Store,
+        }
+    }
+
+    async fn serve(mut connection: DuplexStream, upstream: io::Result<DuplexStream>) {
+        assert_eq!(wait_for_request(&mut connection).await.unwrap(), target());
+        respond(connection, upstream).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_that_was_idle_for_long_carries_a_stream() {
+        // In the second case, the response to the last heartbeat is still on its way.
+        for idle_time in [
+            IDLE_TIMEOUT * 10 + HEARTBEAT_INTERVAL / 2,
+            IDLE_TIMEOUT * 10,
+        ] {
+            let (mut near, far) = connection();
+            let (upstream, mut store) = connection();
+            tokio::spawn(serve(far, Ok(upstream)));
+
+            timeout(idle_time, keep_idle(&mut near)).await.unwrap_err();
+            let mut stream = open(near, &target()).await.unwrap();
+
+            stream.write_u8(7).await.unwrap();
+            assert_eq!(store.read_u8().await.unwrap(), 7);
+            store.write_u8(8).await.unwrap();
+            assert_eq!(stream.read_u8().await.unwrap(), 8);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn both_ends_give_up_on_a_silent_connection() {
+        let (mut near, _far) = connection();
+        assert_eq!(keep_idle(&mut near).await.kind(), io::ErrorKind::TimedOut);
+
+        let (_near, mut far) = connection();
+        let error = wait_for_request(&mut far).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
-    async fn closed_streams_make_room_for_new_ones() {
-        let opener = connect_to_echo().await;
+    async fn the_opener_learns_whether_to_try_again() {
+        for (cause, seen) in [
+            (io::ErrorKind::ResourceBusy, io::ErrorKind::ResourceBusy),
+            (io::ErrorKind::NotFound, io::ErrorKind::ConnectionRefused),
+        ] {
+            let (near, far) = connection();
+            tokio::spawn(serve(far, Err(cause.into())));
 
-        for _ in 0..4 * MAX_STREAMS {
-            let mut stream = opener.clone().open(&target(Service::Store)).await.unwrap();
-            stream.write_all(b"ping").await.unwrap();
-
-            let mut reply = [0; 4];
-            stream.read_exact(&mut reply).await.unwrap();
-            assert_eq!(&reply, b"ping");
+            let error = open(near, &target()).await.err().unwrap();
+            assert_eq!(error.kind(), seen);
         }
     }
 
     #[tokio::test]
-    async fn only_the_offered_services_can_be_reached() {
-        let mut opener = connect_to_echo().await;
-        assert!(
-            opener
-                .clone()
-                .open(&target(Service::FlowRelay))
-                .await
-                .is_err()
-        );
-
-        for (method, uri) in [
-            (Method::CONNECT, "127.0.0.1:22"),
-            (Method::CONNECT, "ssh.lyon:22"),
-            (Method::GET, "https://store.lyon/"),
+    async fn only_the_offered_services_can_be_requested() {
+        for request in [
+            &b"127.0.0.1:22"[..],
+            b"ssh.lyon",
+            b"store",
+            b"store.lyon.rome.oslo",
+            b"store.\xff",
         ] {
-            let request = Request::builder().method(method).uri(uri);
-            let response = opener.0.send_request(request.body(Empty::new()).unwrap());
+            let (mut near, mut far) = connection();
+            send_message(&mut near, request).await.unwrap();
 
-            assert_eq!(
-                response.await.unwrap().status(),
-                StatusCode::NOT_FOUND,
-                "{uri}"
-            );
+            let error = wait_for_request(&mut far).await.unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{request:?}");
         }
     }
 }
