@@ -11,6 +11,7 @@
 pub mod fault_rules;
 pub mod policy_crds;
 mod status_problems;
+mod transit;
 
 pub use generated::landbridge::{
     admin::v1 as admin, faults::v1 as faults, invites::v1 as invites, load::v1 as load,

@@ -107,6 +107,11 @@ impl fmt::Display for Access {
     }
 }
 
+/// No source of clusters has the name that the user has given.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct UnknownCluster(String);
+
 impl Contexts {
     /// Selects the configuration files that apply when no flags are given.
     pub(crate) fn from_environment() -> Self {
@@ -138,7 +143,7 @@ impl Contexts {
     /// name `local` if there is no configuration file.
     ///
     /// # Errors
-    /// If the name is unknown, or a file cannot be read. An unknown name lists the known clusters.
+    /// [`UnknownCluster`], which lists the known clusters, or another error if a file cannot be read.
     pub(crate) fn find(&self, name: &str) -> anyhow::Result<ClusterContext> {
         if let Some(path) = name.strip_prefix("unix://") {
             return Ok(ClusterContext {
@@ -186,11 +191,12 @@ impl Contexts {
             Ok(None) => String::new(),
             Err(_) => "; a cluster of `demo up` needs sudo".to_owned(),
         };
-        Err(anyhow!(
+        let message = format!(
             "unknown cluster {name:?}: {} has {configured_names}, and the kubeconfig has the contexts {contexts}; add it to one of \
              them, or use the address of its admin API, such as unix://{LOCAL_SOCKET}{demo_hint}",
             path.display()
-        ))
+        );
+        Err(UnknownCluster(message).into())
     }
 
     /// Finds the named clusters. If `names` is empty, returns all clusters in the configuration

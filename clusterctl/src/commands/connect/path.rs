@@ -18,7 +18,7 @@ use landbridge_kvstore_schema::BORDER_LABEL;
 use landbridge_output::{Mark, eprintln, escaped};
 
 use super::{Encryption, Options, Side, reachability, until_interrupted};
-use crate::client::contexts::Contexts;
+use crate::client::contexts::{Contexts, UnknownCluster};
 
 /// A cluster that the user has named as the transit cluster.
 pub(super) struct Transit {
@@ -32,7 +32,8 @@ impl Transit {
     pub(super) async fn open(contexts: &Contexts, name: &str) -> anyhow::Result<Self> {
         match contexts.find(name) {
             Ok(context) => Ok(Self::of(&Side::open(context).await?)),
-            Err(_) => Ok(Self::named(name)),
+            Err(error) if error.is::<UnknownCluster>() => Ok(Self::named(name)),
+            Err(error) => Err(error),
         }
     }
 
@@ -120,7 +121,7 @@ impl<'a> Path<'a> {
         let present = previous.iter().flatten().next();
         if !is_connected
             && matches!(via, Via::Unchanged)
-            && let Some(old_via) = via_of(present)
+            && let Some(old_via) = present.and_then(Forwarding::transit)
         {
             bail!(
                 "the old connection of {near} and {far} has the transit cluster {old_via}: add --via {old_via}, or --no-via"
@@ -179,12 +180,11 @@ impl<'a> Path<'a> {
 
     /// Returns the name of the pair's transit cluster.
     pub(super) fn via(&self) -> Option<&str> {
-        via_of(self.forwarding.as_ref())
+        self.forwarding.as_ref()?.transit()
     }
 
     fn previous_via(&self) -> Option<&str> {
-        let mut previous = self.previous.iter();
-        previous.find_map(|settings| via_of(settings.as_ref()))
+        self.previous.iter().flatten().find_map(Forwarding::transit)
     }
 
     /// Returns the transit cluster that the pair stops using.
@@ -326,10 +326,6 @@ fn find_peer<'a>(status: &'a GetStatusResponse, name: &str) -> Option<&'a PeerSt
     status.peers.iter().find(|peer| peer.name == name)
 }
 
-fn via_of(settings: Option<&Forwarding>) -> Option<&str> {
-    Some(settings?.via.as_str()).filter(|via| !via.is_empty())
-}
-
 fn has_borders(clusters: [&DescribeClusterResponse; 2]) -> bool {
     clusters
         .iter()
@@ -376,7 +372,7 @@ fn choose(
     );
 
     let via = match request {
-        Via::Unchanged | Via::Borders => via_of(present.forwarding),
+        Via::Unchanged | Via::Borders => present.forwarding.and_then(Forwarding::transit),
         Via::Removed => None,
         Via::Cluster(transit) => Some(transit.name.as_str()),
     };

@@ -317,17 +317,12 @@ impl Mesh {
         };
         Some(Difference {
             pair,
-            has_transit: peers.iter().any(|peer| !via_of(peer).is_empty()),
+            has_transit: peers.iter().any(|peer| peer.transit().is_some()),
             action,
             clusters: pair.map(|index| self.clusters[index].clone()),
             details,
         })
     }
-}
-
-fn via_of(peer: &PeerStatus) -> &str {
-    let forwarding = peer.forwarding.as_ref();
-    forwarding.map_or("", |forwarding| &forwarding.via)
 }
 
 impl Settings {
@@ -363,9 +358,7 @@ impl Settings {
         {
             changes.push(format!("shareFlows {share_flows}"));
         }
-        if let Some(via) = &self.via
-            && differs(&|peer| via_of(peer) == via)
-        {
+        if self.via.is_some() && differs(&|peer| peer.transit() == self.transit()) {
             changes.push(match self.transit() {
                 Some(transit) => format!("via {transit}"),
                 None => "no transit cluster".to_owned(),
