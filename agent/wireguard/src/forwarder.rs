@@ -255,7 +255,10 @@ impl Forwarder {
         out: &mut impl Transmit,
     ) -> Result<(), DropReason> {
         // Other programs on this node cannot send from WireGuard's port.
-        let (WIREGUARD_PORT, Some(IpAddr::V4(address))) = (route.remote.port(), route.local) else {
+        if route.remote.port() != WIREGUARD_PORT {
+            return Err(DropReason::Unauthenticated);
+        }
+        let Some(IpAddr::V4(address)) = route.local else {
             return Err(DropReason::Unauthenticated);
         };
 

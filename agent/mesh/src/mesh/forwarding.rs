@@ -97,13 +97,16 @@ impl Mesh {
         let topology = self.current_topology();
         let cost = self.observed.forwarded_routes.cost(node);
 
-        // Without any working path, name the stage that a user would otherwise overlook.
-        let takes_transit = cost.is_transit || !cost.is_reachable();
-        let transit = settings.via.as_ref().filter(|_| takes_transit);
+        // If no path works, then the transit cluster has failed too, and the user should look there.
+        let names_transit = cost.is_transit || !cost.is_reachable();
 
         let mut stages = Vec::new();
         stages.extend(describe_borders(&topology, &self.local.cluster));
-        stages.extend(transit.map(|via| format!("the transit cluster {via}")));
+        if let Some(via) = &settings.via
+            && names_transit
+        {
+            stages.push(format!("the transit cluster {via}"));
+        }
         stages.extend(describe_borders(&topology, &node.cluster));
 
         Some(if stages.is_empty() {
@@ -114,7 +117,8 @@ impl Mesh {
     }
 }
 
-/// Returns the names of a cluster's border nodes. The limit also applies to peers that ignore it.
+/// Returns the names of a cluster's border nodes. At most [`MAX_BORDER_NODES`] are used, even if a
+/// peer publishes more.
 fn border_nodes<'a>(topology: &'a Topology, cluster: &ClusterName) -> BTreeSet<&'a ObjectName> {
     let borders = topology.nodes_of(cluster).filter(|node| node.is_border);
     let names = borders.map(|node| &node.name.node);
@@ -128,8 +132,10 @@ fn describe_borders(topology: &Topology, cluster: &ClusterName) -> Option<String
     (!names.is_empty()).then(|| format!("the border node {} of {cluster}", names.join(" or ")))
 }
 
-/// Returns the addresses of a node's forwarder, given those of its WireGuard device. A port that an
-/// administrator has chosen may lead to either of them, so it is tried as well.
+/// Returns the addresses at which a node's forwarder may be reached, given the node's WireGuard endpoints.
+///
+/// Each IP is tried with the border port. If an administrator has annotated the node with another port,
+/// then that port may be forwarded to the border port, so it is tried first.
 fn forwarder_endpoints(wireguard_endpoints: &[SocketAddr]) -> Vec<SocketAddr> {
     let mut endpoints = Vec::new();
     for endpoint in wireguard_endpoints {

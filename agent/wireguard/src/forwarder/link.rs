@@ -335,7 +335,9 @@ impl Link {
             return;
         }
 
-        if let (Some(session), Some(address)) = (&mut self.session, &self.address) {
+        if let Some(session) = &mut self.session
+            && let Some(address) = &self.address
+        {
             let header = session.ticket.header(session.next_counter, packet);
             session.next_counter = session.next_counter.wrapping_add(1);
             out.send(address.route, &header, packet.payload);
@@ -511,7 +513,10 @@ impl Link {
     }
 
     pub(super) fn is_hello_due(&self, now: Instant) -> bool {
-        let Some(sent_at) = self.hellos.sent_at.filter(|_| !self.hellos.is_due) else {
+        if self.hellos.is_due {
+            return true;
+        }
+        let Some(sent_at) = self.hellos.sent_at else {
             return true;
         };
 
@@ -547,8 +552,10 @@ impl Link {
         }
     }
 
-    /// Calls the next of the neighbour's endpoints, unless the link is receiving. Only a timer may cause
-    /// this, or a peer could have any address flooded by publishing it.
+    /// Sends a hello to the next of the neighbour's endpoints, unless the link is receiving.
+    ///
+    /// Call this only from a timer. If a received datagram could trigger it, then a peer could publish
+    /// a victim's address as its endpoint, and make this node flood that address.
     pub(super) fn call(&mut self, now: Instant, out: &mut impl Transmit) {
         if !self.is_receiving
             && let Some(position) = self.hellos.calls.checked_rem(self.endpoints.len())

@@ -6,10 +6,11 @@
 //! | neighbour | assumes that the border node |
 //! |---|---|
 //! | of the same cluster | has a good direct path to all peers |
-//! | of a peer | reaches all nodes of its own cluster, and is a transit for nobody |
+//! | of a peer | reaches all nodes of its own cluster, and offers no transit |
 //!
-//! The first assumption is wrong for a peer that the border node does not know. So it also announces
-//! a hash of its peers, and a node with other peers avoids it.
+//! The first assumption is wrong if the border node has not yet learned of a new peer. So a border node
+//! also announces a hash of its set of peers. A node that computes a different hash prefers other
+//! border nodes.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -231,7 +232,7 @@ impl Router<'_> {
             *counts.entry(*cost).or_default() += 1;
         }
 
-        // Of equally common costs, the last one in this order wins, which is the best.
+        // `max_by_key` returns the last maximum, so the reversed order breaks a tie in favour of the lowest cost.
         let most_common = counts.into_iter().rev().max_by_key(|(_, count)| *count);
         let usual = most_common.map_or(PathCost::UNREACHABLE, |(cost, _)| cost);
 
@@ -244,13 +245,14 @@ impl Router<'_> {
     }
 }
 
-/// Lists the costs of the clusters for which this node `offered` transit, and of those that the
-/// neighbours have `assumed` to be reachable. Clusters come before single nodes.
+/// Builds an announcement. The clusters in `offered` are always listed, because neighbours assume no
+/// transit. The clusters in `assumed` are listed only if their path is not good. If the announcement
+/// is too long, the costs of single nodes are left out first.
 fn announcement(offered: &[&ClusterCosts], assumed: &[&ClusterCosts]) -> Announcement {
-    let surprises = assumed
+    let impaired = assumed
         .iter()
         .filter(|costs| costs.usual != PathCost::default());
-    let clusters = offered.iter().chain(surprises);
+    let clusters = offered.iter().chain(impaired);
     let nodes = assumed.iter().chain(offered);
 
     clusters
